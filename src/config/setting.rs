@@ -5,6 +5,7 @@
 //! entry here and a field in [`Config`](super::Config).
 
 use std::fmt;
+use std::net::SocketAddr;
 
 /// What the rest of the program needs to know about a setting.
 #[derive(Clone, Copy, Debug)]
@@ -223,6 +224,15 @@ impl Setting {
             "PRISMESH_{}",
             self.key().replace('-', "_").to_ascii_uppercase()
         )
+    }
+
+    /// The addresses among the default values.
+    pub(crate) fn default_addresses(self) -> impl Iterator<Item = SocketAddr> {
+        let values = match self.about().default {
+            DefaultValue::Fixed(values) => values,
+            _ => &[],
+        };
+        values.iter().filter_map(|value| value.parse().ok())
     }
 
     /// The setting that an unknown key most likely means.

@@ -46,8 +46,8 @@ use connection::Connection;
 pub(crate) use inspection::Inspection;
 use presented::PresentedCertificate;
 use timeout::within;
-pub(crate) use trust::TrustError;
 pub use trust::{PreviousCa, Trust};
+pub(crate) use trust::{TrustError, with_identity};
 
 /// A connection that was idle for this long is closed: its endpoint is no longer probed. The engine
 /// asks to keep a connection only if the probe interval is at most half of this time.

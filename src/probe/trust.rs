@@ -111,8 +111,7 @@ impl Trust {
         let mut client_config = match &config.probe_credentials {
             Some(ProbeCredentials::Certificate { cert, key }) => {
                 let (certificates, private) = read_identity(&*store, cert, key).await?;
-                builder
-                    .with_client_auth_cert(certificates, private)
+                with_identity(builder, certificates, private)
                     .map_err(|error| malformed(CERTIFICATE, cert, &error))?
             }
             _ => builder.with_no_client_auth(),
@@ -155,23 +154,14 @@ impl Trust {
             Some((certificates, key)) => {
                 let key = PrivateKeyDer::from_pem_slice(key)
                     .map_err(|_| malformed("the client key of", path, "not PEM"))?;
-                let key = (provider.key_provider.load_private_key(key)).map_err(|_| {
-                    malformed("the client key of", path, "its algorithm is not supported")
-                })?;
                 let chain = CertificateDer::pem_slice_iter(certificates).map_while(Result::ok);
-                let identity = CertifiedKey::new(chain.collect(), key);
-                // rustls cannot parse a certificate of version 1, which apiservers accept.
-                if let Err(
-                    rustls::Error::InconsistentKeys(_) | rustls::Error::NoCertificatesPresented,
-                ) = identity.keys_match()
-                {
-                    return Err(malformed(
-                        "the client key of",
-                        path,
-                        "there is no certificate for it",
-                    ));
-                }
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+                with_identity(builder, chain.collect(), key).map_err(|error| {
+                    let problem = match error {
+                        rustls::Error::General(_) => "its algorithm is not supported",
+                        _ => "there is no certificate for it",
+                    };
+                    malformed("the client key of", path, problem)
+                })?
             }
             None => builder.with_no_client_auth(),
         };
@@ -499,6 +489,22 @@ fn parse_ca(
         provider: provider.clone(),
         is_copy: false,
     })
+}
+
+/// As rustls's `with_client_auth_cert`, but also for a certificate of version 1, which rustls cannot
+/// parse and apiservers accept.
+pub(crate) fn with_identity(
+    builder: rustls::ConfigBuilder<ClientConfig, WantsClientCert>,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<ClientConfig, rustls::Error> {
+    use rustls::Error::{InconsistentKeys, NoCertificatesPresented};
+    let key = builder.crypto_provider().key_provider.load_private_key(key);
+    let identity = CertifiedKey::new(chain, key?);
+    match identity.keys_match() {
+        Err(error @ (InconsistentKeys(_) | NoCertificatesPresented)) => Err(error),
+        _ => Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))),
+    }
 }
 
 async fn read_identity(

@@ -27,7 +27,7 @@ use crate::cli::kubeconfig::document::Document;
 use crate::cli::kubeconfig::file::KubeconfigFile;
 use crate::cli::resolve::resolve;
 use crate::config::{Host, HostPort};
-use crate::probe::Trust;
+use crate::probe::{Trust, with_identity};
 use crate::world::real;
 
 /// Where kubelet mounts the credentials of a pod.
@@ -62,6 +62,11 @@ pub(super) struct Refusal {
 impl Refusal {
     pub(super) fn code_of(error: &anyhow::Error) -> Option<StatusCode> {
         Some(error.downcast_ref::<Refusal>()?.code)
+    }
+
+    /// The object exists already, or has changed since it was read.
+    pub(super) fn is_conflict(error: &anyhow::Error) -> bool {
+        Refusal::code_of(error) == Some(StatusCode::CONFLICT)
     }
 }
 
@@ -199,7 +204,7 @@ impl Api {
             return Ok(builder.with_no_client_auth());
         };
         let key = PrivateKeyDer::from_pem_slice(key).context("the client key is not PEM")?;
-        Ok(builder.with_client_auth_cert(certificates(chain).collect(), key)?)
+        Ok(with_identity(builder, certificates(chain).collect(), key)?)
     }
 
     async fn send(
@@ -265,6 +270,18 @@ impl Api {
             message += ". The client certificate has not arrived: the load balancer terminates TLS";
         }
         bail!(Refusal { code, message })
+    }
+}
+
+/// The pauses between attempts. They double from 1 s, and are up to half longer at random, so that
+/// nodes that have failed together do not return together.
+#[derive(Default)]
+pub(super) struct Backoff(Duration);
+
+impl Backoff {
+    pub(super) fn next(&mut self, limit: Duration) -> Duration {
+        self.0 = (2 * self.0).max(Duration::from_secs(1)).min(limit);
+        self.0.mul_f64(rand::random_range(1.0..1.5))
     }
 }
 
@@ -373,6 +390,16 @@ mod tests {
         let trusted: Vec<_> = certificates(&trusted).collect();
         assert_eq!(trusted, [real.cert.der().clone()]);
         assert!(pinned(forged.cert.pem().as_bytes(), &pins).is_err());
+    }
+
+    #[test]
+    fn a_client_certificate_of_version_1_is_accepted() {
+        let pem = include_bytes!("../../../tests/certificates/version-1-client.pem");
+        let api = Api {
+            identity: Some((pem.into(), pem.into())),
+            ..Api::new("10.0.0.1:6443".parse().unwrap(), Vec::new())
+        };
+        assert!(api.tls().unwrap().client_auth_cert_resolver.has_certs());
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 //! These commands only write the files from which the agent starts. The agent itself never uses the
 //! API, and works as before if the Secret or `sync` is gone.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -16,19 +16,17 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use self::api::{Api, Refusal, host_of};
+pub(super) use self::disable::Disable;
 use self::files::{CA, CONFIG, Change, ConfigFile, KEYRING};
-use self::node::{CONTROL_PLANE_FIRST, Node, agent_status, check_certificates, own_seed};
+use self::node::{CONTROL_PLANE_FIRST, Node, Stored, agent_status, check_certificates, own_seed};
 pub(super) use self::rotate::Rotate;
 use self::secret::Shared;
 pub(super) use self::sidecar::Sidecar;
 use self::systemd::{AGENT, SYNC, UnitState, systemctl};
 use super::admin::runtime;
-use super::clients::{kube_proxy_file, kubelet_file};
-use super::kubeconfig::file::KubeconfigFile;
 use super::output::{Failure, print, print_error};
 use super::redirect::{connect_through, load, redirects, unload};
 use super::user::service_account;
-use crate::admin::Status;
 use crate::admin::status::RedirectState;
 use crate::config::redirect::Clients;
 use crate::config::{Config, HostPort, Setting};
@@ -39,6 +37,7 @@ use crate::log::list;
 use crate::world::address::dialable;
 
 mod api;
+mod disable;
 mod files;
 mod node;
 mod rotate;
@@ -53,11 +52,6 @@ const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(Duration::from
 const PROOF_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the Secret is written while other control-plane nodes write it too.
 const MAX_WRITES: usize = 8;
-/// The addresses of the package's socket unit.
-const DEFAULT_LISTENERS: [SocketAddr; 2] = [
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7445),
-    SocketAddr::new(IpAddr::V6(Ipv6Addr::LOCALHOST), 7445),
-];
 /// The groups that may read the Secret: kubelets, and the bootstrap tokens of kubeadm.
 const READERS: [&str; 2] = [
     "system:nodes",
@@ -355,7 +349,7 @@ impl Plan {
         for (kind, object) in [("roles", role), ("rolebindings", binding)] {
             let path = format!("/apis/{group}/v1/namespaces/{}/{kind}", self.node.namespace);
             match self.api.request(Method::POST, &path, Some(&object)).await {
-                Err(error) if Refusal::code_of(&error) == Some(StatusCode::CONFLICT) => {}
+                Err(error) if Refusal::is_conflict(&error) => {}
                 created => has_changed = created.map(|_| true)?,
             }
         }
@@ -371,9 +365,9 @@ impl Plan {
             check_keys_are_kept(self.by_hand.as_ref(), &shared)?;
             shared.cluster_ip = self.shared.cluster_ip;
             shared.seeds.extend(seed);
-            match self.node.store(&self.api, &secret, &shared).await {
-                Err(error) if Refusal::code_of(&error) == Some(StatusCode::CONFLICT) => {}
-                stored => return stored,
+            match self.node.store(&self.api, &secret, &shared).await? {
+                Stored::Conflict => {}
+                stored => return Ok(stored == Stored::Written),
             }
         }
         bail!("other nodes keep changing the Secret")
@@ -393,65 +387,6 @@ impl Plan {
     }
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Disable {
-    /// Print what would change, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-    /// Go on although clients would lose the API
-    #[arg(long)]
-    force: bool,
-}
-
-impl Disable {
-    pub(super) fn execute(self) -> Result<(), Failure> {
-        let (user, group) = package_account()?;
-        runtime()?.block_on(async {
-            let _lock = (!self.dry_run).then(files::lock).transpose()?;
-            let mut file = ConfigFile::read(CONFIG)?;
-            let Some(block) = file.block.take() else {
-                return print("unchanged: this node is not enabled\n");
-            };
-            // An agent that was set up by hand goes on with the operator's settings and keyring.
-            let is_by_hand = block.get(Setting::Keyring).is_none();
-            let remaining = file.config().await.ok().filter(|_| is_by_hand);
-            if !self.force {
-                let status = agent_status().await.ok();
-                status.iter().try_for_each(check_load_balancer_works)?;
-                if remaining.is_none() {
-                    check_no_client_is_pointed(status).await?;
-                }
-            }
-            let keyring = files::keyring()?.filter(|_| is_by_hand);
-            let changes = Change::all(&file, keyring.as_ref(), None)?;
-            let mut changed: Vec<&str> = changes.iter().map(|change| change.path).collect();
-            changed.extend([AGENT, SYNC, "the rules"]);
-            if self.dry_run {
-                return report_dry_run(&changes, &changed);
-            }
-            print("Stopping, which takes about 10 s. After an interruption, run this command again.\n")?;
-            // The block goes last, so that a command that was interrupted can be repeated.
-            UnitState::OFF.apply(SYNC, false)?;
-            if remaining.is_none() {
-                UnitState::OFF.apply(AGENT, false)?;
-                unload()?;
-            }
-            for change in &changes {
-                change.apply(group)?;
-            }
-            if let Some(config) = remaining {
-                systemctl(&["try-restart", AGENT])?;
-                load(&config, user).await?;
-                print("The agent goes on with the settings that you have written.\n")?;
-            }
-            print(
-                "After the last node, remove the keys: kubectl -n kube-system delete secret,role,rolebinding prismesh\n",
-            )?;
-            report(&changed)
-        })
-    }
-}
-
 fn check_keys_are_kept(by_hand: Option<&Keyring>, shared: &Shared) -> Result<()> {
     let ids = shared.keyring(None)?.key_ids();
     ensure!(
@@ -459,45 +394,6 @@ fn check_keys_are_kept(by_hand: Option<&Keyring>, shared: &Shared) -> Result<()>
         "{KEYRING} has other keys than the Secret, and this node would lose the nodes that use them. Remove that \
          file to go on"
     );
-    Ok(())
-}
-
-/// Fails if clients reach the API only because they are redirected.
-fn check_load_balancer_works(status: &Status) -> Result<()> {
-    let active = status
-        .redirects
-        .iter()
-        .filter(|one| one.state == RedirectState::Active);
-    let addresses: Vec<_> = active
-        .filter(|one| one.clients == Clients::Host)
-        .map(|one| one.address)
-        .collect();
-    let is_down = |address: &SocketAddr| {
-        (status.upstreams.iter()).any(|one| one.endpoint.addr() == *address && !one.can_serve())
-    };
-    ensure!(
-        addresses.is_empty() || !addresses.iter().all(is_down),
-        "the load balancer {} is down, and this node would lose the API. Repair it first, or give --force",
-        list(&addresses)
-    );
-    Ok(())
-}
-
-/// `status` is that of the agent, if it runs.
-async fn check_no_client_is_pointed(status: Option<Status>) -> Result<()> {
-    let listeners = status.map_or(DEFAULT_LISTENERS.into(), |status| status.listen);
-    for (client, path) in [
-        ("kubelet", Some(kubelet_file())),
-        ("kube-proxy", kube_proxy_file()),
-    ] {
-        if let Some(Ok(file)) = path.as_deref().map(KubeconfigFile::read)
-            && file.target().is_one_of(&listeners).await
-        {
-            bail!(
-                "{client} is pointed at the agent, and would lose the API; see `prismesh kubeconfig restore --help`"
-            );
-        }
-    }
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::api::{Api, host_of, pod_file};
+use super::api::{Api, Refusal, host_of, pod_file};
 use super::files::{self, CONFIG, ConfigFile};
 use super::secret::{SealingKey, Shared};
 use crate::admin::Status;
@@ -30,7 +30,6 @@ const SERVICE_ACCOUNT_KEY: &str = "/etc/kubernetes/pki/sa.key";
 const ADVERTISED_ADDRESS: &str = "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint";
 /// Every apiserver's certificate covers this name, and that of a load balancer has no reason to.
 const APISERVER_NAME: &str = "kubernetes.default.svc";
-const GOSSIP_PORT: u16 = 7447;
 pub(super) const CONTROL_PLANE_FIRST: &str = "run `prismesh enable` on a control-plane node first";
 
 pub(super) struct Node {
@@ -42,6 +41,14 @@ pub(super) struct Node {
     /// Only control-plane nodes have this file.
     sealing_key: Option<PathBuf>,
     pub(super) apiserver: Option<SocketAddr>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stored {
+    Unchanged,
+    Written,
+    /// Another node has written the Secret since it was read. The caller must read it again.
+    Conflict,
 }
 
 impl Node {
@@ -149,9 +156,8 @@ impl Node {
             .unwrap_or_else(Keyring::random);
         let cluster = file.value(Setting::Cluster);
         let mut shared = Shared::new(cluster.as_deref(), &keyring, &key)?;
-        shared
-            .seeds
-            .insert(SocketAddr::new(apiserver.ip(), GOSSIP_PORT));
+        let seed = |gossip: SocketAddr| SocketAddr::new(apiserver.ip(), gossip.port());
+        (shared.seeds).extend(Setting::GossipListen.default_addresses().map(seed));
         Ok(shared)
     }
 
@@ -159,13 +165,10 @@ impl Node {
         self.kubeconfig.is_none()
     }
 
-    /// Writes `shared` unless `secret` has that content. Returns whether it has written.
-    ///
-    /// # Errors
-    /// The API refuses with 409 if another node has written the Secret since it was read.
-    pub(super) async fn store(&self, api: &Api, secret: &Value, shared: &Shared) -> Result<bool> {
+    /// Writes `shared` unless `secret` has that content.
+    pub(super) async fn store(&self, api: &Api, secret: &Value, shared: &Shared) -> Result<Stored> {
         if Shared::parse(secret)?.as_ref() == Some(shared) {
-            return Ok(false);
+            return Ok(Stored::Unchanged);
         }
         let (method, path, mut secret) = if secret.is_null() {
             let new = json!({"metadata": {"name": self.name}});
@@ -175,8 +178,11 @@ impl Node {
             (Method::PUT, path, secret.clone())
         };
         secret["data"] = shared.to_data();
-        let written = api.request(method, &path, Some(&secret)).await;
-        written.context("cannot write the Secret").map(|_| true)
+        match api.request(method, &path, Some(&secret)).await {
+            Ok(_) => Ok(Stored::Written),
+            Err(error) if Refusal::is_conflict(&error) => Ok(Stored::Conflict),
+            Err(error) => Err(error.context("cannot write the Secret")),
+        }
     }
 
     /// Says why the clients of `endpoint` need no redirect, or [`None`] if they can be redirected.

@@ -8,10 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
-use hyper::StatusCode;
 use tokio::time::{Instant, sleep};
 
-use super::api::Refusal;
 use super::node::{Node, agent_status};
 use crate::cli::admin::runtime;
 use crate::cli::key::{not_ready, warn_of_absent_nodes};
@@ -84,11 +82,9 @@ impl Rotate {
             let (next, rotation) = next_step(&keyring, rotation)?;
             shared.rotation = rotation;
             shared.set_keyring(&next, &key)?;
-            match node.store(&node.api()?, &secret, &shared).await {
-                // The Secret has changed during the wait.
-                Err(error) if Refusal::code_of(&error) == Some(StatusCode::CONFLICT) => {}
-                stored => drop(stored.context("run this command again to continue")?),
-            }
+            // After a conflict, the next pass repeats this step.
+            let stored = node.store(&node.api()?, &secret, &shared).await;
+            stored.context("run this command again to continue")?;
         }
     }
 

@@ -19,6 +19,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
+use super::api::Backoff;
 use super::files::{CONFIG, ConfigFile};
 use super::node::Node;
 use super::{RedirectOptions, sync};
@@ -181,18 +182,19 @@ async fn fetch_sealing_key(node: &Node, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Logs each failure, and doubles the pause after it.
+/// Logs each failure, and backs off after it.
 async fn until_success<T>(consequence: &str, attempt: impl AsyncFn() -> Result<T>) -> T {
-    let mut pause = POLL_INTERVAL;
+    let mut backoff = Backoff::default();
     loop {
-        match attempt().await {
+        let error = match attempt().await {
             Ok(value) => return value,
-            Err(error) => print_error(&format!(
-                "warning: {consequence}, next attempt in {} s: {error:#}",
-                pause.as_secs()
-            )),
-        }
+            Err(error) => error,
+        };
+        let pause = backoff.next(MAX_PAUSE);
+        print_error(&format!(
+            "warning: {consequence}, next attempt in {} s: {error:#}",
+            pause.as_secs()
+        ));
         sleep(pause).await;
-        pause = (2 * pause).min(MAX_PAUSE);
     }
 }

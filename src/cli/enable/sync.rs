@@ -15,9 +15,9 @@ use hyper::Method;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::api::Refusal;
+use super::api::{Backoff, Refusal};
 use super::files::{self, CA, CONFIG, Change, ConfigFile, KEYRING};
-use super::node::{Node, agent_status, live_core_members};
+use super::node::{Node, Stored, agent_status, live_core_members};
 use super::secret::{MAX_SEEDS, Shared};
 use crate::admin::Status;
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
@@ -31,7 +31,7 @@ const WATCH_SECONDS: std::ops::Range<u64> = 1_200..1_800;
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A watch first sends the existing Secret. Without an event in this time, there is no Secret.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(2);
-const MIN_PAUSE: Duration = Duration::from_secs(1);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest pause after the API has refused the credentials, which only an operator can mend.
 /// After other failures the longest pause is [`CHECK_INTERVAL`].
 const MAX_PAUSE: Duration = Duration::from_secs(600);
@@ -43,7 +43,7 @@ pub(super) async fn run(
     group: u32,
     file: impl Fn() -> Result<ConfigFile>,
 ) -> Infallible {
-    let mut pause = MIN_PAUSE;
+    let mut backoff = Backoff::default();
     loop {
         if !node.has_joined() {
             print_error(
@@ -51,7 +51,7 @@ pub(super) async fn run(
             );
         }
         while !node.has_joined() {
-            sleep(MIN_PAUSE).await;
+            sleep(JOIN_POLL_INTERVAL).await;
         }
         let began = Instant::now();
         let mut limit = CHECK_INTERVAL;
@@ -62,10 +62,9 @@ pub(super) async fn run(
             }
         }
         if began.elapsed() > CHECK_INTERVAL {
-            pause = MIN_PAUSE;
+            backoff = Backoff::default();
         }
-        pause = (2 * pause).min(limit);
-        sleep(pause.mul_f64(rand::random_range(1.0..1.5))).await;
+        sleep(backoff.next(limit)).await;
     }
 }
 
@@ -129,11 +128,14 @@ async fn correct(
         update_seeds(&mut shared.seeds, &status);
     }
     let api = node.api()?;
-    if node.store(&api, secret, &shared).await? {
-        print_error(&format!(
+    match node.store(&api, secret, &shared).await? {
+        Stored::Unchanged => {}
+        Stored::Written => print_error(&format!(
             "has written the Secret, with the seeds {}",
             list(&shared.seeds)
-        ));
+        )),
+        // The watch delivers the newer Secret before the next check.
+        Stored::Conflict => return Ok(()),
     }
     *published = live;
     Ok(())
