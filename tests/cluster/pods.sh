@@ -57,6 +57,31 @@ lost_leases() {
     for node in "$@"; do cat leader-"$node"-*.log; done | awk '/ lost$/ { lost++ } END { print lost + 0 }'
 }
 
+# control_plane_fault TITLE BEGIN END: $victim is the node whose apiserver has most connections of worker-1. The leaders on
+# $workers must keep their leases; those on $unprotected are only counted. The script defines `recover`.
+control_plane_fault() {
+    local before contrast
+    victim=cp-$(on worker-1 prismesh status --json | jq -r '
+        .upstreams | map(select(.sources != ["load_balancer"])) | max_by(.connections).endpoint[9:10]')
+    step "$1: $victim"
+    before=$(lost_leases $workers) contrast=$(lost_leases ${unprotected-})
+    eval "$2"
+    # A leader gives up after at most 12 s.
+    sleep 20
+    echo "        leases lost: $(($(lost_leases $workers) - before)) with prismesh${unprotected+, $(($(lost_leases $unprotected) - contrast)) without}"
+    [[ $(lost_leases $workers) == "$before" ]]
+    eval "$3"
+    recover
+}
+
+power-loss() { control_plane_fault "A control-plane machine is gone for 20 s" 'links $victim all down' 'links $victim all'; }
+
+hang() {
+    control_plane_fault "An apiserver hangs for 20 s" 'on $victim pkill -STOP -x kube-apiserver' 'on $victim pkill -CONT -x kube-apiserver'
+}
+
+etcd-stopped() { control_plane_fault "etcd is stopped on one node for 20 s" 'stop_etcd $victim' 'start_etcd $victim'; }
+
 # new_service_answers NODE SECONDS: creates a Service and an Ingress. Within this time, the node's client pod must resolve the Service,
 # and the node's ingress must answer for it. Prints how long that took. Needs `start_client NODE`.
 #

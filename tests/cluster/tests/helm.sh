@@ -81,6 +81,42 @@ crash() {
     each "$workers" is_protected host pods
 }
 
+recover() {
+    within 180 all_ready
+    within 180 add_ons_ready
+    each "$protected" is_protected host pods
+    for node in $workers; do within 120 all_lead "$node" 3; done
+}
+
+# changes_control_plane COMMAND...: the command restarts kubelets of the control plane, or rewrites their files.
+changes_control_plane() {
+    local before
+    before=$(ready_since $workers)
+    "$@"
+    [[ $(ready_since $workers) == "$before" ]]
+    state=$(state_of_kubernetes) since=$(ready_since $protected)
+}
+
+# Needs the part `rollout`, which protects pods.
+control-plane-faults() {
+    each "$workers" start_leaders 3
+    power-loss
+    hang
+    changes_control_plane etcd-stopped
+    quietly kubectl delete pods --selector role=leader --grace-period 1
+}
+
+upgrade() {
+    step "kubeadm upgrade leaves nothing to repair"
+    changes_control_plane upgrade_without_drain
+    each "$protected" is_protected host pods
+}
+
+upgrade_without_drain() {
+    confirm_upgrade
+    for node in cp-2 cp-3 worker-1; do quietly on "$node" kubeadm upgrade node --etcd-upgrade=false; done
+}
+
 rotation() {
     step "One command rotates the keys"
     local old
@@ -106,7 +142,7 @@ uninstall() {
     fails prints prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
 }
 
-(($#)) || set -- privileges rollout load-balancer-{silent,killed} rotation uninstall
+(($#)) || set -- privileges rollout load-balancer-{silent,killed} control-plane-faults upgrade rotation uninstall
 create_cluster "$workers"
 start_add_ons "$protected"
 each "$workers" start_client

@@ -8,6 +8,7 @@ source "$here/tests/redirect/new-nodes.sh"
 
 workers="worker-1 worker-2"
 protected="$control_planes $workers"
+unprotected=worker-3
 leaders_per_node=4
 
 # Both redirects are active, and the clients of the load balancer use the agent. On a control-plane node, kubelet is no such client.
@@ -81,30 +82,6 @@ load-balancer-killed() {
     on lb systemctl start haproxy
     recover
 }
-
-# control_plane_fault TITLE BEGIN END: $victim is the node whose apiserver has most connections of worker-1.
-control_plane_fault() {
-    local before contrast
-    victim=cp-$(on worker-1 prismesh status --json | jq -r '
-        .upstreams | map(select(.sources != ["load_balancer"])) | max_by(.connections).endpoint[9:10]')
-    step "$1: $victim"
-    before=$(lost_leases $workers) contrast=$(lost_leases worker-3)
-    eval "$2"
-    # A leader gives up after at most 12 s.
-    sleep 20
-    echo "        leases lost: $(($(lost_leases $workers) - before)) with prismesh, $(($(lost_leases worker-3) - contrast)) without"
-    [[ $(lost_leases $workers) == "$before" ]]
-    eval "$3"
-    recover
-}
-
-power-loss() { control_plane_fault "A control-plane machine is gone for 20 s" 'links $victim all down' 'links $victim all'; }
-
-hang() {
-    control_plane_fault "An apiserver hangs for 20 s" 'on $victim pkill -STOP -x kube-apiserver' 'on $victim pkill -CONT -x kube-apiserver'
-}
-
-etcd-stopped() { control_plane_fault "etcd is stopped on one node for 20 s" 'stop_etcd $victim' 'start_etcd $victim'; }
 
 agent-fails() {
     step "For 70 s, the agent of worker-1 cannot start. The agent of worker-2 is frozen, and later removed"

@@ -84,6 +84,10 @@ refusals() {
     use_port 6443
     on lb systemctl stop other
 
+    step "enable exits with 2 if the configuration is wrong"
+    prints '^exit code 2$' on worker-3 'echo "max-conections: 1" >/etc/prismesh/config.yaml
+        prismesh enable || echo "exit code $?"; rm /etc/prismesh/config.yaml'
+
     step "enable undoes its changes if the agent reaches no apiserver"
     local rule="OUTPUT -m iprange --dst-range 10.88.0.11-10.88.0.13 -j DROP"
     on worker-3 iptables -I "$rule"
