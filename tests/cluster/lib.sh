@@ -24,7 +24,11 @@ on_error() {
         echo "The machines stay for an hour. Enter one with: TEST_BED=$TEST_BED $here/on cp-1"
         sleep 3600
     fi
+    local logs=$here/../../target/cluster/failures/$(date +%F-%H%M%S)
+    mkdir -p "$logs"
+    echo "All logs of the machines and their pods are in $(realpath "$logs")"
     for machine in $(ls /run/machines); do
+        on "$machine" 'journalctl --output short-precise; tail --lines 2000 /var/log/pods/*/*/*.log' >"$logs/$machine" 2>&1 || true
         on "$machine" journalctl --quiet --unit "'prismesh*'" --unit kubelet | grep -Ev 'eviction_manager|cri_stats_provider' | tail -8 | cut -c1-300 || true
     done
 }
