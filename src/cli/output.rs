@@ -1,12 +1,139 @@
 //! Output to the terminal, and exit codes.
+//!
+//! Reports for people are a [`Text`]. Its lines are the same on a terminal and in a pipe, so that a
+//! pasted report looks like the documentation. Programs read `--json`.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::process::ExitCode;
+use std::{env, fmt};
 
 use crate::agent::process::StartError;
 use crate::config::ConfigError;
 use crate::text::is_control;
 pub(super) use crate::text::printable;
+
+/// The columns that a line may fill.
+pub(super) const WIDTH: usize = 80;
+
+/// The colour of a state. The discriminant is the colour's code in ECMA-48.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tone {
+    Good = 32,
+    Warning = 33,
+    Bad = 31,
+}
+
+impl Tone {
+    pub(super) fn paint(self, text: impl fmt::Display) -> Span {
+        Span(Span::from(text).0, Some(self))
+    }
+}
+
+/// A part of a line. It has no control characters, whoever has supplied the text.
+#[derive(Clone, Debug)]
+pub(super) struct Span(String, Option<Tone>);
+
+impl<T: fmt::Display> From<T> for Span {
+    fn from(text: T) -> Span {
+        Span(printable(&text.to_string()), None)
+    }
+}
+
+impl Span {
+    pub(super) fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(super) fn width(&self) -> usize {
+        self.0.chars().count()
+    }
+}
+
+/// Lines for people. Colours are kept beside the characters, so that no character can select a colour.
+/// [`Display`](fmt::Display) gives the lines without colours.
+#[derive(Debug, Default)]
+pub(super) struct Text(Vec<Vec<Span>>);
+
+impl Text {
+    /// Adds one line as it is.
+    pub(super) fn line(&mut self, spans: impl IntoIterator<Item = Span>) {
+        self.0.push(spans.into_iter().collect());
+    }
+
+    /// Adds wrapped prose. An empty paragraph is an empty line.
+    pub(super) fn paragraph(&mut self, prose: &str) {
+        self.item("", 0, prose);
+    }
+
+    /// Adds a label, and beside it prose whose lines all begin after `indent` columns.
+    ///
+    /// Lines break only at spaces outside backticks. A path, an address or a `command` therefore
+    /// stays whole, even if it is longer than a line.
+    pub(super) fn item(&mut self, label: impl Into<Span>, indent: usize, prose: &str) {
+        let mut label = label.into();
+        let mut is_quoted = false;
+        let mut lines: Vec<String> = Vec::new();
+        for word in prose.split(|character| {
+            is_quoted ^= character == '`';
+            character == ' ' && !is_quoted
+        }) {
+            match lines.last_mut() {
+                Some(line) if indent + line.chars().chain(word.chars()).count() < WIDTH => {
+                    line.extend([" ", word]);
+                }
+                _ => lines.push(word.into()),
+            }
+        }
+        for line in lines {
+            let padding = " ".repeat(indent.saturating_sub(label.width()));
+            self.line([label, (padding + &line).trim_end().into()]);
+            label = "".into();
+        }
+    }
+
+    pub(super) fn append(&mut self, other: Text) {
+        self.0.extend(other.0);
+    }
+
+    pub(super) fn print(&self) -> Result<(), Failure> {
+        let is_wanted = env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        print_raw(&self.render(is_wanted && takes_escapes()))
+    }
+
+    fn render(&self, has_colour: bool) -> String {
+        let mut text = String::new();
+        for line in &self.0 {
+            for Span(part, tone) in line {
+                match tone.filter(|_| has_colour) {
+                    Some(tone) => text += &format!("\x1b[{}m{part}\x1b[0m", tone as u8),
+                    None => text += part,
+                }
+            }
+            text.push('\n');
+        }
+        text
+    }
+}
+
+/// One paragraph for each line of the prose.
+impl<T: AsRef<str>> From<T> for Text {
+    fn from(prose: T) -> Text {
+        let mut text = Text::default();
+        prose.as_ref().lines().for_each(|line| text.paragraph(line));
+        text
+    }
+}
+
+impl fmt::Display for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.render(false))
+    }
+}
+
+/// Whether standard output is a terminal that understands escape sequences.
+pub(super) fn takes_escapes() -> bool {
+    io::stdout().is_terminal() && env::var_os("TERM").is_some_and(|name| name != "dumb")
+}
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -74,4 +201,30 @@ pub(super) fn finish(result: Result<(), Failure>) -> ExitCode {
         print_error(&failure.to_string());
     }
     ExitCode::from(failure.exit_code())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Text, Tone};
+
+    #[test]
+    fn prose_is_wrapped_but_a_command_stays_whole() {
+        let (fill, mut text) = ("x".repeat(70), Text::default());
+        text.item("note", 6, &format!("{fill} abc d {fill} `a b` e"));
+        assert_eq!(
+            text.to_string(),
+            format!("note  {fill} abc\n      d {fill}\n      `a b` e\n")
+        );
+    }
+
+    #[test]
+    fn only_a_tone_makes_an_escape_sequence() {
+        let mut text = Text::default();
+        text.item(Tone::Bad.paint("a\x1b"), 3, "\x1b[32mb\nc");
+        assert_eq!(
+            text.render(true),
+            "\x1b[31ma\u{fffd}\x1b[0m \u{fffd}[32mb\u{fffd}c\n"
+        );
+        assert!(!text.to_string().contains('\x1b'));
+    }
 }

@@ -5,7 +5,7 @@ use clap::Args;
 
 use super::admin::StatusOptions;
 use super::output::{Failure, print};
-use super::table::{NONE, milliseconds, optional, table};
+use super::table::{NONE, duration, milliseconds, optional, table};
 use crate::admin::{PeerStatus, Status};
 use crate::engine::event::{AgentState, ApiserverState, Role};
 
@@ -73,6 +73,7 @@ fn text(status: &Status) -> String {
         ],
         &rows,
     )
+    .to_string()
 }
 
 fn row(peer: &PeerStatus) -> [String; 9] {
@@ -124,19 +125,6 @@ fn state(peer: &PeerStatus) -> String {
         Some(ApiserverState::Down) => "down".to_owned(),
         Some(ApiserverState::ReadinessUnknown) => "readiness-unknown".to_owned(),
         None => "live".to_owned(),
-    }
-}
-
-/// A duration in its largest suitable unit.
-fn duration(seconds: f64) -> String {
-    const UNITS: [(f64, f64, &str); 3] = [
-        (120.0, 1.0, "s"),
-        (7_200.0, 60.0, "min"),
-        (172_800.0, 3_600.0, "h"),
-    ];
-    match UNITS.iter().find(|(limit, ..)| seconds < *limit) {
-        Some((_, length, unit)) => format!("{:.0} {unit}", seconds / length),
-        None => format!("{:.0} d", seconds / 86_400.0),
     }
 }
 

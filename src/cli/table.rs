@@ -1,40 +1,63 @@
-//! Aligned columns.
+//! Aligned columns that fit the width of a terminal, and the formats of their cells.
 
-use super::output::printable;
+use super::output::{Span, Text, WIDTH};
 
 /// A cell without a value.
 pub(super) const NONE: &str = "-";
+const GAP: usize = 2;
+/// Of the further lines of a row.
+const INDENT: usize = 4;
 
 /// Rows under a heading, with columns aligned to the left. Columns without any value are omitted.
+///
+/// No cell is cut. While the table is too wide, its widest column is folded. The cells of the first
+/// column name their rows, and get a line above the row. Those of other columns get a labelled line
+/// below the row.
 pub(super) fn table<const COLUMNS: usize>(
     heading: [&str; COLUMNS],
-    rows: &[[String; COLUMNS]],
-) -> String {
-    let mut lines = vec![heading.map(str::to_owned)];
-    lines.extend(
-        rows.iter()
-            .map(|row| row.each_ref().map(|cell| printable(cell))),
-    );
-    let width = |column: usize| {
-        lines
-            .iter()
-            .map(|line| line[column].chars().count())
-            .max()
-            .unwrap_or_default()
-    };
-    let has_value = |column: &usize| rows.iter().any(|row| row[*column] != NONE);
-    let columns: Vec<(usize, usize)> = (0..COLUMNS)
-        .filter(has_value)
-        .map(|column| (column, width(column)))
+    rows: &[[impl Into<Span> + Clone; COLUMNS]],
+) -> Text {
+    let mut lines = vec![heading.map(Span::from)];
+    lines.extend(rows.iter().map(|row| row.clone().map(Into::<Span>::into)));
+    let widths: [usize; COLUMNS] = std::array::from_fn(|column| {
+        let cells = lines.iter().map(|line| line[column].width());
+        cells.max().unwrap_or_default()
+    });
+    let has_value = |cell: &Span| !matches!(cell.as_str(), NONE | "");
+    let mut columns: Vec<usize> = (0..COLUMNS)
+        .filter(|column| lines[1..].iter().any(|row| has_value(&row[*column])))
         .collect();
-    let mut text = String::new();
-    for line in &lines {
-        let cells: Vec<String> = columns
-            .iter()
-            .map(|(column, width)| format!("{:width$}", line[*column]))
-            .collect();
-        text.push_str(cells.join("  ").trim_end());
-        text.push('\n');
+    let (mut indent, mut below) = (0, Vec::new());
+    while indent + columns.iter().map(|at| widths[*at] + GAP).sum::<usize>() > WIDTH + GAP
+        && let Some(widest) = columns.iter().copied().max_by_key(|at| widths[*at])
+    {
+        columns.retain(|column| *column != widest);
+        match widest {
+            0 => indent = INDENT,
+            _ => below.push(widest),
+        }
+    }
+    below.sort_unstable();
+    let mut text = Text::default();
+    for (number, line) in lines.iter().enumerate() {
+        if indent > 0 {
+            text.line([line[0].clone()]);
+        }
+        let (mut spans, mut padding) = (Vec::<Span>::new(), indent);
+        for &column in &columns {
+            if line[column].width() > 0 {
+                spans.extend([" ".repeat(padding).into(), line[column].clone()]);
+                padding = 0;
+            }
+            padding += widths[column] + GAP - line[column].width();
+        }
+        text.line(spans);
+        for &column in &below {
+            if number > 0 && has_value(&line[column]) {
+                let label = format!("{:INDENT$}{}: ", "", heading[column].to_lowercase());
+                text.item(&label, label.len(), line[column].as_str());
+            }
+        }
     }
     text
 }
@@ -54,6 +77,19 @@ pub(super) fn milliseconds(time: Option<f64>) -> String {
     }))
 }
 
+/// A duration in its largest suitable unit.
+pub(super) fn duration(seconds: f64) -> String {
+    const UNITS: [(f64, f64, &str); 3] = [
+        (120.0, 1.0, "s"),
+        (7_200.0, 60.0, "min"),
+        (172_800.0, 3_600.0, "h"),
+    ];
+    match UNITS.iter().find(|(limit, ..)| seconds < *limit) {
+        Some((_, length, unit)) => format!("{:.0} {unit}", seconds / length),
+        None => format!("{:.0} d", seconds / 86_400.0),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{milliseconds, table};
@@ -65,7 +101,7 @@ mod tests {
             ["long".to_owned(), String::new()],
         ];
         assert_eq!(
-            table(["ONE", "TWO"], &rows),
+            table(["ONE", "TWO"], &rows).to_string(),
             "ONE   TWO\na     \u{fffd}[31mb\nlong\n"
         );
     }
@@ -76,7 +112,22 @@ mod tests {
             ["a".to_owned(), "-".to_owned()],
             ["b".to_owned(), "-".to_owned()],
         ];
-        assert_eq!(table(["ONE", "TWO"], &rows), "ONE\na\nb\n");
+        assert_eq!(table(["ONE", "TWO"], &rows).to_string(), "ONE\na\nb\n");
+    }
+
+    #[test]
+    fn the_widest_columns_are_folded_until_the_table_fits() {
+        let name = "ip-10-0-128-17.eu-central-1.compute.internal";
+        let address = "[2001:db8:1234:5678:9abc:def0:1234:1]:6443";
+        let reason = "completes the TLS handshake, but /readyz times out";
+        let rows = [[name, address, "down", reason], ["b", "c", "ready", "-"]];
+        assert_eq!(
+            table(["NODE", "ENDPOINT", "STATE", "REASON"], &rows).to_string(),
+            format!(
+                "NODE\n    {:42}  STATE\n{name}\n    {address}  down\n    reason: {reason}\nb\n    {:42}  ready\n",
+                "ENDPOINT", "c"
+            )
+        );
     }
 
     #[test]

@@ -157,7 +157,8 @@ pub(super) async fn show(agent: &AdminClient, mut files: Vec<PathBuf>) -> Result
     Ok(table(
         ["FILE", "PRISMESH", "SERVER", "TLS-SERVER-NAME", "BEFORE"],
         &rows,
-    ))
+    )
+    .to_string())
 }
 
 /// Where the agent listens, or would listen if it were running. A broken configuration must not
