@@ -90,7 +90,7 @@ impl Secrets {
         (keyring.is_full() && !gossip.is_core).then(|| {
             format!(
                 "{} is a full keyring, and this node is a worker: an attacker who takes over this node could sign for every \
-                 control-plane node; use the output of `prismesh key public` instead",
+                 control-plane node; use the output of `prismesh key reader` instead",
                 gossip.keyring.display()
             )
         })

@@ -1,10 +1,11 @@
-//! `prismesh key`: prints the reader keyring and key IDs, and rotates the keys of a running
-//! cluster.
+//! `prismesh key`: makes keyrings, prints the reader keyring and key IDs, and rotates the keys of a
+//! running cluster.
 //!
 //! A rotation has three steps: add, promote, remove. Each step is completed on all nodes before the
 //! next. So every node has the new key before any node uses that key, and the old key is removed
 //! after its last use.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
@@ -12,7 +13,7 @@ use clap::{Args, Subcommand};
 
 use super::admin::{AgentOptions, NoAgent, runtime};
 use super::enable::{Rotate, check_is_not_synced};
-use super::output::{Failure, print, print_error, printable};
+use super::output::{Failure, Text, print, print_error, printable};
 use crate::admin::{PeerStatus, Status};
 use crate::config::MAX_FILE_BYTES;
 use crate::gossip::crypto::{EditError, Edited, KeyId, Keyring};
@@ -23,13 +24,19 @@ const MAX_NAMED_NODES: usize = 5;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Key {
+    /// Make a new full keyring. `enable` and the Helm chart do that by themselves.
+    Generate {
+        /// The file to create, with mode 0600; an existing file is not overwritten. Without it the
+        /// keyring goes to standard output
+        file: Option<PathBuf>,
+    },
     /// Rotate the keys of all nodes that were enabled. Run it on one control-plane node.
     ///
     /// Waits in each step until all live nodes have followed, and names those that have not. Nodes
     /// that are off follow when they return. Run the command again to continue after an interruption.
     Rotate(Rotate),
-    /// Print the reader keyring, for all nodes that are not core members.
-    Public(KeyringFile),
+    /// Print the reader keyring, for all nodes that are not core members. It is secret too.
+    Reader(KeyringFile),
     /// Print the IDs of the keys in a keyring, the one in use first.
     List(KeyringFile),
     /// First step of a rotation by hand: add a new key, which is accepted but not used yet.
@@ -71,7 +78,9 @@ impl Key {
     pub(super) fn execute(self) -> Result<(), Failure> {
         match self {
             Key::Rotate(rotate) => rotate.execute(),
-            Key::Public(KeyringFile { file }) => print(&read_keyring(&file)?.reader_text()),
+            Key::Generate { file: None } => print(&Keyring::generate()),
+            Key::Generate { file: Some(file) } => generate(&file),
+            Key::Reader(KeyringFile { file }) => print(&read_keyring(&file)?.reader_text()),
             Key::List(KeyringFile { file }) => {
                 let keyring = read_keyring(&file)?;
                 let kind = if keyring.is_full() { "full" } else { "reader" };
@@ -86,7 +95,7 @@ impl Key {
             Key::Add(KeyringFile { file }) => {
                 let Edited { key, left, .. } = rewrite(&file, Keyring::append)?;
                 let then = format!(
-                    "When all nodes have it: prismesh key promote {key} {}",
+                    "When all nodes have it: `prismesh key promote {key} {}`",
                     file.display()
                 );
                 report(
@@ -109,7 +118,7 @@ impl Key {
                 // The previous first key is second now, unless the promoted key was first already.
                 let then = left.get(1).map_or_else(String::new, |old| {
                     format!(
-                        "When all nodes have it: prismesh key remove {old} {}",
+                        "When all nodes have it: `prismesh key remove {old} {}`",
                         file.display()
                     )
                 });
@@ -138,6 +147,24 @@ impl Key {
             }
         }
     }
+}
+
+fn generate(path: &Path) -> Result<(), Failure> {
+    let (name, text) = (path.display(), Keyring::generate());
+    // The directory gets the usual permissions, because the agent may run as another user. Only the
+    // keyring itself is secret.
+    match Place::of(path, Some(0o777)).and_then(|place| place.create(text.as_bytes(), None)) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(anyhow!(
+            "{name} exists and was not changed; to change its keys: prismesh key add {name}"
+        )),
+        created => created.with_context(|| format!("cannot write {name}")),
+    }?;
+    Text::from(format!(
+        "{name} holds a new full keyring, for the control-plane nodes. Make the reader keyring for the \
+         workers with `(umask 077; prismesh key reader {name} > reader-keyring)`. Keep both secret.\n\n\
+         Install each with `install -m 0640 -g prismesh FILE /etc/prismesh/keyring`."
+    ))
+    .print()
 }
 
 impl Readiness {
@@ -242,22 +269,16 @@ pub(super) fn not_ready(
 /// Prints what was done to a keyring, its keys and the next steps.
 fn report(path: &Path, done: &str, left: &[KeyId], then: &str) -> Result<(), Failure> {
     let keys = crate::log::list(left);
-    let then = if then.is_empty() {
-        String::new()
-    } else {
-        format!("{then}\n")
-    };
-    print(&format!(
+    Text::from(format!(
         "{} {done}.\n\
-         Its keys, the one in use first: {keys}\n\
-         \n\
-         Next: copy the full keyring to all control-plane nodes, and the output of\n\
-         `prismesh key public` to all other nodes. A running agent loads its keyring\n\
-         within 5 s, or at once on SIGHUP. Include the nodes that are off: no check\n\
-         covers them, and they would return isolated.\n\
+         Its keys, the one in use first: {keys}\n\n\
+         Next: copy the full keyring to all control-plane nodes, and the output of `prismesh key reader` \
+         to all other nodes. A running agent loads its keyring within 5 s, or at once on SIGHUP. Include \
+         the nodes that are off: no check covers them, and they would return isolated.\n\
          {then}",
         path.display()
     ))
+    .print()
 }
 
 pub(super) fn read_keyring(path: &Path) -> anyhow::Result<Keyring> {

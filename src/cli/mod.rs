@@ -21,7 +21,6 @@ mod enable;
 pub(crate) mod explain;
 mod forget;
 mod key;
-mod keygen;
 mod kubeconfig;
 mod logging;
 mod manifest;
@@ -106,9 +105,7 @@ enum CliCommand {
     Undrain(drain::Target),
     /// Make all nodes forget a control-plane node that is gone for good.
     Forget(forget::Forget),
-    /// Make a new full keyring for gossip.
-    Keygen(keygen::Keygen),
-    /// Rotate the keys of gossip, or print the reader keyring.
+    /// Make, show and rotate the keys of gossip.
     #[command(subcommand)]
     Key(key::Key),
     /// Keep the keyring and the seeds of an enabled node current. The package runs this command.
@@ -173,7 +170,6 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Drain(drain) => drain.execute(),
         CliCommand::Undrain(target) => target.undrain(),
         CliCommand::Forget(forget) => forget.execute(),
-        CliCommand::Keygen(keygen) => keygen.execute(),
         CliCommand::Key(key) => key.execute(),
         CliCommand::Config(ConfigCommand::Check(settings)) => config_check::check(*settings),
         CliCommand::Completions(completions) => completions.execute(),

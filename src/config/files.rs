@@ -150,7 +150,7 @@ impl Files<'_> {
                 Setting::Keyring,
                 path,
                 "is empty",
-                "copy the cluster's keyring, or make a key with `prismesh keygen`",
+                "copy the cluster's keyring, or make a key with `prismesh key generate`",
             ));
         }
         Ok(())

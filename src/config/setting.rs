@@ -144,7 +144,7 @@ settings! {
         /// A node to join the cluster through. Name two or three control-plane nodes, the same on
         /// every node.
         Seeds = list("seeds", "seed", "HOST:PORT").reloadable();
-        /// The keys that protect gossip, mode 0600, made by `prismesh keygen`. Required unless
+        /// The keys that protect gossip, mode 0600, made by `prismesh key generate`. Required unless
         /// gossip is off.
         Keyring = one("keyring", "FILE").reloadable();
         /// Be a core member of gossip without an apiserver. For clusters whose control-plane nodes

@@ -177,7 +177,7 @@ fn gossip(given: &Layer) -> Result<Option<GossipConfig>, ConfigError> {
     })?;
     let Some(addr) = listen else { return Ok(None) };
     let keyring = keyring.ok_or_else(|| {
-        let fix = "copy the cluster's keyring, or make the first one with `prismesh keygen FILE`, and \
+        let fix = "copy the cluster's keyring, or make the first one with `prismesh key generate FILE`, and \
                    give --keyring FILE (PRISMESH_KEYRING, keyring: in the file), \
                    or turn gossip off with --gossip-listen off";
         ConfigError::new(Setting::Keyring, "not set, and gossip needs its keys", fix)

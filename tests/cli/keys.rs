@@ -1,4 +1,4 @@
-//! Keyrings: `keygen` and `key`.
+//! Keyrings: `prismesh key`.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -23,9 +23,9 @@ fn a_new_keyring_is_private_and_never_overwrites_a_file() {
     let dir = Directory::new();
     assert_eq!(mode(&dir.path("k")), 0o600);
     let before = fs::read(dir.path("k")).unwrap();
-    assert!(error_line(&dir.run("keygen k"), 1).contains("exists and was not changed"));
+    assert!(error_line(&dir.run("key generate k"), 1).contains("exists and was not changed"));
     assert_eq!(fs::read(dir.path("k")).unwrap(), before);
-    let printed = Keyring::parse(&dir.run("keygen").stdout).unwrap();
+    let printed = Keyring::parse(&dir.run("key generate").stdout).unwrap();
     assert!(printed.is_full());
     assert_ne!(
         printed.key_ids(),
@@ -37,12 +37,12 @@ fn a_new_keyring_is_private_and_never_overwrites_a_file() {
 fn key_public_prints_the_reader_keyring() {
     let dir = Directory::new();
     let full = Keyring::parse(&fs::read(dir.path("k")).unwrap()).unwrap();
-    let printed = out(&dir.run("key public k"));
+    let printed = out(&dir.run("key reader k"));
     let reader = Keyring::parse(printed.as_bytes()).unwrap();
     assert!(full.is_full() && !reader.is_full());
     assert_eq!(reader.key_ids(), full.key_ids());
     dir.write("reader", &printed);
-    assert_eq!(out(&dir.run("key public reader")), printed);
+    assert_eq!(out(&dir.run("key reader reader")), printed);
     let ids = out(&dir.run("key list k"));
     assert!(
         ids.len() == "01234567 full\n".len() && ids.ends_with(" full\n"),
@@ -52,9 +52,9 @@ fn key_public_prints_the_reader_keyring() {
         out(&dir.run("key list reader")),
         ids.replace("full", "reader")
     );
-    assert!(error_line(&dir.run("key public none"), 1).contains("cannot read none"));
+    assert!(error_line(&dir.run("key reader none"), 1).contains("cannot read none"));
     assert!(
-        error_line(&dir.run("key public ca.pem"), 1).contains("ca.pem is not a keyring: line 1: ")
+        error_line(&dir.run("key reader ca.pem"), 1).contains("ca.pem is not a keyring: line 1: ")
     );
     assert!(
         error_line(&dir.run("key add reader"), 1)

@@ -27,8 +27,8 @@ impl Directory {
         let made = rcgen::generate_simple_self_signed(["kubernetes".to_owned()]).unwrap();
         dir.write("ca.pem", &made.cert.pem());
         dir.write("key.pem", &made.signing_key.serialize_pem());
-        assert!(dir.run("keygen k").status.success());
-        dir.write("r", &out(&dir.run("key public k")));
+        assert!(dir.run("key generate k").status.success());
+        dir.write("r", &out(&dir.run("key reader k")));
         fs::set_permissions(dir.path("r"), fs::Permissions::from_mode(0o600)).unwrap();
         dir
     }

@@ -269,8 +269,8 @@ create_halves() {
     create_cluster "$(seq -f worker-%g "$1")"
     step "The kubelets of $even are pointed at prismesh"
     install_programs "$control_planes $even"
-    ./prismesh keygen >keyring.cp
-    ./prismesh key public keyring.cp >keyring.worker
+    ./prismesh key generate >keyring.cp
+    ./prismesh key reader keyring.cp >keyring.worker
     each "$control_planes $even" start_agent
     each "$even" point_kubelet
 }

@@ -121,7 +121,7 @@ fn another_process_with_the_admin_port_and_its_own_files_is_no_input() -> Result
         expect(&agent, &["point", &path], true, "now uses")?;
         // A path through that process means a file of that process.
         let key = format!("/proc/{}/root/var/log/key", other.process.pid());
-        ensure!(run_prismesh(&["keygen", &key])?.0);
+        ensure!(run_prismesh(&["key", "generate", &key])?.0);
         ensure!(Path::new(&key).exists() && !Path::new("/var/log/key").exists());
         Ok(())
     })

@@ -238,8 +238,8 @@ async fn no_command_follows_a_link_of_another_user() -> Result<()> {
     }
     for args in [
         &["key", "add", &format!("{up}/keyring")][..],
-        &["key", "public", &format!("{up}/keyring")],
-        &["keygen", &format!("{up}/new/keyring")],
+        &["key", "reader", &format!("{up}/keyring")],
+        &["key", "generate", &format!("{up}/new/keyring")],
     ] {
         let (succeeded, text) = run_prismesh(args)?;
         ensure!(

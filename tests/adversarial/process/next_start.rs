@@ -35,7 +35,7 @@ impl Setup {
         let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11);
         let control_plane = control_plane.start_ready(&[11]).await?;
         fs::copy(env.ca.cert_file(), env.path("trusted.crt"))?;
-        let reader = run_prismesh(&["key", "public", &env.keyring().to_string_lossy()])?.1;
+        let reader = run_prismesh(&["key", "reader", &env.keyring().to_string_lossy()])?.1;
         set_mode(&env.write("reader", reader)?, 0o600)?;
         let config = format!("cluster: {}\n{}", lab::agent::CLUSTER, settings(&env)?);
         let worker = env.agent().node("worker", WORKER).seed(CONTROL_PLANE);

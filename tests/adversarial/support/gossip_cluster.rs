@@ -67,7 +67,7 @@ impl GossipCluster {
     pub(crate) fn keyrings(&self) -> Result<[PathBuf; 3]> {
         let env = &self.env;
         let (full, reader, other) = (env.keyring(), env.path("reader"), env.path("other"));
-        let (_, public) = run_prismesh(&["key", "public", &full.display().to_string()])?;
+        let (_, public) = run_prismesh(&["key", "reader", &full.display().to_string()])?;
         std::fs::write(&reader, public)?;
         env.create_keyring_at(&other)?;
         Ok([full, reader, other])

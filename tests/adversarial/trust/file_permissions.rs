@@ -51,7 +51,7 @@ impl SharedDir {
 
     fn create_keyring(&self, name: &str, access: Access) -> Result<PathBuf> {
         let path = self.path(name);
-        keygen(&path)?;
+        generate_keyring(&path)?;
         set_access(&path, access)?;
         Ok(path)
     }
@@ -92,8 +92,13 @@ impl SharedDir {
     }
 }
 
-fn keygen(file: &Path) -> Result<()> {
-    output(command(lab::programs::prismesh()?).arg("keygen").arg(file)).map(drop)
+fn generate_keyring(file: &Path) -> Result<()> {
+    output(
+        command(lab::programs::prismesh()?)
+            .args(["key", "generate"])
+            .arg(file),
+    )
+    .map(drop)
 }
 
 fn set_access(path: &Path, (owner, group, mode): Access) -> Result<()> {
@@ -245,7 +250,7 @@ fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<(
     for (mode, expected) in [(0o440, true), (0o640, true), (0o400, false), (0o644, false)] {
         let keyring = version.join("keyring");
         let _ = fs::remove_file(&keyring);
-        keygen(&keyring)?;
+        generate_keyring(&keyring)?;
         set_access(&keyring, (ROOT, USER, mode))?;
         set_access(&version, (ROOT, USER, 0o2755))?;
         set_access(&mount, (ROOT, USER, 0o3777))?;
@@ -439,10 +444,10 @@ async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Resul
 /// With `umask 077` for the file and `umask 022` for the directory.
 #[test]
 #[cfg_attr(not(has_root), ignore = "needs root")]
-fn keygen_creates_a_private_file_in_a_directory_that_all_can_enter() -> Result<()> {
+fn a_new_keyring_is_private_in_a_directory_that_all_can_enter() -> Result<()> {
     let shared = SharedDir::create()?;
     let path = shared.path("etc/prismesh/keyring");
-    let output = shared.run_as(ROOT, &["keygen", &path.display().to_string()])?;
+    let output = shared.run_as(ROOT, &["key", "generate", &path.display().to_string()])?;
     ensure!(output.status.success(), "{output:?}");
     let directory = access(&shared.path("etc/prismesh"))?;
     ensure!(

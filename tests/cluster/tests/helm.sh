@@ -32,7 +32,7 @@ privileges() {
         fails prints serviceaccount on $node cat "$agent/mounts"
     done
     agent=/proc/$(process_of worker-1 run)
-    on worker-1 "cd $agent/root/etc/prismesh; diff <(grep -v '^#' keyring) <(prismesh key public keyring | grep -v '^#')"
+    on worker-1 "cd $agent/root/etc/prismesh; diff <(grep -v '^#' keyring) <(prismesh key reader keyring | grep -v '^#')"
     may worker get secret/prismesh
     fails may worker update secret/prismesh
     fails may worker get secret/prismesh-sealing-key

@@ -72,7 +72,7 @@ impl Lab {
     pub fn create_keyring_at(&self, file: &Path) -> Result<()> {
         crate::process::output(
             crate::process::command(&self.prismesh)
-                .arg("keygen")
+                .args(["key", "generate"])
                 .arg(file),
         )
         .map(drop)

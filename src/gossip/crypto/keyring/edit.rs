@@ -27,7 +27,7 @@ pub enum EditError {
     /// A key was to be added to a reader keyring, which cannot hold its secret.
     #[error(
         "a reader keyring takes no new key; add the key to the full keyring with `prismesh key add`, and replace this file by what \
-         `prismesh key public` then prints"
+         `prismesh key reader` then prints"
     )]
     ReaderAppend,
     /// The file has [`MAX_KEYS`] already.
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!(refused, EditError::ReaderAppend);
         assert!(
             refused.to_string().contains("`prismesh key add`")
-                && refused.to_string().contains("`prismesh key public`")
+                && refused.to_string().contains("`prismesh key reader`")
         );
     }
 

@@ -115,8 +115,8 @@ impl KeyKind {
     /// The command that writes such lines.
     const fn command(self) -> &'static str {
         match self {
-            KeyKind::Full => "prismesh keygen",
-            KeyKind::Reader => "prismesh key public",
+            KeyKind::Full => "prismesh key generate",
+            KeyKind::Reader => "prismesh key reader",
         }
     }
 
@@ -126,7 +126,7 @@ impl KeyKind {
             KeyKind::Full => {
                 "# prismesh full keyring, one key a line: the first seals and signs, any opens and verifies.\n\
                  # Keep it secret and on core members only: its holder can sign for every control plane.\n\
-                 # All other nodes need what `prismesh key public` prints.\n"
+                 # All other nodes need what `prismesh key reader` prints.\n"
             }
             KeyKind::Reader => {
                 "# prismesh reader keyring, one key a line: the first seals, any opens and verifies.\n\
@@ -423,11 +423,11 @@ pub struct KeyringError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringProblem {
     /// Not UTF-8.
-    #[error("not text; a keyring has one key a line, as `prismesh keygen` writes it")]
+    #[error("not text; a keyring has one key a line, as `prismesh key generate` writes it")]
     NotText,
     /// No known prefix, or no base64 after it.
     #[error(
-        "not a key; expected `{}` or `{}` and base64, as `prismesh keygen` and `prismesh key public` write them",
+        "not a key; expected `{}` or `{}` and base64, as `prismesh key generate` and `prismesh key reader` write them",
         KeyKind::Full.prefix(),
         KeyKind::Reader.prefix()
     )]
@@ -441,12 +441,12 @@ pub enum KeyringProblem {
         bytes: usize,
     },
     /// The secret is one byte repeated.
-    #[error("a key that anyone can guess; make a new keyring with `prismesh keygen`")]
+    #[error("a key that anyone can guess; make a new keyring with `prismesh key generate`")]
     Weak,
     /// The second half of a reader key is no point of the curve, or one for which signatures can be
     /// forged.
     #[error(
-        "a reader key whose last 32 bytes are not a safe Ed25519 verifying key; copy what `prismesh key public` printed"
+        "a reader key whose last 32 bytes are not a safe Ed25519 verifying key; copy what `prismesh key reader` printed"
     )]
     VerifyingKey,
     /// A key of another kind than the keys before it.
@@ -471,7 +471,7 @@ pub enum KeyringProblem {
     #[error("more than {MAX_KEYS} keys; remove old ones with `prismesh key remove`")]
     TooMany,
     /// No key at all.
-    #[error("no key in this file; make a keyring with `prismesh keygen`")]
+    #[error("no key in this file; make a keyring with `prismesh key generate`")]
     Empty,
 }
 

@@ -270,7 +270,7 @@ fn a_weak_or_malformed_verifying_key_is_refused() {
 #[test]
 fn every_error_says_what_would_be_right() {
     let problems = [
-        (KeyringProblem::NotText, "prismesh keygen"),
+        (KeyringProblem::NotText, "prismesh key generate"),
         (
             KeyringProblem::NotAKey,
             "expected `prismesh-full-1:` or `prismesh-reader-1:`",
@@ -280,17 +280,17 @@ fn every_error_says_what_would_be_right() {
                 kind: KeyKind::Full,
                 bytes: 5,
             },
-            "full key of 5 bytes; expected 32 bytes in base64, as `prismesh keygen`",
+            "full key of 5 bytes; expected 32 bytes in base64, as `prismesh key generate`",
         ),
         (
             KeyringProblem::Length {
                 kind: KeyKind::Reader,
                 bytes: 5,
             },
-            "expected 64 bytes in base64, as `prismesh key public`",
+            "expected 64 bytes in base64, as `prismesh key reader`",
         ),
-        (KeyringProblem::Weak, "prismesh keygen"),
-        (KeyringProblem::VerifyingKey, "prismesh key public"),
+        (KeyringProblem::Weak, "prismesh key generate"),
+        (KeyringProblem::VerifyingKey, "prismesh key reader"),
         (
             KeyringProblem::Mixed {
                 found: KeyKind::Reader,
@@ -300,7 +300,7 @@ fn every_error_says_what_would_be_right() {
         ),
         (KeyringProblem::Twice(1), "line 1; remove one"),
         (KeyringProblem::TooMany, "more than 8 keys; remove old ones"),
-        (KeyringProblem::Empty, "prismesh keygen"),
+        (KeyringProblem::Empty, "prismesh key generate"),
     ];
     for (problem, part) in problems {
         let text = at(4, problem).to_string();
