@@ -1,4 +1,4 @@
-# An example of /etc/prismesh/config.yaml. `man prismesh-run` describes all settings.
+# An example of /etc/prismesh/config.yaml. `man 5 prismesh-config` describes all settings.
 
 # Any name; the same on every node.
 cluster: prod

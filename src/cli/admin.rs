@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
 use super::output::{Failure, print_error};
-use super::user::agent_users;
+use super::user::{NOT_ENABLED, Setup, agent_users};
 use crate::admin::Status;
 use crate::config::{Config, Layer, Origin, Setting, Sources};
 use crate::world::address::dialable;
@@ -84,7 +84,18 @@ impl StatusOptions {
             checks_owner: false,
             ..self.agent.client()
         };
-        runtime()?.block_on(client.status())
+        runtime()?.block_on(async {
+            match client.status().await {
+                Err(Failure::Runtime(error))
+                    if error.is::<NoAgent>()
+                        && self.agent.admin.is_none()
+                        && Setup::of(&client.sources).await == Setup::Missing =>
+                {
+                    Err(anyhow!("{error}, and {NOT_ENABLED}").into())
+                }
+                answer => answer,
+            }
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::admin::{AdminClient, runtime};
-use super::output::{Failure, print, printable};
+use super::output::{Failure, print, printable, to_json};
 use super::settings::Settings;
 use super::{doctor, kubeconfig};
 use crate::config::{Setting, Sources};
@@ -46,7 +46,7 @@ impl Bundle {
             .block_on(real::Files.write(&self.output, text.as_bytes()))
             .with_context(|| format!("cannot write {path}"))?;
         print(&format!(
-            "Wrote {path}. It has names and addresses of your nodes, and no keys.\nRead it before you publish it.\n"
+            "Wrote {path}. Read it before you publish it.\nIt has names and addresses of your nodes, and no keys.\n"
         ))
     }
 }
@@ -61,10 +61,8 @@ async fn collect(sources: Sources) -> String {
             "version",
             Ok(format!("prismesh {}\n{machine}", env!("CARGO_PKG_VERSION"))),
         ),
-        (
-            "doctor",
-            Ok(doctor::examine(&sources, false).await.to_string()),
-        ),
+        // JSON has each message on one line, so that `redacted` removes all of a secret.
+        ("doctor", to_json(&doctor::examine(&sources, false).await)),
         (
             "configuration",
             sources
@@ -73,7 +71,12 @@ async fn collect(sources: Sources) -> String {
                 .map(|(settings, _)| settings.to_yaml())
                 .map_err(Failure::from),
         ),
-        ("kubeconfig", kubeconfig::show(&agent, Vec::new()).await),
+        (
+            "kubeconfig",
+            kubeconfig::show(&agent, Vec::new())
+                .await
+                .and_then(|files| to_json(&files)),
+        ),
         (
             "status",
             agent

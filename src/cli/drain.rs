@@ -12,7 +12,7 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::admin::runtime;
-use super::output::{Failure, print};
+use super::output::{Failure, Text, print};
 use super::signing::{Signer, SigningOptions};
 use crate::admin::Status;
 use crate::admin::status::{DrainStatus, UpstreamStatus};
@@ -27,16 +27,16 @@ use crate::world::{WallClock as _, real};
 const COUNT_DELAY: Duration = Duration::from_secs(4);
 const COUNT_DELAY_PER_NODE: Duration = Duration::from_millis(1);
 
-const NOT_MOVED: &str = "Not moved: clients that do not use prismesh, such as those of the load balancer and of the Service\n\
-    `kubernetes`, and the node's own kubelet, scheduler and controller manager; connections that prismesh\n\
-    forwards to the load balancer; connections without HTTP/2, such as `kubectl exec`.\n";
+const NOT_MOVED: &str = "Not moved: clients that do not use prismesh, such as those of the load balancer and of the Service \
+    `kubernetes`, and the node's own kubelet, scheduler and controller manager; connections that prismesh \
+    forwards to the load balancer; connections without HTTP/2, such as `kubectl exec`.";
 
 #[derive(Debug, Args)]
 pub(super) struct Drain {
     #[command(flatten)]
     target: Target,
 
-    /// When the drain ends by itself, such as 90s, 30m or 2h
+    /// When the drain ends by itself, such as 90s, 30m or 1h30m
     #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = seconds)]
     seconds: u32,
 
@@ -85,11 +85,12 @@ impl Drain {
             self.target
                 .send(&context, drain, context.signer.keyring.primary().id())
                 .await?;
-            print(&format!(
+            Text::from(format!(
                 "{name} is drained for {} s, or until `prismesh undrain {name}`.\n{NOT_MOVED}",
                 self.seconds,
                 name = context.name
-            ))?;
+            ))
+            .print()?;
             self.wait(&context).await
         })
     }
@@ -118,9 +119,7 @@ impl Drain {
                 last_line = line;
             }
         }
-        print(
-            "Stopped waiting. The drain goes on, and `prismesh status` shows the connections that are left.\n",
-        )
+        print("Stopped waiting. The drain goes on: see `prismesh status`.\n")
     }
 }
 
@@ -136,9 +135,7 @@ impl Target {
             };
             self.send(&context, wire::Drain { seconds: 0, ..last }, key)
                 .await?;
-            print(&format!(
-                "{name} is no longer drained, and gets new connections again.\n"
-            ))
+            print(&format!("{name} is no longer drained.\n"))
         })
     }
 
@@ -241,17 +238,17 @@ fn check_drain(status: &Status, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Parses a number with the unit `s`, `m` or `h`.
+/// Parses one or more numbers, each with the unit `s`, `m` or `h`.
 fn seconds(text: &str) -> Result<u32, &'static str> {
-    [('s', 1), ('m', 60), ('h', 3_600)]
-        .into_iter()
-        .find_map(|(unit, factor)| {
-            text.strip_suffix(unit)?
-                .parse::<u32>()
-                .ok()?
-                .checked_mul(factor)
-        })
-        .ok_or("write a whole number and one of the units s, m and h, such as 30m")
+    let add = |sum: u32, part: &str| {
+        let units = [('s', 1), ('m', 60), ('h', 3_600)];
+        let (_, factor) = units.into_iter().find(|(unit, _)| part.ends_with(*unit))?;
+        let number: u32 = part[..part.len() - 1].parse().ok()?;
+        sum.checked_add(number.checked_mul(factor)?)
+    };
+    (text.split_inclusive(['s', 'm', 'h']).try_fold(0, add))
+        .filter(|_| !text.is_empty())
+        .ok_or("write whole numbers with the units h, m and s, such as 1h30m")
 }
 
 #[cfg(test)]
@@ -361,10 +358,21 @@ mod tests {
     #[test]
     fn a_duration_needs_a_unit_and_must_not_overflow() {
         assert_eq!(
-            ["0s", "90s", "30m", "2h"].map(seconds),
-            [0, 90, 1_800, 7_200].map(Ok)
+            ["0s", "90s", "30m", "2h", "1h30m"].map(seconds),
+            [0, 90, 1_800, 7_200, 5_400].map(Ok)
         );
-        for text in ["", "5", "h", "-1s", "1.5h", "1d", "4294967295m"] {
+        for text in [
+            "",
+            "5",
+            "h",
+            "-1s",
+            "1.5h",
+            "1d",
+            "4294967295m",
+            "1h30",
+            "4294967295s1s",
+            "1hm",
+        ] {
             assert!(seconds(text).is_err(), "{text}");
         }
     }

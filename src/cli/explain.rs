@@ -1,13 +1,10 @@
 //! `prismesh explain`: the state and rank of each endpoint, with the evidence for it.
 
-use std::fmt::Write as _;
-
 use clap::Args;
 
 use super::admin::{StatusOptions, parse};
-use super::output::{Failure, print, printable};
-use super::status::{no_endpoint, sources};
-use super::table::milliseconds;
+use super::output::{Failure, Text, Tone, print_json};
+use super::status::{named, no_endpoint, sources, state};
 use crate::admin::Status;
 
 #[derive(Debug, Args)]
@@ -20,9 +17,9 @@ impl Explain {
     pub(super) fn execute(self) -> Result<(), Failure> {
         let answer = self.options.status()?;
         if self.options.json {
-            return print(&format!("{:#}\n", answer.json["upstreams"]));
+            return print_json(&answer.json["upstreams"]);
         }
-        print(&text(&answer.parsed))
+        text(&answer.parsed).print()
     }
 }
 
@@ -32,35 +29,27 @@ impl Explain {
 ///
 /// The body is not a status.
 pub fn explanation(status: &[u8]) -> anyhow::Result<String> {
-    Ok(text(&parse(status)?.parsed))
+    Ok(text(&parse(status)?.parsed).to_string())
 }
 
-fn text(status: &Status) -> String {
-    let mut text = String::new();
+fn text(status: &Status) -> Text {
+    let mut text = Text::default();
     if status.upstreams.is_empty() {
-        text.push_str(no_endpoint(status));
+        text = no_endpoint(status).into();
     }
     for (rank, upstream) in (1..).zip(&status.upstreams) {
+        let name = named(Some(status), upstream.endpoint.addr());
         let best = if upstream.best { ", best" } else { "" };
-        let _ = writeln!(
-            text,
-            "{rank}. {}  {}{best}",
-            upstream.endpoint,
-            upstream.state.as_str()
-        );
-        let _ = writeln!(
-            text,
-            "     known from {}, round trip {}",
-            sources(upstream, ", "),
-            milliseconds(upstream.rtt_ms)
-        );
-        for reason in &upstream.reasons {
-            let _ = writeln!(text, "   - {}", printable(reason));
+        text.item(format!("{rank}. "), 3, &name);
+        text.line(["   ".into(), state(upstream.state), best.into()]);
+        let known = format!("known from {}", sources(upstream));
+        for reason in upstream.reasons.iter().chain([&known]) {
+            text.item("   -", 5, reason);
         }
     }
     // A note may explain why a configured endpoint is missing above.
     for note in &status.notes {
-        let _ = writeln!(text, "Note: {}", printable(note));
+        text.item(Tone::Warning.paint("note"), 5, note);
     }
     text
 }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 
 use super::admin::runtime;
-use super::output::{Failure, print};
+use super::output::{Failure, Text};
 use super::signing::{Signer, SigningOptions};
 use crate::admin::{PeerStatus, Status};
 use crate::engine::NodeId;
@@ -45,11 +45,12 @@ impl Forget {
                 .client()
                 .post("forget", &signed.bytes)
                 .await?;
-            print(&format!(
-                "{name} is removed. Every other node drops its endpoints within seconds, unless\n\
-                 another control-plane node announces them too. A node that is away does so when\n\
-                 it returns. If prismesh is started again on {name}, it joins again.\n"
+            Text::from(format!(
+                "{name} is removed. Every other node drops its endpoints within seconds, unless \
+                 another control-plane node announces them too. A node that is away does so when \
+                 it returns. If prismesh is started again on {name}, it joins again."
             ))
+            .print()
         })
     }
 }

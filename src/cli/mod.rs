@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 
 mod admin;
 mod bundle;
@@ -23,6 +23,7 @@ mod forget;
 mod key;
 mod kubeconfig;
 mod logging;
+mod man;
 mod manifest;
 mod output;
 mod peers;
@@ -43,7 +44,7 @@ use output::Failure;
 #[command(
     name = "prismesh",
     version,
-    max_term_width = 110,
+    max_term_width = output::WIDTH,
     after_help = "Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration.\n\n\
                   The packages install guides in /usr/share/doc/prismesh/docs/guides."
 )]
@@ -67,14 +68,14 @@ enum CliCommand {
     Run(Box<run::Run>),
     /// Show this node's agent and the endpoints that it knows, best first.
     ///
-    /// `*` marks the endpoints that get new connections first. CONNECTIONS counts the connections
+    /// `*` marks the endpoints that get new connections first. CONNS counts the connections
     /// from this node, CLUSTER those from all nodes. Exits with 1 if no endpoint can take
     /// connections.
     Status(status::Status),
     /// Show the other nodes.
     ///
     /// The agent of a control-plane node knows all nodes. That of a worker knows the control-plane
-    /// nodes only, and asks one of them for the others if --all is given.
+    /// nodes only.
     Peers(peers::Peers),
     /// Show why each endpoint has its state and rank.
     Explain(explain::Explain),
@@ -164,9 +165,7 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Redirect(redirect) => redirect.execute(),
         CliCommand::Manifest(manifest) => manifest.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),
-        CliCommand::Man { directory } => {
-            Ok(clap_mangen::generate_to(Cli::command(), directory).map_err(anyhow::Error::from)?)
-        }
+        CliCommand::Man { directory } => Ok(man::write(&directory)?),
         CliCommand::Drain(drain) => drain.execute(),
         CliCommand::Undrain(target) => target.undrain(),
         CliCommand::Forget(forget) => forget.execute(),

@@ -176,6 +176,15 @@ pub(super) fn print(text: &str) -> Result<(), Failure> {
     ))
 }
 
+/// What `--json` prints.
+pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
+    print(&(to_json(value)? + "\n"))
+}
+
+pub(super) fn to_json(value: &impl serde::Serialize) -> Result<String, Failure> {
+    Ok(serde_json::to_string_pretty(value).map_err(anyhow::Error::from)?)
+}
+
 pub(super) fn print_raw(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -187,7 +196,8 @@ pub(super) fn print_raw(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Prints a line to standard error, which may be closed.
+/// Prints a line to standard error, which may be closed. The line is not wrapped, because a journal
+/// takes each line for one message.
 pub(super) fn print_error(line: &str) {
     let _ = writeln!(io::stderr().lock(), "prismesh: {}", printable(line));
 }

@@ -1,20 +1,15 @@
 //! `prismesh peers`: the other nodes.
 
-use anyhow::anyhow;
 use clap::Args;
 
 use super::admin::StatusOptions;
-use super::output::{Failure, print};
-use super::table::{NONE, duration, milliseconds, optional, table};
+use super::output::{Failure, Span, Text, Tone, print_json};
+use super::table::{NONE, duration, optional, table};
 use crate::admin::{PeerStatus, Status};
 use crate::engine::event::{AgentState, ApiserverState, Role};
 
 #[derive(Debug, Args)]
 pub(super) struct Peers {
-    /// Fail on a worker, which knows only the control-plane nodes
-    #[arg(long)]
-    all: bool,
-
     #[command(flatten)]
     options: StatusOptions,
 }
@@ -22,88 +17,62 @@ pub(super) struct Peers {
 impl Peers {
     pub(super) fn execute(self) -> Result<(), Failure> {
         let answer = self.options.status()?;
-        let (json, status) = (&answer.json["peers"], &answer.parsed);
-        if self.all && status.gossip.is_some() && !status.core {
-            return Err(anyhow!(
-                "a worker does not know all nodes; run this on a control-plane node"
-            )
-            .into());
+        if self.options.json {
+            return print_json(&answer.json["peers"]);
         }
-        print(&if self.options.json {
-            format!("{json:#}\n")
-        } else {
-            text(status) + &more_nodes(status)
-        })
+        text(&answer.parsed).print()
     }
 }
 
-/// A hint that the agent of a worker does not know all nodes.
-fn more_nodes(status: &Status) -> String {
-    let known = 1 + status.peers.len() as u64;
-    if status.core || u64::from(status.cluster_size) <= known {
-        return String::new();
-    }
-    format!(
-        "The cluster has about {} nodes. Run this on a control-plane node to see all.\n",
-        status.cluster_size
-    )
-}
-
-fn text(status: &Status) -> String {
-    if status.peers.is_empty() {
-        let text = if status.gossip.is_some() {
-            "No other node has answered.\n"
-        } else {
-            "Gossip is off.\n"
-        };
-        return text.to_owned();
-    }
+fn text(status: &Status) -> Text {
     let rows: Vec<_> = status.peers.iter().map(row).collect();
-    table(
-        [
-            "NAME",
-            "ROLE",
-            "ADDRESS",
-            "STATE",
-            "VERSION",
-            "KEYS",
-            "RTT",
-            "HEARD",
-            "CONNECTIONS",
-        ],
-        &rows,
-    )
-    .to_string()
+    let heading = [
+        "NAME", "ROLE", "ADDRESS", "STATE", "VERSION", "KEYS", "CONNS",
+    ];
+    let mut text = match (&rows[..], status.gossip) {
+        ([], Some(_)) => "No other node has answered.".into(),
+        ([], None) => "Gossip is off.".into(),
+        _ => table(heading, &rows),
+    };
+    let size = status.cluster_size;
+    if !status.core && size as usize > 1 + rows.len() {
+        text.paragraph(&format!(
+            "The cluster has about {size} nodes. Run this on a control-plane node to see all."
+        ));
+    }
+    text
 }
 
-fn row(peer: &PeerStatus) -> [String; 9] {
+fn row(peer: &PeerStatus) -> [Span; 7] {
     let keys = if peer.keys.is_empty() {
         NONE.to_owned()
     } else {
         peer.keys.join(",")
     };
+    let full = if peer.full_keyring == Some(true) {
+        " full"
+    } else {
+        ""
+    };
+    let is_core_worker = peer.core && peer.role == Role::Worker;
+    let tone = match (peer.alive, peer.apiserver) {
+        (false, _) | (_, Some(ApiserverState::Down)) => Tone::Bad,
+        (_, None | Some(ApiserverState::Ready)) if peer.agent != AgentState::Leaving => Tone::Good,
+        _ => Tone::Warning,
+    };
     [
-        peer.name.clone(),
-        if peer.core && peer.role == Role::Worker {
+        (&peer.name).into(),
+        if is_core_worker {
             "core"
         } else {
             peer.role.as_str()
         }
-        .to_owned(),
-        peer.address.to_string(),
-        state(peer),
-        optional(peer.version.as_ref()),
-        keys + if peer.full_keyring == Some(true) {
-            " full"
-        } else {
-            ""
-        },
-        milliseconds(peer.rtt_ms),
-        optional(
-            peer.last_heard_s
-                .map(|seconds| format!("{} ago", duration(seconds))),
-        ),
-        optional(peer.connections),
+        .into(),
+        peer.address.into(),
+        tone.paint(state(peer)),
+        optional(peer.version.as_ref()).into(),
+        (keys + full).into(),
+        optional(peer.connections).into(),
     ]
 }
 
@@ -174,22 +143,20 @@ mod tests {
     fn the_table_has_the_documented_columns() {
         let worker = PeerStatus {
             version: Some("0.1.0".to_owned()),
-            keys: vec!["0a1b2c3d".to_owned(), "4e5f6a7b".to_owned()],
+            keys: vec!["0a1b2c3d".to_owned()],
             full_keyring: Some(true),
             connections: Some(4),
-            last_heard_s: Some(3.2),
             ..testing::peer("w", Role::Worker)
         };
         let core = PeerStatus {
-            rtt_ms: Some(0.5),
             apiserver: Some(ApiserverState::Ready),
             ..testing::peer("cp", Role::ControlPlane)
         };
         assert_eq!(
-            text(&testing::status(vec![core, worker])),
-            "NAME  ROLE           ADDRESS        STATE  VERSION  KEYS                    RTT      HEARD    CONNECTIONS\n\
-             cp    control-plane  10.0.0.1:7447  ready  -        -                       0.50 ms  -        -\n\
-             w     worker         10.0.0.1:7447  live   0.1.0    0a1b2c3d,4e5f6a7b full  -        3 s ago  4\n"
+            text(&testing::status(vec![core, worker])).to_string(),
+            "NAME  ROLE           ADDRESS        STATE  VERSION  KEYS           CONNS\n\
+             cp    control-plane  10.0.0.1:7447  ready  -        -              -\n\
+             w     worker         10.0.0.1:7447  live   0.1.0    0a1b2c3d full  4\n"
         );
     }
 }

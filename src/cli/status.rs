@@ -1,15 +1,16 @@
 //! `prismesh status`: this node and its endpoints, best first.
 
-use std::io::IsTerminal as _;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
 
 use super::admin::StatusOptions;
-use super::output::{Failure, print, print_raw, printable};
-use super::table::{milliseconds, optional, table};
+use super::output::{Failure, Span, Text, Tone, print, print_json, print_raw, takes_escapes};
+use super::table::{duration, milliseconds, optional, table};
 use crate::admin;
+use crate::admin::status::{RedirectState, UpstreamStatus};
 use crate::engine::Source;
 use crate::engine::event::HealthState;
 use crate::log::list;
@@ -30,11 +31,11 @@ impl Status {
             return self.watch();
         }
         let answer = self.options.status()?;
-        let printed = print(&if self.options.json {
-            format!("{:#}\n", answer.json)
+        let printed = if self.options.json {
+            print_json(&answer.json)
         } else {
-            text(&answer.parsed)
-        });
+            text(&answer.parsed).print()
+        };
         if answer.parsed.can_serve() {
             printed
         } else {
@@ -45,119 +46,130 @@ impl Status {
     /// Continues while the agent does not answer, so that a restart can be watched.
     fn watch(&self) -> Result<(), Failure> {
         const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
-        let can_clear = std::io::stdout().is_terminal()
-            && std::env::var_os("TERM").is_some_and(|name| name != "dumb");
-        let separator = if can_clear { CLEAR_SCREEN } else { "\n" };
+        let separator = if takes_escapes() { CLEAR_SCREEN } else { "\n" };
         loop {
             let answer = self.options.status();
             if !self.options.json && !matches!(answer, Err(Failure::Config(_))) {
                 print_raw(separator)?;
             }
-            print(&match answer {
-                Err(error @ Failure::Config(_)) => return Err(error),
-                Ok(answer) if self.options.json => format!("{}\n", answer.json),
-                Err(error) if self.options.json => {
-                    format!("{}\n", serde_json::json!({"error": error.to_string()}))
-                }
-                Ok(answer) => text(&answer.parsed),
-                Err(error) => format!("{error}\n"),
-            })?;
+            match answer {
+                Err(error @ Failure::Config(_)) => Err(error),
+                Ok(answer) if self.options.json => print(&format!("{}\n", answer.json)),
+                Err(error) if self.options.json => print(&format!(
+                    "{}\n",
+                    serde_json::json!({"error": error.to_string()})
+                )),
+                Ok(answer) => text(&answer.parsed).print(),
+                Err(error) => Text::from(error.to_string()).print(),
+            }?;
             std::thread::sleep(Duration::from_secs(1));
         }
     }
 }
 
-fn text(status: &admin::Status) -> String {
-    let nodes = if status.cluster_size == 1 {
-        "node"
-    } else {
-        "nodes"
-    };
-    let gossip = status
-        .gossip
-        .map_or_else(|| "off".to_owned(), |gossip| gossip.to_string());
-    let mut head = vec![
-        (
-            "node",
-            format!(
-                "{} ({}), prismesh {}",
-                status.node,
-                status.role.as_str(),
-                status.version
-            ),
-        ),
-        (
-            "cluster",
-            format!("{}, {} {nodes}", status.cluster, status.cluster_size),
-        ),
-        ("listen", list(&status.listen)),
-        ("admin", status.admin.to_string()),
-        ("gossip", gossip),
-    ];
-    let redirects = status.redirects.iter().filter(|one| one.note().is_none());
-    head.extend(redirects.map(|redirect| ("redirect", redirect.to_string())));
-    let drains = status.drains.iter().filter(|drain| drain.seconds_left > 0);
-    head.extend(drains.map(|drain| {
-        let (name, seconds, left) = (&drain.name, drain.seconds_left, drain.connections);
-        (
-            "drained",
-            format!("{name}, for another {seconds} s; connections left in the cluster: {left}"),
-        )
-    }));
-    head.extend(status.notes.iter().map(|note| ("note", note.clone())));
-    let head: String = head
-        .iter()
-        .map(|(name, value)| format!("{name:8} {}\n", printable(value)))
-        .collect();
-    if status.upstreams.is_empty() {
-        return format!("{head}\n{}", no_endpoint(status));
+fn text(status: &admin::Status) -> Text {
+    let mut text = Text::default();
+    let mut field = |name: Span, value: String| text.item(name, 9, &value);
+    let (node, role, version) = (&status.node, status.role.as_str(), &status.version);
+    field(
+        "node".into(),
+        format!("{node} ({role}), prismesh {version}"),
+    );
+    let (cluster, size) = (&status.cluster, status.cluster_size);
+    let plural = if size == 1 { "" } else { "s" };
+    field("cluster".into(), format!("{cluster}, {size} node{plural}"));
+    field("listen".into(), list(&status.listen));
+    field("admin".into(), status.admin.to_string());
+    field(
+        "gossip".into(),
+        status
+            .gossip
+            .map_or("off".into(), |gossip| gossip.to_string()),
+    );
+    for redirect in status.redirects.iter().filter(|one| one.note().is_none()) {
+        let tone = match redirect.state {
+            RedirectState::Active | RedirectState::Local => Tone::Good,
+            _ => Tone::Warning,
+        };
+        field(tone.paint("redirect"), redirect.to_string());
     }
-    let rows: Vec<_> = status
-        .upstreams
-        .iter()
-        .map(|upstream| {
-            [
-                if upstream.best { "*" } else { "" }.to_owned(),
-                upstream.endpoint.to_string(),
-                upstream.state.as_str().to_owned(),
-                sources(upstream, ","),
-                milliseconds(upstream.rtt_ms),
-                upstream.connections.to_string(),
-                optional(upstream.cluster_connections),
-                optional(
-                    (upstream.state != HealthState::Ready || upstream.unreachable)
-                        .then_some(&*upstream.reason)
-                        .or(upstream.drained.then_some("drained by an administrator")),
-                ),
-            ]
-        })
-        .collect();
-    format!(
-        "{head}\n{}",
-        table(
-            [
-                "",
-                "ENDPOINT",
-                "STATE",
-                "SOURCE",
-                "RTT",
-                "CONNECTIONS",
-                "CLUSTER",
-                "REASON"
-            ],
-            &rows
-        )
-    )
+    for drain in status.drains.iter().filter(|drain| drain.seconds_left > 0) {
+        let (name, left) = (&drain.name, drain.connections);
+        let time = duration(drain.seconds_left.into());
+        field(
+            Tone::Warning.paint("drained"),
+            format!("{name}, for another {time}; connections left in the cluster: {left}"),
+        );
+    }
+    for note in &status.notes {
+        field(Tone::Warning.paint("note"), note.clone());
+    }
+    text.paragraph("");
+    let row = |upstream: &UpstreamStatus| -> [Span; 7] {
+        let (mark, endpoint) = (if upstream.best { '*' } else { ' ' }, upstream.endpoint);
+        let reason = (upstream.state != HealthState::Ready || upstream.unreachable)
+            .then_some(&*upstream.reason)
+            .or(upstream.drained.then_some("drained by an administrator"));
+        [
+            format!("{mark} {endpoint}").into(),
+            node_of(status, endpoint.addr())
+                .map_or_else(|| format!("({})", sources(upstream)).into(), Span::from),
+            state(upstream.state),
+            milliseconds(upstream.rtt_ms).into(),
+            upstream.connections.into(),
+            optional(upstream.cluster_connections).into(),
+            optional(reason).into(),
+        ]
+    };
+    let rows: Vec<_> = status.upstreams.iter().map(row).collect();
+    let heading = [
+        "  ENDPOINT",
+        "NODE",
+        "STATE",
+        "RTT",
+        "CONNS",
+        "CLUSTER",
+        "REASON",
+    ];
+    text.append(match rows[..] {
+        [] => no_endpoint(status).into(),
+        _ => table(heading, &rows),
+    });
+    text
 }
 
-pub(super) fn sources(upstream: &admin::status::UpstreamStatus, separator: &str) -> String {
-    upstream
-        .sources
+pub(super) fn state(state: HealthState) -> Span {
+    let tone = match state {
+        HealthState::Ready => Tone::Good,
+        HealthState::Down => Tone::Bad,
+        _ => Tone::Warning,
+    };
+    tone.paint(state.as_str())
+}
+
+pub(super) fn sources(upstream: &UpstreamStatus) -> String {
+    list(upstream.sources.iter().map(|source| source.as_str()))
+}
+
+/// The name of the control-plane node whose apiserver has this address.
+fn node_of(status: &admin::Status, addr: SocketAddr) -> Option<&String> {
+    let is_own =
+        |one: &UpstreamStatus| one.endpoint.addr() == addr && one.sources.contains(&Source::Local);
+    if status.upstreams.iter().any(is_own) {
+        return Some(&status.node);
+    }
+    // A node that is away may have left its address to another node.
+    let owners = status
+        .peers
         .iter()
-        .copied()
-        .map(Source::as_str)
-        .collect::<Vec<_>>()
-        .join(separator)
+        .filter(|peer| peer.endpoints.iter().any(|one| one.addr() == addr));
+    owners.max_by_key(|peer| peer.alive).map(|peer| &peer.name)
+}
+
+/// An endpoint for prose: its address, and its node if the agent knows that.
+pub(super) fn named(status: Option<&admin::Status>, addr: SocketAddr) -> String {
+    let node = status.and_then(|status| node_of(status, addr));
+    node.map_or(addr.to_string(), |node| format!("{addr} ({node})"))
 }
 
 /// What is printed instead of endpoints if none is known.

@@ -1,6 +1,8 @@
 //! Aligned columns that fit the width of a terminal, and the formats of their cells.
 
 use super::output::{Span, Text, WIDTH};
+use crate::engine::explain;
+pub(super) use crate::engine::explain::duration;
 
 /// A cell without a value.
 pub(super) const NONE: &str = "-";
@@ -68,26 +70,7 @@ pub(super) fn optional(value: Option<impl ToString>) -> String {
 }
 
 pub(super) fn milliseconds(time: Option<f64>) -> String {
-    optional(time.map(|time| {
-        if time < 10.0 {
-            format!("{time:.2} ms")
-        } else {
-            format!("{time:.0} ms")
-        }
-    }))
-}
-
-/// A duration in its largest suitable unit.
-pub(super) fn duration(seconds: f64) -> String {
-    const UNITS: [(f64, f64, &str); 3] = [
-        (120.0, 1.0, "s"),
-        (7_200.0, 60.0, "min"),
-        (172_800.0, 3_600.0, "h"),
-    ];
-    match UNITS.iter().find(|(limit, ..)| seconds < *limit) {
-        Some((_, length, unit)) => format!("{:.0} {unit}", seconds / length),
-        None => format!("{:.0} d", seconds / 86_400.0),
-    }
+    optional(time.map(explain::milliseconds))
 }
 
 #[cfg(test)]

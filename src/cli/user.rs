@@ -5,6 +5,7 @@
 //! machine's NSS modules, which can crash a statically linked program.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
@@ -19,6 +20,11 @@ const ACCOUNT: &str = "prismesh";
 const IMAGE_USER: u32 = 65_532;
 /// The default of the chart's value `user`.
 const DAEMON_SET_USER: u32 = 60_745;
+/// The chart's volume on the node. The sidecar gives it a group with the number of the agent's user.
+const CHART_VOLUME: &str = "/var/lib/prismesh-chart";
+
+/// The advice for [`Setup::Missing`].
+pub(super) const NOT_ENABLED: &str = "this node has no configuration; run `prismesh enable`";
 
 /// The owner of the state directory. Before the first start that directory does not exist; with the
 /// packages' configuration file, the packages' account is then assumed.
@@ -41,14 +47,37 @@ pub(super) fn service_account() -> anyhow::Result<(u32, u32)> {
     ids.with_context(|| format!("/etc/passwd has no user {ACCOUNT}; run `systemd-sysusers`"))
 }
 
-/// The users whose sockets may be those of the agent: root, the caller, and the service's user. A
-/// DaemonSet leaves no sign of its user on the node.
+/// Where the agent of this node gets its settings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Setup {
+    /// From the sources of this command, which may be wrong or unreadable.
+    #[default]
+    Own,
+    /// From files in a pod of the chart, whose agent runs as this user. No command on the node reads
+    /// those files, because any pod can pass for that pod.
+    DaemonSet(u32),
+    Missing,
+}
+
+impl Setup {
+    pub(super) async fn of(sources: &Sources) -> Setup {
+        let is_unreadable = sources.file.is_none() && Path::new(Sources::DEFAULT_FILE).exists();
+        let merged = sources.merge(&real::Files).await;
+        if is_unreadable || !merged.is_ok_and(|(all, _)| all.get(Setting::Cluster).is_none()) {
+            return Setup::Own;
+        }
+        fs::metadata(CHART_VOLUME).map_or(Setup::Missing, |volume| Setup::DaemonSet(volume.gid()))
+    }
+}
+
+/// The users whose sockets may be those of the agent: root, the caller, and the service's user.
 pub(super) async fn agent_users(sources: &Sources) -> [u32; 3] {
-    [
-        0,
-        geteuid().as_raw(),
-        service_user(sources).await.unwrap_or(DAEMON_SET_USER),
-    ]
+    let service = match Setup::of(sources).await {
+        // The state directory of an earlier `enable` may still be there.
+        Setup::DaemonSet(user) => user,
+        _ => service_user(sources).await.unwrap_or(DAEMON_SET_USER),
+    };
+    [0, geteuid().as_raw(), service]
 }
 
 /// Fails unless `user` can be the agent's alone. The redirect exempts this user's connections, and

@@ -39,6 +39,24 @@ pub(crate) struct Redirect {
 }
 
 impl Redirect {
+    /// `listeners` are those of the setting `listen`.
+    pub(crate) fn new(
+        clients: Clients,
+        address: SocketAddr,
+        listeners: impl Iterator<Item = SocketAddr>,
+    ) -> Redirect {
+        let listener = match clients {
+            Clients::Host => (listeners.map(dialable))
+                .find(|addr| addr.is_ipv4() == address.is_ipv4() && addr.port() != 0),
+            Clients::Pods => Some(pod_listener(address)),
+        };
+        Redirect {
+            clients,
+            address,
+            listener,
+        }
+    }
+
     pub(crate) fn heartbeat_address(&self) -> SocketAddr {
         SocketAddr::new(self.address.ip(), HEARTBEAT_PORT)
     }
@@ -51,18 +69,12 @@ impl Config {
 
     /// All redirects, sorted. `resolved` are the addresses of [`Config::redirect`].
     pub(crate) fn redirects(&self, resolved: &[SocketAddr]) -> Vec<Redirect> {
-        let listeners = self.listen.iter().map(|listen| dialable(listen.addr));
-        let host = resolved.iter().map(|&address| Redirect {
-            clients: Clients::Host,
-            address,
-            listener: (listeners.clone())
-                .find(|addr| addr.is_ipv4() == address.is_ipv4() && addr.port() != 0),
-        });
-        let pods = self.redirect_pods.map(|address| Redirect {
-            clients: Clients::Pods,
-            address,
-            listener: Some(pod_listener(address)),
-        });
+        let listeners = self.listen.iter().map(|listen| listen.addr);
+        let new = |clients, address| Redirect::new(clients, address, listeners.clone());
+        let host = resolved.iter().map(|&address| new(Clients::Host, address));
+        let pods = self
+            .redirect_pods
+            .map(|address| new(Clients::Pods, address));
         let mut redirects: Vec<Redirect> = host.chain(pods).collect();
         redirects.sort();
         redirects.dedup();

@@ -10,6 +10,8 @@ use super::policy::SLOW_START;
 use super::selection::{Distance, FailureMode, Locality, Path, Score, rank};
 use super::{Endpoint, Engine, HealthReason, Moment, RemovalReason, Source};
 
+const LOST_ETCD: &str = "its check of etcd fails";
+
 /// An endpoint as `/status` and `prismesh explain` show it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Explanation {
@@ -54,7 +56,10 @@ impl Engine {
             Explanation {
                 endpoint: known.endpoint,
                 state: known.health.state(),
-                reason: known.reason().to_string(),
+                reason: match known.etcd.lost_since() {
+                    Some(_) if known.health.state() == HealthState::Draining => LOST_ETCD.into(),
+                    _ => known.reason().to_string(),
+                },
                 unreachable: known.unreachable_since().is_some(),
                 sources: known.sources(),
                 rtt: known.latency.estimate(),
@@ -88,7 +93,7 @@ impl Engine {
 }
 
 fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
-    let ago = |then: Moment| format!("{:.1} s ago", now.since(then).as_secs_f64());
+    let ago = |then: Moment| format!("{} ago", duration(now.since(then).as_secs_f64()));
     let health = &known.health;
     let exclusion = match (health.rejection(), known.life) {
         (Some(reason), _) => Some(format!("receives no connections: {reason}")),
@@ -111,7 +116,7 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
         .slow_start_began
         .filter(|began| now.since(*began) < SLOW_START);
     let sentences = [
-        Some(format!("{}: {}", health.state().as_str(), health.reason())),
+        Some(health.reason().to_string()),
         known
             .dial_error
             .as_ref()
@@ -132,8 +137,8 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
             .map(|name| UnverifiedReason::Algorithm(name).to_string()),
         known
             .etcd
-            .fault
-            .map(|fault| format!("its check of etcd fails, first seen {}", ago(fault.since))),
+            .lost_since()
+            .map(|since| format!("{LOST_ETCD}, first seen {}", ago(since))),
         exclusion,
         slow_start.map(|began| {
             format!(
@@ -147,10 +152,12 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
             .schedule
             .last_sent()
             .map(|sent| format!("last probe sent {}", ago(sent))),
-        known
-            .schedule
-            .is_idle()
-            .then(|| format!("next probe in {}", ms(known.next_probe().since(now)))),
+        known.schedule.is_idle().then(|| {
+            format!(
+                "next probe in {}",
+                duration(known.next_probe().since(now).as_secs_f64())
+            )
+        }),
     ];
     sentences.into_iter().flatten().collect()
 }
@@ -180,7 +187,7 @@ impl Display for HealthReason {
                 (_, ProbeOutcome::Status { expired: true, .. }) => {
                     "answers with a certificate outside its validity period"
                 }
-                (Some(Readiness::Ready), _) => "answers that it is ready",
+                (Some(Readiness::Ready), _) => "passes its health check",
                 (Some(Readiness::Unknown), _) => {
                     "serves; readiness unknown: it denies access to /readyz"
                 }
@@ -280,10 +287,10 @@ impl Display for RemovalReason {
 impl Display for Score {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         let failure_mode = match self.failure_mode {
-            FailureMode::Responds if self.is_readiness_unknown => " (readiness unknown)",
+            FailureMode::Responds if self.is_readiness_unknown => ", readiness unknown",
             FailureMode::Responds => "",
-            FailureMode::Refuses => " (refuses)",
-            FailureMode::Silent => " (silent)",
+            FailureMode::Refuses => ", refuses connections",
+            FailureMode::Silent => ", silent",
         };
         let path = match (self.locality, self.path) {
             (Locality::Local, _) => "on this machine",
@@ -293,18 +300,15 @@ impl Display for Score {
         let distance = match self.distance {
             Distance::Near => "in the latency band of the nearest",
             Distance::Far(_) => "farther than the latency band of the nearest",
-            Distance::Unmeasured => "round trip not measured",
+            Distance::Unmeasured => "at an unknown distance",
         };
-        write!(
-            f,
-            "{}{failure_mode}, {path}, {distance}",
-            self.state.as_str()
-        )
+        write!(f, "{path}, {distance}{failure_mode}")
     }
 }
 
 impl Display for Latency {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
+        let ms = |time: Duration| milliseconds(time.as_secs_f64() * 1e3);
         match (self.own_estimate().map(ms), self.prior().map(ms)) {
             (None, None) => write!(f, "round trip not measured yet"),
             (None, Some(prior)) => write!(f, "round trip {prior}, as other nodes report"),
@@ -320,6 +324,19 @@ impl Display for Latency {
     }
 }
 
-fn ms(duration: Duration) -> String {
-    format!("{:.2} ms", duration.as_secs_f64() * 1e3)
+pub(crate) fn milliseconds(time: f64) -> String {
+    format!("{time:.*} ms", if time < 10.0 { 2 } else { 0 })
+}
+
+/// A duration in its largest suitable unit.
+pub(crate) fn duration(seconds: f64) -> String {
+    const UNITS: [(f64, f64, &str); 3] = [
+        (120.0, 1.0, "s"),
+        (7_200.0, 60.0, "min"),
+        (172_800.0, 3_600.0, "h"),
+    ];
+    match UNITS.iter().find(|(limit, ..)| seconds < *limit) {
+        Some((_, length, unit)) => format!("{:.0} {unit}", seconds / length),
+        None => format!("{:.0} d", seconds / 86_400.0),
+    }
 }

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 mod cluster;
 pub(crate) mod endpoint;
 pub(crate) mod event;
-mod explain;
+pub(crate) mod explain;
 mod known_endpoint;
 pub(crate) mod liveness;
 pub(crate) mod policy;

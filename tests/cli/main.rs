@@ -143,6 +143,42 @@ fn completions_contain_commands_and_settings() {
 }
 
 #[test]
+fn each_manual_page_has_files_and_valid_examples() {
+    let dir = Directory::new();
+    fs::create_dir(dir.path("man")).unwrap();
+    assert!(dir.run("man man").status.success());
+    let mut commands = std::collections::BTreeSet::new();
+    for page in fs::read_dir(dir.path("man")).unwrap() {
+        let path = page.unwrap().path();
+        let text = fs::read_to_string(&path).unwrap();
+        let (_, examples) = text
+            .split_once(".SH EXAMPLES")
+            .expect("add examples to docs/deploy/man");
+        assert!(examples.contains(".SH FILES"), "{}", path.display());
+        let examples = examples.replace("\\-", "-").replace("\\e\n", "");
+        let lines = examples
+            .lines()
+            .filter_map(|line| line.strip_prefix("prismesh "));
+        commands.extend(lines.map(|line| line.split(['|', '>']).next().unwrap().to_owned()));
+    }
+    for command in commands {
+        assert!(
+            dir.run(&format!("{command} --help")).status.success(),
+            "{command}"
+        );
+    }
+    let settings = fs::read_to_string(dir.path("man/prismesh-config.5")).unwrap();
+    for setting in prismesh::internal::config::Setting::ALL {
+        assert!(
+            settings
+                .replace("\\-", "-")
+                .contains(&format!("\\fB{setting}\\fR")),
+            "{setting}"
+        );
+    }
+}
+
+#[test]
 fn the_version_is_that_of_the_package() {
     assert_eq!(
         out(&Directory::new().run("--version")),

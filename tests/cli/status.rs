@@ -10,7 +10,7 @@ const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"pro
 "started_s_ago":3.5,"notes":["no CA"],"upstreams":[
 {"endpoint":"10.0.0.11:6443","state":"ready","reason":"","unreachable":false,"sources":["gossip","load_balancer"],"rtt_ms":0.4123,"cluster_connections":12,"connections":3,"best":true,"eligible":true,"reasons":["near: 0.4 ms"]},
 {"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","unreachable":false,"eligible":false,"sources":["cache"],"rtt_ms":null,"cluster_connections":null,"connections":0,"best":false,"reasons":["two probes \u001b[2Jfailed","refused"]}],
-"peers":[{"node":"abcdefgh","name":"cp1","core":true,"generation":1,"endpoints":[],"keys":[],"role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
+"peers":[{"node":"abcdefgh","name":"cp1","core":true,"generation":1,"endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
 {"node":"zzzzzzzz","name":"w2","core":false,"generation":1,"endpoints":[],"keys":[],"role":"worker","agent":"leaving","apiserver":null,"address":"10.0.0.21:7447","alive":false,"rtt_ms":null,"last_heard_s":null}]}"#;
 
 #[test]
@@ -24,9 +24,9 @@ admin    127.0.0.1:7446
 gossip   [::]:7447
 note     no CA
 
-   ENDPOINT        STATE  SOURCE                RTT      CONNECTIONS  CLUSTER  REASON
-*  10.0.0.11:6443  ready  gossip,load_balancer  0.41 ms  3            12       -
-   10.0.0.12:6443  down   cache                 -        0            -        refused
+  ENDPOINT        NODE     STATE  RTT      CONNS  CLUSTER  REASON
+* 10.0.0.11:6443  cp1      ready  0.41 ms  3      12       -
+  10.0.0.12:6443  (cache)  down   -        0      -        refused
 ";
     assert_eq!(shown, expected);
 }
@@ -35,9 +35,9 @@ note     no CA
 fn peers_lists_the_other_nodes() {
     let shown = out(&Directory::new().run(&format!("peers --admin {}", admin("200 OK", STATUS))));
     let expected = "\
-NAME  ROLE           ADDRESS         STATE  RTT      HEARD
-cp1   control-plane  10.0.0.11:7447  ready  0.31 ms  0 s ago
-w2    worker         10.0.0.21:7447  left   -        -
+NAME  ROLE           ADDRESS         STATE
+cp1   control-plane  10.0.0.11:7447  ready
+w2    worker         10.0.0.21:7447  left
 The cluster has about 5 nodes. Run this on a control-plane node to see all.
 ";
     assert_eq!(shown, expected);
@@ -47,16 +47,60 @@ The cluster has about 5 nodes. Run this on a control-plane node to see all.
 fn explain_lists_reasons_and_replaces_control_characters() {
     let shown = out(&Directory::new().run(&format!("explain --admin {}", admin("200 OK", STATUS))));
     let expected = "\
-1. 10.0.0.11:6443  ready, best
-     known from gossip, load_balancer, round trip 0.41 ms
+1. 10.0.0.11:6443 (cp1)
+   ready, best
    - near: 0.4 ms
-2. 10.0.0.12:6443  down
-     known from cache, round trip -
+   - known from gossip, load_balancer
+2. 10.0.0.12:6443
+   down
    - two probes \u{fffd}[2Jfailed
    - refused
-Note: no CA
+   - known from cache
+note no CA
 ";
     assert_eq!(shown, expected);
+}
+
+#[test]
+fn long_names_and_addresses_stay_whole_within_80_columns() {
+    let name = "ip-10-0-128-17.eu-central-1.compute.internal";
+    let ip = "[2001:db8:1234:5678:9abc:def0:1234:11]";
+    let status = STATUS.replace("cp1", name).replace("10.0.0.11", ip);
+    let status = status.replace("no CA", &"a long note ".repeat(20)).leak();
+    for command in ["status", "peers", "explain"] {
+        let shown =
+            out(&Directory::new().run(&format!("{command} --admin {}", admin("200 OK", status))));
+        assert!(shown.contains(name) && shown.contains(ip), "{shown}");
+        assert!(
+            shown.lines().all(|line| line.chars().count() <= 80),
+            "{shown}"
+        );
+    }
+}
+
+#[test]
+fn only_a_terminal_gets_colours_and_only_if_they_are_wanted() {
+    let has_colour = |variables: &str| {
+        let (program, admin) = (env!("CARGO_BIN_EXE_prismesh"), admin("200 OK", STATUS));
+        let line = format!("env -i {variables} {program} status --admin {admin}");
+        let mut script = std::process::Command::new("script");
+        let shown = out(&script.args(["-qec", &line, "/dev/null"]).output().unwrap());
+        assert!(shown.contains("ready"), "{shown}");
+        shown.contains("\x1b[32mready\x1b[0m")
+    };
+    assert!(has_colour("TERM=xterm") && has_colour("TERM=xterm NO_COLOR="));
+    assert!(!has_colour("TERM=xterm NO_COLOR=1") && !has_colour("TERM=dumb"));
+    let mut piped =
+        Directory::new().command(&format!("status --admin {}", admin("200 OK", STATUS)));
+    let shown = out(&piped
+        .current_dir("/")
+        .env("TERM", "xterm")
+        .output()
+        .unwrap());
+    assert!(
+        shown.contains("ready") && !shown.contains('\x1b'),
+        "{shown}"
+    );
 }
 
 #[test]

@@ -217,6 +217,12 @@ ready_apiservers() {
 
 wait_for_apiservers() { within 120 ready_apiservers "$1" 3; }
 
+# state_of MACHINE ENDPOINT: prints the endpoint's health state.
+state_of() { on "$1" prismesh status --json | jq -r ".upstreams[] | select(.endpoint == \"$2\").state"; }
+
+# finding MACHINE CHECK: prints `RESULT: DETAIL` of one check of `doctor`, whose text output is wrapped.
+finding() { on "$1" prismesh doctor --json | jq -r ".categories[].checks[] | select(.id == \"$2\") | .result + \": \" + .detail"; }
+
 # uses_prismesh MACHINE PROGRAM: the program has a connection to the agent, and none to an apiserver or the load balancer.
 uses_prismesh() { prints "\"$2\"" on "$1" ss -tnp dport 7445 && fails prints "\"$2\"" on "$1" ss -tnp dport 6443; }
 

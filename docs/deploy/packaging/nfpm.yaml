@@ -24,7 +24,8 @@ contents:
   - {src: root/fish, dst: /usr/share/fish/vendor_completions.d/prismesh.fish}
   - {src: root/zsh, dst: /usr/share/zsh/vendor-completions/_prismesh, packager: deb}
   - {src: root/zsh, dst: /usr/share/zsh/site-functions/_prismesh, packager: rpm}
-  - {src: root/man/*, dst: /usr/share/man/man1/}
+  - {src: root/man/*.1.gz, dst: /usr/share/man/man1/}
+  - {src: root/man/prismesh-config.5.gz, dst: /usr/share/man/man5/prismesh-config.5.gz}
   - {src: root/doc, dst: /usr/share/doc/prismesh, type: tree}
   - {src: root/copyright, dst: /usr/share/doc/prismesh/copyright, packager: deb}
   - {src: root/changelog.Debian.gz, dst: /usr/share/doc/prismesh/changelog.Debian.gz, packager: deb}

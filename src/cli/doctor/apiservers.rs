@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::cli::resolve::resolve;
+use crate::cli::status::named;
 use crate::engine::Endpoint;
 use crate::engine::event::HealthState;
 use crate::log::list;
@@ -20,7 +21,8 @@ const MAX_CLOCK_OFFSET_S: f64 = 30.0;
 /// Names by which clients without `tls-server-name` reach the agent.
 const LOCAL_NAMES: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 
-type Inspections = BTreeMap<SocketAddr, Inspection>;
+/// By the endpoint's address and node.
+type Inspections = BTreeMap<String, Inspection>;
 
 /// `announced` are the apiservers that the seeds have named.
 pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
@@ -28,6 +30,7 @@ pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
     let have_all_answered = failures.is_empty();
     // A statement about all endpoints is not known to be true while one does not answer.
     let of_all = |check: &dyn Fn(&Inspections) -> Finding| {
+        facts.config()?;
         if found.is_empty() {
             return Err(skipped("no apiserver answers"));
         }
@@ -108,19 +111,21 @@ async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, V
     )
     .await;
     for (addr, result) in server_names.keys().zip(results) {
+        let name = named(facts.status.as_ref(), *addr);
         match result {
-            Ok(inspection) => found.extend([(*addr, inspection)]),
-            Err(reason) => failures.push(format!("{addr}: {reason:#}")),
+            Ok(inspection) => found.extend([(name, inspection)]),
+            Err(reason) => failures.push(format!("{name} does not answer: {reason:#}")),
         }
     }
     (found, failures)
 }
 
 fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Finding {
+    facts.config()?;
     facts
         .trust
         .as_ref()
-        .ok_or_else(|| skipped("needs a valid configuration and its files"))?;
+        .ok_or_else(|| skipped("needs the CA file"))?;
     // In a new cluster the agents start before the apiservers.
     let level = if found.is_empty() && !facts.is_before_start {
         Level::Error
@@ -170,7 +175,8 @@ fn names(found: &Inspections) -> Finding {
                 .iter()
                 .filter(|name| of_any.contains(*name) && !inspection.names.contains(**name)),
         );
-        (!missing.is_empty()).then(|| format!("lacks {missing}, which other certificates cover"))
+        (!missing.is_empty())
+            .then(|| format!("its certificate lacks {missing}, which other certificates cover"))
     })?;
     let of_all = list(of_any.iter().filter(|name| {
         found
@@ -191,7 +197,8 @@ fn expiry(found: &Inspections) -> Finding {
         inspection.validity_problem.clone()
     })?;
     problems(Level::Warning, found, |one| {
-        (days(one) < MIN_DAYS_LEFT).then(|| format!("{} days left", days(one)))
+        (days(one) < MIN_DAYS_LEFT)
+            .then(|| format!("its certificate expires in {} days", days(one)))
     })?;
     Ok(format!(
         "{} days left",
@@ -232,7 +239,7 @@ fn ready(facts: &Facts) -> Finding {
         others.map(|upstream| {
             format!(
                 "{} is {}: {}",
-                upstream.endpoint,
+                named(Some(status), upstream.endpoint.addr()),
                 upstream.state.as_str(),
                 upstream.reason
             )

@@ -53,14 +53,14 @@ fn of_kubelet() -> Result<KubeconfigFile, Problem> {
 fn does_not_work(reason: anyhow::Error) -> Problem {
     match reason.downcast_ref().map(io::Error::kind) {
         Some(io::ErrorKind::PermissionDenied) => skipped(format!("not tested: {reason:#}")),
-        _ => error(format!("it does not work: {reason:#}")),
+        _ => error(format!("its kubeconfig does not work: {reason:#}")),
     }
 }
 
 /// A warning with the command that corrects it.
 fn point_kubelet(problem: &str) -> Problem {
     warning(format!(
-        "{problem}; run: prismesh kubeconfig point {}",
+        "{problem}; run `prismesh kubeconfig point {}`",
         kubelet_file().display()
     ))
 }
@@ -90,7 +90,10 @@ async fn kubelet(facts: &Facts) -> Finding {
         return Ok(format!("{}, which has a redirect", target.url()));
     } else if !target.is_one_of(&own).await {
         file.check_start_order(status).map_err(skipped)?;
-        return Err(point_kubelet(&format!("it names {}", target.url())));
+        return Err(point_kubelet(&format!(
+            "its kubeconfig bypasses the agent, and names {}",
+            target.url()
+        )));
     }
     Ok(target.url().to_owned() + &not_tested(&untested))
 }
@@ -101,7 +104,9 @@ fn rewritten() -> Finding {
         .was_rewritten()
         .ok_or_else(|| skipped("it was not pointed"))?
     {
-        return Err(point_kubelet("another program has written it since"));
+        return Err(point_kubelet(
+            "another program has written kubelet's kubeconfig",
+        ));
     }
     Ok(String::new())
 }
@@ -117,7 +122,7 @@ async fn kube_proxy(facts: &Facts) -> Finding {
     }
     if !target.is_one_of(&status.listen).await {
         return Err(warning(format!(
-            "it names {url}: it was not pointed yet, or `kubeadm upgrade` has reverted it"
+            "its ConfigMap names {url}: it was not pointed yet, or `kubeadm upgrade` has reverted it"
         )));
     }
     // kube-proxy's CA exists only in its pod. kubelet has the same CA, so its file is used for the
@@ -183,7 +188,11 @@ async fn load_balancer(facts: &Facts) -> Finding {
         .map(|one| one.endpoint.addr());
     let apiservers: Vec<_> = apiservers.chain(own_apiserver(facts)).collect();
     addrs.retain(|addr| !apiservers.contains(addr));
-    for endpoint in &facts.config()?.load_balancers {
+    for endpoint in facts
+        .config
+        .iter()
+        .flat_map(|config| &config.load_balancers)
+    {
         addrs.extend(resolve(&endpoint.address).await);
     }
     // A redirected connection looks like a direct one at its client.
@@ -196,7 +205,7 @@ async fn load_balancer(facts: &Facts) -> Finding {
         .filter(|holder| !(holder.is_prismesh() && facts.agent_users.contains(&holder.user)));
     none_of(
         Level::Warning,
-        users.map(|holder| format!("{holder} has a connection to it")),
+        users.map(|holder| format!("{holder} has a connection to the load balancer")),
     )?;
     if !nix::unistd::geteuid().is_root() {
         return Err(skipped("needs root"));

@@ -14,6 +14,7 @@ use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warnin
 use crate::agent::ca_copy_path;
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
 use crate::cli::resolve::is_own_address;
+use crate::cli::user::NOT_ENABLED;
 use crate::config::{Config, MAX_FILE_BYTES, Setting, Sources, access};
 use crate::gossip::Keyring;
 use crate::log::list;
@@ -70,6 +71,7 @@ pub(super) async fn check(
 }
 
 async fn load(facts: &mut Facts, sources: &Sources) -> Finding {
+    facts.skip_for_daemon_set()?;
     let file = sources
         .file
         .as_deref()
@@ -83,10 +85,7 @@ async fn load(facts: &mut Facts, sources: &Sources) -> Finding {
     let merged = sources.merge(&real::Files).await;
     let (settings, warnings) = merged.map_err(|problem| failed(problem.to_string()))?;
     if sources.file.is_none() && settings.get(Setting::Cluster).is_none() {
-        let file = Sources::DEFAULT_FILE;
-        return Err(failed(format!(
-            "{file} is missing; `prismesh manifest config` prints an example"
-        )));
+        return Err(failed(NOT_ENABLED.into()));
     }
     let config = facts
         .config
@@ -192,7 +191,7 @@ fn keyring_kind(facts: &Facts) -> Finding {
         .ok_or_else(|| skipped("needs a keyring"))?;
     match (facts.config()?.is_core(), keyring.is_full()) {
         (true, false) => Err(error(
-            "this is a reader keyring. On a worker, remove `apiservers`; otherwise install the full keyring",
+            "a reader keyring cannot sign. On a worker, remove `apiservers`; otherwise install the full keyring",
         )),
         (false, true) => Err(warning(
             "a worker has the full keyring, which can sign for every control-plane node",

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::cli::output::printable;
+use crate::cli::output::{Span, Text, Tone};
 
 /// The page of the repository that explains each check under its id.
 const PAGE: &str = "docs/DOCTOR.md";
@@ -30,6 +30,7 @@ pub(super) type Finding = Result<String, Problem>;
 
 pub(super) struct Problem {
     pub(super) level: Level,
+    /// What is wrong. It is shown without the check's description.
     pub(super) detail: String,
 }
 
@@ -78,6 +79,9 @@ pub(in crate::cli) struct Diagnosis {
     /// No check has found an error.
     pub(super) success: bool,
     categories: Vec<Category>,
+    /// How to run the checks that were skipped.
+    #[serde(skip)]
+    advice: Option<&'static str>,
 }
 
 #[derive(Debug, Serialize)]
@@ -127,11 +131,39 @@ impl Category {
 }
 
 impl Diagnosis {
-    pub(super) fn new(categories: Vec<Category>) -> Diagnosis {
+    pub(super) fn new(categories: Vec<Category>, advice: Option<&'static str>) -> Diagnosis {
         Diagnosis {
             success: count(&categories, Level::Error) == 0,
             categories,
+            advice,
         }
+    }
+
+    pub(super) fn text(&self, has_skipped: bool) -> Text {
+        let mut text = Text::default();
+        let is_shown = |check: &&Check| has_skipped || check.result != Level::Skipped;
+        for Category { name, checks } in &self.categories {
+            if checks.iter().any(|check| is_shown(&check)) {
+                text.paragraph(name);
+                checks
+                    .iter()
+                    .filter(is_shown)
+                    .for_each(|check| check.add_to(&mut text));
+                text.paragraph("");
+            }
+        }
+        text.append(self.advice.unwrap_or_default().into());
+        let [errors, warnings, skipped] = [Level::Error, Level::Warning, Level::Skipped]
+            .map(|level| count(&self.categories, level));
+        let hint = if has_skipped || skipped == 0 {
+            ""
+        } else {
+            " (--all says why)"
+        };
+        text.paragraph(&format!(
+            "Errors: {errors}. Warnings: {warnings}. Skipped: {skipped}{hint}."
+        ));
+        text
     }
 }
 
@@ -143,38 +175,34 @@ fn count(categories: &[Category], level: Level) -> usize {
         .count()
 }
 
-impl fmt::Display for Diagnosis {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Category { name, checks } in &self.categories {
-            writeln!(f, "{name}\n{}", "-".repeat(name.len()))?;
-            checks.iter().try_for_each(|check| check.fmt(f))?;
-            writeln!(f)?;
-        }
-        let [errors, warnings] =
-            [Level::Error, Level::Warning].map(|level| count(&self.categories, level));
-        writeln!(f, "Errors: {errors}. Warnings: {warnings}.")
-    }
-}
-
-impl fmt::Display for Check {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Check {
+    fn add_to(&self, text: &mut Text) {
+        const INDENT: usize = 6;
         let Check {
+            id,
             description,
             detail,
             hint,
             ..
         } = self;
-        let label = match self.result {
-            Level::Success if detail.is_empty() => return writeln!(f, "ok    {description}"),
-            Level::Success => return writeln!(f, "ok    {description} ({})", printable(detail)),
-            Level::Skipped => return writeln!(f, "skip  {description} ({})", printable(detail)),
-            Level::Warning => "WARN",
-            Level::Error => "FAIL",
+        let (mut label, lines): (Span, _) = match self.result {
+            Level::Success if detail.is_empty() => {
+                (Tone::Good.paint("ok"), description.to_string())
+            }
+            Level::Success => (Tone::Good.paint("ok"), format!("{description} ({detail})")),
+            Level::Skipped => ("skip".into(), format!("{id}: {detail}")),
+            Level::Warning => (
+                Tone::Warning.paint("WARN"),
+                format!("{id}: {detail}\nsee {hint}"),
+            ),
+            Level::Error => (
+                Tone::Bad.paint("FAIL"),
+                format!("{id}: {detail}\nsee {hint}"),
+            ),
         };
-        writeln!(f, "{label}  not true: {description}")?;
-        detail
-            .lines()
-            .try_for_each(|line| writeln!(f, "        {}", printable(line)))?;
-        writeln!(f, "        see {hint}")
+        for line in lines.lines() {
+            text.item(label, INDENT, line);
+            label = "".into();
+        }
     }
 }

@@ -7,13 +7,14 @@
 //! A check runs with the user, the names and the credentials of the thing that it vouches for, or
 //! says what it did not test.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
+use nix::unistd::geteuid;
 
 use self::diagnosis::{Diagnosis, Problem, skipped};
 use super::admin::{AdminClient, runtime};
-use super::output::{Failure, print};
+use super::output::{Failure, print_json};
 use super::settings::Settings;
-use super::user::{AssumedUser, agent_users, service_user};
+use super::user::{AssumedUser, Setup, agent_users, service_user};
 use crate::admin::{PeerStatus, Status};
 use crate::config::{Config, Sources};
 use crate::gossip::Keyring;
@@ -33,18 +34,16 @@ pub(super) struct Doctor {
     #[arg(long)]
     pre: bool,
 
-    /// The format of the results
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    output: Format,
+    /// Also show the checks that were skipped, and why
+    #[arg(long)]
+    all: bool,
+
+    /// Print JSON, with all checks
+    #[arg(long)]
+    json: bool,
 
     #[command(flatten)]
     settings: Settings,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Format {
-    Text,
-    Json,
 }
 
 /// What the checks have found out so far.
@@ -52,6 +51,7 @@ enum Format {
 struct Facts {
     /// The agent is not expected to run.
     is_before_start: bool,
+    setup: Setup,
     /// The users whose sockets may be those of the agent.
     agent_users: [u32; 3],
     config: Option<Config>,
@@ -64,9 +64,18 @@ struct Facts {
 
 impl Facts {
     fn config(&self) -> Result<&Config, Problem> {
+        self.skip_for_daemon_set()?;
         self.config
             .as_ref()
             .ok_or_else(|| skipped("needs a valid configuration"))
+    }
+
+    /// On its node, the files of a DaemonSet's agent are not available.
+    fn skip_for_daemon_set(&self) -> Result<(), Problem> {
+        match self.setup {
+            Setup::DaemonSet(_) => Err(skipped("the agent runs as a DaemonSet")),
+            _ => Ok(()),
+        }
     }
 
     fn status(&self) -> Result<&Status, Problem> {
@@ -79,12 +88,11 @@ impl Facts {
 impl Doctor {
     pub(super) fn execute(self) -> Result<(), Failure> {
         let diagnosis = runtime()?.block_on(examine(&self.settings.sources(), self.pre));
-        let printed = print(&match self.output {
-            Format::Text => diagnosis.to_string(),
-            Format::Json => {
-                serde_json::to_string_pretty(&diagnosis).map_err(anyhow::Error::from)? + "\n"
-            }
-        });
+        let printed = if self.json {
+            print_json(&diagnosis)
+        } else {
+            diagnosis.text(self.all).print()
+        };
         if diagnosis.success {
             printed
         } else {
@@ -96,6 +104,7 @@ impl Doctor {
 pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnosis {
     let mut facts = Facts {
         is_before_start,
+        setup: Setup::of(sources).await,
         agent_users: agent_users(sources).await,
         ..Facts::default()
     };
@@ -116,5 +125,12 @@ pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnos
         categories.push(redirect::check(&facts, facts.agent_users[2]).await);
         categories.push(clients::check(&facts).await);
     }
-    Diagnosis::new(categories)
+    let advice = match facts.setup {
+        _ if !geteuid().is_root() => Some("Some checks need root on the node."),
+        Setup::DaemonSet(_) => {
+            Some("Some checks need the DaemonSet's pod: run `/prismesh doctor` there too.")
+        }
+        _ => None,
+    };
+    Diagnosis::new(categories, advice)
 }

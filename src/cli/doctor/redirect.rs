@@ -8,7 +8,7 @@ use super::Facts;
 use super::diagnosis::{Category, Finding, error, skipped, warning};
 use crate::admin::status::RedirectState;
 use crate::cli::redirect::{connect_through, redirects};
-use crate::config::redirect::Clients;
+use crate::config::redirect::{Clients, Redirect};
 use crate::log::list;
 
 /// Network interfaces of CNI plugins that translate ClusterIPs with eBPF, before any nftables rule.
@@ -32,11 +32,16 @@ pub(super) async fn check(facts: &Facts, user: u32) -> Category {
 }
 
 async fn arrives(facts: &Facts, clients: Clients, user: u32) -> Finding {
-    let mut statuses = facts.status()?.redirects.clone();
+    let agent = facts.status()?;
+    let mut statuses = agent.redirects.clone();
     statuses.retain(|status| status.clients == clients);
-    let configured = match clients {
-        Clients::Host => redirects(facts.config()?).await.map_err(error)?,
-        Clients::Pods => facts.config()?.redirects(&[]),
+    let configured = match (&facts.config, clients) {
+        (Some(config), Clients::Host) => redirects(config).await.map_err(error)?,
+        (Some(config), Clients::Pods) => config.redirects(&[]),
+        // As on the node of a DaemonSet.
+        (None, _) => (statuses.iter())
+            .map(|one| Redirect::new(clients, one.address, agent.listen.iter().copied()))
+            .collect(),
     };
     if statuses.is_empty() {
         return Err(skipped("nothing is redirected"));
@@ -64,8 +69,13 @@ async fn arrives(facts: &Facts, clients: Clients, user: u32) -> Finding {
 async fn pods(facts: &Facts, user: u32) -> Finding {
     let found = arrives(facts, Clients::Pods, user).await;
     let exists = |(interface, _): &(&str, _)| Path::new("/sys/class/net").join(interface).exists();
+    let mut known = facts.status.iter().flat_map(|status| &status.redirects);
+    let is_wanted = known.any(|one| one.clients == Clients::Pods)
+        || facts
+            .config()
+            .is_ok_and(|config| config.redirect_pods.is_some());
     match EBPF_INTERFACES.into_iter().find(exists) {
-        Some((_, plugin)) if facts.config()?.redirect_pods.is_some() => Err(warning(format!(
+        Some((_, plugin)) if is_wanted => Err(warning(format!(
             "pods are not covered: {plugin} translates the ClusterIP with eBPF, before the redirect"
         ))),
         _ => Ok(found? + "; tested from the host network, not from a pod"),

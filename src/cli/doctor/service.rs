@@ -69,7 +69,7 @@ async fn ask(facts: &mut Facts, agent: &AdminClient) -> Finding {
         .filter(|config| (&config.cluster, &config.node) != (&status.cluster, &status.node))
     {
         let running = format!(
-            "it runs as node {} of cluster {}",
+            "the agent runs as node {} of cluster {}",
             status.node, status.cluster
         );
         return Err(warning(format!(
@@ -95,7 +95,9 @@ async fn descriptors(agent: &AdminClient) -> Finding {
         .ok_or_else(|| skipped("the agent has no /proc"))?;
     let usage = format!("{open} of {max} in use");
     if max < MIN_DESCRIPTORS || open > 0.8 * max {
-        Err(warning(format!("{usage}; raise LimitNOFILE")))
+        Err(warning(format!(
+            "too few are left: {usage}; raise LimitNOFILE"
+        )))
     } else {
         Ok(usage)
     }
@@ -140,6 +142,7 @@ fn ports(facts: &Facts) -> Finding {
 }
 
 fn unit(facts: &Facts) -> Finding {
+    facts.skip_for_daemon_set()?;
     let in_directories = |name: &'static str| {
         UNIT_DIRECTORIES
             .iter()

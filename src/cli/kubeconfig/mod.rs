@@ -6,17 +6,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
+use serde::Serialize;
 
 use self::config_map::ConfigMap;
 use self::document::Document;
 use self::file::{KubeconfigFile, not_tested};
 use self::target::Target;
-use super::admin::{AdminClient, AgentOptions, runtime};
+use super::admin::{AdminClient, AgentOptions, StatusOptions, runtime};
 use super::clients;
-use super::output::{Failure, print, print_error};
+use super::output::{Failure, Text, print, print_error, to_json};
 use super::resolve::is_own_address;
-use super::table::{NONE, optional, table};
+use super::table::{optional, table};
 use crate::admin::Status;
+use crate::admin::status::RedirectState;
 use crate::config::{Layer, Setting};
 use crate::engine::event::Role;
 use crate::world::address::dialable;
@@ -33,11 +35,14 @@ pub(super) const APISERVER_MANIFEST: &str = "/etc/kubernetes/manifests/kube-apis
 #[derive(Debug, Subcommand)]
 pub(super) enum Kubeconfig {
     /// Show which server each kubeconfig file uses
+    ///
+    /// PRISMESH is `yes` if the file names the agent, and `redirect` if the redirect leads its server's
+    /// address to the agent now.
     Show {
         /// The files [default: /etc/kubernetes/*.conf, and those of kubelet and kube-proxy]
         files: Vec<PathBuf>,
         #[command(flatten)]
-        agent: AgentOptions,
+        options: StatusOptions,
     },
     /// Point files at the agent of this node
     ///
@@ -85,7 +90,13 @@ impl Kubeconfig {
         // Printed at the end, so that a closed output cannot interrupt a change of several files.
         let text = runtime()?.block_on(async {
             match self {
-                Kubeconfig::Show { files, agent } => show(&agent.client(), files).await,
+                Kubeconfig::Show { files, options } => {
+                    let files = show(&options.agent.client(), files).await?;
+                    Ok(match options.json {
+                        true => to_json(&files)? + "\n",
+                        false => table_of(&files).to_string(),
+                    })
+                }
                 Kubeconfig::Point { selection, .. } if selection.kube_proxy => {
                     selection.point_kube_proxy().await
                 }
@@ -103,9 +114,25 @@ impl Kubeconfig {
     }
 }
 
-/// A table of these files, or of all files of this node.
-pub(super) async fn show(agent: &AdminClient, mut files: Vec<PathBuf>) -> Result<String, Failure> {
-    let listeners = listeners(agent).await;
+/// One file of `kubeconfig show`. The packages' preremove script reads its JSON, in this order.
+#[derive(Default, Serialize)]
+pub(super) struct Shown {
+    file: String,
+    client: Option<&'static str>,
+    /// `yes`, `redirect` or `no`; [`None`] if the file cannot be read.
+    prismesh: Option<&'static str>,
+    server: Option<String>,
+    tls_server_name: Option<String>,
+    before: Option<String>,
+    error: Option<String>,
+}
+
+/// These files, or all files of this node.
+pub(super) async fn show(
+    agent: &AdminClient,
+    mut files: Vec<PathBuf>,
+) -> Result<Vec<Shown>, Failure> {
+    let (listeners, redirected) = addresses(agent).await;
     let (kubelet, kube_proxy) = (clients::kubelet_file(), clients::kube_proxy_file());
     let are_named = !files.is_empty();
     if !are_named {
@@ -118,63 +145,80 @@ pub(super) async fn show(agent: &AdminClient, mut files: Vec<PathBuf>) -> Result
     }
     let mut rows = Vec::new();
     for path in files {
-        // The packages' preremove script looks for kubelet's row.
-        let name = if Some(&path) == kube_proxy.as_ref() {
-            "ConfigMap kube-proxy".into()
-        } else if path == kubelet {
-            format!("kubelet: {}", path.display())
-        } else {
-            path.display().to_string()
+        let mut shown = Shown {
+            file: path.display().to_string(),
+            client: (path == kubelet)
+                .then_some("kubelet")
+                .or((Some(&path) == kube_proxy.as_ref()).then_some("kube-proxy")),
+            ..Shown::default()
         };
-        rows.push(match KubeconfigFile::read(&path) {
+        match KubeconfigFile::read(&path) {
             Ok(file) => {
-                let is_pointed = if file.target().is_one_of(&listeners).await {
+                let target = file.target();
+                shown.prismesh = Some(if target.is_one_of(&listeners).await {
                     "yes"
+                } else if target.is_one_of(&redirected).await {
+                    "redirect"
                 } else {
                     "no"
-                };
-                [
-                    name,
-                    is_pointed.into(),
-                    file.target().url().into(),
-                    optional(file.target().server_name),
-                    optional(file.earlier_target().as_ref().map(Target::url)),
-                ]
+                });
+                shown.server = Some(target.url().into());
+                shown.tls_server_name = target.server_name;
+                shown.before = file.earlier_target().map(|target| target.url().into());
             }
             Err(error) if are_named => return Err(error.into()),
-            Err(error) => [
-                name,
-                NONE.into(),
-                error.root_cause().to_string(),
-                NONE.into(),
-                NONE.into(),
-            ],
-        });
+            Err(error) => shown.error = Some(error.root_cause().to_string()),
+        }
+        rows.push(shown);
     }
-    if rows.is_empty() {
-        return Ok("There is no kubeconfig in /etc/kubernetes. Name the files.\n".into());
+    Ok(rows)
+}
+
+fn table_of(files: &[Shown]) -> Text {
+    if files.is_empty() {
+        return "There is no kubeconfig in /etc/kubernetes. Name the files.".into();
     }
-    Ok(table(
+    let row = |one: &Shown| {
+        [
+            match one.client {
+                Some("kube-proxy") => "ConfigMap kube-proxy".into(),
+                Some(client) => format!("{client}: {}", one.file),
+                None => one.file.clone(),
+            },
+            optional(one.prismesh),
+            optional(one.server.as_ref().or(one.error.as_ref())),
+            optional(one.tls_server_name.as_ref()),
+            optional(one.before.as_ref()),
+        ]
+    };
+    let rows: Vec<_> = files.iter().map(row).collect();
+    table(
         ["FILE", "PRISMESH", "SERVER", "TLS-SERVER-NAME", "BEFORE"],
         &rows,
     )
-    .to_string())
 }
 
-/// Where the agent listens, or would listen if it were running. A broken configuration must not
-/// hide the agent's clients.
-async fn listeners(agent: &AdminClient) -> Vec<SocketAddr> {
+/// Where the agent listens, or would listen if it were running; and the addresses that are redirected
+/// to it now. A broken configuration must not hide the agent's clients.
+async fn addresses(agent: &AdminClient) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     if let Ok(status) = agent.status().await {
-        return status.parsed.listen;
+        let Status {
+            listen, redirects, ..
+        } = status.parsed;
+        let active = redirects
+            .iter()
+            .filter(|one| one.state == RedirectState::Active);
+        return (listen, active.map(|one| one.address).collect());
     }
     let settings = agent.sources.merge(&real::Files).await;
-    configured_listeners(&settings.map_or_else(
+    let listeners = configured_listeners(&settings.map_or_else(
         |error| {
             print_error(&format!("warning: assuming the default listeners: {error}"));
             agent.sources.defaults()
         },
         |(settings, _)| settings,
-    ))
+    ));
+    (listeners, Vec::new())
 }
 
 fn configured_listeners(settings: &Layer) -> Vec<SocketAddr> {
@@ -260,7 +304,7 @@ impl Selection {
 
     /// Restores as many files as it can, even if the agent's configuration is broken.
     async fn restore(&self, force: bool) -> Result<String, Failure> {
-        let listeners = listeners(&self.agent.client()).await;
+        let listeners = addresses(&self.agent.client()).await.0;
         let mut results = Vec::new();
         for path in &self.files {
             results.push(self.restore_file(path, &listeners, force).await);
@@ -350,7 +394,10 @@ impl Selection {
     async fn restore_kube_proxy(&self, force: bool) -> Result<String, Failure> {
         let mut map = ConfigMap::read()?;
         let current = map.current.target();
-        if !map.is_pointed(&listeners(&self.agent.client()).await).await {
+        if !map
+            .is_pointed(&addresses(&self.agent.client()).await.0)
+            .await
+        {
             print_error(&format!(
                 "note: kube-proxy keeps {}, which is no listener of this agent",
                 current.url()

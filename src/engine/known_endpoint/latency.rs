@@ -112,15 +112,15 @@ mod tests {
         latency.set_prior(Some(millis(30)));
         assert_eq!(
             latency.to_string(),
-            "round trip 30.00 ms, as other nodes report"
+            "round trip 30 ms, as other nodes report"
         );
         latency.add_sample(millis(10));
         assert_eq!(
             latency.to_string(),
-            "round trip 10.00 ms from 1 own samples; other nodes report 30.00 ms"
+            "round trip 10 ms from 1 own samples; other nodes report 30 ms"
         );
         (0..SETTLED_SAMPLES).for_each(|_| latency.add_sample(millis(10)));
-        assert_eq!(latency.to_string(), "round trip 10.00 ms from own samples");
+        assert_eq!(latency.to_string(), "round trip 10 ms from own samples");
     }
 
     #[test]

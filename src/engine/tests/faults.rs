@@ -237,6 +237,20 @@ fn lost_etcd_resets_http_2_once_and_again_after_a_new_client() {
 }
 
 #[test]
+fn lost_etcd_is_the_reason_for_the_state_until_etcd_returns() {
+    let mut harness = Harness::with_connections(3, 1);
+    let reason = |harness: &Harness| harness.explain(apiserver(1)).unwrap().reason;
+    harness.lose_etcd(1);
+    assert_eq!(reason(&harness), "its check of etcd fails");
+    harness.run_for(secs(30));
+    assert_eq!(reason(&harness), "its check of etcd fails");
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.owner_claims(1, ApiserverState::Ready);
+    harness.run_for(secs(30));
+    assert_eq!(reason(&harness), "passes its health check");
+}
+
+#[test]
 fn a_200_from_before_the_loss_of_etcd_does_not_end_the_inquiry() {
     let mut harness = Harness::in_cluster_of(5_000, 1);
     let since = harness.now;

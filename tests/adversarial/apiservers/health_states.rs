@@ -21,7 +21,7 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
     let mode = |mode| move |options: &mut Options| options.connection_mode = mode;
     let readyz = |status| move |options: &mut Options| options.readyz_status = status;
     let cases: [Case<'_>; 14] = [
-        ("is healthy", &|_| (), "ready", "answers that it is ready"),
+        ("is healthy", &|_| (), "ready", "passes its health check"),
         (
             "closes at accept",
             &mode(ConnectionMode::Close),
@@ -97,7 +97,7 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
             let explanation = agent.run_subcommand("explain").unwrap_or_default();
             upstream["state"] == state
                 && upstream["reasons"].to_string().contains(reason)
-                && section(&explanation, &endpoint.to_string()).contains(reason)
+                && unwrapped(section(&explanation, &endpoint.to_string())).contains(reason)
         };
         // In an ordinary run a late probe may have changed the state for a moment.
         let what = format!("an apiserver that {name} is {state}: {reason}");
@@ -115,7 +115,7 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
 /// beginning of a line.
 fn section<'e>(explanation: &'e str, endpoint: &str) -> &'e str {
     let begin = explanation
-        .find(&format!(" {endpoint} "))
+        .find(&format!(". {endpoint}"))
         .unwrap_or(explanation.len());
     let rest = &explanation[begin..];
     let end = rest

@@ -44,7 +44,7 @@ async fn one_unreachable() -> Result<()> {
             .context(action)?;
         let explanation = agent.run_subcommand("explain")?;
         ensure!(
-            explanation.contains(errno),
+            unwrapped(&explanation).contains(errno),
             "{action}: explain does not name {errno}:\n{explanation}"
         );
         for _ in 0..5 {

@@ -25,7 +25,7 @@ fn run(command: &[&str], agent: &AgentBuilder) -> Result<(bool, String)> {
 }
 
 pub(crate) fn checks(flags: &[&str], agent: &AgentBuilder) -> Result<Vec<Value>> {
-    let (succeeded, text) = run(&[&["doctor", "-o", "json"], flags].concat(), agent)?;
+    let (succeeded, text) = run(&[&["doctor", "--json"], flags].concat(), agent)?;
     // Warnings on standard error may follow the JSON.
     let report = serde_json::Deserializer::from_str(&text).into_iter().next();
     let report: Value = report.context("no output")?.context(text)?;
@@ -170,6 +170,25 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_text_states_what_is_wrong_and_hides_skipped_checks() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let agent = env.agent().flag("--seed", "https://a:1");
+    let (_, text) = run(&["doctor"], &agent)?;
+    ensure!(
+        text.contains("FAIL  configuration: flag --seed") && !text.contains("skip "),
+        "{text}"
+    );
+    let (_, all) = run(&["doctor", "--all"], &agent)?;
+    let skipped = all.lines().filter(|line| line.starts_with("skip ")).count();
+    ensure!(
+        skipped > 0 && text.contains(&format!("Skipped: {skipped} ")),
+        "{text}{all}"
+    );
+    ensure!(all.lines().all(|line| line.len() <= 80), "{all}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_expired_certificate_is_shown_with_both_times() -> Result<()> {
     let env = TestEnv::new().await?;
     let expired = env.ca.expired_server_certificate("expired", &[])?;
@@ -180,7 +199,7 @@ async fn an_expired_certificate_is_shown_with_both_times() -> Result<()> {
     agent
         .wait_for_log(&["WARN", "expired at 20", "clock says 20"], TIMEOUT)
         .await?;
-    ensure!(agent.run_subcommand("status")?.contains("expired at 20"));
+    ensure!(unwrapped(&agent.run_subcommand("status")?).contains("expired at 20"));
     expect(
         &checks(&[], &env.agent().endpoint(11))?,
         "expiry",
@@ -207,7 +226,7 @@ async fn a_bundle_has_the_agents_state_and_no_key() -> Result<()> {
         let (succeeded, text) = run(&["bundle", "-o", "-"], &agent)?;
         ensure!(
             succeeded
-                && ["prismesh_ready 1", "\"upstreams\"", "Errors: "]
+                && ["prismesh_ready 1", "\"upstreams\"", "\"categories\""]
                     .iter()
                     .all(|part| text.contains(part)),
             "{text}"

@@ -30,7 +30,7 @@ pub(super) fn expect(agent: &Agent, args: &[&str], succeeds: bool, output: &str)
         .concat(),
     )?;
     ensure!(
-        succeeded == succeeds && text.contains(output),
+        succeeded == succeeds && (text.contains(output) || unwrapped(&text).contains(output)),
         "{args:?}: {text}"
     );
     Ok(())

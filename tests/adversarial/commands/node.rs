@@ -54,6 +54,23 @@ async fn kubelet(env: &TestEnv, file: &str, variables: &[(&str, &str)]) -> Resul
 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn on_a_new_node_the_commands_suggest_enable() -> Result<()> {
+    in_namespace(async {
+        for directory in ["/var/lib", "/etc"] {
+            netns::run(&format!("mount -t tmpfs none {directory}"))?;
+        }
+        for command in ["status", "doctor"] {
+            let (succeeded, text) = run_prismesh(&[command])?;
+            ensure!(!succeeded && text.contains("`prismesh enable`"), "{text}");
+        }
+        write("/etc/prismesh/config.yaml", "cluster: a")?;
+        ensure!(run_prismesh(&["status"])?.1.contains("is it running"));
+        Ok(())
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
@@ -95,7 +112,7 @@ fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
         let _kubelet = kubelet(&env, &path, &[]).await?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "warning", &path)?;
         expect(&agent, &["point", &path], true, "systemctl restart kubelet")?;
-        expect(&agent, &["show"], true, &format!("kubelet: {path}  yes "))?;
+        expect(&agent, &["show"], true, &format!("kubelet: {path} yes "))?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
         drop(agent);
         let agent = env

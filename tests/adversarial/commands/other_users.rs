@@ -432,18 +432,14 @@ async fn without_root_doctor_skips_what_it_cannot_test() -> Result<()> {
     fs::set_permissions(env.ca.cert_file(), fs::Permissions::from_mode(0o600))?;
     let settings = gossip_cluster::gossip_agent(env, "worker", gossip_cluster::WORKER).settings();
     let args = settings.iter().filter_map(|arg| arg.to_str());
-    let args: Vec<&str> = ["doctor"].into_iter().chain(args).collect();
+    let args: Vec<&str> = ["doctor", "--all"].into_iter().chain(args).collect();
     let text = String::from_utf8(shared.run_as(OTHER, &args)?.stdout)?;
     ensure!(
         text.contains("Errors: 0.") && text.contains("ok    the agent answers"),
         "{text}"
     );
-    for check in [
-        "can read the keyring",
-        "can read the CA",
-        "can write its state",
-        "UDP passes",
-    ] {
+    ensure!(text.contains("Some checks need root"), "{text}");
+    for check in ["keyring-file", "ca-file", "state-directory", "udp"] {
         let is_skipped = |line: &str| line.starts_with("skip") && line.contains(check);
         ensure!(text.lines().any(is_skipped), "{check}: {text}");
     }

@@ -1,4 +1,4 @@
-//! `prismesh forget`, `peers --all` and the check of keyrings, on running agents.
+//! `prismesh forget`, `peers` and the check of keyrings, on running agents.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -56,7 +56,7 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
         cluster.control_plane.admin.to_string(),
         worker.admin.to_string(),
     );
-    let list = || anyhow::Ok(run_prismesh(&["peers", "--all", "--admin", &admin])?.1);
+    let list = || anyhow::Ok(run_prismesh(&["peers", "--admin", &admin])?.1);
     let all_listed = async || {
         list().is_ok_and(|text| {
             ["worker", "third", "fourth"]
@@ -91,7 +91,7 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
         "{text}"
     );
     let json: serde_json::Value =
-        serde_json::from_str(&run_prismesh(&["peers", "--all", "--json", "--admin", &admin])?.1)?;
+        serde_json::from_str(&run_prismesh(&["peers", "--json", "--admin", &admin])?.1)?;
     ensure!(
         json.as_array().is_some_and(|peers| peers.len() == 3),
         "{json}"
@@ -107,13 +107,12 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
         .iter()
         .all(|word| text.contains(word));
     ensure!(!succeeded && named, "{text}");
-    for command in [&["peers", "--all"][..], &["key", "promote", &new, &file]] {
-        let (succeeded, text) = run_prismesh(&[command, &["--admin", &worker_admin]].concat())?;
-        ensure!(
-            !succeeded && text.contains("run this on a control-plane node"),
-            "{text}"
-        );
-    }
+    let (succeeded, text) =
+        run_prismesh(&["key", "promote", &new, &file, "--admin", &worker_admin])?;
+    ensure!(
+        !succeeded && text.contains("run this on a control-plane node"),
+        "{text}"
+    );
     drop(others);
     cluster.control_plane.check_no_panic().await?;
     worker.check_no_panic().await

@@ -488,6 +488,40 @@ fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
 
 #[test]
 #[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        node.load(&[])?;
+        // The agent would find this test's load balancer down, which speaks no TLS.
+        let agent = node.agent.load_balancer(11).start_ready(&[11]).await?;
+        // The chart's volume, and what `disable` leaves of the package.
+        shell(&format!(
+            "mount -t tmpfs none /var/lib; mount -t tmpfs none /etc
+            install -d -g {USER} -m 770 /var/lib/prismesh-chart; install -d -o 999 /var/lib/prismesh
+            mkdir -p /etc/kubernetes /etc/systemd/system; touch /etc/systemd/system/prismesh.service
+            echo 'clusters: [{{name: a, cluster: {{server: \"https://{LOAD_BALANCER}\"}}}}]' >/etc/kubernetes/kubelet.conf"
+        ))?;
+        let admin = agent.admin.to_string();
+        eventually(async || {
+            let text = unwrapped(&run_prismesh(&["doctor", "--admin", &admin])?.1);
+            for part in [
+                "Errors: 0. Warnings: 0.",
+                "ok connections to the load balancer arrive",
+                "which has a redirect",
+                "DaemonSet's pod",
+            ] {
+                ensure!(text.contains(part), "{part}: {text}");
+            }
+            let text = run_prismesh(&["kubeconfig", "show", "--admin", &admin])?.1;
+            ensure!(text.contains("kubelet.conf  redirect "), "{text}");
+            Ok(())
+        })
+        .await
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn doctor_warns_that_ebpf_leaves_pods_uncovered() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect-pods", CLUSTER_IP).await?;

@@ -85,7 +85,7 @@ async fn a_name_that_resolves_to_the_own_listener_is_ignored() -> Result<()> {
     );
     let explanation = agent.run_subcommand("explain")?;
     assert!(
-        explanation.contains(&own.to_string()) && explanation.contains("left out"),
+        explanation.contains(&own.to_string()) && unwrapped(&explanation).contains("left out"),
         "{explanation}"
     );
     // A reload with the same result does not repeat the warning.

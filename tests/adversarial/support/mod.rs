@@ -182,3 +182,8 @@ pub(crate) fn run_prismesh(args: &[&str]) -> Result<(bool, String)> {
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
     ))
 }
+
+/// The words of wrapped output, on one line.
+pub(crate) fn unwrapped(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}

@@ -32,7 +32,8 @@ fails has_table worker-1
 
 step "The chart takes keyrings that were made by hand"
 follow cp-1 containers#create-the-secrets
-within 60 prints "worker-1 .* $(on cp-1 prismesh key list full-keyring | cut -d' ' -f1)" on cp-1 prismesh peers
+keys_of_worker() { on cp-1 prismesh peers --json | jq -r '.[] | select(.name == "worker-1").keys[]'; }
+within 60 prints "^$(on cp-1 prismesh key list full-keyring | cut -d' ' -f1)$" keys_of_worker
 
 step "Without the redirect, DaemonSets serve kube-proxy"
 quietly on cp-1 'helm upgrade prismesh ./chart --namespace kube-system --reuse-values --set redirect=false

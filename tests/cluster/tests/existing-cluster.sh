@@ -11,7 +11,7 @@ refresh_kube_proxy() { quietly kubectl -n kube-system annotate --overwrite pods 
 step "Point kubelet and kube-proxy"
 each "$nodes" wait_for_apiservers
 each "$nodes" follow existing-cluster#keep-the-load-balancer-as-a-fallback
-prints 'kubelet \(pid [0-9]+\) has a connection' on worker-1 prismesh doctor
+prints 'kubelet \(pid [0-9]+\) has a connection' finding worker-1 load-balancer
 prints 'Give --control-plane' output_of cp-1 existing-cluster#point-kubelet
 on worker-1 cp /etc/kubernetes/kubelet.conf original.conf
 follow worker-1 existing-cluster#point-kubelet
@@ -20,13 +20,13 @@ clients_use_prismesh worker-1
 follow worker-1 existing-cluster#check-each-node
 each "$nodes" is_healthy
 on worker-1 touch /etc/kubernetes/kubelet.conf
-prints 'another program has written it' on worker-1 prismesh doctor
+prints 'another program has written' finding worker-1 kubelet-rewritten
 prints already on worker-1 prismesh kubeconfig point /etc/kubernetes/kubelet.conf
 
 step "kubeadm upgrade reverts kube-proxy, and doctor notices"
 upgrade_kubernetes "cp-2 cp-3 worker-1"
 refresh_kube_proxy
-within 120 prints 'has reverted it' on cp-1 prismesh doctor
+within 120 prints 'has reverted it' finding cp-1 kube-proxy
 follow cp-1 existing-cluster#point-kube-proxy
 is_healthy worker-1
 
@@ -41,7 +41,7 @@ clients_use_prismesh worker-2
 step "kube-proxy goes back to the load balancer"
 prints 'kubelet is pointed at the agent' output_of worker-1 uninstall#disable-prismesh
 follow cp-1 uninstall#restore-kube-proxy
-within 60 prints 'kube-proxy \(pid [0-9]+\) has a connection' on worker-1 prismesh doctor
+within 60 prints 'kube-proxy \(pid [0-9]+\) has a connection' finding worker-1 load-balancer
 
 step "In-cluster configuration needs a name that the certificates cover"
 # in_cluster_client HOST PATTERN
@@ -58,7 +58,7 @@ kubectl -n kube-system get configmap kubeadm-config -o json |
     jq --arg new "$(block server-name#add-the-address-to-the-cluster-configuration yaml)" '.data[] |= sub("apiServer: {}"; $new)' |
     quietly kubectl replace -f -
 follow cp-1 server-name#issue-a-new-certificate
-within 90 prints '10.88.0.12:6443: lacks 127.0.0.1' on worker-1 prismesh doctor
+within 90 prints '10.88.0.12:6443 \(cp-2\): its certificate lacks 127.0.0.1' finding worker-1 names
 each "cp-2 cp-3" follow server-name#issue-a-new-certificate
 within 90 follow worker-1 server-name#check-the-certificates
 in_cluster_client 127.0.0.1 '200 OK'

@@ -39,6 +39,18 @@ privileges() {
     for verb in create list; do fails may core $verb secrets; done
 }
 
+diagnosis() {
+    step "doctor finds nothing wrong, in the pods and on their nodes"
+    for role in core worker; do
+        within 60 prints 'Errors: 0. Warnings: 0.' kubectl -n kube-system exec daemonset/prismesh-$role -- /prismesh doctor
+    done
+    for node in cp-1 worker-1; do
+        within 60 prints 'Errors: 0. Warnings: 0.' on $node prismesh doctor
+        for check in agent ready redirect kubelet kube-proxy; do within 30 prints ^success finding $node $check; done
+    done
+    prints 'kubelet.conf +redirect ' on worker-1 prismesh kubeconfig show /etc/kubernetes/kubelet.conf
+}
+
 # The marker in the state directory shows that the new pod has the directory of the old pod.
 rollout() {
     local keys marker=var/lib/prismesh/60745/marker
@@ -142,7 +154,7 @@ uninstall() {
     fails prints prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
 }
 
-(($#)) || set -- privileges rollout load-balancer-{silent,killed} control-plane-faults upgrade rotation uninstall
+(($#)) || set -- diagnosis privileges rollout load-balancer-{silent,killed} control-plane-faults upgrade rotation uninstall
 create_cluster "$workers"
 start_add_ons "$protected"
 each "$workers" start_client
@@ -153,7 +165,6 @@ step "helm install"
 follow cp-1 containers#install-with-helm
 each "$protected" is_protected host
 prints 'is redirected' output_of cp-1 containers#check-the-pods
-within 60 prints 'Errors: 0. Warnings: 0.' kubectl -n kube-system exec daemonset/prismesh-worker -- /prismesh doctor
 for part in "$@"; do
     "$part"
     [[ $(ready_since $protected) == "$since" ]]

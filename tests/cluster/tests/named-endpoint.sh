@@ -18,19 +18,20 @@ join_by_guide worker-1
 follow cp-1 new-cluster#renew-certificates
 upgrade_kubernetes worker-1
 clients_use_prismesh worker-1
-prints 'kubelet.conf +yes +https://api.cluster.internal:7445' on worker-1 prismesh kubeconfig show
+on worker-1 prismesh kubeconfig show --json |
+    quietly jq -e 'any(.client == "kubelet" and .prismesh == "yes" and .server == "https://api.cluster.internal:7445")'
 
 prints 'another prismesh is running' on worker-1 prismesh run
 
 step "A mistake in the configuration fails the reload, and the agent keeps serving"
 on worker-1 'echo "loadbalancers: []" >>/etc/prismesh/config.yaml'
 fails on worker-1 systemctl reload prismesh
-within 30 prints '10.88.0.11:6443 +ready' on worker-1 prismesh status
+within 30 prints ^ready$ state_of worker-1 10.88.0.11:6443
 on worker-1 'sed -i /^loadbalancers/d /etc/prismesh/config.yaml; systemctl reload prismesh'
 
 step "The worker is reset, its agent restarts, and it joins again"
 quietly on worker-1 'kubeadm reset --force; systemctl restart prismesh'
-prints 'FAIL.*can read the CA' on worker-1 prismesh doctor
+prints ^error finding worker-1 ca-file
 follow worker-1 new-cluster#join-again-after-a-reset
 quietly kubectl delete node worker-1
 join_by_guide worker-1
@@ -39,10 +40,9 @@ within 60 uses_prismesh worker-1 kubelet
 step "doctor finds mistakes on a real node"
 # finds CHECK COMMANDS: the check passes before the commands, and not after them.
 finds() {
-    result() { on worker-1 prismesh doctor -o json | jq ".categories[].checks[] | select(.id == \"$1\").result"; }
-    within 30 prints success result "$1"
+    within 30 prints ^success finding worker-1 "$1"
     on worker-1 "$2"
-    prints '^"(warning|error)"$' result "$1"
+    prints '^(warning|error):' finding worker-1 "$1"
 }
 on worker-1 'sed -i "/^seeds/ s/,.*/]/" /etc/prismesh/config.yaml'
 finds unit 'mkdir /etc/systemd/system/prismesh.service.d; printf "[Service]\nType=notify-reload" >$_/type.conf'

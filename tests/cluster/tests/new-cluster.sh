@@ -29,11 +29,11 @@ distribute() {
     follow cp-1 manual#distribute-the-keyrings
     on cp-1 mv full-keyring reader-keyring /shared
     each "${nodes#cp-1}" install_keyring
-    within 60 prints 'same keys \(6 compared' on cp-1 prismesh doctor
+    within 60 prints '^success: 6 compared' finding cp-1 key-ids
 }
 second_key() { on cp-1 prismesh key list /etc/prismesh/keyring | awk 'NR == 2 { print $1 }'; }
 follow cp-1 manual#add-a-key
-within 30 prints 'worker-1 has [0-9a-f]+; this node has' on cp-1 prismesh doctor
+within 30 prints 'worker-1 has [0-9a-f]+; this node has' finding cp-1 key-ids
 distribute
 follow cp-1 manual#use-the-new-key "NEW=$(second_key)"
 distribute
@@ -62,8 +62,8 @@ awk '$1 == 0 { served++ } $1 != 0 && !($2 >= 1 && /reset by peer/) { print; fail
 step "Change the address of a control-plane node"
 ip -netns cp-3 address add 10.88.1.13/32 dev emulated0
 follow cp-3 control-plane-nodes#change-the-address-of-a-node
-within 60 prints '10.88.1.13:6443 +ready' on worker-1 prismesh status
-within 30 prints "ok +kubelet's kubeconfig names" on cp-3 prismesh doctor
+within 60 prints ^ready$ state_of worker-1 10.88.1.13:6443
+within 30 prints ^success finding cp-3 kubelet
 
 step "Remove the node, and add one with its name"
 follow cp-3 control-plane-nodes#remove-a-node

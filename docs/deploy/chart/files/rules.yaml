@@ -121,7 +121,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A worker has the full keyring
-          description: "Install the reader keyring on the workers that `prismesh peers --all` on a control-plane node marks `full`."
+          description: "Install the reader keyring on the workers that `prismesh peers` on a control-plane node marks `full`."
       - alert: PrismeshPanicked
         expr: increase(prismesh_panics_total[5m]) > 0
         labels: {severity: warning}

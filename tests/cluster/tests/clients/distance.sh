@@ -32,9 +32,9 @@ zones 10 40 0.5 mtu=1280
 each "$control_planes worker-2" on ip link set emulated0 mtu 1280
 reconfigure worker-2 ''
 within 60 serves cp-3
-prints '^ok +the largest datagrams' on worker-2 prismesh doctor
+prints ^success finding worker-2 mtu
 link worker-2 cp-2 mtu=1100
-prints '10.88.0.12:7447 answers small datagrams' on worker-2 prismesh doctor
+prints '10.88.0.12:7447 answers small datagrams' finding worker-2 mtu
 
 step "Dual stack"
 zones 0.5 10 40
@@ -51,7 +51,7 @@ ip -netns worker-2 -4 address flush dev emulated0
 each "$control_planes worker-2" reconfigure '/^load-balancers/d; /^apiservers/ s/"10[^"]*", //
     s/^seeds.*/seeds: ["[fd99::b]:7447", "[fd99::c]:7447", "[fd99::d]:7447"]/'
 within 60 serves cp-2
-within 30 prints '^ok +UDP passes' on worker-2 prismesh doctor
+within 30 prints ^success finding worker-2 udp
 ip -netns worker-2 address add 10.88.0.22/24 dev emulated0
 ip -netns worker-2 route add default via 10.88.0.1
 links worker-2 all

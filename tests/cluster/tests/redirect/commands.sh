@@ -142,7 +142,7 @@ is_rotated() {
     new=$(key_ids cp-1)
     [[ $new != "$1" && $new != *' '* ]]
     each "$protected" has_keys "$new"
-    within 60 prints 'same keys \(5 compared' on cp-1 prismesh doctor
+    within 60 prints '^success: 5 compared' finding cp-1 key-ids
 }
 
 key-rotation() {

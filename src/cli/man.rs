@@ -1,0 +1,50 @@
+//! `prismesh man`: the manual pages. Options and settings come from the code, and all other
+//! sections from `docs/deploy/man`.
+
+use std::fs;
+use std::path::Path;
+
+use clap::CommandFactory as _;
+use clap_mangen::roff::{Roff, bold, roman};
+
+use super::Cli;
+use crate::config::Setting;
+
+/// The sections that all commands share, and then the examples. Each line `.\" for` names the pages
+/// of the examples below it.
+const COMMANDS: &str = include_str!("../../docs/deploy/man/commands.roff");
+const CONFIG: &str = include_str!("../../docs/deploy/man/config.roff");
+
+pub(super) fn write(directory: &Path) -> anyhow::Result<()> {
+    clap_mangen::generate_to(Cli::command(), directory)?;
+    let mut parts = COMMANDS.split(".\\\" for ");
+    let shared = parts.next().unwrap_or_default();
+    for (pages, examples) in parts.filter_map(|part| part.split_once('\n')) {
+        for page in pages.split(' ') {
+            let path = directory.join(page);
+            // Hyphenation would break paths.
+            let options = fs::read_to_string(&path)?
+                .replace(".SH NAME", ".nr HY 0\n.nh\n.SH NAME")
+                .replace(".SH EXTRA", ".SH NOTES");
+            fs::write(path, options + ".SH EXAMPLES\n" + examples + shared)?;
+        }
+    }
+    let mut settings = Roff::new();
+    for about in Setting::ALL.map(Setting::about) {
+        let list = if about.is_list { ", a list" } else { "" };
+        let restart = if about.is_reloadable {
+            ""
+        } else {
+            " A change needs a restart."
+        };
+        settings
+            .control("TP", [])
+            .text([bold(about.key), roman(format!(": {}{list}", about.value))])
+            .text([roman(format!(
+                "{} Default: {}.{restart}",
+                about.help, about.default
+            ))]);
+    }
+    let page = CONFIG.replace(".\\\" settings\n", &settings.to_roff());
+    Ok(fs::write(directory.join("prismesh-config.5"), page)?)
+}
