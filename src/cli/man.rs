@@ -24,7 +24,7 @@ pub(super) fn write(directory: &Path) -> anyhow::Result<()> {
             let path = directory.join(page);
             // Hyphenation would break paths.
             let options = fs::read_to_string(&path)?
-                .replace(".SH NAME", ".nr HY 0\n.nh\n.SH NAME")
+                .replace(".SH NAME", ".nr HY 0\n.nh\n.ds AD l\n.ad l\n.SH NAME")
                 .replace(".SH EXTRA", ".SH NOTES");
             fs::write(path, options + ".SH EXAMPLES\n" + examples + shared)?;
         }
