@@ -14,7 +14,7 @@ use crate::admin::status::RedirectState;
 use crate::cli::admin::runtime;
 use crate::cli::clients::{kube_proxy_file, kubelet_file};
 use crate::cli::kubeconfig::file::KubeconfigFile;
-use crate::cli::output::{Failure, print};
+use crate::cli::output::{Failure, Text, print};
 use crate::cli::redirect::{load, unload};
 use crate::config::Setting;
 use crate::config::redirect::Clients;
@@ -56,7 +56,7 @@ impl Disable {
             if self.dry_run {
                 return report_dry_run(&changes, &changed);
             }
-            print("Stopping, which takes about 10 s. After an interruption, run this command again.\n")?;
+            print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
             // The block goes last, so that a command that was interrupted can be repeated.
             UnitState::OFF.apply(SYNC, false)?;
             if remaining.is_none() {
@@ -71,9 +71,8 @@ impl Disable {
                 load(&config, user).await?;
                 print("The agent goes on with the settings that you have written.\n")?;
             }
-            print(
-                "After the last node, remove the keys: kubectl -n kube-system delete secret,role,rolebinding prismesh\n",
-            )?;
+            let removal = "kubectl -n kube-system delete secret,role,rolebinding prismesh";
+            Text::from(format!("After the last node, remove the keys: `{removal}`")).print()?;
             report(&changed)
         })
     }

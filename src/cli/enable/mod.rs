@@ -24,7 +24,7 @@ use self::secret::Shared;
 pub(super) use self::sidecar::Sidecar;
 use self::systemd::{AGENT, SYNC, UnitState, systemctl};
 use super::admin::runtime;
-use super::output::{Failure, print, print_error};
+use super::output::{Failure, Text, print, print_error};
 use super::redirect::{connect_through, load, redirects, unload};
 use super::user::service_account;
 use crate::admin::status::RedirectState;
@@ -270,7 +270,7 @@ impl Plan {
         }
         let proof = proved?;
         // An output that is closed is no reason to undo the changes.
-        let _ = print(&proof);
+        let _ = Text::from(proof).print();
         if self.node.apiserver.is_some() {
             let has_granted = self.grant_access().await?;
             changed.extend(has_granted.then_some("the Secret's Role"));

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::node::{Node, agent_status};
 use crate::cli::admin::runtime;
 use crate::cli::key::{not_ready, warn_of_absent_nodes};
-use crate::cli::output::{Failure, print};
+use crate::cli::output::{Failure, Text, print};
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::log::list;
 
@@ -101,7 +101,7 @@ impl Rotate {
                 return Ok(());
             };
             if self.force && began.elapsed() > FORCED_WAIT {
-                return print(&format!("  going on, although {behind}\n"));
+                return print_progress(&format!("going on, although {behind}"));
             }
             // After the time that a working node needs, the message also says what to do.
             let advice = match began.elapsed() > FORCED_WAIT / 2 {
@@ -110,13 +110,19 @@ impl Rotate {
                 }
                 false => "",
             };
-            let line = format!("  waiting: {behind}{advice}\n");
+            let line = format!("waiting: {behind}{advice}");
             if shown.as_ref() != Some(&line) {
-                print(shown.insert(line))?;
+                print_progress(shown.insert(line))?;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+fn print_progress(prose: &str) -> Result<(), Failure> {
+    let mut text = Text::default();
+    text.item("", 2, prose);
+    text.print()
 }
 
 /// The keyring and the rotation's key after the next step.

@@ -156,7 +156,7 @@ key-rotation() {
     old=$(key_ids cp-1)
     on worker-1 systemctl stop prismesh-sync
     on cp-1 systemd-run --quiet --unit rotation prismesh key rotate
-    within 60 prints 'worker-1' on cp-1 journalctl --unit rotation --grep "'waiting: 1 of'"
+    within 60 prints 'worker-1' on cp-1 "journalctl --unit rotation | grep -A1 'waiting: 1 of'"
     on cp-1 systemctl kill --signal KILL rotation
     has_keys worker-1 "$old"
     local added
