@@ -6,6 +6,8 @@
 //! | `/readyz` | whether an apiserver answers. For people and alerts: a restart of the agent does not help here |
 //! | `/metrics` | metrics for Prometheus |
 //! | `/status` | JSON, for the command line |
+//! | `/cluster.json` | the [`ClusterView`], on a core member |
+//! | `/cluster` | a page that shows the same. Its files are in `src/admin/page` |
 //! | `POST /forget`, `POST /drain` | take the signed removal or drain of a node. No other request changes anything |
 //!
 //! The port shares a thread with the data path, so its costs are bounded: the number of
@@ -30,7 +32,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::header::{
+    ALLOW, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS,
+};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
@@ -45,6 +49,7 @@ use crate::supervise::Supervised;
 use crate::world::real::{answer_at_once, socket_of};
 use crate::world::{BoxFuture, Listener, Stream};
 
+pub(crate) mod cluster;
 mod connections;
 mod host;
 mod quota;
@@ -54,6 +59,7 @@ pub(crate) mod status;
 mod tests;
 
 use crate::metrics::{Format, Metrics};
+use cluster::ClusterView;
 use connections::{Connections, Permit};
 use quota::Quota;
 pub(crate) use signed_item::PostError;
@@ -95,6 +101,11 @@ pub enum Unavailable {
     HealthTimedOut,
     #[error("no upstream answers")]
     NoUpstream,
+    #[error("gossip does not run on this node")]
+    NoGossip,
+    /// With the names of the core members.
+    #[error("a worker does not know all nodes; ask a control-plane node [{}]", .0.join(", "))]
+    NotCore(Vec<String>),
 }
 
 /// What the admin port serves. The agent implements this trait.
@@ -107,6 +118,9 @@ pub(crate) trait Backend: Send + Sync {
 
     /// The answer to `/status`.
     fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>>;
+
+    /// The answer to `/cluster.json`.
+    fn cluster(&self) -> BoxFuture<'_, Result<ClusterView, Unavailable>>;
 
     /// The answer to `/metrics`.
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>>;
@@ -284,9 +298,27 @@ impl Server {
 }
 
 const HELP: &str = "prismesh: /healthz (the agent works), /readyz (an apiserver answers), /metrics (Prometheus), \
-    /status (JSON); POST /forget and /drain take signed items\n";
+    /status (JSON), /cluster (a page), /cluster.json; POST /forget and /drain take signed items\n";
 
 const WRONG_HOST: &str = "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
+
+/// The path, the content type and the content.
+type PageFile = (&'static str, &'static str, &'static str);
+
+/// The files of the page. They contain nothing about the cluster.
+const PAGE: [PageFile; 3] = [
+    ("/cluster", "text/html", include_str!("page/cluster.html")),
+    ("/cluster.css", "text/css", include_str!("page/cluster.css")),
+    (
+        "/cluster.js",
+        "text/javascript",
+        include_str!("page/cluster.js"),
+    ),
+];
+
+/// The last directive makes the browser refuse to turn any string into HTML.
+const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     let backend = &*server.backend;
@@ -294,34 +326,42 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     if matches!(path, "/forget" | "/drain") {
         return signed_item::answer(request, server).await;
     }
-    if !matches!(path, "/" | "/healthz" | "/readyz" | "/metrics" | "/status") {
+    let has_data = matches!(path, "/metrics" | "/status" | "/cluster.json");
+    let file = PAGE.iter().find(|(name, ..)| *name == path);
+    if !has_data && file.is_none() && !matches!(path, "/" | "/healthz" | "/readyz") {
         return text(StatusCode::NOT_FOUND, HELP);
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return method_not_allowed("GET, HEAD");
     }
-    if matches!(path, "/metrics" | "/status")
-        && let Some(rejection) = server.check_host(&request)
-    {
-        return rejection;
-    }
-    match path {
-        "/healthz" => check(server.healthy().await),
-        "/readyz" => check(backend.ready()),
-        "/metrics" | "/status" => {
-            server.wait_for_turn().await;
-            let answer = if path == "/metrics" {
-                backend
-                    .metrics()
-                    .await
-                    .map(|metrics| scrape(&metrics, Format::requested(request.headers())))
-            } else {
-                backend.status().await.map(|status| json(&status))
-            };
-            answer.unwrap_or_else(|reason| check(Err(reason)))
+    if has_data {
+        if let Some(rejection) = server.check_host(&request) {
+            return rejection;
         }
-        _ => text(StatusCode::OK, HELP),
+        server.wait_for_turn().await;
     }
+    let answer = match path {
+        "/healthz" => Ok(check(server.healthy().await)),
+        "/readyz" => Ok(check(backend.ready())),
+        "/metrics" => (backend.metrics().await)
+            .map(|metrics| scrape(&metrics, Format::requested(request.headers()))),
+        "/status" => backend.status().await.map(|status| json(&status)),
+        "/cluster.json" => backend.cluster().await.map(|view| json(&view)),
+        _ => Ok(file.map_or_else(|| text(StatusCode::OK, HELP), page_file)),
+    };
+    answer.unwrap_or_else(|reason| check(Err(reason)))
+}
+
+fn page_file(&(_, content_type, content): &PageFile) -> Answer {
+    let mut answer = respond(StatusCode::OK, content_type, content);
+    answer.headers_mut().extend([
+        (
+            CONTENT_SECURITY_POLICY,
+            HeaderValue::from_static(PAGE_POLICY),
+        ),
+        (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+    ]);
+    answer
 }
 
 fn method_not_allowed(allowed: &'static str) -> Answer {

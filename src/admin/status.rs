@@ -135,23 +135,30 @@ impl RedirectStatus {
 impl fmt::Display for RedirectStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (address, clients) = (self.address, self.clients.as_str());
-        let reason = match self.state {
-            RedirectState::Active => return write!(f, "{address} is redirected ({clients})"),
-            RedirectState::Starting => "the first heartbeat has not arrived yet",
-            RedirectState::Stopping => "the agent stops",
-            RedirectState::HeldDown => "it waits 30 s after a crash or a time without apiservers",
-            RedirectState::Local => "this node has that address itself",
-            RedirectState::NoApiserver => "no apiserver answers the agent directly",
-            RedirectState::NoHeartbeat => {
-                "heartbeats do not arrive. Run `prismesh redirect load`, and check the route and the firewall"
-            }
-            RedirectState::NoListener => "the agent has no listener for it",
-            RedirectState::NoRoom => {
-                "in the last 30 s, max-connections was reached, or half of it for pods"
-            }
-        };
-        write!(f, "{address} is not redirected ({clients}): {reason}")
+        match why_inactive(self.state) {
+            None => write!(f, "{address} is redirected ({clients})"),
+            Some(reason) => write!(f, "{address} is not redirected ({clients}): {reason}"),
+        }
     }
+}
+
+/// Why a redirect is not active.
+pub(crate) fn why_inactive(state: RedirectState) -> Option<&'static str> {
+    Some(match state {
+        RedirectState::Active => return None,
+        RedirectState::Starting => "the first heartbeat has not arrived yet",
+        RedirectState::Stopping => "the agent stops",
+        RedirectState::HeldDown => "it waits 30 s after a crash or a time without apiservers",
+        RedirectState::Local => "this node has that address itself",
+        RedirectState::NoApiserver => "no apiserver answers the agent directly",
+        RedirectState::NoHeartbeat => {
+            "heartbeats do not arrive. Run `prismesh redirect load`, and check the route and the firewall"
+        }
+        RedirectState::NoListener => "the agent has no listener for it",
+        RedirectState::NoRoom => {
+            "in the last 30 s, max-connections was reached, or half of it for pods"
+        }
+    })
 }
 
 /// Another node.

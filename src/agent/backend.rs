@@ -12,12 +12,14 @@ use base64::engine::general_purpose::STANDARD;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::WaitingFor;
 use super::ca::CaStatus;
 use super::cache::PeerCache;
 use super::counters::Counters;
 use super::driver::{Command, EngineStatus};
 use super::retrying_store::RetryingStore;
+use super::timeline::Timeline;
+use super::{WaitingFor, cluster_view};
+use crate::admin::cluster::ClusterView;
 use crate::admin::status::{DrainStatus, PeerStatus, RedirectStatus, Status, UpstreamStatus};
 use crate::admin::{self, PostError, Unavailable};
 use crate::config::{Config, Listen};
@@ -99,6 +101,7 @@ pub(super) struct AdminBackend {
     pub(super) routing: watch::Receiver<Arc<Routing>>,
     pub(super) unresolved: watch::Receiver<Unresolved>,
     pub(super) counters: Arc<Counters>,
+    pub(super) timeline: Arc<Mutex<Timeline>>,
     pub(super) conditions: Mutex<Conditions>,
     pub(super) rejections: Arc<admin::Rejections>,
     pub(super) store: Arc<RetryingStore>,
@@ -275,6 +278,20 @@ impl admin::Backend for AdminBackend {
                 redirects: self.conditions.lock().redirects.clone(),
                 notes,
             })
+        })
+    }
+
+    fn cluster(&self) -> BoxFuture<'_, Result<ClusterView, Unavailable>> {
+        Box::pin(async {
+            let gossip = self.gossip.get().ok_or(Unavailable::NoGossip)?;
+            let config = self.config.load_full();
+            if !config.is_core() {
+                let names = gossip.members().into_iter().map(|member| member.name);
+                return Err(Unavailable::NotCore(names.collect()));
+            }
+            let endpoints = self.engine_status().await?.endpoints;
+            let (timeline, now) = (self.timeline.lock(), self.world.clock.now());
+            Ok(gossip.survey(|survey| cluster_view::build(survey, &endpoints, &timeline, now)))
         })
     }
 

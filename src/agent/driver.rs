@@ -15,6 +15,7 @@ use super::counters::Counters;
 use super::endpoints;
 use super::own_listeners::OwnListeners;
 use super::policy_engine::PolicyEngine;
+use super::timeline::Timeline;
 use crate::config::Config;
 use crate::engine::event::{
     Configured, HealthState, LocalHealth, Notice, ProbeOutcome, ProbeRequest, ProbeResult,
@@ -24,6 +25,7 @@ use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, Gossip, LocalState};
+use crate::mutex::Mutex;
 use crate::names::Resolved;
 use crate::proxy::Proxy;
 use crate::supervise::catch_panic;
@@ -81,6 +83,7 @@ pub(super) struct Driver {
     pub(super) gossip_events: mpsc::Sender<Event>,
     pub(super) cache: Arc<PeerCache>,
     pub(super) counters: Arc<Counters>,
+    pub(super) timeline: Arc<Mutex<Timeline>>,
     /// What this node published last.
     pub(super) published: LocalState,
     pub(super) seeds: watch::Sender<gossip::Seeds>,
@@ -287,6 +290,9 @@ impl Driver {
 
     fn step(&mut self, event: Event) {
         self.counters.engine_events.fetch_add(1, Ordering::Relaxed);
+        if let Event::ClusterSize(size) = event {
+            self.timeline.lock().set_size(self.world.clock.now(), size);
+        }
         for effect in self.engine.handle(self.world.clock.now(), event) {
             self.carry_out(effect);
         }
@@ -307,11 +313,15 @@ impl Driver {
             } => self.cache.save_endpoints(&endpoints, cluster_size),
             Effect::ForgetEndpoint(endpoint) => {
                 self.counters.forget(endpoint);
+                self.timeline.lock().forget(endpoint);
                 self.proxy.forget(endpoint);
                 self.cache.forget(endpoint);
                 self.world.prober.forget(endpoint);
             }
-            Effect::Notice(notice) => log(&notice, &*self.world.prober),
+            Effect::Notice(notice) => {
+                log(&notice, &*self.world.prober);
+                self.timeline.lock().note(self.world.clock.now(), notice);
+            }
         }
     }
 

@@ -29,7 +29,7 @@ use crate::admin::status::RedirectStatus;
 use crate::config::redirect::{Clients, Redirect};
 use crate::config::{Config, HostPort};
 use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
-use crate::engine::redirect::{Schedule, Situation};
+use crate::engine::redirect::{RedirectState, Schedule, Situation};
 use crate::mutex::Mutex;
 use crate::names::Resolved;
 use crate::world::address::{covers, wildcard_for};
@@ -114,6 +114,9 @@ impl Heartbeat {
                 .iter_mut()
                 .map(|(redirect, schedule)| self.beat(&backend, redirect, schedule));
             let statuses = join_all(beats).await;
+            if let Some(gossip) = backend.gossip.get() {
+                gossip.set_redirect(overall_state(&config, &statuses));
+            }
             backend.conditions.lock().redirects = statuses;
             self.state.lock().expected.clear();
             if config.has_redirect() || reloads.changed().await.is_err() {
@@ -256,6 +259,16 @@ impl Listener for ClientListener {
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
         self.0.try_accept()
     }
+}
+
+/// One state for all redirects of this node: that of the first one that is inactive.
+fn overall_state(config: &Config, statuses: &[RedirectStatus]) -> Option<RedirectState> {
+    let is_unresolved =
+        config.redirect.is_some() && !statuses.iter().any(|one| one.clients == Clients::Host);
+    let states = statuses.iter().map(|one| one.state);
+    states
+        .chain(is_unresolved.then_some(RedirectState::Starting))
+        .min_by_key(|state| state.is_as_intended())
 }
 
 /// Asks systemd for a run of the loader, which reads nothing that the agent can write.

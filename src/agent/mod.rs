@@ -33,6 +33,7 @@ use crate::world::{DatagramSocket, Listener, World};
 mod backend;
 mod ca;
 mod cache;
+pub(crate) mod cluster_view;
 mod counters;
 mod driver;
 mod endpoints;
@@ -48,6 +49,7 @@ pub(crate) mod secrets;
 mod sockets;
 #[cfg(test)]
 mod tests;
+mod timeline;
 
 use backend::{Addresses, AdminBackend, Conditions};
 pub use ca::CaStatus;
@@ -154,6 +156,7 @@ impl Agent {
             proxy_events_in,
         );
         let (gossip, counters) = (Arc::new(OnceLock::new()), Arc::new(Counters::default()));
+        let timeline = Arc::new(Mutex::default());
         let cache = Arc::new(PeerCache::new(
             store.clone(),
             world.wall.clone(),
@@ -176,6 +179,7 @@ impl Agent {
             gossip_events: gossip_events_in.clone(),
             cache: cache.clone(),
             counters: counters.clone(),
+            timeline: timeline.clone(),
             published: first_publication(&config),
             seeds: watch::Sender::new(gossip::Seeds::default()),
         };
@@ -197,6 +201,7 @@ impl Agent {
             routing: routing_updates,
             unresolved: names.unresolved.clone(),
             counters,
+            timeline,
             conditions: Mutex::new(Conditions::new(&config)),
             rejections: Arc::default(),
             store,

@@ -79,13 +79,20 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<ParsedRe
 
 impl StatusOptions {
     pub(super) fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
+        self.get("/status")
+    }
+
+    pub(super) fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<ParsedResponse<T>, Failure> {
         // These commands only print, and may ask the agent of another machine.
         let client = AdminClient {
             checks_owner: false,
             ..self.agent.client()
         };
         runtime()?.block_on(async {
-            match client.status().await {
+            match client.get(path).await {
                 Err(Failure::Runtime(error))
                     if error.is::<NoAgent>()
                         && self.agent.admin.is_none()
@@ -128,7 +135,11 @@ impl AdminClient {
     }
 
     pub(super) async fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
-        let request = Request::get("/status")
+        self.get("/status").await
+    }
+
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<ParsedResponse<T>, Failure> {
+        let request = Request::get(path)
             .body(Full::default())
             .context("cannot build the request")?;
         let (admin, body) = self.send(request, "did not return its status").await?;

@@ -239,7 +239,7 @@ fn check_drain(status: &Status, name: &str) -> anyhow::Result<()> {
 }
 
 /// Parses one or more numbers, each with the unit `s`, `m` or `h`.
-fn seconds(text: &str) -> Result<u32, &'static str> {
+pub(super) fn seconds(text: &str) -> Result<u32, &'static str> {
     let add = |sum: u32, part: &str| {
         let units = [('s', 1), ('m', 60), ('h', 3_600)];
         let (_, factor) = units.into_iter().find(|(unit, _)| part.ends_with(*unit))?;

@@ -13,6 +13,7 @@ use clap::{Parser, Subcommand};
 mod admin;
 mod bundle;
 mod clients;
+mod cluster;
 mod completions;
 mod config_check;
 mod doctor;

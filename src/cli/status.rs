@@ -23,10 +23,16 @@ pub(super) struct Status {
     /// Show it again every second, until Ctrl-C. With --json, one line each time
     #[arg(short, long)]
     watch: bool,
+
+    #[command(flatten)]
+    cluster: super::cluster::ClusterOptions,
 }
 
 impl Status {
     pub(super) fn execute(self) -> Result<(), Failure> {
+        if self.cluster.is_chosen {
+            return self.cluster.execute(&self.options);
+        }
         if self.watch {
             return self.watch();
         }

@@ -12,7 +12,7 @@ use super::policy::{
 use super::{Endpoint, Moment, Routing};
 
 /// In all states but `Active`, clients connect as they would without prismesh.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RedirectState {
     Active,
@@ -25,6 +25,13 @@ pub(crate) enum RedirectState {
     NoHeartbeat,
     NoListener,
     NoRoom,
+}
+
+impl RedirectState {
+    /// Whether the redirect is active, or must not be, because this node has the address itself.
+    pub(crate) fn is_as_intended(self) -> bool {
+        matches!(self, RedirectState::Active | RedirectState::Local)
+    }
 }
 
 /// What the agent observes before each heartbeat.

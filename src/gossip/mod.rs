@@ -47,6 +47,7 @@ use tokio::time::{Instant, timeout};
 pub(crate) use self::crypto::KeyId;
 pub use self::crypto::Keyring;
 use self::exchange::{Exchange, ExchangeConfig};
+pub(crate) use self::exchange::{Survey, SurveyedNode};
 pub(crate) use self::metrics::add_metrics;
 pub use self::stats::DropReason;
 pub(crate) use self::stats::Stats;
@@ -55,6 +56,7 @@ use crate::budget::Budget;
 use crate::engine::Event;
 use crate::engine::endpoint::{Endpoint, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, LocalHealth, Role};
+use crate::engine::redirect::RedirectState;
 use crate::mutex::Mutex;
 use crate::supervise::Supervised;
 use crate::world::{DatagramSocket, World};
@@ -307,6 +309,13 @@ impl Gossip {
         self.signal(TaskSignal::Changed);
     }
 
+    /// Passes the state of this node's redirect to the core members, if it has changed.
+    pub(crate) fn set_redirect(&self, state: Option<RedirectState>) {
+        if self.state.exchange().set_redirect(Instant::now(), state) {
+            self.signal(TaskSignal::Changed);
+        }
+    }
+
     /// With the same keys as before, nothing is signed or sent.
     pub(crate) fn set_keyring(&self, keyring: Keyring) {
         if self.state.exchange().set_keyring(Instant::now(), keyring) {
@@ -351,6 +360,12 @@ impl Gossip {
     /// members.
     pub fn members(&self) -> Vec<MemberStatus> {
         exchange::members(&self.state.exchange(), Instant::now())
+    }
+
+    /// Lends what all nodes say of themselves. `read` must not call this handle.
+    pub(crate) fn survey<T>(&self, read: impl FnOnce(&Survey<'_>) -> T) -> T {
+        let exchange = self.state.exchange();
+        read(&Survey::new(&exchange, &exchange.info(), Instant::now()))
     }
 
     /// The ids of this node's keys, the primary key first.

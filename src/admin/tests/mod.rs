@@ -67,6 +67,10 @@ impl Backend for FakeBackend {
         compute_for(self.cost);
         Box::pin(async { Ok(a_status()) })
     }
+    fn cluster(&self) -> BoxFuture<'_, Result<ClusterView, Unavailable>> {
+        compute_for(self.cost);
+        Box::pin(async { Ok(ClusterView::default()) })
+    }
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {
         compute_for(self.cost);
         Box::pin(async { Ok(some_metrics()) })
@@ -412,6 +416,18 @@ async fn unknown_paths_get_404_and_other_methods_405() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
+async fn the_page_may_load_only_its_own_files() {
+    for (path, ..) in PAGE {
+        let answer = ask(HEALTHY, &format!("GET {path} HTTP/1.0\r\n\r\n")).await;
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        assert!(head.contains(" 200 ") && head.contains("nosniff"), "{head}");
+        assert!(head.contains("content-security-policy: default-src 'none';"));
+        assert!(!head.contains("unsafe") && !head.contains('*'), "{head}");
+        assert!(body.is_ascii() && !body.contains("://"), "{path}");
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_request_with_a_body_is_answered_without_reading_it() {
     let begun = Instant::now();
     let answer = ask(
@@ -461,7 +477,7 @@ async fn cluster_data_is_served_only_to_requests_that_name_this_agent() {
         ("127.0.0.1:7446", "a b", false),
     ];
     for (listener, host, own) in hosts {
-        for path in ["/status", "/metrics"] {
+        for path in ["/status", "/metrics", "/cluster.json"] {
             let found = code(
                 listener,
                 &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"),

@@ -1,8 +1,8 @@
 //! Gossip between core members: one run of chitchat, and what core members publish by it.
 //!
 //! chitchat gets only messages that were sealed with the core key. A core member publishes its
-//! signed record, its observations of endpoints, its agent's version and keys, and the removals
-//! that it holds. Which core members are live, only chitchat tells.
+//! signed record, its observations of endpoints, its agent's version and keys, the state of its
+//! redirect, and the removals that it holds. Which core members are live, only chitchat tells.
 
 mod fragment;
 mod message;
@@ -27,7 +27,7 @@ use self::message::is_syn;
 use self::transport::Addressed;
 use super::exchange::{CoreMember, Exchange};
 use super::stats::DropReason;
-use super::wire::{AgentInfo, CoreMessage, EncodedObservation};
+use super::wire::{AgentInfo, Code, CoreMessage, EncodedObservation};
 use super::{GossipState, INTERVAL, Settings, codec};
 use crate::engine::{Beat, NodeId};
 
@@ -35,6 +35,7 @@ use crate::engine::{Beat, NodeId};
 /// generation.
 const OBSERVATIONS: &str = "o";
 const INFO: &str = "i";
+const REDIRECT: &str = "r";
 const ITEM: &str = "s";
 /// A member is dead when the time since its last heartbeat is this many times the mean interval.
 /// With one exchange in 256 ms a crash is detected after about 2 s, and with 30% loss a live
@@ -260,6 +261,7 @@ pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String>
         (OBSERVATIONS.to_owned(), encode(&observations)),
         (INFO.to_owned(), encode(&exchange.info())),
     ];
+    let redirect = exchange.me().redirect;
     let items = exchange.catalog().items_to_publish();
     items
         .map(|(node, generation, item)| {
@@ -269,6 +271,7 @@ pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String>
             )
         })
         .chain(own)
+        .chain(redirect.map(|state| (REDIRECT.to_owned(), encode(&state.code()))))
         .collect()
 }
 
@@ -299,6 +302,10 @@ fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published
                 .take(crate::engine::policy::MAX_OBSERVATIONS)
                 .collect(),
             info: state.get(INFO).and_then(decode).filter(AgentInfo::is_valid),
+            redirect: state
+                .get(REDIRECT)
+                .and_then(decode)
+                .and_then(Code::from_code),
         },
         items: items.collect(),
     })

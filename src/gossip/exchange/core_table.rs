@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::worker_table::Observed;
 use super::{AgentInfo, Catalog, NodeId};
 use crate::engine::event::Observation;
+use crate::engine::redirect::RedirectState;
 
 #[derive(Clone, Debug)]
 pub(crate) struct CoreMember {
@@ -21,6 +22,7 @@ pub(crate) struct CoreMember {
     pub(crate) heard: Option<Instant>,
     pub(crate) observations: Vec<Observation>,
     pub(crate) info: Option<AgentInfo>,
+    pub(crate) redirect: Option<RedirectState>,
 }
 
 /// Dead members stay as long as they have a record.

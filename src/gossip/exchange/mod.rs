@@ -30,6 +30,7 @@ mod pushes;
 mod reporter;
 mod responder;
 mod summary;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod worker_table;
@@ -56,14 +57,16 @@ use self::pushes::{Audience, Pushes, ViewChange};
 use self::reporter::{DueReport, Reporter};
 use self::responder::{ReportClass, Responder};
 use self::summary::Summarizer;
+pub(crate) use self::survey::{Survey, SurveyedNode};
 use self::worker_table::WorkerTable;
 use super::crypto::{DatagramCipher, DatagramKind, Keyring, MAX_PLAINTEXT, OpenedDatagram};
 use super::wire::{
-    AgentInfo, Item, ItemError, MAX_PRIORS, Record, Report, RoundTrip, SignedItem, UNSET, Update,
-    View, low_bits,
+    AgentInfo, Code, Item, ItemError, MAX_PRIORS, Record, Report, RoundTrip, SignedItem, UNSET,
+    Update, View, low_bits,
 };
 use super::{AcceptedRemoval, DropReason, KnownDrain, LocalState, SavedState, Stats, SubmitError};
 use crate::engine::event::{AgentState, HealthState, LocalHealth};
+use crate::engine::redirect::RedirectState;
 use crate::engine::{Endpoint, Event, NodeId, policy};
 
 /// A generation that is further ahead of this node's own cannot be genuine. The limit is 1,000
@@ -96,6 +99,8 @@ pub(crate) struct LocalNode {
     config: ExchangeConfig,
     node: NodeId,
     pub(crate) state: LocalState,
+    /// [`None`] if no redirect is configured.
+    pub(crate) redirect: Option<RedirectState>,
     /// 0 while this node does not announce itself.
     pub(crate) generation: u64,
     /// Other nodes know this node by this generation, or have removed it up to this generation. The
@@ -147,6 +152,7 @@ impl Exchange {
                 config,
                 node,
                 state,
+                redirect: None,
                 generation: 0,
                 generation_floor: 0,
                 is_removed: false,
@@ -230,6 +236,15 @@ impl Exchange {
         // every client connection.
         self.summarizer
             .update_within(now, summary::FAILURE_SUMMARY_INTERVAL);
+    }
+
+    /// Returns whether the state has changed. Core members then get a Report soon.
+    pub(crate) fn set_redirect(&mut self, now: Instant, state: Option<RedirectState>) -> bool {
+        let has_changed = std::mem::replace(&mut self.me.redirect, state) != state;
+        if has_changed {
+            self.reporter.report_change(now);
+        }
+        has_changed
     }
 
     /// Tells other nodes that this agent is about to end.
@@ -1010,6 +1025,7 @@ impl Exchange {
             info: due.with_info.then(|| self.info()),
             items: due.items,
             acknowledges: due.acknowledges,
+            redirect: self.me.redirect.map_or(0, Code::code),
             ..Report::new(self.me.node, self.me.generation, due.sequence)
         };
         // The list may be cut. The receiver needs to know only the members that are live.

@@ -16,8 +16,9 @@ use tokio::time::Instant;
 use super::{DropReason, NodeId, ReportClass};
 use crate::engine::event::Observation;
 use crate::engine::policy;
+use crate::engine::redirect::RedirectState;
 use crate::gossip::SavedWorker;
-use crate::gossip::wire::{AgentInfo, MAX_REPORTING_NODES, Report};
+use crate::gossip::wire::{AgentInfo, Code as _, MAX_REPORTING_NODES, Report};
 
 /// Maximum number of entries. Existing entries stay; further nodes get answers, but no entry.
 const MAX_WORKERS: usize = MAX_REPORTING_NODES as usize;
@@ -69,6 +70,7 @@ pub(super) struct Worker {
     /// The low 32 bits of the number of this core member's last view that the worker holds.
     pub(super) view: u32,
     pub(super) info: Option<AgentInfo>,
+    pub(super) redirect: Option<RedirectState>,
     /// The worker has announced that it leaves.
     pub(super) left: bool,
     pub(super) behind_nat: bool,
@@ -195,6 +197,7 @@ impl WorkerTable {
             digest: report.digest,
             view: report.view,
             info,
+            redirect: RedirectState::from_code(report.redirect),
             left: report.next_within_s == 0,
             behind_nat: report.behind_nat,
             is_overtaken,

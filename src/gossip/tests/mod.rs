@@ -9,3 +9,4 @@ mod removal;
 mod replay;
 mod rotation;
 mod samples;
+mod survey;

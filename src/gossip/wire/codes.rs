@@ -7,9 +7,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::engine::endpoint::EndpointTag;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Observation, Role};
+use crate::engine::redirect::RedirectState;
 
 /// A value that travels as one byte.
-pub(super) trait Code: Copy {
+pub(crate) trait Code: Copy {
     fn code(self) -> u8;
     /// [`None`] for a code that this build does not know.
     fn from_code(code: u8) -> Option<Self>;
@@ -34,6 +35,10 @@ codes!(Role { ControlPlane = 1, Worker = 2 });
 codes!(AgentState { Running = 1, Leaving = 2 });
 codes!(ApiserverState { Ready = 1, Draining = 2, Down = 3, ReadinessUnknown = 4, WithoutEtcd = 5 });
 codes!(HealthState { Ready = 1, Draining = 2, Unverified = 3, Suspect = 4, Down = 5 });
+codes!(RedirectState {
+    Active = 1, Starting = 2, Stopping = 3, HeldDown = 4, Local = 5, NoApiserver = 6, NoHeartbeat = 7,
+    NoListener = 8, NoRoom = 9
+});
 
 impl Code for Option<ApiserverState> {
     fn code(self) -> u8 {

@@ -73,6 +73,8 @@ pub struct Report {
     pub items: Vec<Vec<u8>>,
     /// Acknowledges a push. An ack is answered only if the receiver holds other items.
     pub acknowledges: bool,
+    /// The code of the state of the sender's redirect. 0, for no redirect, is not sent.
+    pub redirect: u8,
 }
 
 /// What a node tells about its agent once in each generation.
@@ -140,6 +142,7 @@ impl Report {
             info: None,
             items: Vec::new(),
             acknowledges: false,
+            redirect: 0,
         }
     }
 
@@ -153,6 +156,7 @@ impl Report {
         cut.unreachable.truncate(MAX_UNREACHABLE);
         cut.info.take_if(|info| !info.is_valid());
         let mut bytes = codec::encode(&cut).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)?;
+        bytes.pop_if(|redirect| *redirect == 0);
         let min = if self.cookie == UNSET {
             MAX_PLAINTEXT
         } else {
@@ -165,7 +169,7 @@ impl Report {
     /// [`None`] if it is malformed, or if a list exceeds its limit. An [`AgentInfo`] with the name
     /// of another node is left out.
     pub fn decode(bytes: &[u8]) -> Option<Report> {
-        let mut report: Report = codec::decode(bytes)?;
+        let mut report: Report = codec::decode(&[bytes, &[0]].concat())?;
         report
             .info
             .take_if(|info| NodeId::of(&info.name) != report.node);
@@ -290,6 +294,7 @@ mod tests {
             echo: [9; 8],
             digest: u64::MAX,
             view: 1_000_000,
+            redirect: 1,
             observations: (1..5).map(|n| EncodedObservation::from(&seen(n))).collect(),
             ..Report::new(NodeId::of("worker-1"), 1_800_000_000_000, 100_000)
         }
@@ -333,6 +338,18 @@ mod tests {
     fn reports_and_updates_survive_their_encoding() {
         assert_eq!(Report::decode(&idle().encode().unwrap()), Some(idle()));
         assert_eq!(Update::decode(&update().encode().unwrap()), Some(update()));
+    }
+
+    #[test]
+    fn a_report_without_a_redirect_has_no_byte_for_it() {
+        let report = Report {
+            redirect: 0,
+            ..idle()
+        };
+        let bytes = report.encode().unwrap();
+        assert_eq!(bytes.len() + 1, idle().encode().unwrap().len());
+        assert_eq!(Report::decode(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(Report::decode(&bytes), Some(report));
     }
 
     #[test]

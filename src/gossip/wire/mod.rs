@@ -10,7 +10,7 @@ mod tests;
 
 pub use self::codes::EncodedObservation;
 pub(crate) use self::codes::RoundTrip;
-pub(crate) use self::codes::{endpoint_tag, low_bits, tag_bytes};
+pub(crate) use self::codes::{Code, endpoint_tag, low_bits, tag_bytes};
 pub use self::core_message::CoreMessage;
 pub use self::message::{AgentInfo, MAX_SAMPLE, Report, Update};
 pub(crate) use self::message::{Echo, ItemTag, MAX_PRIORS, MAX_TAGS};

@@ -196,6 +196,7 @@ impl Agents {
                     heard: None,
                     observations: me.state.health.observations.clone(),
                     info: None,
+                    redirect: None,
                 };
                 let items = catalog.items_to_publish().map(|(.., item)| item.clone());
                 for item in items.collect::<Vec<_>>() {

@@ -243,6 +243,7 @@ impl Net {
                             heard: None,
                             observations: Vec::new(),
                             info: None,
+                            redirect: None,
                         };
                         (node(*other), member)
                     });

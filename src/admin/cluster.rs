@@ -1,0 +1,109 @@
+//! The JSON of `/cluster.json`, which `prismesh status --cluster` and the page both show.
+//!
+//! The agent has judged and worded everything, so that both say the same. The size does not depend
+//! on the number of workers. A later version may add fields.
+
+use serde::{Deserialize, Serialize};
+
+use crate::engine::Endpoint;
+use crate::engine::event::HealthState;
+
+/// Maximum number of names of a group.
+const MAX_NAMES: usize = 5;
+
+/// The whole cluster, as one core member sees it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ClusterView {
+    pub cluster: String,
+    /// The node that was asked.
+    pub node: String,
+    /// Whether no finding is a problem.
+    pub all_right: bool,
+    pub verdict: String,
+    /// A sentence with the numbers of apiservers and nodes.
+    pub summary: String,
+    /// By name. The load balancer comes last.
+    pub apiservers: Vec<Apiserver>,
+    /// Problems first.
+    pub findings: Vec<Finding>,
+    /// One for each node in a small cluster; otherwise one for each opinion.
+    pub opinions: Vec<Opinion>,
+    /// The latest first.
+    pub changes: Vec<Change>,
+}
+
+/// An apiserver or the load balancer, as the probes of the asked node find it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Apiserver {
+    /// The name of its node, or its address if no node announces it.
+    pub name: String,
+    pub load_balancer: bool,
+    /// The address with the best state.
+    pub endpoint: Endpoint,
+    pub state: HealthState,
+    /// Seconds since the state began. The start of the asked agent limits this time.
+    pub since_s: u64,
+    /// The connections of all live nodes, as they report them.
+    pub connections: u64,
+    /// Those connections in percent of all.
+    pub share: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Finding {
+    /// Otherwise the finding is a note, which leaves the cluster all right.
+    pub problem: bool,
+    pub text: String,
+    pub nodes: Nodes,
+}
+
+/// A group of nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Nodes {
+    pub count: usize,
+    /// The first names in alphabetical order.
+    pub names: Vec<String>,
+    /// Whether a worker is in the group because of its own statement, which no signature covers.
+    pub reported: bool,
+}
+
+impl Nodes {
+    pub(crate) fn add(&mut self, name: &str, is_reported: bool) {
+        self.count += 1;
+        self.reported |= is_reported;
+        let place = self.names.partition_point(|other| **other < *name);
+        if place < MAX_NAMES {
+            self.names.insert(place, name.to_owned());
+            self.names.truncate(MAX_NAMES);
+        }
+    }
+}
+
+/// Nodes that find each apiserver in the same state.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Opinion {
+    pub nodes: Nodes,
+    pub kind: OpinionKind,
+    /// In the order of [`ClusterView::apiservers`]; [`None`] where the nodes name no state.
+    pub states: Vec<Option<HealthState>>,
+    /// In the same order.
+    pub connections: Vec<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum OpinionKind {
+    Same,
+    /// The nodes whose opinions have found no room. The group has no states.
+    Various,
+    Away,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Change {
+    pub ago_s: f64,
+    pub text: String,
+    /// The place in [`ClusterView::apiservers`] and the new state; [`None`] if the number of nodes
+    /// has changed.
+    pub apiserver: Option<(usize, HealthState)>,
+}

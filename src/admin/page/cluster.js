@@ -1,0 +1,89 @@
+// Shows /cluster.json (src/admin/cluster.rs). Strings become text nodes, and never HTML.
+
+const REFRESH_MS = 2000, TIMEOUT_MS = 5000, SHOWN_CHANGES = 6;
+
+const $ = selector => document.querySelector(selector);
+
+function make(tag, className, ...children) {
+  const element = document.createElement(tag);
+  element.className = className;
+  element.append(...children);
+  return element;
+}
+
+const small = text => make("small", "", text);
+const row = (tag, cells) => make("tr", "", ...cells.map(cell => make(tag, "", ...[cell].flat())));
+
+function bar(className, percent) {
+  const element = make("div", className);
+  element.style.width = percent + "%";
+  return element;
+}
+
+function duration(seconds) {
+  const [, length, unit] = [[120, 1, "s"], [7200, 60, "min"], [172800, 3600, "h"], [Infinity, 86400, "d"]]
+    .find(([limit]) => seconds < limit);
+  return `${Math.round(seconds / length)} ${unit}`;
+}
+
+const names = ({ count, names, reported }) =>
+  (reported ? "reported by " : "") + names.join(", ") + (count > names.length ? ` and ${count - names.length} more` : "");
+
+// The states of one apiserver over the last `span` seconds, from right to left.
+function strip(view, place, span) {
+  const own = view.changes.filter(change => change.apiserver?.[0] === place);
+  // Changes of other apiservers may have displaced all of this apiserver's.
+  if (!own.length) return make("div", "strip", bar(view.apiservers[place].state, 100));
+  const part = (change, at) => bar(change.apiserver[1], 100 * (change.ago_s - (own[at - 1]?.ago_s ?? 0)) / span);
+  return make("div", "strip", ...own.map(part));
+}
+
+function opinion({ nodes, kind, states, connections }) {
+  const mark = nodes.reported ? " *" : "";
+  const label = nodes.count > 1 ? [nodes.count + " nodes" + mark, small("such as " + nodes.names[0])] : nodes.names[0] + mark;
+  const cell = (count, place) => states[place]
+    ? make("div", "cell " + states[place], make("span", "sign", states[place]), String(count || ""))
+    : make("div", "cell note", kind == "same" ? "unknown" : kind);
+  return row("td", [label, ...connections.map(cell)]);
+}
+
+function show(view) {
+  const span = Math.max(1, ...view.changes.map(change => change.apiserver ? change.ago_s : 0));
+  document.title = `${view.verdict} - prismesh`;
+  $("#origin").textContent = `cluster ${view.cluster}, as ${view.node} sees it`;
+  $("#verdict").replaceChildren(
+    make("h1", "sign " + (view.all_right ? "ready" : "down"), view.verdict),
+    small(view.summary),
+    ...view.findings.map(({ problem, text, nodes }) =>
+      make("p", "sign " + (problem ? "down" : "note"), text, small(names(nodes)))));
+  $("#apiservers").replaceChildren(
+    row("th", ["Node", "State", "Reported connections", "The last " + duration(span)]),
+    ...view.apiservers.map((one, place) => row("td", [
+      [make("b", "", one.name), small(one.endpoint)],
+      make("span", "sign " + one.state, `${one.state} for ${duration(one.since_s)}`),
+      [`${one.share}% (${one.connections})`, make("div", "share", bar("", one.share))],
+      strip(view, place, span),
+    ])));
+  $("#opinions").replaceChildren(row("th", ["", ...view.apiservers.map(one => one.name)]), ...view.opinions.map(opinion));
+  $("#changes").replaceChildren(...view.changes.slice(0, SHOWN_CHANGES).map(change =>
+    row("td", [duration(change.ago_s) + " ago", make("div", "sign " + (change.apiserver?.[1] ?? "note"), change.text)])));
+  $("main").hidden = false;
+}
+
+for (let shown; ; await new Promise(done => setTimeout(done, REFRESH_MS))) {
+  let error = "The agent does not answer";
+  try {
+    const answer = await fetch("cluster.json", { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (answer.ok) {
+      show(await answer.json());
+      [shown, error] = [performance.now(), ""];
+    } else {
+      error = "The agent says: " + (await answer.text()).trim();
+    }
+  } catch (cause) {
+    console.warn(cause);
+  }
+  if (error) document.title = "No view - prismesh";
+  $("#error").hidden = !error;
+  $("#error").textContent = error + (shown ? `. This view is ${duration((performance.now() - shown) / 1000)} old.` : "");
+}

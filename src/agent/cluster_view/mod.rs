@@ -1,0 +1,238 @@
+//! Makes the [`ClusterView`] from gossip and this node's own probes, without input or output.
+//!
+//! The state of an apiserver comes from the probes alone, so no worker can change it. What other
+//! nodes find appears beside it, and [`findings`] judges both. The time is linear in the number of nodes.
+
+mod findings;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use self::findings::Findings;
+use super::timeline::Timeline;
+use crate::admin::cluster::{Apiserver, Change, ClusterView, Nodes, Opinion, OpinionKind};
+use crate::engine::event::HealthState;
+use crate::engine::{Endpoint, EndpointTag, Explanation, Moment, Source};
+use crate::gossip::{Survey, SurveyedNode};
+
+/// Up to so many nodes each have an opinion of their own. Of more nodes, so many different
+/// opinions are kept.
+const MAX_OPINIONS: usize = 12;
+/// Gossip cannot tell a deleted worker from an isolated worker. After this time, for which
+/// Kubernetes too tolerates an unreachable node, the worker counts as deleted.
+const AWAY_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// An apiserver with all its addresses, or the load balancer.
+struct Column<'a> {
+    name: String,
+    is_load_balancer: bool,
+    /// Not empty.
+    endpoints: Vec<Endpoint>,
+    /// The address with the best state; [`None`] if this node uses none of the addresses.
+    best: Option<&'a Explanation>,
+}
+
+impl Column<'_> {
+    fn state(&self) -> HealthState {
+        self.best.map_or(HealthState::Unverified, |best| best.state)
+    }
+}
+
+pub(super) fn build(
+    survey: &Survey<'_>,
+    known: &[Explanation],
+    timeline: &Timeline,
+    now: Moment,
+) -> ClusterView {
+    let columns = columns(survey, known);
+    let places: BTreeMap<EndpointTag, usize> = (columns.iter().enumerate())
+        .flat_map(|(place, column)| column.endpoints.iter().map(move |one| (one.tag(), place)))
+        .collect();
+    let mut nodes: Vec<_> = survey.nodes.iter().filter(|one| !is_deleted(one)).collect();
+    let is_small = nodes.len() <= MAX_OPINIONS;
+    if is_small {
+        nodes.sort_by_key(|node| (!node.is_core, node.name));
+    }
+    let (mut findings, mut opinions) = (Findings::new(survey, &columns), Vec::new());
+    let mut states = vec![None; columns.len()];
+    for node in &nodes {
+        let observed = (node.observations.iter().filter(|_| node.away.is_none()))
+            .filter_map(|seen| Some((*places.get(&seen.endpoint)?, seen)));
+        states.fill(None);
+        for (place, seen) in observed.clone() {
+            states[place] = Some(seen.state.min(states[place].unwrap_or(seen.state)));
+        }
+        findings.add(node, &states);
+        let opinion = join(&mut opinions, node, &states, is_small);
+        for (place, seen) in observed {
+            opinion.connections[place] += u64::from(seen.connections);
+        }
+    }
+    if !is_small {
+        opinions.sort_by_key(|opinion| (opinion.kind, Reverse(opinion.nodes.count)));
+    }
+
+    let apiservers = apiservers(&columns, &opinions, timeline, now);
+    let direct = apiservers.iter().filter(|one| !one.load_balancer);
+    let ready = direct.clone().filter(|one| one.state == HealthState::Ready);
+    let findings = findings.finish();
+    let all_right = !findings.iter().any(|finding| finding.problem);
+    ClusterView {
+        cluster: survey.cluster.to_owned(),
+        node: survey.nodes[0].name.to_owned(),
+        all_right,
+        verdict: if all_right {
+            "All right"
+        } else {
+            "Needs attention"
+        }
+        .to_owned(),
+        summary: format!(
+            "{} of {} apiservers ready, {} of {} nodes live",
+            ready.count(),
+            direct.count(),
+            nodes.iter().filter(|node| node.away.is_none()).count(),
+            nodes.len() + survey.awaited
+        ),
+        changes: changes(&apiservers, timeline, now),
+        apiservers,
+        findings,
+        opinions,
+    }
+}
+
+fn is_deleted(node: &SurveyedNode<'_>) -> bool {
+    !node.is_core && node.away >= Some(AWAY_TIMEOUT)
+}
+
+/// Each address is in one column.
+fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>> {
+    let mut columns: Vec<Column<'_>> = Vec::new();
+    let mut add = |name: &str, is_load_balancer, mut endpoints: Vec<Endpoint>| {
+        endpoints.retain(|one| !columns.iter().any(|other| other.endpoints.contains(one)));
+        let best = known.iter().filter(|one| endpoints.contains(&one.endpoint));
+        let best = best.min_by_key(|one| (one.state, one.endpoint));
+        columns.extend((!endpoints.is_empty()).then(|| Column {
+            name: name.to_owned(),
+            is_load_balancer,
+            endpoints,
+            best,
+        }));
+    };
+    let from = |source| {
+        let named = known
+            .iter()
+            .filter(move |one| one.sources.contains(&source));
+        named.map(|one| one.endpoint)
+    };
+    let me = &survey.nodes[0];
+    let own = from(Source::Local).chain(me.endpoints.iter().copied());
+    add(me.name, false, own.collect());
+    // A new node may have the address of the node that it replaces.
+    let mut core: Vec<_> = survey.nodes.iter().filter(|node| node.is_core).collect();
+    core.sort_by_key(|node| node.away);
+    for node in core {
+        add(node.name, false, node.endpoints.clone());
+    }
+    add("load balancer", true, from(Source::LoadBalancer).collect());
+    // An address that only the cache names matters only while it is in use.
+    let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
+    for endpoint in from(Source::Static).chain(in_use) {
+        add(&endpoint.to_string(), false, vec![endpoint]);
+    }
+    columns.sort_by_key(|column| (column.is_load_balancer, column.name.clone()));
+    columns
+}
+
+/// Adds a node to the group that has its opinion. In a small cluster each node is a group.
+fn join<'o>(
+    opinions: &'o mut Vec<Opinion>,
+    node: &SurveyedNode<'_>,
+    states: &[Option<HealthState>],
+    is_small: bool,
+) -> &'o mut Opinion {
+    let is_same = |one: &Opinion| one.kind == OpinionKind::Same && one.states == states;
+    let kind = match node.away {
+        Some(_) => OpinionKind::Away,
+        None if opinions.len() < MAX_OPINIONS || opinions.iter().any(is_same) => OpinionKind::Same,
+        None => OpinionKind::Various,
+    };
+    let width = states.len();
+    let states = if kind == OpinionKind::Same {
+        states
+    } else {
+        &[]
+    };
+    let place =
+        (opinions.iter()).position(|one| !is_small && one.kind == kind && one.states == states);
+    let opinion = match place {
+        Some(place) => &mut opinions[place],
+        None => opinions.push_mut(Opinion {
+            nodes: Nodes::default(),
+            kind,
+            states: states.to_vec(),
+            connections: vec![0; width],
+        }),
+    };
+    opinion
+        .nodes
+        .add(node.name, !node.is_core && node.away.is_none());
+    opinion
+}
+
+fn apiservers(
+    columns: &[Column<'_>],
+    opinions: &[Opinion],
+    timeline: &Timeline,
+    now: Moment,
+) -> Vec<Apiserver> {
+    let total: u64 = opinions.iter().flat_map(|one| &one.connections).sum();
+    let describe = |(place, column): (usize, &Column<'_>)| {
+        let endpoint = column.best.map_or(column.endpoints[0], |one| one.endpoint);
+        let since = timeline.since.get(&endpoint).copied().unwrap_or_default();
+        let connections: u64 = opinions.iter().map(|one| one.connections[place]).sum();
+        Apiserver {
+            name: column.name.clone(),
+            load_balancer: column.is_load_balancer,
+            endpoint,
+            state: column.state(),
+            since_s: now.since(since).as_secs(),
+            connections,
+            share: (100 * connections + total / 2) / total.max(1),
+        }
+    };
+    columns.iter().enumerate().map(describe).collect()
+}
+
+fn changes(apiservers: &[Apiserver], timeline: &Timeline, now: Moment) -> Vec<Change> {
+    let states = timeline
+        .states
+        .iter()
+        .filter_map(|(at, endpoint, state, reason)| {
+            let place = apiservers
+                .iter()
+                .position(|one| one.endpoint == *endpoint)?;
+            let text = sentence(&apiservers[place].name, *state, reason);
+            Some((*at, text, Some((place, *state))))
+        });
+    let sizes = (timeline.sizes.iter())
+        .map(|(at, from, to)| (*at, format!("Live nodes: from {from} to {to}"), None));
+    let mut all: Vec<_> = states.chain(sizes).collect();
+    all.sort_by_key(|(at, ..)| Reverse(*at));
+    let change = |(at, text, apiserver)| Change {
+        ago_s: now.since(at).as_secs_f64(),
+        text,
+        apiserver,
+    };
+    all.into_iter().map(change).collect()
+}
+
+fn sentence(name: &str, state: HealthState, reason: impl std::fmt::Display) -> String {
+    match state {
+        HealthState::Ready => format!("{name} is ready"),
+        _ => format!("{name} is {}: {reason}", state.as_str()),
+    }
+}

@@ -1,0 +1,353 @@
+use std::net::SocketAddr;
+
+use super::*;
+use crate::engine::HealthReason;
+use crate::engine::event::HealthState::{Down, Draining, Ready, Suspect};
+use crate::engine::event::{Notice, Observation};
+use crate::engine::redirect::RedirectState::{self, Active, HeldDown, Local, NoHeartbeat, NoRoom};
+use crate::gossip::KeyId;
+use crate::gossip::wire::AgentInfo;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+pub(crate) struct Node {
+    pub(crate) info: AgentInfo,
+    pub(crate) away: Option<Duration>,
+    /// One for each apiserver.
+    pub(crate) observations: Vec<Observation>,
+    endpoints: Vec<Endpoint>,
+    redirect: Option<RedirectState>,
+}
+
+/// What `cp-1` knows, ten minutes after its start.
+pub(crate) struct Cluster {
+    pub(crate) nodes: Vec<Node>,
+    known: Vec<Explanation>,
+    timeline: Timeline,
+    awaited: usize,
+    is_isolated: bool,
+}
+
+fn endpoint(place: usize) -> Endpoint {
+    SocketAddr::from(([10, 0, 0, u8::try_from(place).unwrap()], 6443)).into()
+}
+
+fn known(endpoint: Endpoint, source: Source, state: HealthState) -> Explanation {
+    Explanation {
+        endpoint,
+        state,
+        reason: "the reason".to_owned(),
+        unreachable: false,
+        sources: vec![source],
+        rtt: None,
+        cluster_connections: None,
+        connections: 0,
+        eligible: true,
+        best: false,
+        drained: false,
+        readiness_unknown: false,
+        reasons: Vec::new(),
+    }
+}
+
+fn seen(endpoint: Endpoint, state: HealthState) -> Observation {
+    Observation {
+        endpoint: endpoint.tag(),
+        rtt: None,
+        state,
+        connections: 2,
+    }
+}
+
+impl Cluster {
+    /// All is right, and no node has a redirect.
+    pub(crate) fn new(apiservers: usize, workers: usize) -> Cluster {
+        let observations: Vec<_> = (0..apiservers)
+            .map(|at| seen(endpoint(at), Ready))
+            .collect();
+        let node = |name, endpoints| Node {
+            info: AgentInfo {
+                name,
+                version: "0.1.0".to_owned(),
+                ..AgentInfo::default()
+            },
+            away: None,
+            observations: observations.clone(),
+            endpoints,
+            redirect: None,
+        };
+        let core = (0..apiservers).map(|at| node(format!("cp-{}", at + 1), vec![endpoint(at)]));
+        let workers = (1..=workers).map(|number| node(format!("worker-{number}"), Vec::new()));
+        let gossiped = |at| known(endpoint(at), Source::Gossip, Ready);
+        Cluster {
+            nodes: core.chain(workers).collect(),
+            known: (0..apiservers).map(gossiped).collect(),
+            timeline: Timeline::default(),
+            awaited: 0,
+            is_isolated: false,
+        }
+    }
+
+    /// For all nodes.
+    pub(crate) fn set_state(&mut self, apiserver: usize, state: HealthState) {
+        self.known[apiserver].state = state;
+        for node in &mut self.nodes {
+            node.observations[apiserver].state = state;
+        }
+    }
+
+    pub(crate) fn view(&self) -> ClusterView {
+        let nodes = self.nodes.iter().map(|node| SurveyedNode {
+            name: &node.info.name,
+            is_core: !node.endpoints.is_empty(),
+            endpoints: node.endpoints.clone(),
+            away: node.away,
+            observations: &node.observations,
+            info: Some(&node.info),
+            redirect: node.redirect,
+        });
+        let survey = Survey {
+            cluster: "test",
+            nodes: nodes.collect(),
+            awaited: self.awaited,
+            is_isolated: self.is_isolated,
+        };
+        build(
+            &survey,
+            &self.known,
+            &self.timeline,
+            Moment::START + 10 * MINUTE,
+        )
+    }
+
+    /// Checks the verdict, and each finding with its names.
+    #[track_caller]
+    fn check(&self, all_right: bool, expected: &[&str]) {
+        let view = self.view();
+        let findings = view.findings.iter().map(|finding| {
+            let mark = if finding.nodes.reported {
+                " reported"
+            } else {
+                ""
+            };
+            format!("{} [{}]{mark}", finding.text, finding.nodes.names.join(" "))
+        });
+        assert_eq!(findings.collect::<Vec<_>>(), expected);
+        assert_eq!(view.all_right, all_right);
+    }
+}
+
+/// A cluster with most kinds of findings, and with very many opinions.
+pub(crate) fn troubled(apiservers: usize, workers: usize) -> Cluster {
+    let mut cluster = Cluster::new(apiservers, workers);
+    cluster.set_state(1, Down);
+    cluster.nodes[1].away = Some(MINUTE);
+    for (number, node) in cluster.nodes.iter_mut().enumerate().skip(apiservers) {
+        node.redirect = Some(Active);
+        match number % 20 {
+            0 => node.away = Some(MINUTE),
+            1 => node.away = Some(10 * MINUTE),
+            2 => node.redirect = [None, Some(NoHeartbeat), Some(NoRoom)][number % 3],
+            3 => node.info.version = number.to_string(),
+            4 => node.info.keys.push(KeyId([1; 4])),
+            5 => {
+                for (place, seen) in node.observations.iter_mut().enumerate() {
+                    seen.state = [Ready, Draining, Suspect, Down][(number / 20) >> (2 * place) & 3];
+                }
+            }
+            _ => {}
+        }
+    }
+    cluster
+}
+
+#[test]
+fn a_cluster_without_any_redirect_is_all_right() {
+    let cluster = Cluster::new(3, 3);
+    cluster.check(true, &[]);
+    let view = cluster.view();
+    assert_eq!(view.summary, "3 of 3 apiservers ready, 6 of 6 nodes live");
+    assert_eq!(view.opinions.len(), 6);
+    Cluster::new(1, 0).check(true, &[]);
+}
+
+#[test]
+fn suspect_and_down_are_no_disagreement() {
+    let mut cluster = Cluster::new(3, 3);
+    cluster.set_state(1, Down);
+    cluster.nodes[4].observations[1].state = Suspect;
+    cluster.check(false, &["cp-2 is down: the reason []"]);
+}
+
+#[test]
+fn the_minority_disagrees_also_if_it_is_this_node() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.nodes[3].observations[1].state = Down;
+    let worker = "cp-2 is not ready for 1 node, unlike for 3 nodes [worker-2] reported";
+    cluster.check(false, &[worker]);
+    cluster.nodes[2].observations[1].state = Down;
+    let tie = "cp-2 is not ready for 2 nodes, unlike for 2 nodes [worker-1 worker-2] reported";
+    cluster.check(false, &[tie]);
+
+    cluster.set_state(1, Ready);
+    (
+        cluster.known[1].state,
+        cluster.nodes[0].observations[1].state,
+    ) = (Down, Down);
+    let own = "cp-2 is not ready for 1 node, unlike for 3 nodes [cp-1]";
+    cluster.check(false, &["cp-2 is down: the reason []", own]);
+}
+
+#[test]
+fn workers_cannot_change_the_state_of_an_apiserver_or_invent_one() {
+    let mut cluster = Cluster::new(1, 50);
+    for node in &mut cluster.nodes[1..] {
+        node.observations = vec![seen(endpoint(0), Down), seen(endpoint(99), Ready)];
+    }
+    let view = cluster.view();
+    assert!(view.apiservers.len() == 1 && view.apiservers[0].state == Ready);
+    assert_eq!(view.findings[0].text, "No apiserver is ready for 50 nodes");
+    assert!(view.findings.len() == 1 && view.findings[0].nodes.reported);
+}
+
+#[test]
+fn a_silent_worker_is_a_problem_for_five_minutes() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.nodes[2].away = Some(4 * MINUTE);
+    let away = "No gossip from 1 node: isolated, stopped or just deleted [worker-1]";
+    cluster.check(false, &[away]);
+    assert_eq!(cluster.view().apiservers[0].connections, 4);
+    cluster.nodes[2].away = Some(5 * MINUTE);
+    let deleted = "No gossip for over 5 minutes from 1 node, probably deleted [worker-1]";
+    cluster.check(true, &[deleted]);
+}
+
+#[test]
+fn a_replaced_control_plane_node_is_a_problem_until_it_is_forgotten() {
+    let mut cluster = Cluster::new(3, 0);
+    (cluster.nodes[1].away, cluster.nodes[1].endpoints) = (Some(60 * MINUTE), vec![endpoint(2)]);
+    let away =
+        "No gossip from 1 node of the control plane; if deleted, use `prismesh forget` [cp-2]";
+    cluster.check(false, &[away]);
+    let names: Vec<_> = cluster
+        .view()
+        .apiservers
+        .into_iter()
+        .map(|one| one.name)
+        .collect();
+    assert_eq!(names, ["cp-1", "cp-3"]);
+}
+
+#[test]
+fn an_inactive_redirect_is_a_problem_and_a_missing_one_a_note() {
+    let mut cluster = Cluster::new(1, 2);
+    (cluster.nodes[0].redirect, cluster.nodes[1].redirect) = (Some(Local), Some(Active));
+    let missing = "No redirect is configured on 1 node, unlike on others [worker-2] reported";
+    cluster.check(true, &[missing]);
+    cluster.nodes[2].redirect = Some(NoHeartbeat);
+    let inactive = "Redirect inactive on 1 node: heartbeats do not arrive [worker-2] reported";
+    cluster.check(false, &[inactive]);
+    cluster.nodes[2].redirect = Some(HeldDown);
+    assert!(!cluster.view().all_right);
+}
+
+#[test]
+fn other_versions_and_keys_are_problems() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.nodes[1].info.version = "0.2.0".to_owned();
+    cluster.nodes[2].info.keys.push(KeyId([1; 4]));
+    let version = "Another version than this node's 0.1.0 on 1 node [cp-2]";
+    let keys = "Other keys than this node's on 1 node [worker-1] reported";
+    cluster.check(false, &[version, keys]);
+}
+
+#[test]
+fn an_incomplete_view_is_not_all_right() {
+    let mut cluster = Cluster::new(1, 0);
+    cluster.awaited = 2;
+    cluster.check(
+        false,
+        &["This agent has just started, and awaits 2 nodes []"],
+    );
+    (cluster.awaited, cluster.is_isolated) = (0, true);
+    cluster.check(false, &["This node is isolated; see `prismesh status` []"]);
+}
+
+#[test]
+fn a_dead_load_balancer_and_a_drain_are_notes() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster
+        .known
+        .push(known(endpoint(9), Source::LoadBalancer, Down));
+    cluster.known[1].drained = true;
+    cluster.nodes[1].observations.push(seen(endpoint(9), Ready));
+    cluster.nodes[2].observations.push(seen(endpoint(9), Down));
+    let drained = "cp-2 is drained by an administrator []";
+    cluster.check(true, &[drained, "load balancer is down: the reason []"]);
+}
+
+#[test]
+fn an_apiserver_with_two_addresses_has_the_state_of_the_better_one() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.nodes[1].endpoints.push(endpoint(9));
+    cluster.known.push(known(endpoint(9), Source::Gossip, Down));
+    cluster.nodes[2].observations[1].state = Down;
+    cluster.nodes[2].observations.push(seen(endpoint(9), Ready));
+    cluster.check(true, &[]);
+    let shares: Vec<_> = cluster
+        .view()
+        .apiservers
+        .iter()
+        .map(|one| one.share)
+        .collect();
+    assert_eq!(shares, [43, 57]);
+}
+
+#[test]
+fn the_size_of_the_view_does_not_grow_with_the_nodes() {
+    let view = troubled(5, 16_000).view();
+    assert!(serde_json::to_vec(&view).unwrap().len() < 10_000);
+    let counted: usize = view.opinions.iter().map(|one| one.nodes.count).sum();
+    assert_eq!(counted, 16_005 - 800, "all but the deleted workers");
+    assert!(view.opinions[0].nodes.count > 13_600);
+}
+
+#[test]
+fn the_timeline_is_bounded_and_nodes_do_not_displace_apiservers() {
+    let mut cluster = Cluster::new(2, 0);
+    let change = |to| Notice::HealthChanged {
+        endpoint: endpoint(1),
+        from: Ready,
+        to,
+        reason: HealthReason::ClaimedDown,
+    };
+    for round in 0..100 {
+        cluster
+            .timeline
+            .note(Moment::START + MINUTE, change(Suspect));
+        cluster
+            .timeline
+            .set_size(Moment::START + 2 * MINUTE, 2 + round % 2);
+    }
+    for size in 4..=9 {
+        cluster.timeline.set_size(Moment::START + 5 * MINUTE, size);
+    }
+    cluster
+        .timeline
+        .note(Moment::START + 9 * MINUTE, change(Ready));
+    let ClusterView {
+        changes,
+        apiservers,
+        ..
+    } = cluster.view();
+    assert_eq!(
+        (apiservers[1].since_s, changes[0].ago_s, changes.len()),
+        (60, 60.0, 64)
+    );
+    assert_eq!(changes[0].text, "cp-2 is ready");
+    assert_eq!(changes[1].text, "Live nodes: from 3 to 9");
+    assert_eq!(
+        changes[63].text,
+        "cp-2 is suspect: its own node reports that it is down"
+    );
+}

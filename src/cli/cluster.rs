@@ -1,0 +1,212 @@
+//! `prismesh status --cluster`: the whole cluster on one screen, at any size.
+
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::Instant;
+
+use super::admin::StatusOptions;
+use super::drain::seconds;
+use super::output::{Failure, Span, Text, Tone, WIDTH, print, print_error};
+use super::table::{duration, table};
+use crate::admin::cluster::{Apiserver, ClusterView, Nodes};
+use crate::engine::event::HealthState;
+
+/// A terminal of 24 lines also has room for the next prompt.
+const MAX_LINES: usize = 23;
+const MAX_APISERVERS: usize = 8;
+/// With a longer name, the table would not fit the width.
+const MAX_NAME: usize = 40;
+/// Of a finding, after its label.
+const INDENT: usize = 9;
+
+#[derive(Debug, Args)]
+pub(super) struct ClusterOptions {
+    /// Show the whole cluster, on a control-plane node. Exits with 1 unless it is all right
+    #[arg(long = "cluster", conflicts_with = "watch")]
+    pub(super) is_chosen: bool,
+
+    /// With --cluster: wait until the cluster is all right
+    #[arg(long, requires = "is_chosen")]
+    wait: bool,
+
+    /// How long --wait waits, such as 90s or 10m
+    #[arg(long, requires = "wait", value_name = "DURATION", default_value = "2m", value_parser = seconds)]
+    timeout: u32,
+}
+
+impl ClusterOptions {
+    pub(super) fn execute(&self, options: &StatusOptions) -> Result<(), Failure> {
+        let (began, mut last_reason) = (Instant::now(), String::new());
+        let answer = loop {
+            let answer = options.get::<ClusterView>("/cluster.json");
+            let reason = match &answer {
+                _ if !self.wait || began.elapsed().as_secs() >= self.timeout.into() => None,
+                Ok(answer) => (answer.parsed.findings.iter())
+                    .find_map(|finding| finding.problem.then(|| finding.text.clone())),
+                Err(Failure::Config(_)) => None,
+                Err(_) if options.status().is_ok_and(|status| !status.parsed.core) => None,
+                // The agent may be restarting.
+                Err(error) => Some(error.to_string()),
+            };
+            let Some(reason) = reason else { break answer? };
+            if reason != last_reason {
+                print_error(&format!("waiting: {reason}"));
+                last_reason = reason;
+            }
+            std::thread::sleep(Duration::from_secs(1));
+        };
+        let printed = if options.json {
+            print(&format!("{:#}\n", answer.json))
+        } else {
+            text(&answer.parsed).print()
+        };
+        if answer.parsed.all_right {
+            printed
+        } else {
+            Err(Failure::Reported(1))
+        }
+    }
+}
+
+fn text(view: &ClusterView) -> Text {
+    let mut text = Text::default();
+    let tone = if view.all_right {
+        Tone::Good
+    } else {
+        Tone::Bad
+    };
+    text.line([
+        tone.paint(&view.verdict),
+        format!(": {}", view.summary).into(),
+    ]);
+    text.paragraph("");
+    let mut apiservers: Vec<_> = view.apiservers.iter().collect();
+    if apiservers.len() > MAX_APISERVERS {
+        apiservers.sort_by_key(|one| one.state == HealthState::Ready);
+    }
+    let rows: Vec<_> = apiservers
+        .into_iter()
+        .take(MAX_APISERVERS)
+        .map(row)
+        .collect();
+    text.append(table(
+        ["APISERVER", "STATE", "FOR", "REPORTED SHARE"],
+        &rows,
+    ));
+    let mut left_out = view.apiservers.len() - rows.len();
+    if !view.findings.is_empty() {
+        text.paragraph("");
+    }
+    for (place, finding) in view.findings.iter().enumerate() {
+        let label = if finding.problem {
+            Tone::Bad.paint("problem")
+        } else {
+            Tone::Warning.paint("note")
+        };
+        let mut lines = Text::default();
+        let words: Vec<_> = finding.text.split(' ').map(cut).collect();
+        lines.item(label, INDENT, &words.join(" "));
+        if finding.nodes.count > 0 {
+            lines.item("", INDENT, &names(&finding.nodes));
+        }
+        if format!("{text}{lines}").lines().count() >= MAX_LINES {
+            left_out += view.findings.len() - place;
+            break;
+        }
+        text.append(lines);
+    }
+    if left_out > 0 {
+        text.paragraph(&format!(
+            "{left_out} more entries do not fit; --json has all."
+        ));
+    }
+    text
+}
+
+fn row(apiserver: &Apiserver) -> [Span; 4] {
+    let tone = match apiserver.state {
+        HealthState::Ready => Tone::Good,
+        HealthState::Down => Tone::Bad,
+        _ => Tone::Warning,
+    };
+    [
+        cut(&apiserver.name).into(),
+        tone.paint(apiserver.state.as_str()),
+        duration(apiserver.since_s as f64).into(),
+        format!("{:3}% ({})", apiserver.share, apiserver.connections).into(),
+    ]
+}
+
+/// As many names as fit into one line.
+fn names(nodes: &Nodes) -> String {
+    let names: Vec<_> = nodes.names.iter().map(|name| cut(name)).collect();
+    let prefix = if nodes.reported { "reported by " } else { "" };
+    let line = |shown: usize| match (names[..shown].join(", "), nodes.count.saturating_sub(shown)) {
+        (names, 0) => format!("{prefix}{names}"),
+        (names, more) => format!("{prefix}{names} and {more} more"),
+    };
+    let mut lines = (1..=names.len()).rev().map(line);
+    lines
+        .find(|line| INDENT + line.len() <= WIDTH)
+        .unwrap_or_default()
+}
+
+/// Leaves out the middle of a long name. Names of nodes differ at their start or at their end.
+fn cut(name: &str) -> String {
+    let characters: Vec<char> = name.chars().collect();
+    if characters.len() <= MAX_NAME {
+        return name.to_owned();
+    }
+    let (start, end) = (
+        &characters[..MAX_NAME / 2],
+        &characters[characters.len() + 2 - MAX_NAME / 2..],
+    );
+    start.iter().chain(&['.', '.']).chain(end).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::cluster_view::tests::{Cluster, troubled};
+
+    #[test]
+    fn the_verdict_comes_first_then_apiservers_then_findings() {
+        let mut cluster = Cluster::new(3, 3);
+        cluster.set_state(1, HealthState::Down);
+        cluster.nodes[4].observations[1].state = HealthState::Ready;
+        cluster.nodes[5].away = Some(Duration::from_secs(900));
+        assert_eq!(
+            text(&cluster.view()).to_string(),
+            "\
+Needs attention: 2 of 3 apiservers ready, 5 of 5 nodes live
+
+APISERVER  STATE  FOR     REPORTED SHARE
+cp-1       ready  10 min   33% (10)
+cp-2       down   10 min   33% (10)
+cp-3       ready  10 min   33% (10)
+
+problem  cp-2 is down: the reason
+problem  cp-2 is ready for 1 node, unlike for 4 nodes
+         reported by worker-2
+note     No gossip for over 5 minutes from 1 node, probably deleted
+         worker-3
+"
+        );
+    }
+
+    #[test]
+    fn five_thousand_nodes_with_all_problems_fit_one_screen() {
+        for (apiservers, suffix) in [(3, 0), (5, 30), (16, 240)] {
+            let mut cluster = troubled(apiservers, 5_000);
+            for node in &mut cluster.nodes {
+                node.info.name += &"x".repeat(suffix);
+            }
+            let text = text(&cluster.view()).to_string();
+            assert!(text.lines().count() < 24, "{text}");
+            assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+            assert!(text.starts_with("Needs attention: ") && text.contains("reported by worker-"));
+            assert!(text.ends_with("--json has all.\n"), "{text}");
+        }
+    }
+}
