@@ -49,6 +49,7 @@ mod trust {
 }
 
 mod commands {
+    mod cluster_view;
     pub(crate) mod doctor;
     mod kubeconfig;
     mod messages;

@@ -1,6 +1,7 @@
 //! What the tests start from. Every file of tests imports all of this module.
 
 pub(crate) mod attacker;
+pub(crate) mod browser;
 pub(crate) mod emulated_network;
 pub(crate) mod gossip_cluster;
 pub(crate) mod in_process;

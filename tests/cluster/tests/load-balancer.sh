@@ -5,6 +5,8 @@ source "$(dirname "$0")/../guides.sh"
 create_cluster worker-1
 enable_nodes worker-1
 within 120 is_redirected worker-1 kubelet
+cluster_is_all_right() { prints '^All right: .* nodes live' on cp-1 prismesh status --cluster --wait --timeout 5m; }
+cluster_is_all_right
 
 step "The load balancer dies"
 # On a node with prismesh, the agent would answer.
@@ -20,3 +22,7 @@ before=$(lease)
 within 120 has_renewed "$before"
 within 60 kubectl run new --image shell:1 --overrides '{"spec": {"nodeName": "worker-1", "hostNetwork": true}}' --command -- sleep infinity
 within 120 kubectl wait --for condition=Ready --timeout 5s pod/new node/worker-1
+
+step "The cluster is all right without its load balancer, and all nodes have a redirect"
+cluster_is_all_right
+fails prints 'No redirect' on cp-1 prismesh status --cluster
