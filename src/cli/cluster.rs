@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::admin::StatusOptions;
 use super::drain::seconds;
-use super::output::{Failure, Span, Text, Tone, WIDTH, print, print_error};
+use super::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
 use super::table::{duration, table};
 use crate::admin::cluster::{Apiserver, ClusterView, Nodes};
 use crate::engine::event::HealthState;
@@ -57,7 +57,7 @@ impl ClusterOptions {
             std::thread::sleep(Duration::from_secs(1));
         };
         let printed = if options.json {
-            print(&format!("{:#}\n", answer.json))
+            print_json(&answer.json)
         } else {
             text(&answer.parsed).print()
         };
