@@ -1,12 +1,13 @@
 //! The balancers that are compared: where they are installed, how they are configured, and what
 //! they use.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -16,6 +17,7 @@ use lab::fault::Target;
 use lab::kubernetes::build_go;
 use lab::process::{self, Process};
 use lab::procfs::{self, Memory};
+use lab::service_manager::ServiceManager;
 use lab::time::{millis, secs};
 
 pub(super) const PRISMESH: &str = "prismesh";
@@ -23,6 +25,14 @@ pub(super) const KUBEPRISM: &str = "KubePrism";
 pub(super) const HAPROXY: &str = "HAProxy";
 pub(super) const NGINX: &str = "nginx";
 pub(super) const DIRECT: &str = "direct";
+/// The name of [`Kind::Direct`] in `failover`.
+pub(super) const BEHIND_LOAD_BALANCER: &str = "behind the load balancer";
+/// Precedes the name of a peer that is configured for the fastest failover.
+pub(super) const TUNED: &str = "tuned ";
+
+/// How often a tuned peer dials, for 250 ms each, while no apiserver answers. That makes the 10 s
+/// for which client-go waits for a TLS handshake.
+const TUNED_DIALS: usize = 40;
 
 const START_TIMEOUT: Duration = secs(30);
 
@@ -91,6 +101,28 @@ pub(super) async fn find_all(
         kind: Kind::Direct,
     });
     Ok((found, skipped))
+}
+
+/// The contestants of `failover`: each peer that has settings runs as kubespray configures it, and
+/// also tuned.
+pub(super) fn for_failover(balancers: &[Balancer]) -> Vec<Balancer> {
+    let variants = |balancer: &Balancer| {
+        let renamed = |name| Balancer {
+            name,
+            version: String::new(),
+            ..balancer.clone()
+        };
+        match balancer.kind {
+            Kind::Prismesh | Kind::KubePrism => vec![balancer.clone()],
+            Kind::Compared => Vec::new(),
+            Kind::Haproxy | Kind::Nginx(_) => {
+                let tuned = renamed(format!("{TUNED}{}", balancer.name));
+                vec![tuned, balancer.clone()]
+            }
+            Kind::Direct => vec![renamed(BEHIND_LOAD_BALANCER.to_owned())],
+        }
+    };
+    balancers.iter().flat_map(variants).collect()
 }
 
 async fn kubeprism() -> Result<Balancer> {
@@ -172,6 +204,10 @@ impl Balancer {
         })
     }
 
+    fn is_tuned(&self) -> bool {
+        self.name.starts_with(TUNED)
+    }
+
     /// The idle connections that the balancer can hold with this limit of open files.
     pub(super) fn max_connections(&self, descriptors: usize) -> usize {
         let spare = descriptors.saturating_sub(600);
@@ -214,6 +250,12 @@ impl Balancer {
                         .map(ToString::to_string),
                 );
             }
+            Kind::Haproxy if self.is_tuned() => {
+                listen.set_port(7454);
+                let config = write_config(tuned_haproxy_config(listen, &apiservers))?;
+                // A reload needs the master process.
+                command.args(["-W", "-db", "-f"]).arg(config);
+            }
             Kind::Haproxy => {
                 listen.set_port(7452);
                 command.args(["-db", "-f"]).arg(write_config(haproxy_config(
@@ -223,8 +265,9 @@ impl Balancer {
                 ))?);
             }
             Kind::Nginx(module) => {
-                listen.set_port(7453);
-                let config = write_config(nginx_config(listen, &apiservers, module.as_deref()))?;
+                listen.set_port(if self.is_tuned() { 7455 } else { 7453 });
+                let config = nginx_config(listen, &apiservers, module.as_deref(), self.is_tuned());
+                let config = write_config(config)?;
                 command
                     .args(["-e", "stderr", "-p"])
                     .arg(lab.dir())
@@ -241,11 +284,12 @@ impl Balancer {
                     clients,
                     process: None,
                     start_time: None,
+                    service: None,
                 });
             }
         }
         let (client, began) = (lab.client_of(listen, "/livez")?, Instant::now());
-        let mut process = match self.kind {
+        let process = match self.kind {
             Kind::Prismesh | Kind::Compared => {
                 node.settings
                     .clone()
@@ -256,6 +300,65 @@ impl Balancer {
             }
             _ => Process::start(&name, lab.dir(), command)?,
         };
+        self.wait_until_serving(process, client, began).await
+    }
+
+    /// As [`Balancer::start`], but prismesh runs as its systemd units run it, so that it can be
+    /// restarted.
+    pub(super) async fn start_service(&self, cluster: &Cluster, node: &Node) -> Result<Instance> {
+        if self.kind != Kind::Prismesh {
+            return self.start(cluster, node, 0).await;
+        }
+        let manager = ServiceManager::new(node.settings.clone())?;
+        let listener = TcpListener::bind(node.settings.proxy)?;
+        // The value of the socket unit, instead of 128.
+        rustix::net::listen(&listener, 4096)?;
+        let agent = manager.agent.spawn_with_sockets(&[("proxy", &listener)])?;
+        let client = cluster.lab.client_of(agent.proxy, "/livez")?;
+        let serving = self.wait_until_serving(agent.process, client, Instant::now());
+        Ok(Instance {
+            service: Some((manager, listener)),
+            ..serving.await?
+        })
+    }
+
+    /// Replaces the processes of an instance of [`Balancer::start_service`].
+    pub(super) async fn restart(
+        &self,
+        cluster: &Cluster,
+        node: &Node,
+        instance: &mut Instance,
+    ) -> Result<()> {
+        let Some(process) = &mut instance.process else {
+            return Ok(());
+        };
+        match (&instance.service, &self.kind) {
+            (Some((manager, listener)), _) => {
+                let stored = manager.end(process).await?.context("nothing is stored")?;
+                let next = &manager.agent;
+                let next = next.spawn_with_sockets(&[("proxy", listener), ("handover", &stored)]);
+                *process = next?.process;
+                manager.wait_until_taken_over().await
+            }
+            // An expert reloads: the old workers keep their connections.
+            (_, Kind::Haproxy) if self.is_tuned() => process.signal(Signal::USR2),
+            (_, Kind::Nginx(_)) if self.is_tuned() => process.signal(Signal::HUP),
+            // A static pod or a service of Talos is stopped and started.
+            _ => {
+                process.terminate()?;
+                process.wait_for_exit(START_TIMEOUT).await?;
+                *instance = self.start(cluster, node, 0).await?;
+                Ok(())
+            }
+        }
+    }
+
+    async fn wait_until_serving(
+        &self,
+        mut process: Process,
+        client: Client,
+        began: Instant,
+    ) -> Result<Instance> {
         // The lab's own polling would be too coarse for `start_time`.
         while let Err(error) = client.get(START_TIMEOUT).await {
             let may_start = process.keeps_running() && began.elapsed() < START_TIMEOUT;
@@ -271,6 +374,7 @@ impl Balancer {
             clients: vec![client],
             process: Some(process),
             start_time: Some(began.elapsed()),
+            service: None,
         })
     }
 }
@@ -310,15 +414,58 @@ fn haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr], connections: us
     )
 }
 
+/// Finds a fault in less than 2 s, and then ends the apiserver's connections. While all checks fail,
+/// clients try the same apiservers as unchecked backups instead of getting an error.
+fn tuned_haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr]) -> String {
+    let server = |addr: &SocketAddr| {
+        format!(
+            "server {addr} {addr} check check-ssl verify none inter 1s fastinter 250ms fall 2 rise 2 on-marked-down shutdown-sessions on-marked-up shutdown-backup-sessions
+            server unchecked-{addr} {addr} backup\n"
+        )
+    };
+    let servers: String = apiservers.iter().map(server).collect();
+    format!(
+        "global
+            maxconn 4000
+        listen apiservers
+            bind {listen}
+            mode tcp
+            balance leastconn
+            retries {TUNED_DIALS}
+            option redispatch 1
+            option allbackups
+            option httpchk GET /readyz
+            timeout connect 250ms
+            timeout check 1s
+            timeout client 1h
+            timeout server 1h
+            {servers}"
+    )
+}
+
 /// The values of kubespray's nginx-proxy. Root is the only user of the namespace.
-fn nginx_config(listen: SocketAddr, apiservers: &[SocketAddr], module: Option<&Path>) -> String {
+///
+/// nginx has no health checks. If it is tuned, it gives up a dial sooner, its workers share what
+/// they learn, and backups that never count as failed keep it dialling while no apiserver answers.
+fn nginx_config(
+    listen: SocketAddr,
+    apiservers: &[SocketAddr],
+    module: Option<&Path>,
+    is_tuned: bool,
+) -> String {
     let module = module
         .map(|module| format!("load_module {};", module.display()))
         .unwrap_or_default();
-    let servers: String = apiservers
+    let mut servers: Vec<String> = apiservers
         .iter()
-        .map(|addr| format!("server {addr}; "))
+        .map(|addr| format!("server {addr};"))
         .collect();
+    if is_tuned {
+        let backups = apiservers.iter().cycle().take(TUNED_DIALS);
+        servers.extend(backups.map(|addr| format!("server {addr} backup max_fails=0;")));
+        servers.push("zone apiservers 256k;".to_owned());
+    }
+    let (servers, dial_timeout) = (servers.join(" "), if is_tuned { "250ms" } else { "1s" });
     format!(
         "{module}
         daemon off; user root; pid nginx-{listen}.pid; error_log stderr notice;
@@ -326,7 +473,7 @@ fn nginx_config(listen: SocketAddr, apiservers: &[SocketAddr], module: Option<&P
         events {{ worker_connections 16384; multi_accept on; }}
         stream {{
             upstream apiservers {{ least_conn; {servers} }}
-            server {{ listen {listen}; proxy_pass apiservers; proxy_connect_timeout 1s; proxy_timeout 10m; }}
+            server {{ listen {listen}; proxy_pass apiservers; proxy_connect_timeout {dial_timeout}; proxy_timeout 10m; }}
         }}"
     )
 }
@@ -337,6 +484,8 @@ pub(super) struct Instance {
     process: Option<Process>,
     /// Time from the start of the process to the end of the first request.
     pub(super) start_time: Option<Duration>,
+    /// What systemd keeps while prismesh restarts.
+    service: Option<(ServiceManager, TcpListener)>,
 }
 
 impl Instance {

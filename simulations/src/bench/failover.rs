@@ -1,88 +1,119 @@
-//! The suite `failover`. Each fault gets a new cluster of real API servers. All balancers run side
-//! by side on each of its nodes, with equal clients, so the same fault hits them at the same
-//! moment.
+//! The suite `failover`. All balancers run side by side on each node of one cluster of real API
+//! servers, with equal clients, so the same fault hits them at the same moment. Each fault gets new
+//! balancers and new clients. The servers stay, because their start would take as long as the fault.
 
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::kubernetes::{CHANGING_WIDGET, WIDGETS, keep_changing_widget};
+use lab::leaders::Leaders;
 use lab::load::{LoadGenerator, LoadOptions};
+use lab::procfs::machine_cpu;
 use lab::request_log::{Request, RequestLog};
 use lab::time::{millis, secs, wait_until};
 use lab::watcher::Watcher;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::Options;
-use super::balancer::{Balancer, Instance, Kind};
+use super::balancer::{Balancer, Instance};
 use super::results::Results;
+use super::{Options, progress};
 
+pub(super) const REQUESTS: &str = "requests";
 pub(super) const FAILED: &str = "failed before the first byte";
 pub(super) const FAILED_LATER: &str = "failed after the first byte";
-pub(super) const SLOWEST: &str = "slowest answer, s";
+pub(super) const LEADERS_LOST: &str = "leaders lost";
+pub(super) const WATCHES_CUT: &str = "working watches cut";
+pub(super) const SILENCE: &str = "longest silence of a watch, s";
 pub(super) const STILL_SILENT: &str = "watches silent at the end";
 
-const LOAD: LoadOptions = LoadOptions {
-    interval: millis(200),
-    timeout: secs(30),
-    retries: false,
-};
-const WATCHES_PER_NODE: usize = 5;
-/// KubePrism's interval of health checks, the longest of all balancers.
-const LONGEST_CHECK_INTERVAL: Duration = secs(20);
+/// The leaders and the watches of each balancer.
+pub(super) const LEADERS: usize = 3 * LEADERS_PER_APISERVER;
+pub(super) const WATCHES: usize = 5 * WATCHES_PER_NODE;
+const LEADERS_PER_APISERVER: usize = 3;
+const WATCHES_PER_NODE: usize = 3;
+const REQUEST_INTERVAL: Duration = millis(250);
+/// client-go's limit for a TLS handshake. The duration of a fault that ends is added to it.
+const REQUEST_TIMEOUT: Duration = secs(10);
+/// A leader loses its lease at most 12 s after the fault has begun.
+const OBSERVATION: Duration = secs(20);
 /// A request that takes longer than this counts as hit by the fault.
-pub(super) const SLOW: Duration = millis(400);
+const SLOW: Duration = millis(400);
 /// A watch gets five events a second. Without one for this long it counts as silent.
 const SILENT: Duration = secs(2);
+/// The balancers of the first node listen on this host, which stands for the node's loopback.
+const FIRST_LOOPBACK_HOST: u8 = 131;
+
+#[derive(Clone, Copy)]
+enum Case {
+    /// The fault lasts for longer than the observation.
+    Lasting(Fault, &'static [Target]),
+    Passing(Fault, &'static [Target], Duration),
+    /// The balancers of one node after another are restarted.
+    Restart,
+}
 
 const FIRST: Target = Target::Apiserver(0);
-
-/// The name, the fault and what it hits, and its duration if it ends before the measurement does.
-type Case = (&'static str, Fault, &'static [Target], Option<Duration>);
-
-const CASES: [Case; 9] = [
-    ("an apiserver is killed", Fault::Killed, &[FIRST], None),
-    ("an apiserver is silent", Fault::Unreachable, &[FIRST], None),
-    ("an apiserver hangs", Fault::Suspended, &[FIRST], None),
-    (
-        "a control-plane host is gone",
-        Fault::Unreachable,
-        &[Target::Node(0), FIRST],
-        None,
-    ),
-    (
-        "an apiserver stops with 5 s notice",
-        Fault::Terminated,
-        &[FIRST],
-        None,
-    ),
-    (
-        "the load balancer is killed",
-        Fault::Killed,
-        &[Target::LoadBalancer],
-        None,
-    ),
-    (
-        "the load balancer is silent",
-        Fault::Unreachable,
-        &[Target::LoadBalancer],
-        None,
-    ),
-    (
-        "all apiservers are silent for 5 s",
-        Fault::Unreachable,
-        &[FIRST, Target::Apiserver(1), Target::Apiserver(2)],
-        Some(secs(5)),
-    ),
-    (
-        "etcd is frozen for 25 s",
-        Fault::Suspended,
-        &[Target::Etcd],
-        Some(secs(25)),
-    ),
+const APISERVERS: &[Target] = &[FIRST, Target::Apiserver(1), Target::Apiserver(2)];
+const NETWORK: &[Target] = &[
+    FIRST,
+    Target::Apiserver(1),
+    Target::Apiserver(2),
+    Target::LoadBalancer,
+    Target::Node(0),
+    Target::Node(1),
+    Target::Node(2),
+    Target::Node(3),
+    Target::Node(4),
 ];
+
+const CASES: [(&str, Case); 13] = {
+    use Case::{Lasting, Passing, Restart};
+    use Fault::{EtcdLost, Killed, Suspended, Terminated, Unreachable};
+    use Target::{Etcd, LoadBalancer, Node};
+    [
+        ("an apiserver is killed", Lasting(Killed, &[FIRST])),
+        (
+            "an apiserver is unreachable",
+            Lasting(Unreachable, &[FIRST]),
+        ),
+        ("an apiserver hangs", Lasting(Suspended, &[FIRST])),
+        ("one apiserver loses etcd", Lasting(EtcdLost, &[FIRST])),
+        (
+            "a control-plane host is gone",
+            Lasting(Unreachable, &[Node(0), FIRST]),
+        ),
+        (
+            "the load balancer is killed",
+            Lasting(Killed, &[LoadBalancer]),
+        ),
+        (
+            "the load balancer is unreachable",
+            Lasting(Unreachable, &[LoadBalancer]),
+        ),
+        (
+            "an apiserver shuts down gracefully",
+            Lasting(Terminated, &[FIRST]),
+        ),
+        (
+            "an apiserver pauses for 3 s",
+            Passing(Suspended, &[FIRST], secs(3)),
+        ),
+        (
+            "no apiserver is reachable for 5 s",
+            Passing(Unreachable, APISERVERS, secs(5)),
+        ),
+        ("no network for 8 s", Passing(Unreachable, NETWORK, secs(8))),
+        (
+            "etcd is frozen for 15 s",
+            Passing(Suspended, &[Etcd], secs(15)),
+        ),
+        ("the balancer on the node is restarted", Restart),
+    ]
+};
 
 pub(super) async fn run(
     options: &Options,
@@ -90,156 +121,236 @@ pub(super) async fn run(
     kubernetes: &Path,
     results: &mut Results,
 ) -> Result<()> {
+    let mut cluster = Cluster::prepare(ClusterConfig {
+        prismesh: Some(balancers[0].program.clone()),
+        kubernetes: Some(kubernetes.to_owned()),
+        ..ClusterConfig::default()
+    })?;
+    for (node, host) in cluster.nodes.iter_mut().zip(FIRST_LOOPBACK_HOST..) {
+        node.settings.proxy.set_ip(cluster.lab.subnet.ip(host));
+    }
+    let observation = options.full_or_smoke(OBSERVATION, secs(3));
     for round in 0..options.rounds() {
         let selected = CASES
             .into_iter()
-            .filter(|(name, ..)| options.begins(round, name));
-        for (name, fault, targets, duration) in selected.take(options.full_or_smoke(CASES.len(), 1))
-        {
-            let (prismesh, kubernetes) = (
-                Some(balancers[0].program.clone()),
-                Some(kubernetes.to_owned()),
-            );
-            let mut cluster = Cluster::prepare(ClusterConfig {
-                prismesh,
-                kubernetes,
-                ..ClusterConfig::default()
-            })?;
+            .filter(|(name, _)| options.begins(round, name));
+        for (name, case) in selected.take(options.full_or_smoke(CASES.len(), 1)) {
             cluster.start_servers().await?;
             // No fault of a single apiserver hits this one.
-            let _writer =
-                keep_changing_widget(&cluster, &[cluster.addr(Target::Apiserver(2))], secs(1))
-                    .await?;
-            let mut groups = Vec::new();
-            for balancer in balancers
-                .iter()
-                .filter(|balancer| balancer.kind != Kind::Compared)
-            {
-                groups.push(Group::start(balancer, &cluster).await?);
-            }
-            start_clients(&cluster, &mut groups, targets).await?;
-            // The rounds meet the periodic health checks of the peers at different points of their
-            // interval.
-            sleep(secs(4) + LONGEST_CHECK_INTERVAL.mul_f64(round as f64 / options.rounds() as f64))
-                .await;
-            let began = Instant::now();
-            targets
-                .iter()
-                .try_for_each(|target| cluster.begin(*target, fault))?;
-            if let Some(duration) = duration {
-                sleep(duration).await;
-                targets
-                    .iter()
-                    .try_for_each(|target| cluster.end(*target, fault))?;
-            }
-            sleep_until(began + options.full_or_smoke(secs(40), secs(3))).await;
-            let watches: Vec<_> = groups
-                .iter()
-                .map(|group| group.watch_figures(began))
-                .collect();
-            LoadGenerator::finish(
-                groups
-                    .iter_mut()
-                    .flat_map(|group| group.generators.drain(..))
-                    .collect(),
-            )
-            .await;
-            cluster.check_running()?;
-            groups
-                .iter_mut()
-                .flat_map(|group| &mut group.instances)
-                .try_for_each(Instance::check_running)?;
-            for (group, watches) in groups.iter().zip(watches) {
-                let figures = request_figures(&group.log.all(), began)
-                    .into_iter()
-                    .chain(watches);
-                results.add(
-                    name,
-                    &group.name,
-                    figures.map(|(figure, value)| (figure, Some(value))),
-                );
-            }
+            let writers = [cluster.addr(Target::Apiserver(2))];
+            let _writer = keep_changing_widget(&cluster, &writers, secs(1)).await?;
+            let groups = start_groups(&cluster, balancers, kubernetes, case).await;
+            let groups = groups.context(name)?;
+            let measured = measure(&mut cluster, groups, (name, case), observation, results);
+            measured.await.context(name)?;
+            case.repair(&mut cluster)?;
         }
     }
     Ok(())
 }
 
-/// Starts the clients once every balancer knows all apiservers, and checks that they work.
-async fn start_clients(cluster: &Cluster, groups: &mut [Group], targets: &[Target]) -> Result<()> {
+/// Starts the balancers. Starts their clients once they know all apiservers, and checks that the
+/// clients work.
+async fn start_groups<'b>(
+    cluster: &Cluster,
+    balancers: &'b [Balancer],
+    kubernetes: &Path,
+    case: Case,
+) -> Result<Vec<Group<'b>>> {
+    let mut started = Vec::new();
+    for balancer in balancers {
+        let mut instances = Vec::new();
+        for node in &cluster.nodes {
+            instances.push(balancer.start_service(cluster, node).await?);
+        }
+        started.push((balancer, instances));
+    }
     for node in 0..cluster.nodes.len() {
         wait_until("gossip has converged", secs(60), async || {
             cluster.considers_all_ready(node).await
         })
         .await?;
     }
-    for group in &mut *groups {
-        // The clients of a host that is gone are gone too.
-        for instance in group
-            .instances
-            .iter()
-            .skip(usize::from(targets.contains(&Target::Node(0))))
-        {
-            let (get, watch) = (
-                format!("{WIDGETS}/{CHANGING_WIDGET}"),
-                format!("{WIDGETS}?watch=true"),
-            );
-            group.generators.push(LoadGenerator::start(
-                instance.client(0).with_path(&get),
-                LOAD,
-                group.log.clone(),
-            ));
-            for _ in 0..WATCHES_PER_NODE {
-                group
-                    .watchers
-                    .push(Watcher::start(instance.client(0).with_path(&watch)));
-                sleep(millis(10)).await;
+    let groups = started.into_iter().map(async |(balancer, instances)| {
+        let group = Group::start(cluster, balancer, instances, kubernetes, case);
+        group.await.context(balancer.name.clone())
+    });
+    let groups = try_join_all(groups).await?;
+    // The fault meets health checks and renewals of leases at a random point of their intervals.
+    sleep(secs(1) + secs(2).mul_f64(rand::random())).await;
+    Ok(groups)
+}
+
+async fn measure(
+    cluster: &mut Cluster,
+    mut groups: Vec<Group<'_>>,
+    (name, case): (&str, Case),
+    observation: Duration,
+    results: &mut Results,
+) -> Result<()> {
+    for group in &mut groups {
+        let (lost, name) = (group.leaders.lost()?, &group.balancer.name);
+        ensure!(
+            lost == 0,
+            "{name} lost {lost} leaders before the fault: is the machine starved?"
+        );
+    }
+    let (began, cpu) = (Instant::now(), machine_cpu()?);
+    case.play(cluster, &mut groups).await?;
+    sleep_until(began + observation).await;
+    let cores = std::thread::available_parallelism()?.get() as f64;
+    let used = machine_cpu()?.saturating_sub(cpu);
+    let busy = (100.0 * used.div_duration_f64(began.elapsed()) / cores).round();
+    progress(&format!("    the machine was {busy}% busy"));
+    results.busiest = Some(results.busiest.unwrap_or_default().max(busy));
+    let mut lasting_figures = Vec::new();
+    for group in &mut groups {
+        let leaders = (LEADERS_LOST, group.leaders.lost()? as f64);
+        lasting_figures.push(
+            [leaders]
+                .into_iter()
+                .chain(group.watch_figures(began, case)),
+        );
+    }
+    let generators = groups
+        .iter_mut()
+        .flat_map(|group| group.generators.drain(..));
+    LoadGenerator::finish(generators.collect()).await;
+    cluster.check_running()?;
+    for (group, lasting) in groups.iter_mut().zip(lasting_figures) {
+        let mut instances = group.instances.iter_mut();
+        instances.try_for_each(Instance::check_running)?;
+        let figures = request_figures(&group.log.all(), began)
+            .into_iter()
+            .chain(lasting);
+        let figures = figures.map(|(figure, value)| (figure, Some(value)));
+        results.add(name, &group.balancer.name, figures);
+    }
+    Ok(())
+}
+
+impl Case {
+    /// Begins the fault, and ends it unless it lasts.
+    async fn play(self, cluster: &mut Cluster, groups: &mut [Group<'_>]) -> Result<()> {
+        let (Case::Lasting(fault, targets) | Case::Passing(fault, targets, _)) = self else {
+            for (index, node) in cluster.nodes.iter().enumerate() {
+                for group in &mut *groups {
+                    let instance = &mut group.instances[index];
+                    group.balancer.restart(cluster, node, instance).await?;
+                }
+            }
+            return Ok(());
+        };
+        let began = Instant::now();
+        for target in targets {
+            cluster.begin(*target, fault)?;
+        }
+        if let Case::Passing(.., duration) = self {
+            sleep_until(began + duration).await;
+            for target in targets {
+                cluster.end(*target, fault)?;
             }
         }
+        Ok(())
     }
-    let all_watch = async || {
-        groups
-            .iter()
-            .flat_map(|group| &group.watchers)
-            .all(|watcher| watcher.current().is_some())
-    };
-    wait_until("all watches have started", secs(60), all_watch)
-        .await
-        .map(drop)
+
+    /// Leaves no trace of the fault in the servers, which may still have to become ready.
+    fn repair(self, cluster: &mut Cluster) -> Result<()> {
+        if let Case::Lasting(fault, targets) = self {
+            for target in targets {
+                cluster.end(*target, fault)?;
+            }
+            if fault == Fault::EtcdLost {
+                // The clients of etcd have backed off for long.
+                cluster.spawn(FIRST)?;
+            }
+        }
+        // The load balancer remembers failed checks.
+        cluster.process(Target::LoadBalancer)?.kill();
+        Ok(())
+    }
+
+    /// Whether each watch would work during the fault or after it, if the balancer left it alone.
+    fn spares_watches(self) -> bool {
+        !matches!(self, Case::Lasting(fault, _) if fault != Fault::Terminated)
+    }
+
+    /// The clients of a host that is gone are gone too.
+    fn spares_clients_of(self, node: usize) -> bool {
+        !matches!(self, Case::Lasting(_, targets) if targets.contains(&Target::Node(node)))
+    }
+
+    fn load(self) -> LoadOptions {
+        LoadOptions {
+            interval: REQUEST_INTERVAL,
+            timeout: match self {
+                Case::Passing(.., duration) => REQUEST_TIMEOUT + duration,
+                Case::Lasting(..) | Case::Restart => REQUEST_TIMEOUT,
+            },
+            retries: false,
+        }
+    }
 }
 
 /// One balancer on all nodes, and its clients.
-struct Group {
-    name: String,
+struct Group<'b> {
+    balancer: &'b Balancer,
     instances: Vec<Instance>,
+    leaders: Leaders,
     log: RequestLog,
     generators: Vec<LoadGenerator>,
     watchers: Vec<Watcher>,
 }
 
-impl Group {
-    async fn start(balancer: &Balancer, cluster: &Cluster) -> Result<Group> {
-        let mut instances = Vec::new();
-        for node in &cluster.nodes {
-            instances.push(balancer.start(cluster, node, 0).await?);
+impl<'b> Group<'b> {
+    async fn start(
+        cluster: &Cluster,
+        balancer: &'b Balancer,
+        instances: Vec<Instance>,
+        kubernetes: &Path,
+        case: Case,
+    ) -> Result<Group<'b>> {
+        let clients: Vec<_> = (0..instances.len())
+            .filter(|node| case.spares_clients_of(*node))
+            .map(|node| instances[node].client(0))
+            .collect();
+        let addrs: Vec<_> = clients.iter().map(|client| client.addr).collect();
+        let name = format!("leaders-{}", balancer.name.to_lowercase().replace(' ', "-"));
+        let leaders =
+            Leaders::start(cluster, kubernetes, &name, &addrs, LEADERS_PER_APISERVER).await?;
+        let mut watchers = Vec::new();
+        // The watches of a node start one after another, so that "least connections" spreads them.
+        for client in std::iter::repeat_n(&clients, WATCHES_PER_NODE).flatten() {
+            let client = client.with_path(&format!("{WIDGETS}?watch=true"));
+            let watcher = Watcher::start(client.offering_http2());
+            let has_started = async || watcher.current().is_some();
+            wait_until("a watch has started", secs(60), has_started).await?;
+            watchers.push(watcher);
         }
-        let (name, log) = (balancer.name.clone(), RequestLog::default());
+        let (log, path) = (
+            RequestLog::default(),
+            format!("{WIDGETS}/{CHANGING_WIDGET}"),
+        );
+        let generators = clients
+            .iter()
+            .map(|client| LoadGenerator::start(client.with_path(&path), case.load(), log.clone()))
+            .collect();
         Ok(Group {
-            name,
+            balancer,
             instances,
+            leaders,
             log,
-            generators: Vec::new(),
-            watchers: Vec::new(),
+            generators,
+            watchers,
         })
     }
 
-    fn watch_figures(&self, fault: Instant) -> [(&'static str, f64); 3] {
+    fn watch_figures(&self, fault: Instant, case: Case) -> [(&'static str, f64); 3] {
         let now = Instant::now();
         let is_silent = |watcher: &&Watcher| watcher.longest_gap(now - SILENT, now) >= SILENT;
-        let is_lost = |watcher: &&Watcher| {
-            is_silent(watcher)
-                || watcher
-                    .current()
-                    .is_none_or(|stream| stream.dialled > fault)
+        let has_ended = |watcher: &&Watcher| {
+            let stream = watcher.current();
+            stream.is_none_or(|stream| stream.dialled > fault)
         };
         let longest = self
             .watchers
@@ -249,10 +360,14 @@ impl Group {
             .unwrap_or_default();
         [
             (
-                "watches lost",
-                self.watchers.iter().filter(is_lost).count() as f64,
+                if case.spares_watches() {
+                    WATCHES_CUT
+                } else {
+                    "watches ended"
+                },
+                self.watchers.iter().filter(has_ended).count() as f64,
             ),
-            ("longest silence of a watch, s", longest.as_secs_f64()),
+            (SILENCE, longest.as_secs_f64()),
             (
                 STILL_SILENT,
                 self.watchers.iter().filter(is_silent).count() as f64,
@@ -283,10 +398,10 @@ fn request_figures(all: &[Request], fault: Instant) -> [(&'static str, f64); 5] 
         .map(|request| request.began)
         .max();
     [
-        ("requests", requests().count() as f64),
+        (REQUESTS, requests().count() as f64),
         (FAILED, failed(true)),
         (FAILED_LATER, failed(false)),
-        (SLOWEST, slowest.as_secs_f64()),
+        ("slowest answer, s", slowest.as_secs_f64()),
         (
             "clients hit for, s",
             last_hit.map_or(0.0, |began| {

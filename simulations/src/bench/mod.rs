@@ -19,10 +19,10 @@ use self::balancer::Balancer;
 use self::results::Results;
 
 mod balancer;
+mod chart;
 mod cost;
 mod failover;
 mod load;
-mod plot;
 mod report;
 mod rest;
 mod results;
@@ -51,10 +51,10 @@ pub struct Options {
     /// Add another build of prismesh to `cost` and `latency`. May be repeated
     #[arg(long, value_name = "PROGRAM")]
     compare: Vec<PathBuf>,
-    /// Directory for tables, JSON and plots [default: target/bench, or target/bench-partial]
+    /// Directory for tables, JSON and charts [default: target/bench, or target/bench-partial]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Measure nothing, and copy the results in that directory to README.md and docs/BENCHMARKS.md
+    /// Measure nothing, and copy the results in that directory to docs/BENCHMARKS.md
     #[arg(long, conflicts_with_all = ["rounds", "smoke", "only", "prismesh", "compare"])]
     publish: bool,
     /// The programs as JSON, for the process in the namespace.
@@ -69,7 +69,7 @@ enum Suite {
     Cost,
     /// Latency of requests and of new connections
     Latency,
-    /// What clients notice of nine faults, with real API servers. Needs Go
+    /// What clients notice of faults, with real API servers. Needs Go
     Failover,
 }
 
@@ -184,13 +184,17 @@ async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<(
     let descriptors = prismesh::internal::service::raise_descriptor_limit();
     let mut has_measured = false;
     for suite in options.suites() {
-        let mut results = Results::new(*suite, options, programs)?;
+        let balancers = match suite {
+            Suite::Failover => balancer::for_failover(&programs.balancers),
+            Suite::Cost | Suite::Latency => programs.balancers.clone(),
+        };
+        let mut results = Results::new(*suite, options, &balancers, &programs.skipped)?;
         match (suite, &programs.kubernetes) {
             (Suite::Failover, Ok(kubernetes)) => {
-                failover::run(options, &programs.balancers, kubernetes, &mut results).await?;
+                failover::run(options, &balancers, kubernetes, &mut results).await?;
             }
             (Suite::Failover, Err(reason)) => println!("failover is skipped: {reason}\n"),
-            _ => cost::run(options, &programs.balancers, descriptors, &mut results).await?,
+            _ => cost::run(options, &balancers, descriptors, &mut results).await?,
         }
         if !results.figures.is_empty() {
             let tables = report::tables(&results);
@@ -201,7 +205,10 @@ async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<(
         }
     }
     ensure!(has_measured, "nothing was measured");
-    progress(&format!("Tables, JSON and plots are in {}.", out.display()));
+    progress(&format!(
+        "Tables, JSON and charts are in {}.",
+        out.display()
+    ));
     Ok(())
 }
 

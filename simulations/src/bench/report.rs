@@ -5,13 +5,16 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::balancer::{DIRECT, HAPROXY, KUBEPRISM, NGINX, PRISMESH};
-use super::failover::{FAILED, FAILED_LATER, SLOW, SLOWEST, STILL_SILENT};
+use super::balancer::{HAPROXY, KUBEPRISM, NGINX, PRISMESH};
+use super::failover::FAILED;
 use super::results::{Figure, Results, number};
-use super::{ROOT, Suite, plot, rest};
+use super::{ROOT, Suite, chart, rest};
 
 /// Where published results are kept.
 const PUBLISHED: &str = "docs/benchmarks";
+const PAGE: &str = "docs/BENCHMARKS.md";
+/// On a machine that was busier, in percent of all cores, processes have waited for the CPU.
+const MAX_BUSY: f64 = 85.0;
 const PEERS: &[&str] = &[KUBEPRISM, HAPROXY, NGINX];
 
 /// The upper limit for the median of prismesh.
@@ -23,8 +26,8 @@ enum Goal {
     Absolute(f64),
 }
 
-/// The figures that have a goal. The README shows those of `cost`.
-const GOALS: [(&str, &str, Goal); 11] = [
+/// The figures that have a goal.
+const GOALS: [(&str, &str, Goal); 13] = [
     (
         "download, 1 stream",
         "CPU s per GiB",
@@ -68,10 +71,6 @@ const GOALS: [(&str, &str, Goal); 11] = [
     ("idle connections", "kB each", Goal::Share(0.85, &[HAPROXY])),
     ("at rest", "% of a core added by them", Goal::Absolute(0.05)),
     ("start", "MB of anonymous memory", Goal::Absolute(1.5)),
-];
-
-/// Goals that the README does not show, because no peer has these figures.
-const OWN_GOALS: [(&str, &str, Goal); 2] = [
     (
         rest::CASE,
         "worker, wake-ups per second",
@@ -95,36 +94,70 @@ pub(super) fn tables(results: &Results) -> String {
     let versions = results
         .balancers
         .iter()
-        .filter(|(name, _)| name != DIRECT)
+        .filter(|(_, version)| !version.is_empty())
         .map(|(name, version)| format!("{name} {version}"));
     let mut lines = vec![
         format!("{date}, {machine}. Rounds: {rounds}."),
         versions.collect::<Vec<_>>().join(", ") + ".",
     ];
+    lines.extend(
+        results
+            .busiest
+            .map(|busy| format!("During each fault, the machine was at most {busy}% busy.")),
+    );
     lines.extend(results.skipped.iter().cloned());
     lines.extend(
         results
             .is_partial
             .then(|| "This is not a full run.".to_owned()),
     );
+    // Ratios of small counts say nothing.
+    let has_ratios = results.suite != Suite::Failover;
+    let (corner, losses) = if has_ratios {
+        ("median (range), ratio to prismesh", String::new())
+    } else {
+        ("median (range)", losses(results))
+    };
     let (names, mut rows) = (results.names(), Vec::new());
-    for figures in results.figures.chunk_by(|one, next| one.case == next.case) {
+    for figures in results.cases() {
         rows.push(vec![format!("**{}**", figures[0].case)]);
         rows.extend(
             figures
                 .iter()
-                .map(|figure| row(&figure.name, &names, |name| cell(figure, name))),
+                .map(|figure| row(&figure.name, &names, |name| cell(figure, name, has_ratios))),
         );
     }
     format!(
-        "{}\n\n{}\n{}",
+        "{}\n\n{losses}{}\n{}",
         lines.join("\n"),
-        markdown("median (range), ratio to prismesh", &names, rows),
+        markdown(corner, &names, rows),
         goals(results)
     )
 }
 
-fn cell(figure: &Figure, balancer: &str) -> Option<String> {
+/// A table of the figures of the failover chart in which others were better than prismesh.
+fn losses(results: &Results) -> String {
+    let loss = |(harm, figure): (chart::Harm, Figure)| {
+        let own = figure.spread(PRISMESH)?;
+        let better = results.names().into_iter().filter_map(|name| {
+            let is_better = figure.spread(name)?.p50 + harm.noise() <= own.p50;
+            is_better.then_some(format!("{name}: {}", cell(&figure, name, false)?))
+        });
+        Some(vec![
+            format!("{}: {}", figure.case, harm.legend()),
+            cell(&figure, PRISMESH, false)?,
+            better.reduce(|first, next| format!("{first}; {next}"))?,
+        ])
+    };
+    let rows = results.cases().flat_map(chart::harms).filter_map(loss);
+    markdown(
+        "where prismesh loses",
+        &[PRISMESH, "better"],
+        rows.collect(),
+    ) + "\n"
+}
+
+fn cell(figure: &Figure, balancer: &str, has_ratio: bool) -> Option<String> {
     let spread = figure.spread(balancer)?;
     let [median, min, max] = [spread.p50, spread.min, spread.max].map(number);
     let range = if min == max {
@@ -134,7 +167,7 @@ fn cell(figure: &Figure, balancer: &str) -> Option<String> {
     };
     let own = figure
         .spread(PRISMESH)
-        .filter(|own| own.p50 > 0.0 && spread.p50 > 0.0 && own.p50 != spread.p50);
+        .filter(|own| has_ratio && own.p50 > 0.0 && spread.p50 > 0.0 && own.p50 != spread.p50);
     Some(
         median
             + &range
@@ -177,7 +210,7 @@ fn goals(results: &Results) -> String {
             figure.spread(PRISMESH)?.p50,
         ))
     };
-    let mut rows: Vec<_> = GOALS.iter().chain(&OWN_GOALS).filter_map(compare).collect();
+    let mut rows: Vec<_> = GOALS.iter().filter_map(compare).collect();
     if results.suite == Suite::Failover {
         let failed = results
             .figures
@@ -192,70 +225,6 @@ fn goals(results: &Results) -> String {
         ));
     }
     markdown("goal", &["basis", "at most", PRISMESH, "result"], rows)
-}
-
-/// The medians that the README shows.
-fn summary(results: &Results) -> Option<String> {
-    let median = |case: &str, name: &str, balancer: &str| {
-        Some(results.figure(case, name)?.spread(balancer)?.p50)
-    };
-    let mut names = results.names();
-    let rows = match results.suite {
-        Suite::Latency => return None,
-        Suite::Cost => {
-            names.retain(|name| *name != DIRECT);
-            // The whole cost at rest tells more than the part that has a goal.
-            let shown = GOALS.iter().map(|(case, name, _)| {
-                (
-                    *case,
-                    if *case == "at rest" {
-                        "% of a core"
-                    } else {
-                        *name
-                    },
-                )
-            });
-            let shown = shown.filter(|(case, name)| results.figure(case, name).is_some());
-            shown
-                .map(|(case, name)| {
-                    row(&format!("{case}: {name}"), &names, |balancer| {
-                        median(case, name, balancer).map(number)
-                    })
-                })
-                .collect()
-        }
-        Suite::Failover => {
-            let cell = |case: &str, balancer: &str| {
-                let [before, after, slowest, silent] =
-                    [FAILED, FAILED_LATER, SLOWEST, STILL_SILENT]
-                        .map(|name| median(case, name, balancer));
-                let after = if after? > 0.0 {
-                    format!(" + {}", after?)
-                } else {
-                    String::new()
-                };
-                let slowest = if slowest? >= SLOW.as_secs_f64() {
-                    format!(", slowest {:.1} s", slowest?)
-                } else {
-                    String::new()
-                };
-                let silent = if silent? > 0.0 {
-                    format!(", {} dead", silent?)
-                } else {
-                    String::new()
-                };
-                Some(format!("{}{after} failed{slowest}{silent}", before?))
-            };
-            let faults = results
-                .figures
-                .iter()
-                .filter(|figure| figure.name == FAILED);
-            faults
-                .map(|fault| row(&fault.case, &names, |balancer| cell(&fault.case, balancer)))
-                .collect()
-        }
-    };
-    Some(markdown("", &names, rows))
 }
 
 fn row(title: &str, balancers: &[&str], cell: impl Fn(&str) -> Option<String>) -> Vec<String> {
@@ -286,25 +255,12 @@ fn markdown(corner: &str, columns: &[&str], mut rows: Vec<Vec<String>>) -> Strin
     rows.iter().map(line).collect()
 }
 
-/// Writes the JSON and the plot.
+/// Writes the JSON and the chart.
 pub(super) fn save(results: &Results, dir: &Path) -> Result<()> {
-    let is_plotted = |figure: &&Figure| match results.suite {
-        Suite::Cost => figure.name != "number",
-        Suite::Latency => figure.samples.contains_key(DIRECT),
-        Suite::Failover => [FAILED, SLOWEST, STILL_SILENT].contains(&figure.name.as_str()),
-    };
-    let (figures, stem) = (
-        results
-            .figures
-            .iter()
-            .filter(is_plotted)
-            .collect::<Vec<_>>(),
-        dir.join(results.suite.name()),
-    );
-    fs::write(
-        stem.with_extension("svg"),
-        plot::svg(&figures, &results.names()),
-    )?;
+    let stem = dir.join(results.suite.name());
+    if let Some(chart) = chart::svg(results) {
+        fs::write(stem.with_extension("svg"), chart)?;
+    }
     // One line for each figure.
     Ok(fs::write(
         stem.with_extension("json"),
@@ -314,40 +270,40 @@ pub(super) fn save(results: &Results, dir: &Path) -> Result<()> {
 
 /// Copies results to the documentation.
 pub(super) fn publish(results: &Results) -> Result<()> {
+    check_publishable(results)?;
+    save(results, &Path::new(ROOT).join(PUBLISHED))?;
+    Ok(fs::write(Path::new(ROOT).join(PAGE), page_with(results)?)?)
+}
+
+fn check_publishable(results: &Results) -> Result<()> {
     ensure!(
         !results.is_partial,
         "the results of {} are not those of a full run with --release",
         results.suite.name()
     );
-    save(results, &Path::new(ROOT).join(PUBLISHED))?;
-    for (page, text) in sections(results) {
-        fs::write(
-            Path::new(ROOT).join(page),
-            with_section(page, results.suite, &text)?,
-        )?;
-    }
+    ensure!(
+        results.busiest.is_none_or(|busy| busy <= MAX_BUSY),
+        "the machine was more than {MAX_BUSY}% busy: repeat the run while nothing else runs"
+    );
     Ok(())
 }
 
-/// Each page that shows the results, and its text.
-fn sections(results: &Results) -> impl Iterator<Item = (&str, String)> {
-    [("docs/BENCHMARKS.md", tables(results))]
-        .into_iter()
-        .chain(summary(results).map(|text| ("README.md", text)))
-}
-
-/// A page with this text between the two comments of a suite.
-fn with_section(page: &str, suite: Suite, text: &str) -> Result<String> {
+/// The page with these results between the two comments of their suite.
+fn page_with(results: &Results) -> Result<String> {
     let (begin, end) = (
-        format!("<!-- simulations bench {} --publish -->", suite.name()),
+        format!(
+            "<!-- simulations bench {} --publish -->",
+            results.suite.name()
+        ),
         "<!-- end -->",
     );
-    let old = fs::read_to_string(Path::new(ROOT).join(page))?;
+    let old = fs::read_to_string(Path::new(ROOT).join(PAGE))?;
     let parts = old
         .split_once(&begin)
         .and_then(|(before, rest)| Some((before, rest.split_once(end)?.1)));
-    let (before, after) = parts.with_context(|| format!("{page} lacks {begin} or {end}"))?;
-    Ok(format!("{before}{begin}\n\n{text}\n{end}{after}"))
+    let (before, after) = parts.with_context(|| format!("{PAGE} lacks {begin} or {end}"))?;
+    let tables = tables(results);
+    Ok(format!("{before}{begin}\n\n{tables}\n{end}{after}"))
 }
 
 #[cfg(test)]
@@ -355,6 +311,7 @@ mod tests {
     use clap::ValueEnum;
 
     use super::*;
+    use crate::bench::failover::SILENCE;
 
     fn published(suite: Suite) -> Results {
         Results::load(&Path::new(ROOT).join(PUBLISHED), suite).unwrap()
@@ -367,20 +324,48 @@ mod tests {
             .copied()
             .map(published)
             .collect();
+        let read = |path: &str| fs::read_to_string(Path::new(ROOT).join(path)).ok();
         for results in &all {
-            for (page, text) in sections(results) {
-                let is_current = with_section(page, results.suite, &text).unwrap()
-                    == fs::read_to_string(Path::new(ROOT).join(page)).unwrap();
-                assert!(
-                    is_current,
-                    "{page} differs: run `simulations bench --publish --out {PUBLISHED}`"
-                );
-            }
+            let chart = format!("{PUBLISHED}/{}.svg", results.suite.name());
+            assert!(
+                page_with(results).ok() == read(PAGE) && chart::svg(results) == read(&chart),
+                "{PAGE} or {chart} differs: run `simulations bench --publish --out {PUBLISHED}`"
+            );
         }
-        assert!(GOALS.iter().all(|(case, name, _)| {
+        let mut goals = GOALS.iter().filter(|(case, ..)| *case != rest::CASE);
+        assert!(goals.all(|(case, name, _)| {
             all.iter()
                 .any(|results| results.figure(case, name).is_some())
         }));
+    }
+
+    #[test]
+    fn a_fault_in_which_a_peer_does_better_is_listed_as_a_loss() {
+        let mut results = Results {
+            figures: Vec::new(),
+            ..published(Suite::Failover)
+        };
+        for (fault, own, peer) in [("lost", 5.5, 1.5), ("level", 5.5, 5.2), ("won", 1.5, 5.5)] {
+            for (balancer, value) in [(PRISMESH, own), (NGINX, peer)] {
+                results.add(fault, balancer, [(SILENCE, Some(value))]);
+            }
+        }
+        let table = losses(&results);
+        let rows: Vec<&str> = table.trim().lines().skip(2).collect();
+        assert!(
+            matches!(rows[..], [row] if row.starts_with("| lost:") && row.contains("nginx: 1.50")),
+            "{table}"
+        );
+    }
+
+    #[test]
+    fn a_run_on_a_starved_machine_is_not_published() {
+        let results = Results {
+            busiest: Some(99.0),
+            ..published(Suite::Failover)
+        };
+        assert!(check_publishable(&results).is_err());
+        assert!(check_publishable(&published(Suite::Failover)).is_ok());
     }
 
     #[test]

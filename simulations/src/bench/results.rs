@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use lab::stats::quantile;
 use serde::{Deserialize, Serialize};
 
-use super::balancer::output;
-use super::{Options, Programs, Suite};
+use super::balancer::{Balancer, output};
+use super::{Options, Suite};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Results {
@@ -19,6 +19,9 @@ pub(super) struct Results {
     pub(super) rounds: usize,
     /// See [`Options::is_partial`].
     pub(super) is_partial: bool,
+    /// The percentage of all cores that the machine used during the fault in which it was busiest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) busiest: Option<f64>,
     /// The name and the version of each, prismesh first.
     pub(super) balancers: Vec<(String, String)>,
     /// A sentence for each peer that is missing.
@@ -37,7 +40,12 @@ pub(super) struct Figure {
 }
 
 impl Results {
-    pub(super) fn new(suite: Suite, options: &Options, programs: &Programs) -> Result<Results> {
+    pub(super) fn new(
+        suite: Suite,
+        options: &Options,
+        balancers: &[Balancer],
+        skipped: &[String],
+    ) -> Result<Results> {
         let processors = read_to_string("/proc/cpuinfo")?;
         let model = processors
             .lines()
@@ -56,12 +64,12 @@ impl Results {
             ),
             rounds: options.rounds(),
             is_partial: options.is_partial(),
-            balancers: programs
-                .balancers
+            busiest: None,
+            balancers: balancers
                 .iter()
                 .map(|balancer| (balancer.name.clone(), balancer.version.clone()))
                 .collect(),
-            skipped: programs.skipped.clone(),
+            skipped: skipped.to_vec(),
             figures: Vec::new(),
         })
     }
@@ -140,6 +148,11 @@ impl Results {
             .find(|figure| figure.case == case && figure.name == name)
     }
 
+    /// The workloads or faults that were measured.
+    pub(super) fn cases(&self) -> impl Iterator<Item = &[Figure]> {
+        self.figures.chunk_by(|one, next| one.case == next.case)
+    }
+
     /// The balancers that were measured.
     pub(super) fn names(&self) -> Vec<&str> {
         let all = self.balancers.iter().map(|(name, _)| name.as_str());
@@ -160,6 +173,16 @@ pub(super) struct Spread {
 }
 
 impl Figure {
+    /// The sum of both figures in each round.
+    pub(super) fn plus(mut self, other: &Figure) -> Figure {
+        for (values, others) in self.samples.values_mut().zip(other.samples.values()) {
+            for (value, other) in values.iter_mut().zip(others) {
+                *value += other;
+            }
+        }
+        self
+    }
+
     pub(super) fn spread(&self, balancer: &str) -> Option<Spread> {
         let mut sorted: Vec<f64> = self
             .samples

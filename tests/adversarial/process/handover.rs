@@ -1,81 +1,45 @@
 //! A restart hands connections over through the service manager's file descriptor store.
 //! tests/packages/with-systemd does the same with the real systemd.
 
-use std::io::{ErrorKind, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
-use rustix::process::Signal;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use lab::service_manager::ServiceManager;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::systemd::notify_socket;
 use crate::support::raw_client::{RawClient, check_all_kept, connect_nine};
 use crate::support::*;
 
-/// Plays the service manager.
-struct Manager {
-    socket: tokio::net::UnixDatagram,
-    agent: AgentBuilder,
-    has_store: bool,
-}
+/// A service manager whose agents have the static endpoint 11.
+struct Manager(ServiceManager);
 
 impl Manager {
-    /// The agents have the static endpoint 11.
     fn new(env: &TestEnv) -> Result<Manager> {
-        let (socket, environment) = notify_socket(env)?;
-        Ok(Manager {
-            socket,
-            agent: env.agent().endpoint(11).after_shell(&environment),
-            has_store: true,
-        })
+        ServiceManager::new(env.agent().endpoint(11)).map(Manager)
     }
 
-    /// The next notification, and its descriptor.
-    async fn receive(&self) -> Result<(String, Option<OwnedFd>)> {
-        let receive = || {
-            let (mut text, mut space) = ([0; 1024], [MaybeUninit::uninit(); 64]);
-            let mut control = RecvAncillaryBuffer::new(&mut space);
-            let bytes = &mut [IoSliceMut::new(&mut text)];
-            let length = recvmsg(&self.socket, bytes, &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes;
-            let descriptor = control.drain().find_map(|message| match message {
-                RecvAncillaryMessage::ScmRights(mut rights) => rights.next(),
-                _ => None,
-            });
-            Ok((String::from_utf8_lossy(&text[..length]).into(), descriptor))
-        };
-        let received = self.socket.async_io(Interest::READABLE, receive);
-        Ok(timeout(START_TIMEOUT, received).await??)
+    fn agent(&self) -> AgentBuilder {
+        self.0.agent.clone()
     }
 
     /// Sends the signal of a restart, and returns what is stored when the agent has ended.
     async fn end(&self, mut agent: Agent) -> Result<Option<OwnedFd>> {
-        agent.process.signal(Signal::USR1)?;
-        let mut stored = None;
-        loop {
-            match self.receive().await? {
-                (text, _) if text == "BARRIER=1\n" => break,
-                (_, descriptor) => stored = descriptor.filter(|_| self.has_store).or(stored),
-            }
-        }
-        let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
-        ensure!(status.success(), "{status}:\n{}", agent.log());
-        agent.check_logged(usize::from(!self.has_store), &["until the drain ends"])?;
+        let stored = self.0.end(&mut agent.process).await?;
+        agent.check_logged(usize::from(!self.0.has_store), &["until the drain ends"])?;
         Ok(stored)
     }
 
     /// Starts the next agent, and waits until it has emptied the store.
     async fn start(&self, agent: &AgentBuilder, stored: &OwnedFd) -> Result<Agent> {
         let agent = agent.spawn_with_sockets(&[("handover", stored)])?;
-        while !self.receive().await?.0.starts_with("FDSTOREREMOVE=1") {}
-        Ok(agent)
+        self.0.wait_until_taken_over().await.map(|()| agent)
     }
 
     async fn restart(&self, agent: Agent) -> Result<Agent> {
         let stored = self.end(agent).await?.context("nothing is stored")?;
-        let mut agent = self.start(&self.agent, &stored).await?;
+        let mut agent = self.start(&self.agent(), &stored).await?;
         agent.wait_for_status().await?;
         Ok(agent)
     }
@@ -84,7 +48,7 @@ impl Manager {
 /// Starts an apiserver and an agent, connects nine clients, and has the agent hand them over.
 async fn hand_over_nine(env: &TestEnv) -> Result<(Process, Manager, Vec<RawClient>, OwnedFd)> {
     let (apiserver, manager) = (env.start_apiserver(11).await?, Manager::new(env)?);
-    let agent = manager.agent.start_ready(&[11]).await?;
+    let agent = manager.agent().start_ready(&[11]).await?;
     let clients = connect_nine(env, &agent).await?;
     let stored = manager.end(agent).await?.context("nothing is stored")?;
     Ok((apiserver, manager, clients, stored))
@@ -121,7 +85,7 @@ async fn blocked_spliced_and_half_closed_connections_lose_no_byte() -> Result<()
         TcpListener::bind(env.endpoint(11)).await?,
         Manager::new(&env)?,
     );
-    let mut agent = manager.agent.start().await?;
+    let mut agent = manager.agent().start().await?;
     let content: std::sync::Arc<[u8]> = (0..24_000_000_u32).map(|n| (n % 251) as u8).collect();
     let mut receivers = Vec::new();
     for is_upload in [false, true] {
@@ -167,8 +131,7 @@ async fn connections_stay_although_the_new_configuration_lacks_their_endpoint() 
     let (_apiserver, manager, mut clients, stored) = hand_over_nine(&env).await?;
     let _other = env.start_apiserver(12).await?;
     let next = manager
-        .agent
-        .clone()
+        .agent()
         .without_flag("--static-endpoint")
         .endpoint(12);
     let agent = manager.start(&next, &stored).await?;
@@ -186,7 +149,7 @@ async fn a_successor_with_another_ca_resets_the_connections() -> Result<()> {
     let env = TestEnv::new().await?;
     let (_apiserver, manager, mut clients, stored) = hand_over_nine(&env).await?;
     let ca = Ca::create(env.dir(), "other")?;
-    let next = manager.agent.clone().set_flag("--ca", ca.cert_file());
+    let next = manager.agent().set_flag("--ca", ca.cert_file());
     let _agent = manager.start(&next, &stored).await?;
     check_are_reset(&mut clients).await
 }
@@ -200,7 +163,7 @@ async fn a_successor_that_cannot_serve_leaves_no_client_frozen() -> Result<()> {
     ] {
         let env = TestEnv::new().await?;
         let (_apiserver, manager, mut clients, stored) = hand_over_nine(&env).await?;
-        let next = manager.agent.clone().set_flag(flag, value);
+        let next = manager.agent().set_flag(flag, value);
         let next = next.set_flag("--state-dir", env.path("empty"));
         let _agent = manager.start(&next, &stored).await?;
         check_are_reset(&mut clients).await.context(flag)?;
@@ -222,7 +185,7 @@ async fn a_store_of_an_unknown_version_is_emptied_and_reported() -> Result<()> {
     let manager = Manager::new(&env)?;
     let (sender, stored) = UnixDatagram::pair()?;
     sender.send(&[0, 0, 0, 99, 0, 0, 0, 7, 1, 2, 3])?;
-    let mut agent = manager.start(&manager.agent, &stored.into()).await?;
+    let mut agent = manager.start(&manager.agent(), &stored.into()).await?;
     agent.wait_for_status().await?;
     agent
         .wait_for_log(&["ERROR", "unknown version 99"], TIMEOUT)
@@ -236,7 +199,7 @@ async fn a_store_of_an_unknown_version_is_emptied_and_reported() -> Result<()> {
 async fn without_a_store_a_restart_drains() -> Result<()> {
     let env = TestEnv::new().await?;
     let (_apiserver, mut manager) = (env.start_apiserver(11).await?, Manager::new(&env)?);
-    manager.has_store = false;
-    let agent = manager.agent.start_ready(&[11]).await?;
+    manager.0.has_store = false;
+    let agent = manager.agent().start_ready(&[11]).await?;
     manager.end(agent).await.map(drop)
 }

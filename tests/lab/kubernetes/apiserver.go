@@ -4,6 +4,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"time"
@@ -11,9 +12,11 @@ import (
 	"k8s.io/apiextensions-apiserver/pkg/apiserver"
 	"k8s.io/apiextensions-apiserver/pkg/cmd/server/options"
 	generatedopenapi "k8s.io/apiextensions-apiserver/pkg/generated/openapi"
+	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/apiserver/pkg/admission"
 	openapinamer "k8s.io/apiserver/pkg/endpoints/openapi"
 	genericapiserver "k8s.io/apiserver/pkg/server"
+	"k8s.io/apiserver/pkg/server/egressselector"
 	genericoptions "k8s.io/apiserver/pkg/server/options"
 	"k8s.io/client-go/informers"
 	"k8s.io/client-go/kubernetes/scheme"
@@ -23,6 +26,7 @@ import (
 type apiServerFlags struct {
 	listen                    netip.AddrPort
 	etcd                      string
+	etcdSource                netip.Addr
 	tlsCert, tlsKey, clientCA string
 	shutdownDelay             time.Duration
 }
@@ -36,6 +40,7 @@ func runAPIServer(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("apiserver", flag.ExitOnError)
 	flags.TextVar(&values.listen, "listen", netip.AddrPort{}, "the address to listen on, `IP:PORT`")
 	flags.StringVar(&values.etcd, "etcd", "", "the `URL` of etcd")
+	flags.TextVar(&values.etcdSource, "etcd-source", netip.IPv4Unspecified(), "the source `IP` of connections to etcd")
 	flags.StringVar(&values.tlsCert, "tls-cert", "", "a PEM `file` with the server's certificate")
 	flags.StringVar(&values.tlsKey, "tls-key", "", "a PEM `file` with the server's private key")
 	flags.StringVar(&values.clientCA, "client-ca", "", "a PEM `file` with the CA of client certificates")
@@ -91,6 +96,9 @@ func apiServerOptions(values apiServerFlags) *options.CustomResourceDefinitionsS
 
 	recommended := opts.RecommendedOptions
 	recommended.Etcd.StorageConfig.Transport.ServerList = []string{values.etcd}
+	recommended.Etcd.StorageConfig.Transport.EgressLookup = func(egressselector.NetworkContext) (utilnet.DialFunc, error) {
+		return (&net.Dialer{LocalAddr: &net.TCPAddr{IP: values.etcdSource.AsSlice()}}).DialContext, nil
+	}
 	recommended.SecureServing.BindAddress = values.listen.Addr().AsSlice()
 	recommended.SecureServing.BindPort = int(values.listen.Port())
 	recommended.SecureServing.ServerCert.CertKey.CertFile = values.tlsCert

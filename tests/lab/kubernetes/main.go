@@ -1,4 +1,4 @@
-// prismesh-kubernetes runs one etcd or one Kubernetes API server for the demo and the tests. Each is a separate process,
+// prismesh-kubernetes runs one etcd, one Kubernetes API server, or clients with leader election. Each is a separate process,
 // so that it can be suspended and killed.
 //
 // Exit codes: 0 after a requested shutdown, 1 if it cannot start or continue, 2 for invalid arguments.
@@ -19,9 +19,10 @@ func main() {
 	commands := map[string]func(context.Context, []string) error{
 		"etcd":      runEtcd,
 		"apiserver": runAPIServer,
+		"leaders":   runLeaders,
 	}
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: prismesh-kubernetes etcd|apiserver FLAGS (--help lists them)")
+		fmt.Fprintln(os.Stderr, "usage: prismesh-kubernetes etcd|apiserver|leaders FLAGS (--help lists them)")
 		os.Exit(2)
 	}
 

@@ -122,7 +122,8 @@ impl Client {
         }
     }
 
-    /// A client whose ClientHello offers only `h2`. Use it with [`Client::connect`].
+    /// A client whose ClientHello offers only `h2`. Use it with [`Client::connect`], or for a
+    /// [`Watcher`](crate::watcher::Watcher).
     pub fn offering_http2(&self) -> Client {
         let mut config = ClientConfig::clone(self.tls.config());
         config.alpn_protocols = vec![b"h2".to_vec()];

@@ -2,7 +2,7 @@
 //! each.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ const LOAD_BALANCER_HOST: u8 = 10;
 /// The other apiservers and nodes follow the first ones.
 pub const FIRST_APISERVER_HOST: u8 = 11;
 pub const FIRST_NODE_HOST: u8 = 31;
+/// Each real API server connects to etcd from an address of its own, so that it can lose etcd alone.
+const FIRST_ETCD_CLIENT_HOST: u8 = FIRST_NODE_HOST + MAX_NODES;
 /// Number of nodes that fit into the subnet.
 pub const MAX_NODES: u8 = 200;
 /// A real API server starts in five seconds alone. Three of them may share two cores with other
@@ -253,7 +255,8 @@ impl Cluster {
                 ServerSettings::Apiserver(self.apiservers[index].clone()).command()?
             }
             (Target::Apiserver(index), Some(program)) => {
-                kubernetes::apiserver(program, &self.apiservers[index], etcd, &self.lab.ca)
+                let (options, source) = (&self.apiservers[index], self.etcd_client_ip(index)?);
+                kubernetes::apiserver(program, options, etcd, source, &self.lab.ca)
             }
             (Target::Etcd, Some(program)) => {
                 kubernetes::etcd(program, listen, &self.lab.path("etcd"))
@@ -273,13 +276,19 @@ impl Cluster {
 
     /// Begins a fault. An error if the fault is a signal, and the process has exited.
     pub fn begin(&mut self, target: Target, fault: Fault) -> Result<()> {
-        let ip = self.addr(target).ip();
+        let ip = match target {
+            // The proxy may listen on another address, which stands for the node's loopback.
+            Target::Node(index) => self.nodes[index].settings.admin.ip(),
+            Target::Apiserver(index) if fault == Fault::EtcdLost => self.etcd_client_ip(index)?,
+            _ => self.addr(target).ip(),
+        };
         let blackhole = match fault {
             Fault::Suspended => return self.process(target)?.suspend(),
             Fault::Killed => return self.process(target).map(Process::kill),
             Fault::Terminated => return self.process(target)?.terminate(),
             Fault::PacketLoss(direction) => Blackhole::one_way(ip, direction)?,
             Fault::Unreachable => Blackhole::start(ip)?,
+            Fault::EtcdLost if self.config.kubernetes.is_some() => Blackhole::start(ip)?,
             _ => return self.tell_apiserver(target, fault, true),
         };
         self.blackholes.insert((target, fault), blackhole);
@@ -288,13 +297,20 @@ impl Cluster {
 
     /// Ends a fault, without waiting for a process that is started again.
     pub fn end(&mut self, target: Target, fault: Fault) -> Result<()> {
-        self.blackholes.remove(&(target, fault));
+        if self.blackholes.remove(&(target, fault)).is_some() {
+            return Ok(());
+        }
         match fault {
             Fault::Suspended => self.process(target)?.resume(),
             Fault::Killed | Fault::Terminated => self.spawn(target),
             Fault::PacketLoss(_) | Fault::Unreachable => Ok(()),
             _ => self.tell_apiserver(target, fault, false),
         }
+    }
+
+    fn etcd_client_ip(&self, apiserver: usize) -> Result<IpAddr> {
+        let host = usize::from(FIRST_ETCD_CLIENT_HOST) + apiserver;
+        Ok(self.lab.subnet.ip(host.try_into()?))
     }
 
     fn tell_apiserver(&mut self, target: Target, fault: Fault, begins: bool) -> Result<()> {

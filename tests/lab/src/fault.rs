@@ -20,7 +20,8 @@ pub enum Target {
     Node(usize),
 }
 
-/// A fault. It lasts until it is ended. The last five need one of the lab's own apiservers.
+/// A fault. It lasts until it is ended. The last five need one of the lab's own apiservers,
+/// except [`Fault::EtcdLost`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Fault {
     /// SIGSTOP: the process hangs, while its kernel still accepts connections.
@@ -37,7 +38,8 @@ pub enum Fault {
     SlowReadyz(Duration),
     /// All other requests are answered after this delay.
     SlowResponses(Duration),
-    /// The check of etcd in `/readyz` fails, with the delays and the cache of kube-apiserver.
+    /// The check of etcd in `/readyz` fails, with the delays and the cache of kube-apiserver. A real
+    /// API server loses its packets to etcd, which needs a namespace.
     EtcdLost,
     /// The port is closed. Open connections are served.
     PortClosed,

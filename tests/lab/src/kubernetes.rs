@@ -1,7 +1,7 @@
 //! Real API servers, built with Go from the libraries that Kubernetes publishes, and custom
 //! resources for their clients.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use super::netns;
 use super::process::output;
 use super::time::wait_until;
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub(crate) const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const DEFINITION: &str = include_str!("../kubernetes/widget.yaml");
 /// Path of the custom resources that the clients use.
 pub const WIDGETS: &str = "/apis/demo.prismesh.dev/v1/namespaces/default/widgets";
@@ -100,7 +100,13 @@ pub(crate) fn etcd(program: &Path, listen: SocketAddr, dir: &Path) -> Command {
     command
 }
 
-pub(crate) fn apiserver(program: &Path, options: &Options, etcd: SocketAddr, ca: &Ca) -> Command {
+pub(crate) fn apiserver(
+    program: &Path,
+    options: &Options,
+    etcd: SocketAddr,
+    etcd_source: IpAddr,
+    ca: &Ca,
+) -> Command {
     let Options {
         listen,
         certificate,
@@ -108,7 +114,7 @@ pub(crate) fn apiserver(program: &Path, options: &Options, etcd: SocketAddr, ca:
         ..
     } = options;
     let mut command = Command::new(program);
-    command.args(format!("apiserver --listen {listen} --etcd http://{etcd} --shutdown-delay {shutdown_delay_ms}ms").split(' '));
+    command.args(format!("apiserver --listen {listen} --etcd http://{etcd} --etcd-source {etcd_source} --shutdown-delay {shutdown_delay_ms}ms").split(' '));
     command
         .arg("--tls-cert")
         .arg(&certificate.cert)

@@ -5,7 +5,8 @@
 //! |---|---|
 //! | files, a CA and addresses; then single apiservers and agents | [`Lab`], [`agent`] |
 //! | a whole control plane, and faults of its parts | [`cluster`], [`fault`] |
-//! | clients that measure | [`client`], [`load`], [`watcher`] |
+//! | clients that measure | [`client`], [`load`], [`watcher`], [`leaders`] |
+//! | a restart of an agent with a handover | [`service_manager`] |
 //! | lost or delayed packets | [`network`], inside a [`netns`] |
 //! | real API servers | [`kubernetes`] |
 //! | a test that takes the same course in each run | [`virtual_time`], [`seed`] |
@@ -21,6 +22,7 @@ pub mod client;
 pub mod cluster;
 pub mod fault;
 pub mod kubernetes;
+pub mod leaders;
 pub mod load;
 mod load_balancer;
 pub mod netns;
@@ -31,6 +33,7 @@ pub mod procfs;
 pub mod programs;
 pub mod request_log;
 pub mod seed;
+pub mod service_manager;
 mod site;
 pub mod span;
 pub mod stats;

@@ -3,14 +3,16 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::client::{Client, get_request, is_reset, send_request};
+use super::client::{Client, drive, get_request, is_reset, send_request};
 
 /// Delay before a new watch is started.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -157,8 +159,18 @@ impl Recorder {
 
 async fn follow(client: &Client, recorder: &Recorder) -> Result<End> {
     let stream = timeout(CONNECT_TIMEOUT, client.connect()).await??;
-    send_request(stream, get_request(&client.path)?, |body| {
-        read_lines(body, recorder)
+    let read = |body| read_lines(body, recorder);
+    if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+        return send_request(stream, get_request(&client.path)?, read).await;
+    }
+    let (mut sender, connection) =
+        http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    drive(connection, async {
+        let request = get_request(&format!("https://kubernetes{}", client.path))?;
+        let response = sender.send_request(request).await?;
+        let status = response.status();
+        ensure!(status.is_success(), "status {status}");
+        read(response.into_body()).await
     })
     .await
 }
