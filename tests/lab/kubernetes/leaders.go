@@ -82,9 +82,9 @@ func spread(balancers []string, tls rest.TLSClientConfig, apiServers, each int) 
 		}
 		client, server, err := connect(balancers[attempt%len(balancers)], tls)
 		if err != nil {
-			return nil, err
-		}
-		if len(byServer[server]) < each {
+			// On a busy machine, a balancer with short health checks ends connections to healthy API servers.
+			fmt.Fprintln(os.Stderr, err)
+		} else if len(byServer[server]) < each {
 			byServer[server] = append(byServer[server], client)
 			missing--
 		} else {
