@@ -22,6 +22,8 @@ pub(crate) struct ClusterView {
     pub verdict: String,
     /// A sentence with the numbers of apiservers and nodes.
     pub summary: String,
+    /// The nodes from which gossip arrives, with the asked node.
+    pub live_nodes: usize,
     /// By name. The load balancer comes last.
     pub apiservers: Vec<Apiserver>,
     /// Problems first.
@@ -30,6 +32,32 @@ pub(crate) struct ClusterView {
     pub opinions: Vec<Opinion>,
     /// The latest first.
     pub changes: Vec<Change>,
+}
+
+impl ClusterView {
+    /// Sets the verdict by the findings.
+    pub(crate) fn judged(mut self) -> ClusterView {
+        self.all_right = !self.findings.iter().any(|finding| finding.problem);
+        self.verdict = match self.all_right {
+            true => "All right".to_owned(),
+            false => "Needs attention".to_owned(),
+        };
+        self
+    }
+
+    /// Adds a problem if fewer nodes are live. Gossip alone cannot know how many there should be.
+    pub(crate) fn expecting(mut self, nodes: usize) -> ClusterView {
+        let live = self.live_nodes;
+        if live < nodes {
+            let finding = Finding {
+                problem: true,
+                text: format!("Live nodes: {live} instead of {nodes}"),
+                nodes: Nodes::default(),
+            };
+            self.findings.insert(0, finding);
+        }
+        self.judged()
+    }
 }
 
 /// An apiserver or the load balancer, as the probes of the asked node find it.

@@ -146,7 +146,7 @@ impl fmt::Display for RedirectStatus {
 pub(crate) fn why_inactive(state: RedirectState) -> Option<&'static str> {
     Some(match state {
         RedirectState::Active => return None,
-        RedirectState::Starting => "the first heartbeat has not arrived yet",
+        RedirectState::Starting => "no heartbeat has arrived yet, or its name does not resolve",
         RedirectState::Stopping => "the agent stops",
         RedirectState::HeldDown => "it waits 30 s after a crash or a time without apiservers",
         RedirectState::Local => "this node has that address itself",

@@ -30,6 +30,10 @@ pub(super) struct ClusterOptions {
     #[arg(long, requires = "is_chosen")]
     wait: bool,
 
+    /// With --cluster: the cluster is all right only if at least N nodes are live
+    #[arg(long, requires = "is_chosen", value_name = "N")]
+    nodes: Option<usize>,
+
     /// How long --wait waits, such as 90s or 10m
     #[arg(long, requires = "wait", value_name = "DURATION", default_value = "2m", value_parser = seconds)]
     timeout: u32,
@@ -38,11 +42,12 @@ pub(super) struct ClusterOptions {
 impl ClusterOptions {
     pub(super) fn execute(&self, options: &StatusOptions) -> Result<(), Failure> {
         let (began, mut last_reason) = (Instant::now(), String::new());
-        let answer = loop {
+        let view = loop {
             let answer = options.get::<ClusterView>("/cluster.json");
+            let answer = answer.map(|view| view.parsed.expecting(self.nodes.unwrap_or_default()));
             let reason = match &answer {
                 _ if !self.wait || began.elapsed().as_secs() >= self.timeout.into() => None,
-                Ok(answer) => (answer.parsed.findings.iter())
+                Ok(view) => (view.findings.iter())
                     .find_map(|finding| finding.problem.then(|| finding.text.clone())),
                 Err(Failure::Config(_)) => None,
                 Err(_) if options.status().is_ok_and(|status| !status.parsed.core) => None,
@@ -57,11 +62,11 @@ impl ClusterOptions {
             std::thread::sleep(Duration::from_secs(1));
         };
         let printed = if options.json {
-            print_json(&answer.json)
+            print_json(&view)
         } else {
-            text(&answer.parsed).print()
+            text(&view).print()
         };
-        if answer.parsed.all_right {
+        if view.all_right {
             printed
         } else {
             Err(Failure::Reported(1))
@@ -179,7 +184,7 @@ mod tests {
         assert_eq!(
             text(&cluster.view()).to_string(),
             "\
-Needs attention: 2 of 3 apiservers ready, 5 of 5 nodes live
+Needs attention: 2 of 3 apiservers ready, 5 of 6 nodes live
 
 APISERVER  STATE  FOR     REPORTED SHARE
 cp-1       ready  10 min   33% (10)

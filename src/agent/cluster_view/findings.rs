@@ -85,7 +85,8 @@ impl<'a> Findings<'a> {
 
     pub(super) fn finish(self) -> Vec<Finding> {
         let Survey { awaited, .. } = *self.survey;
-        let mut texts = Vec::new();
+        let notes = self.survey.notes.iter();
+        let mut texts: Vec<_> = notes.map(|note| (true, note.clone())).collect();
         if self.survey.is_isolated {
             texts.push((true, "This node is isolated; see `prismesh status`".into()));
         }

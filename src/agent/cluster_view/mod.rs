@@ -78,30 +78,24 @@ pub(super) fn build(
     let apiservers = apiservers(&columns, &opinions, timeline, now);
     let direct = apiservers.iter().filter(|one| !one.load_balancer);
     let ready = direct.clone().filter(|one| one.state == HealthState::Ready);
-    let findings = findings.finish();
-    let all_right = !findings.iter().any(|finding| finding.problem);
-    ClusterView {
+    let live_nodes = nodes.iter().filter(|node| node.away.is_none()).count();
+    let view = ClusterView {
         cluster: survey.cluster.to_owned(),
         node: survey.nodes[0].name.to_owned(),
-        all_right,
-        verdict: if all_right {
-            "All right"
-        } else {
-            "Needs attention"
-        }
-        .to_owned(),
         summary: format!(
-            "{} of {} apiservers ready, {} of {} nodes live",
+            "{} of {} apiservers ready, {live_nodes} of {} nodes live",
             ready.count(),
             direct.count(),
-            nodes.iter().filter(|node| node.away.is_none()).count(),
-            nodes.len() + survey.awaited
+            survey.nodes.len() + survey.awaited
         ),
+        live_nodes,
         changes: changes(&apiservers, timeline, now),
         apiservers,
-        findings,
+        findings: findings.finish(),
         opinions,
-    }
+        ..ClusterView::default()
+    };
+    view.judged()
 }
 
 fn is_deleted(node: &SurveyedNode<'_>) -> bool {

@@ -18,6 +18,8 @@ pub(crate) struct Survey<'a> {
     /// The number of workers that reported to the previous agent, and not yet to this agent.
     pub(crate) awaited: usize,
     pub(crate) is_isolated: bool,
+    /// Sentences about a name conflict of this node, and about its removal.
+    pub(crate) notes: Vec<String>,
 }
 
 #[derive(Default)]
@@ -85,6 +87,7 @@ impl<'a> Survey<'a> {
             nodes,
             awaited: workers.former().count(),
             is_isolated: exchange.stats.isolated.get() > 0,
+            notes: exchange.notes().collect(),
         }
     }
 }

@@ -63,6 +63,8 @@ async fn the_view_names_each_fault_and_wait_ends_with_the_last() -> Result<()> {
     let _watches = watches(&cluster, 1)?;
     let all_right = "All right: 2 of 2 apiservers ready, 4 of 4 nodes live";
     wait_for(&cluster, true, &[all_right, "cp-2", "100% ("]).await?;
+    let (succeeded, text) = status(&cluster, 0, &["--nodes", "5"])?;
+    ensure!(!succeeded && text.contains("instead of 5"), "{text}");
     let (succeeded, text) = status(&cluster, 2, &["--wait", "--timeout", "1h"])?;
     ensure!(
         !succeeded && text.contains("ask a control-plane node [cp-1, cp-2]"),

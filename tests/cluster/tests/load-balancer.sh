@@ -5,7 +5,7 @@ source "$(dirname "$0")/../guides.sh"
 create_cluster worker-1
 enable_nodes worker-1
 within 120 is_redirected worker-1 kubelet
-cluster_is_all_right() { prints '^All right: .* nodes live' on cp-1 prismesh status --cluster --wait --timeout 5m; }
+cluster_is_all_right() { prints '^All right: .* nodes live' on cp-1 prismesh status --cluster --wait --nodes 4 --timeout 5m; }
 cluster_is_all_right
 
 step "The load balancer dies"

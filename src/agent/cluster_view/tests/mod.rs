@@ -111,6 +111,7 @@ impl Cluster {
             nodes: nodes.collect(),
             awaited: self.awaited,
             is_isolated: self.is_isolated,
+            notes: Vec::new(),
         };
         build(
             &survey,
@@ -220,6 +221,9 @@ fn a_silent_worker_is_a_problem_for_five_minutes() {
     cluster.nodes[2].away = Some(5 * MINUTE);
     let deleted = "No gossip for over 5 minutes from 1 node, probably deleted [worker-1]";
     cluster.check(true, &[deleted]);
+    assert!(cluster.view().summary.ends_with("2 of 3 nodes live"));
+    assert!(cluster.view().expecting(2).all_right);
+    assert!(!cluster.view().expecting(3).all_right);
 }
 
 #[test]
