@@ -419,7 +419,7 @@ fn haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr], connections: us
 fn tuned_haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr]) -> String {
     let server = |addr: &SocketAddr| {
         format!(
-            "server {addr} {addr} check check-ssl verify none inter 1s fastinter 250ms fall 2 rise 2 on-marked-down shutdown-sessions on-marked-up shutdown-backup-sessions
+            "server {addr} {addr} check check-ssl verify none inter 1s fastinter 250ms fall 2 rise 2 on-marked-down shutdown-sessions
             server unchecked-{addr} {addr} backup\n"
         )
     };

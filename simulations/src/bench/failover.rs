@@ -115,11 +115,13 @@ const CASES: [(&str, Case); 13] = {
     ]
 };
 
+/// Saves the results in `out` after each round, so that a later error does not lose them.
 pub(super) async fn run(
     options: &Options,
     balancers: &[Balancer],
     kubernetes: &Path,
     results: &mut Results,
+    out: &Path,
 ) -> Result<()> {
     let mut cluster = Cluster::prepare(ClusterConfig {
         prismesh: Some(balancers[0].program.clone()),
@@ -144,6 +146,10 @@ pub(super) async fn run(
             let measured = measure(&mut cluster, groups, (name, case), observation, results);
             measured.await.context(name)?;
             case.repair(&mut cluster)?;
+        }
+        results.rounds = round + 1;
+        if !results.figures.is_empty() {
+            super::report::save(results, out)?;
         }
     }
     Ok(())
@@ -176,7 +182,7 @@ async fn start_groups<'b>(
         group.await.context(balancer.name.clone())
     });
     let groups = try_join_all(groups).await?;
-    // The fault meets health checks and renewals of leases at a random point of their intervals.
+    // The fault meets renewals of leases, and checks of up to 2 s, at a random point of their intervals.
     sleep(secs(1) + secs(2).mul_f64(rand::random())).await;
     Ok(groups)
 }

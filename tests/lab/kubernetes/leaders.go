@@ -28,7 +28,7 @@ const (
 )
 
 // maxConnections limits the search for connections that reach each API server.
-const maxConnections = 200
+const maxConnections = 400
 
 // leaderClient has one HTTP/2 connection of its own, as a controller in a process of its own does.
 type leaderClient struct {
@@ -79,6 +79,10 @@ func spread(balancers []string, tls rest.TLSClientConfig, apiServers, each int) 
 	for attempt, missing := 0, apiServers*each; missing > 0; attempt++ {
 		if attempt == maxConnections {
 			return nil, fmt.Errorf("after %d connections, %d leaders still have no place on an API server", attempt, missing)
+		}
+		if attempt > maxConnections/10 {
+			// A balancer may avoid an API server for some seconds after its start.
+			time.Sleep(100 * time.Millisecond)
 		}
 		client, server, err := connect(balancers[attempt%len(balancers)], tls)
 		if err != nil {
