@@ -77,7 +77,7 @@ async fn watch(node: &Node, group: u32, file: impl Fn() -> Result<ConfigFile>) -
         rand::random_range(WATCH_SECONDS)
     );
     let mut events = api.open(Method::GET, &path, None).await?;
-    let (mut secret, mut published) = (Value::Null, BTreeSet::new());
+    let (mut secret, mut last) = (Value::Null, Correction::default());
     let mut check = Instant::now() + FIRST_EVENT_TIMEOUT;
     let mut last_problem = None;
     loop {
@@ -96,7 +96,7 @@ async fn watch(node: &Node, group: u32, file: impl Fn() -> Result<ConfigFile>) -
             Err(_) => {
                 check = Instant::now() + CHECK_INTERVAL;
                 if node.apiserver.is_some() {
-                    result = async { correct(node, &secret, &file()?, &mut published).await }.await;
+                    result = async { correct(node, &secret, &file()?, &mut last).await }.await;
                 }
             }
         }
@@ -109,12 +109,28 @@ async fn watch(node: &Node, group: u32, file: impl Fn() -> Result<ConfigFile>) -
     }
 }
 
-/// Corrects the Secret. `published` are the core members for which this node has last done so.
+/// What this node knew when it last corrected the seeds.
+#[derive(Default)]
+struct Correction {
+    live: BTreeSet<SocketAddr>,
+    /// The seeds that the Secret had before.
+    seeds: BTreeSet<SocketAddr>,
+}
+
+impl Correction {
+    /// A node corrects the seeds only if it has news, so that nodes that disagree come to rest. A
+    /// new seed is news too: its node may have come and gone between two checks.
+    fn is_news_after(&self, last: &Correction) -> bool {
+        let is_new = |seed| !last.live.contains(seed) && !last.seeds.contains(seed);
+        self.live != last.live || self.seeds.iter().any(is_new)
+    }
+}
+
 async fn correct(
     node: &Node,
     secret: &Value,
     file: &ConfigFile,
-    published: &mut BTreeSet<SocketAddr>,
+    last: &mut Correction,
 ) -> Result<()> {
     let mut shared = match node.shared(secret)? {
         Some(shared) => shared,
@@ -123,8 +139,12 @@ async fn correct(
         None => return Ok(()),
     };
     let status = agent_status().await.ok();
-    let live = status.as_ref().map(live_core_members).unwrap_or_default();
-    if let Some(status) = status.filter(|_| live != *published || secret.is_null()) {
+    let next = Correction {
+        live: status.as_ref().map(live_core_members).unwrap_or_default(),
+        seeds: shared.seeds.clone(),
+    };
+    let has_news = next.is_news_after(last) || secret.is_null();
+    if let Some(status) = status.filter(|_| has_news) {
         update_seeds(&mut shared.seeds, &status);
     }
     let api = node.api()?;
@@ -137,7 +157,9 @@ async fn correct(
         // The watch delivers the newer Secret before the next check.
         Stored::Conflict => return Ok(()),
     }
-    *published = live;
+    if has_news {
+        *last = next;
+    }
     Ok(())
 }
 
@@ -231,6 +253,22 @@ mod tests {
             [at(1), at(4)]
         );
         assert_eq!(after(vec![gone, worker]), [at(1), at(2), at(3)]);
+    }
+
+    #[test]
+    fn a_seed_that_came_and_went_is_news_and_a_disagreement_is_not() {
+        let at = |hosts: &[u8]| {
+            let address = |host: &u8| SocketAddr::from(([10, 0, 0, *host], 7447));
+            hosts.iter().map(address).collect()
+        };
+        let known = |live, seeds| Correction {
+            live: at(live),
+            seeds: at(seeds),
+        };
+        let last = known(&[1, 2], &[1, 2, 3]);
+        assert!(known(&[1, 2], &[1, 2, 4]).is_news_after(&last));
+        assert!(known(&[1, 2, 3], &[1, 2]).is_news_after(&last));
+        assert!(!known(&[1, 2], &[2, 3]).is_news_after(&last));
     }
 
     #[test]
