@@ -35,7 +35,7 @@ pub(super) const LEADERS: usize = 3 * LEADERS_PER_APISERVER;
 pub(super) const WATCHES: usize = 5 * WATCHES_PER_NODE;
 const LEADERS_PER_APISERVER: usize = 3;
 const WATCHES_PER_NODE: usize = 3;
-const REQUEST_INTERVAL: Duration = millis(250);
+const REQUEST_INTERVAL: Duration = millis(500);
 /// client-go's limit for a TLS handshake. The duration of a fault that ends is added to it.
 const REQUEST_TIMEOUT: Duration = secs(10);
 /// A leader loses its lease at most 12 s after the fault has begun.
