@@ -24,7 +24,6 @@ const CAPABILITIES: [(&str, &str); 6] = [
 const CAN_PACK_RELOCATIONS: &str = r#"echo "$CARGO_CFG_TARGET_FEATURE" | grep -q crt-static && test "$HOST" = "$TARGET" &&
     getconf GNU_LIBC_VERSION | awk -F'[ .]' '{ is_new = $2 > 2 || $3 >= 36 } END { exit !is_new }'"#;
 
-#[expect(clippy::print_stdout, reason = "cargo reads these lines")]
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     for (name, command) in CAPABILITIES {
