@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::admin::StatusOptions;
 use super::drain::seconds;
 use super::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
+use super::status::state;
 use super::table::{duration, table};
 use crate::admin::cluster::{Apiserver, ClusterView, Nodes};
 use crate::engine::event::HealthState;
@@ -130,14 +131,9 @@ fn text(view: &ClusterView) -> Text {
 }
 
 fn row(apiserver: &Apiserver) -> [Span; 4] {
-    let tone = match apiserver.state {
-        HealthState::Ready => Tone::Good,
-        HealthState::Down => Tone::Bad,
-        _ => Tone::Warning,
-    };
     [
         cut(&apiserver.name).into(),
-        tone.paint(apiserver.state.as_str()),
+        state(apiserver.state),
         duration(apiserver.since_s as f64).into(),
         format!("{:3}% ({})", apiserver.share, apiserver.connections).into(),
     ]

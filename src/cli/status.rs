@@ -10,7 +10,7 @@ use super::admin::StatusOptions;
 use super::output::{Failure, Span, Text, Tone, print, print_json, print_raw, takes_escapes};
 use super::table::{duration, milliseconds, optional, table};
 use crate::admin;
-use crate::admin::status::{RedirectState, UpstreamStatus};
+use crate::admin::status::UpstreamStatus;
 use crate::engine::Source;
 use crate::engine::event::HealthState;
 use crate::log::list;
@@ -93,9 +93,9 @@ fn text(status: &admin::Status) -> Text {
             .map_or("off".into(), |gossip| gossip.to_string()),
     );
     for redirect in status.redirects.iter().filter(|one| one.note().is_none()) {
-        let tone = match redirect.state {
-            RedirectState::Active | RedirectState::Local => Tone::Good,
-            _ => Tone::Warning,
+        let tone = match redirect.state.is_as_intended() {
+            true => Tone::Good,
+            false => Tone::Warning,
         };
         field(tone.paint("redirect"), redirect.to_string());
     }
