@@ -72,7 +72,10 @@ control_plane_fault() {
     [[ $(lost_leases $workers) == "$before" ]]
     eval "$3"
     recover
+    each "$workers" covers_all_pods
 }
+
+covers_all_pods() { fails prints elements on "$1" nft list set ip prismesh bypass; }
 
 power-loss() { control_plane_fault "A control-plane machine is gone for 20 s" 'links $victim all down' 'links $victim all'; }
 

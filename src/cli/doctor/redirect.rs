@@ -7,12 +7,13 @@ use nix::unistd::geteuid;
 use super::Facts;
 use super::diagnosis::{Category, Finding, error, skipped, warning};
 use crate::admin::status::RedirectState;
-use crate::cli::redirect::{connect_through, redirects};
+use crate::cli::redirect::{bypassing_pods, connect_through, redirects};
 use crate::config::redirect::{Clients, Redirect};
 use crate::log::list;
 
 /// Network interfaces of CNI plugins that translate ClusterIPs with eBPF, before any nftables rule.
 const EBPF_INTERFACES: [(&str, &str); 2] = [("cilium_host", "Cilium"), ("bpfin.cali", "Calico")];
+const MAX_NAMED_PODS: usize = 5;
 
 /// `user` is the user of the agent.
 pub(super) async fn check(facts: &Facts, user: u32) -> Category {
@@ -78,6 +79,16 @@ async fn pods(facts: &Facts, user: u32) -> Finding {
         Some((_, plugin)) if is_wanted => Err(warning(format!(
             "pods are not covered: {plugin} translates the ClusterIP with eBPF, before the redirect"
         ))),
-        _ => Ok(found? + "; tested from the host network, not from a pod"),
+        _ => Ok(found? + "; tested from the host network, not from a pod" + &uncovered_pods()),
+    }
+}
+
+/// This is no warning, because a NetworkPolicy may keep these pods from the API on purpose.
+fn uncovered_pods() -> String {
+    let pods = bypassing_pods();
+    let named = list(pods.iter().take(MAX_NAMED_PODS));
+    match pods.len() {
+        0 => String::new(),
+        count => format!("; pods on kube-proxy's path: {count}, such as {named}"),
     }
 }

@@ -131,6 +131,12 @@ fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
         .collect()
 }
 
+/// The addresses of the pods that take kube-proxy's path. Only root can read them.
+pub(super) fn bypassing_pods() -> Vec<IpAddr> {
+    let elements = |family: &SocketAddr| nftables::Table::new(family.ip()).elements(rules::BYPASS);
+    POD_LISTENERS.iter().flat_map(elements).collect()
+}
+
 /// Removes the rules and the routes. Returns whether there were any.
 pub(super) fn unload() -> Result<bool> {
     let mut has_changed = false;

@@ -109,6 +109,12 @@ impl Rule {
         self.load(field).push("lookup", &lookup)
     }
 
+    pub(super) fn missing_from(self, field: Field, set: &str) -> Rule {
+        const INVERTED: u32 = 1;
+        let lookup = attributes().text(1, set).number(2, REGISTER);
+        self.load(field).push("lookup", &lookup.number(5, INVERTED))
+    }
+
     /// Whether more than `limit` connections have this value of the field. `set` counts them.
     pub(super) fn has_more_connections(self, field: Field, set: &str, limit: u32) -> Rule {
         let count = expression("connlimit", &attributes().number(1, limit).number(2, 1));
@@ -248,7 +254,8 @@ impl Table {
             .nested(9, &attributes().number(1, MAX_SET_ELEMENTS))
             .number(10, 0);
         if let Some(timeout) = timeout {
-            set = set.bytes(11, &(timeout.as_secs() * 1000).to_be_bytes());
+            let milliseconds = u64::try_from(timeout.as_millis()).expect("a timeout is short");
+            set = set.bytes(11, &milliseconds.to_be_bytes());
         }
         let message = self.message(Message::NewSet, CREATE, &set);
         self.declarations.extend(message);

@@ -15,11 +15,17 @@ use crate::world::real::netlink::octets;
 /// The redirected addresses with a recent heartbeat.
 pub(super) const ACTIVE: &str = "active";
 /// The pods that use kube-proxy's path although the redirect is active.
-const BYPASS: &str = "bypass";
+pub(super) const BYPASS: &str = "bypass";
+/// The pods with a translated SYN that has not passed the filters yet.
+const PENDING: &str = "pending";
+/// The pods that have entered [`PENDING`] within the last [`FILTER_TIME`].
+const RECENT: &str = "recent";
 /// The connections of each pod.
 const CONNECTIONS: &str = "connections";
 /// Longer than an apiserver's keepalive of 3 minutes, so that an open connection keeps its pod in the set.
 const BYPASS_TIMEOUT: Duration = Duration::from_mins(5);
+/// A SYN that is pending for longer was dropped. Less than the 1 s after which a SYN is retransmitted.
+const FILTER_TIME: Duration = Duration::from_millis(500);
 
 /// Before kube-proxy's translations, which have -100.
 const BEFORE_NAT: i32 = -110;
@@ -100,8 +106,10 @@ fn add_host_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, 
 }
 
 /// A redirected packet passes the input hook instead of the forward hook, where a firewall or a
-/// NetworkPolicy may stop it. A pod is therefore in [`BYPASS`] from the translation of its SYN until
-/// the SYN has passed all filters. If it does not pass, its retransmission takes kube-proxy's path.
+/// NetworkPolicy may stop it. A pod is therefore in [`PENDING`] from the translation of its SYN until
+/// the SYN has passed all filters. If it does not pass, its retransmission takes kube-proxy's path,
+/// which puts the pod into [`BYPASS`]. [`RECENT`] keeps a SYN that is merely on its way, on another
+/// core, from counting as dropped: a controller opens many connections at the same moment.
 fn add_pod_rules(
     table: &mut Table,
     client: &Rule,
@@ -110,6 +118,8 @@ fn add_pod_rules(
     limit: u32,
 ) {
     table.set(BYPASS, Some(BYPASS_TIMEOUT));
+    table.set(PENDING, Some(BYPASS_TIMEOUT));
+    table.set(RECENT, Some(FILTER_TIME));
     table.set(CONNECTIONS, None);
     for (name, base) in [
         ("nat-prerouting", ("nat", Hook::Prerouting, BEFORE_NAT)),
@@ -124,14 +134,21 @@ fn add_pod_rules(
 
     let (any, agent) = (table.any_packet(), &octets(to.ip()));
     let any = || any.clone();
-    let bypass = |rule: Rule| rule.change(BYPASS, SetOperation::Update, Field::Client);
+    let enter = |set, rule: Rule| rule.change(set, SetOperation::Update, Field::Client);
+    let bypass = |rule| enter(BYPASS, rule);
+    let is_filtered = (any().found_in(Field::Client, PENDING)).missing_from(Field::Client, RECENT);
+    // In this order, so that no other core finds the pod only in `PENDING`.
+    let pending = enter(
+        PENDING,
+        enter(RECENT, any().missing_from(Field::Client, PENDING)),
+    );
     let is_bypassing = any().found_in(Field::Client, BYPASS);
     let is_unconfirmed = any().has_bit(Field::Status, &CONFIRMED, false);
     let is_over_limit = any().has_more_connections(Field::Client, CONNECTIONS, limit);
     let direct = |client: &Rule| client.clone().differs(Field::Server, agent).jump("direct");
     let passed = |first: Rule| {
         let redirected = first.is(Field::Server, agent);
-        redirected.change(BYPASS, SetOperation::Delete, Field::Client)
+        redirected.change(PENDING, SetOperation::Delete, Field::Client)
     };
     let is_first = client.clone().has_bit(Field::Status, &CONFIRMED, false);
     // A connection of the host network is confirmed before it reaches the input hook.
@@ -147,8 +164,10 @@ fn add_pod_rules(
         ("nat-prerouting", "a new connection of a pod", client.clone().jump("new")),
         ("nat-output", "a new connection of the host network", local_client.clone().jump("new")),
         ("new", "a pod that bypasses the agent continues to", is_bypassing.clone().leave()),
+        ("new", "a filter has stopped an earlier SYN", is_filtered.leave()),
         ("new", "one pod cannot use up the agent", is_over_limit.leave()),
-        ("new", "other connections go to the agent", bypass(any()).translate(to)),
+        ("new", "the SYN has yet to pass the filters", pending),
+        ("new", "other connections go to the agent", any().translate(to)),
         ("late-input", "no filter has stopped the first packet", passed(is_first)),
         ("late-input", "no filter has stopped the SYN", passed(is_syn)),
         ("output", "a filter's rejection of the SYN becomes a loss", rejection),

@@ -303,7 +303,7 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
         "ip"
     };
     let forget_pod = format!(
-        "nft flush set {family} prismesh bypass; nft flush set {family} prismesh connections"
+        "for set in bypass pending connections; do nft flush set {family} prismesh $set; done"
     );
     let mut redirected = Vec::new();
     eventually(async || {
@@ -327,7 +327,18 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
         shell(&forget_pod)?;
         ensure!(connect(true, cluster_ip).await?.0 == Path::Direct);
         ensure!(!shell("nft list table inet firewall")?.contains("packets 0"));
-        Ok(())
+        let checks = checks(&[], &node.agent)?;
+        expect(&checks, "redirect-pods", "success", "path: 1, such as")
+    })
+    .await?;
+
+    // A client that gives up before it retransmits gets through at a later attempt.
+    shell("nft insert rule inet firewall input iifname pod tcp dport 7445 drop")?;
+    shell(&forget_pod)?;
+    let address = cluster_ip.parse()?;
+    let dial = || std::net::TcpStream::connect_timeout(&address, millis(100));
+    wait_until("the pod connects", TIMEOUT, async || {
+        inside("pod", dial).is_ok()
     })
     .await?;
 
@@ -346,6 +357,34 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
 #[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn a_pod_uses_the_agent_unless_a_limit_or_a_filter_is_in_the_way() -> Result<()> {
     in_namespace_as_root(check_pods(CLUSTER_IP))
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn simultaneous_connections_of_a_pod_all_go_to_the_agent() -> Result<()> {
+    const THREADS: usize = 2;
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
+        node.load(&[])?;
+        let _agent = node.agent.start_ready(&[11]).await?;
+        let address: SocketAddr = CLUSTER_IP.parse()?;
+        let dial = || (0..20).try_for_each(|_| std::net::TcpStream::connect(address).map(drop));
+        eventually(async || {
+            for _ in 0..25 {
+                // This also keeps the pod below its limit of connections.
+                shell("for set in bypass connections; do nft flush set ip prismesh $set; done")?;
+                wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
+                thread::scope(|scope| {
+                    for _ in 0..THREADS {
+                        scope.spawn(|| inside("pod", dial));
+                    }
+                });
+                ensure!(connect(true, CLUSTER_IP).await?.0 == Path::Agent);
+            }
+            Ok(())
+        })
+        .await
+    })
 }
 
 #[test]

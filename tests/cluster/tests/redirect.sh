@@ -130,7 +130,7 @@ run_parts() {
     for part in "$@"; do "$part"; done
 }
 
-faults() { run_parts load-balancer-{silent,killed} policies power-loss hang etcd-stopped agent-fails flush; }
+faults() { run_parts load-balancer-{silent,killed} power-loss hang etcd-stopped policies agent-fails flush; }
 
 commands() { run_parts refusals at-rest secret key-rotation upgrade late-join new-control-plane disable ansible; }
 

@@ -40,6 +40,7 @@ enable_everywhere() {
     each "$workers" enable_node
     step "All nodes are protected, and Kubernetes is as it was"
     each "$protected" is_protected
+    each "$protected" covers_all_pods
     for node in cp-1 worker-1; do within 90 prints 'Errors: 0. Warnings: 0.' output_of $node install#check-a-node; done
     diff <(echo "$before") <(state_of_kubernetes)
     step "A second enable changes nothing"
@@ -156,7 +157,7 @@ key-rotation() {
     old=$(key_ids cp-1)
     on worker-1 systemctl stop prismesh-sync
     on cp-1 systemd-run --quiet --unit rotation prismesh key rotate
-    within 60 prints 'worker-1' on cp-1 "journalctl --unit rotation | grep -A1 'waiting: 1 of'"
+    within 60 prints 'waiting: 1 of [^:]*: worker-1 at' on cp-1 "journalctl --unit rotation --output cat | tr -s '[:space:]' ' '"
     on cp-1 systemctl kill --signal KILL rotation
     has_keys worker-1 "$old"
     local added
