@@ -5,7 +5,7 @@
 //! | the state of this node's own apiserver | [`MIN_APISERVER_CHANGE_INTERVAL`] after the last such change | each change is a signed record, which is pushed to all nodes |
 //! | the health state of an endpoint | at once | gossip limits the rate of Reports and pushes |
 //! | the number of connections to a drained endpoint | at once | an administrator waits for it to become 0 |
-//! | a round trip or a number of connections, considerably | [`PUBLISH_INTERVAL`] after the last publication | these numbers change all the time |
+//! | a number of connections; a round trip, considerably | [`PUBLISH_INTERVAL`] after the last publication | these numbers change all the time |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,11 +17,8 @@ use crate::engine::{Effect, Endpoint, Engine, Moment, NodeId};
 
 /// The peer cache is written at least this often, so that the ages in it are approximately right.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
-/// A round trip or a number of connections has changed considerably if it differs by more than this
-/// factor.
+/// A round trip has changed considerably if it differs by more than this factor.
 const CHANGE_FACTOR: f64 = 1.5;
-/// Added to both numbers of connections before they are compared: a few more or less do not matter.
-const CONNECTIONS_SLACK: f64 = 4.0;
 
 /// What was published and saved last.
 #[derive(Debug, Default)]
@@ -169,8 +166,6 @@ fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool)
 
 fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
     let differs = |one: f64, two: f64| one.max(two) > one.min(two) * CHANGE_FACTOR;
-    let connections =
-        |observation: &Observation| f64::from(observation.connections) + CONNECTIONS_SLACK;
     // An unmeasured round trip differs from every measured round trip.
     let seconds = |observation: &Observation| {
         observation
@@ -183,7 +178,8 @@ fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
                 .iter()
                 .find(|previous| previous.endpoint == observation.endpoint)
                 .is_none_or(|previous| {
-                    differs(connections(observation), connections(previous))
+                    // Most nodes have only a few connections, so each one counts for the sums.
+                    observation.connections != previous.connections
                         || differs(seconds(observation), seconds(previous))
                 })
         })

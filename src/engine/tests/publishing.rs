@@ -45,6 +45,17 @@ fn without_changes_no_report_is_published() {
 }
 
 #[test]
+fn a_single_connection_is_published() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    harness.run_for(secs(20));
+    let since = harness.now;
+    harness.set_connections(apiserver(1), 1);
+    harness.run_for(policy::PUBLISH_INTERVAL);
+    let (_, health) = harness.published(since).pop().expect("a publication");
+    assert!(health.observations.iter().any(|seen| seen.connections == 1));
+}
+
+#[test]
 fn a_change_of_the_own_apiserver_is_published_at_once() {
     let (mut harness, local) = control_plane_node();
     for (server, state, max) in [
