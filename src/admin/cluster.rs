@@ -35,8 +35,9 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    /// Sets the verdict by the findings.
+    /// Puts the problems first, and sets the verdict.
     pub(crate) fn judged(mut self) -> ClusterView {
+        self.findings.sort_by_key(|finding| !finding.problem);
         self.all_right = !self.findings.iter().any(|finding| finding.problem);
         self.verdict = match self.all_right {
             true => "All right".to_owned(),
@@ -45,16 +46,22 @@ impl ClusterView {
         self
     }
 
-    /// Adds a problem if fewer nodes are live. Gossip alone cannot know how many there should be.
-    pub(crate) fn expecting(mut self, nodes: usize) -> ClusterView {
+    /// Judges by the number of nodes that should be live, which gossip alone cannot know. If exactly
+    /// so many are live, absent workers have been deleted.
+    pub(crate) fn expecting(mut self, nodes: Option<usize>) -> ClusterView {
         let live = self.live_nodes;
-        if live < nodes {
-            let finding = Finding {
-                problem: true,
-                text: format!("Live nodes: {live} instead of {nodes}"),
-                nodes: Nodes::default(),
-            };
-            self.findings.insert(0, finding);
+        match nodes {
+            Some(nodes) if live < nodes => {
+                let text = format!("Live nodes: {live} instead of {nodes}");
+                self.findings.insert(0, Finding::problem(text));
+            }
+            Some(nodes) if live == nodes => {
+                for finding in &mut self.findings {
+                    finding.problem &= !finding.absent_workers;
+                }
+            }
+            // A number that is too low excuses no worker.
+            _ => {}
         }
         self.judged()
     }
@@ -83,6 +90,20 @@ pub(crate) struct Finding {
     pub problem: bool,
     pub text: String,
     pub nodes: Nodes,
+    /// The finding is about workers that do not report, and that may have been deleted.
+    #[serde(default)]
+    pub absent_workers: bool,
+}
+
+impl Finding {
+    pub(crate) fn problem(text: impl Into<String>) -> Finding {
+        Finding {
+            problem: true,
+            text: text.into(),
+            nodes: Nodes::default(),
+            absent_workers: false,
+        }
+    }
 }
 
 /// A group of nodes.

@@ -10,6 +10,7 @@ use super::drain::seconds;
 use super::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
 use super::status::state;
 use super::table::{duration, table};
+use crate::admin::Status;
 use crate::admin::cluster::{Apiserver, ClusterView, Nodes};
 use crate::engine::event::HealthState;
 
@@ -45,13 +46,19 @@ impl ClusterOptions {
         let (began, mut last_reason) = (Instant::now(), String::new());
         let view = loop {
             let answer = options.get::<ClusterView>("/cluster.json");
-            let answer = answer.map(|view| view.parsed.expecting(self.nodes.unwrap_or_default()));
+            let answer = answer.map(|view| view.parsed.expecting(self.nodes));
             let reason = match &answer {
                 _ if !self.wait || began.elapsed().as_secs() >= self.timeout.into() => None,
                 Ok(view) => (view.findings.iter())
                     .find_map(|finding| finding.problem.then(|| finding.text.clone())),
                 Err(Failure::Config(_)) => None,
-                Err(_) if options.status().is_ok_and(|status| !status.parsed.core) => None,
+                Err(_)
+                    if options
+                        .status()
+                        .is_ok_and(|status| has_no_view(&status.parsed)) =>
+                {
+                    None
+                }
                 // The agent may be restarting.
                 Err(error) => Some(error.to_string()),
             };
@@ -73,6 +80,10 @@ impl ClusterOptions {
             Err(Failure::Reported(1))
         }
     }
+}
+
+fn has_no_view(status: &Status) -> bool {
+    !status.core || status.gossip.is_none()
 }
 
 fn text(view: &ClusterView) -> Text {

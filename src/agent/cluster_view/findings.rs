@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Column, HealthState, Survey, SurveyedNode, is_deleted, sentence};
+use super::{Column, ColumnKind, HealthState, Survey, SurveyedNode, is_deleted, sentence};
 use crate::admin::cluster::{Finding, Nodes};
 use crate::admin::status::{RedirectState, why_inactive};
+use crate::engine::policy::MAX_OBSERVATIONS;
 
 /// Why nodes are in a group. The findings have this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,6 +18,7 @@ enum Trait {
     Finds(usize, bool),
     CoreAway,
     WorkerAway,
+    Namesake,
     Redirect(RedirectState),
     OtherVersion,
     OtherKeys,
@@ -60,13 +62,23 @@ impl<'a> Findings<'a> {
         };
         // Only readiness is compared: in a large cluster, a failed apiserver is `down` for some
         // nodes and `suspect` for the nodes that have not probed it yet.
-        let votes = (states.iter().enumerate())
-            .filter(|(place, _)| !self.columns[*place].is_load_balancer)
-            .filter_map(|(place, state)| Some((place, (*state)? == HealthState::Ready)));
+        let names_all = node.observations.len() < MAX_OBSERVATIONS;
+        let votes = (states.iter().enumerate()).filter_map(|(place, state)| {
+            match (self.columns[place].kind, state) {
+                (ColumnKind::LoadBalancer, _) => None,
+                (_, Some(state)) => Some((place, *state == HealthState::Ready)),
+                // The node does not use this apiserver, for example because of `allow-cidrs`.
+                (ColumnKind::Announced, None) if names_all => Some((place, false)),
+                (_, None) => None,
+            }
+        });
         if votes.clone().any(|(_, is_ready)| is_ready) {
             votes.for_each(|(place, is_ready)| add(Trait::Finds(place, is_ready)));
         } else {
             add(Trait::NoApiserver);
+        }
+        if node.has_namesake {
+            add(Trait::Namesake);
         }
         match node.redirect {
             None => add(Trait::NoRedirect),
@@ -85,47 +97,58 @@ impl<'a> Findings<'a> {
 
     pub(super) fn finish(self) -> Vec<Finding> {
         let Survey { awaited, .. } = *self.survey;
-        let notes = self.survey.notes.iter();
-        let mut texts: Vec<_> = notes.map(|note| (true, note.clone())).collect();
+        let mut all: Vec<_> = self.survey.notes.iter().map(Finding::problem).collect();
         if self.survey.is_isolated {
-            texts.push((true, "This node is isolated; see `prismesh status`".into()));
+            all.push(Finding::problem(
+                "This node is isolated; see `prismesh status`",
+            ));
         }
         if awaited > 0 {
             let text = format!("This agent has just started, and awaits {}", count(awaited));
-            texts.push((true, text));
+            all.push(Finding {
+                absent_workers: true,
+                ..Finding::problem(text)
+            });
         }
-        for column in self.columns {
-            let (name, state) = (&column.name, column.state());
-            let reason = column
-                .best
-                .map_or("this node ignores its address", |one| &one.reason);
-            if state != HealthState::Ready {
-                texts.push((!column.is_load_balancer, sentence(name, state, reason)));
-            } else if column.best.is_some_and(|one| one.drained) {
-                texts.push((false, format!("{name} is drained by an administrator")));
-            }
-        }
-        let mut all: Vec<_> = texts
-            .into_iter()
-            .map(|text| (text, Nodes::default()))
-            .collect();
-        for (reason, nodes) in &self.groups {
-            all.extend(
-                self.judge(*reason, nodes.count)
-                    .map(|text| (text, nodes.clone())),
-            );
-        }
-        all.sort_by_key(|((problem, _), _)| !problem);
-        let finding = |((problem, text), nodes)| Finding {
-            problem,
-            text,
-            nodes,
-        };
-        all.into_iter().map(finding).collect()
+        all.extend(self.columns.iter().filter_map(|one| self.judge_column(one)));
+        all.extend(self.groups.iter().filter_map(|(reason, nodes)| {
+            Some(Finding {
+                problem: *reason < Trait::NoRedirect,
+                text: self.describe(*reason, nodes.count)?,
+                nodes: nodes.clone(),
+                absent_workers: matches!(reason, Trait::WorkerAway | Trait::Deleted),
+            })
+        }));
+        all
     }
 
-    /// Whether a group of this size is a problem, and the sentence; [`None`] if it is no finding.
-    fn judge(&self, reason: Trait, size: usize) -> Option<(bool, String)> {
+    fn judge_column(&self, column: &Column<'_>) -> Option<Finding> {
+        let (name, state) = (&column.name, column.state());
+        let answers_200 = |one: &Column<'_>| {
+            let best = one.best.filter(|_| !one.is_load_balancer());
+            best.is_some_and(|best| best.state == HealthState::Ready && !best.readiness_unknown)
+        };
+        let (is_problem, text) = match column.best {
+            None => (true, sentence(name, state, "this node ignores its address")),
+            Some(best) if state != HealthState::Ready => {
+                (true, sentence(name, state, &best.reason))
+            }
+            // If no apiserver answers 200, the cluster just rejects anonymous requests.
+            Some(best) if best.readiness_unknown && self.columns.iter().any(answers_200) => (
+                true,
+                format!("{name} answers 401 or 403, unlike others: it may be starting"),
+            ),
+            Some(best) if best.drained => (false, format!("{name} is drained by an administrator")),
+            Some(_) => return None,
+        };
+        Some(Finding {
+            problem: is_problem && !column.is_load_balancer(),
+            ..Finding::problem(text)
+        })
+    }
+
+    /// The sentence about a group of this size; [`None`] if the group is no finding.
+    fn describe(&self, reason: Trait, size: usize) -> Option<String> {
         let nodes = count(size);
         let text = match reason {
             Trait::NoApiserver => format!("No apiserver is ready for {nodes}"),
@@ -151,6 +174,7 @@ impl<'a> Findings<'a> {
             Trait::WorkerAway => {
                 format!("No gossip from {nodes}: isolated, stopped or just deleted")
             }
+            Trait::Namesake => format!("Two machines share the name of {nodes}; set `node`"),
             Trait::Redirect(state) => {
                 // The advice after the first sentence is for the node itself.
                 let why = why_inactive(state)?.split('.').next()?;
@@ -169,7 +193,7 @@ impl<'a> Findings<'a> {
                 format!("No gossip for over 5 minutes from {nodes}, probably deleted")
             }
         };
-        Some((reason < Trait::NoRedirect, text))
+        Some(text)
     }
 }
 

@@ -28,14 +28,27 @@ const AWAY_TIMEOUT: Duration = Duration::from_secs(300);
 /// An apiserver with all its addresses, or the load balancer.
 struct Column<'a> {
     name: String,
-    is_load_balancer: bool,
+    kind: ColumnKind,
     /// Not empty.
     endpoints: Vec<Endpoint>,
     /// The address with the best state; [`None`] if this node uses none of the addresses.
     best: Option<&'a Explanation>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ColumnKind {
+    /// A core member announces the apiserver, so all nodes should know it.
+    Announced,
+    /// Other nodes need not know the apiserver.
+    Unannounced,
+    LoadBalancer,
+}
+
 impl Column<'_> {
+    fn is_load_balancer(&self) -> bool {
+        self.kind == ColumnKind::LoadBalancer
+    }
+
     fn state(&self) -> HealthState {
         self.best.map_or(HealthState::Unverified, |best| best.state)
     }
@@ -105,13 +118,13 @@ fn is_deleted(node: &SurveyedNode<'_>) -> bool {
 /// Each address is in one column.
 fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>> {
     let mut columns: Vec<Column<'_>> = Vec::new();
-    let mut add = |name: &str, is_load_balancer, mut endpoints: Vec<Endpoint>| {
+    let mut add = |name: &str, kind, mut endpoints: Vec<Endpoint>| {
         endpoints.retain(|one| !columns.iter().any(|other| other.endpoints.contains(one)));
         let best = known.iter().filter(|one| endpoints.contains(&one.endpoint));
         let best = best.min_by_key(|one| (one.state, one.endpoint));
         columns.extend((!endpoints.is_empty()).then(|| Column {
             name: name.to_owned(),
-            is_load_balancer,
+            kind,
             endpoints,
             best,
         }));
@@ -124,20 +137,32 @@ fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>>
     };
     let me = &survey.nodes[0];
     let own = from(Source::Local).chain(me.endpoints.iter().copied());
-    add(me.name, false, own.collect());
+    let own_kind = match me.endpoints.is_empty() {
+        true => ColumnKind::Unannounced,
+        false => ColumnKind::Announced,
+    };
+    add(me.name, own_kind, own.collect());
     // A new node may have the address of the node that it replaces.
     let mut core: Vec<_> = survey.nodes.iter().filter(|node| node.is_core).collect();
     core.sort_by_key(|node| node.away);
     for node in core {
-        add(node.name, false, node.endpoints.clone());
+        add(node.name, ColumnKind::Announced, node.endpoints.clone());
     }
-    add("load balancer", true, from(Source::LoadBalancer).collect());
+    add(
+        "load balancer",
+        ColumnKind::LoadBalancer,
+        from(Source::LoadBalancer).collect(),
+    );
     // An address that only the cache names matters only while it is in use.
     let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
     for endpoint in from(Source::Static).chain(in_use) {
-        add(&endpoint.to_string(), false, vec![endpoint]);
+        add(
+            &endpoint.to_string(),
+            ColumnKind::Unannounced,
+            vec![endpoint],
+        );
     }
-    columns.sort_by_key(|column| (column.is_load_balancer, column.name.clone()));
+    columns.sort_by_key(|column| (column.is_load_balancer(), column.name.clone()));
     columns
 }
 
@@ -190,7 +215,7 @@ fn apiservers(
         let connections: u64 = opinions.iter().map(|one| one.connections[place]).sum();
         Apiserver {
             name: column.name.clone(),
-            load_balancer: column.is_load_balancer,
+            load_balancer: column.is_load_balancer(),
             endpoint,
             state: column.state(),
             since_s: now.since(since).as_secs(),

@@ -34,6 +34,8 @@ pub(crate) struct SurveyedNode<'a> {
     pub(crate) observations: &'a [Observation],
     pub(crate) info: Option<&'a AgentInfo>,
     pub(crate) redirect: Option<RedirectState>,
+    /// Another worker reports under the same name.
+    pub(crate) has_namesake: bool,
 }
 
 impl<'a> Survey<'a> {
@@ -53,6 +55,7 @@ impl<'a> Survey<'a> {
             observations: &me.state.health.observations,
             info: Some(info),
             redirect: me.redirect,
+            has_namesake: false,
         }];
         nodes.extend(catalog.other_records().map(|(node, record)| {
             let member = exchange.core.get(node);
@@ -65,6 +68,7 @@ impl<'a> Survey<'a> {
                 observations: member.map_or(&[], |one| &one.observations),
                 info: member.and_then(|one| one.info.as_ref()),
                 redirect: member.and_then(|one| one.redirect),
+                has_namesake: false,
             }
         }));
         // A worker that has changed its address has two entries for a while.
@@ -80,6 +84,7 @@ impl<'a> Survey<'a> {
             observations: &worker.observations,
             info: worker.info.as_ref(),
             redirect: worker.redirect,
+            has_namesake: worker.has_namesake,
             ..SurveyedNode::default()
         }));
         Survey {

@@ -74,6 +74,8 @@ pub(super) struct Worker {
     /// The worker has announced that it leaves.
     pub(super) left: bool,
     pub(super) behind_nat: bool,
+    /// Another machine with the same name was reporting too.
+    pub(super) has_namesake: bool,
     /// Another address had sent a later Report with the same name and generation. Only clones do
     /// that.
     is_overtaken: bool,
@@ -183,6 +185,14 @@ impl WorkerTable {
         let is_overtaken = self
             .entries_of(report.node)
             .any(|other| other.version.0 == version.0 && other.version >= version);
+        // A node that moves is not its own namesake. If it has restarted, its old address is not
+        // heard again. If it has not, its sequence numbers ascend over all its addresses.
+        let is_other_process =
+            |other: &Worker| other.version.0 != version.0 || is_overtaken || other.is_overtaken;
+        let namesake = self
+            .entries_of(report.node)
+            .find(|other| other.addr != from && other.heard > since && is_other_process(other))
+            .map(|other| other.addr);
         let worker = Worker {
             node: report.node,
             addr: from,
@@ -200,6 +210,7 @@ impl WorkerTable {
             redirect: RedirectState::from_code(report.redirect),
             left: report.next_within_s == 0,
             behind_nat: report.behind_nat,
+            has_namesake: namesake.is_some(),
             is_overtaken,
         };
         self.former.remove(&place);
@@ -207,16 +218,7 @@ impl WorkerTable {
         if self.entries.insert(place, worker).is_none() {
             self.by_address.entry(from.ip()).or_default().insert(place);
         }
-        // A node that moves is not its own namesake. If it has restarted, its old address is not
-        // heard again. If it has not, its sequence numbers ascend over all its addresses.
-        let is_other_process =
-            |other: &Worker| other.version.0 != version.0 || is_overtaken || other.is_overtaken;
-        let namesake = self
-            .entries_of(report.node)
-            .find(|other| other.addr != from && other.heard > since && is_other_process(other));
-        ReportClass::Fresh {
-            namesake: namesake.map(|other| other.addr),
-        }
+        ReportClass::Fresh { namesake }
     }
 
     /// Whether a node is due for a new sample of other nodes' addresses. The interval grows with

@@ -33,10 +33,10 @@ async fn wait_for(cluster: &Cluster, all_right: bool, wanted: &[&str]) -> Result
     Ok(last.1)
 }
 
-/// Enough connections for the node to publish their number.
+/// As many connections as kubelet and kube-proxy have.
 fn watches(cluster: &Cluster, node: usize) -> Result<Vec<Watcher>> {
     let client = |_| cluster.client(Target::Node(node), "/watch");
-    (0..8)
+    (0..2)
         .map(client)
         .map(|client| client.map(Watcher::start))
         .collect()
@@ -122,6 +122,9 @@ async fn the_view_names_each_fault_and_wait_ends_with_the_last() -> Result<()> {
         &["3 of 4 nodes live", "No gossip from 1 node", "worker-2"],
     )
     .await?;
+
+    let (succeeded, text) = status(&cluster, 0, &["--wait", "--nodes", "3"])?;
+    ensure!(succeeded && text.contains("note     No gossip"), "{text}");
 
     // `--wait` also outlasts a restart of the agent that it asks.
     let mut command = lab::process::command(&cluster.lab.prismesh);

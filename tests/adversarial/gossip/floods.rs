@@ -229,6 +229,11 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
         ("pipelining", core, admin(get("/healthz").repeat(20), true)),
         ("/metrics", core, admin(get("/metrics").repeat(20), true)),
         ("/status", core, admin(get("/status").repeat(20), true)),
+        (
+            "/cluster.json",
+            core,
+            admin(get("/cluster.json").repeat(20), true),
+        ),
         ("forged drains", core, admin(post.repeat(20), true)),
         ("slow clients", core, admin(b"G".to_vec(), true)),
         ("silent connections", core, admin(Vec::new(), false)),

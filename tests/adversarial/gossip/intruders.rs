@@ -294,6 +294,12 @@ async fn two_workers_with_one_name_are_reported_and_both_serve() -> Result<()> {
             .await?;
         agent.check_note("two machines have the name").await?;
     }
+    let admin = cluster.control_plane.admin.to_string();
+    let is_in_view = async || {
+        let printed = run_prismesh(&["status", "--cluster", "--admin", &admin]);
+        printed.is_ok_and(|(all_right, text)| !all_right && text.contains("share the name"))
+    };
+    wait_until("the view of the cluster says so", TIMEOUT, is_in_view).await?;
     let peers = live_peers(&cluster.control_plane).await?;
     let ready = second
         .wait_for_state(env.endpoint(11), "ready", TIMEOUT)

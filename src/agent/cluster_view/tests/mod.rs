@@ -17,6 +17,7 @@ pub(crate) struct Node {
     pub(crate) observations: Vec<Observation>,
     endpoints: Vec<Endpoint>,
     redirect: Option<RedirectState>,
+    has_namesake: bool,
 }
 
 /// What `cp-1` knows, ten minutes after its start.
@@ -75,6 +76,7 @@ impl Cluster {
             observations: observations.clone(),
             endpoints,
             redirect: None,
+            has_namesake: false,
         };
         let core = (0..apiservers).map(|at| node(format!("cp-{}", at + 1), vec![endpoint(at)]));
         let workers = (1..=workers).map(|number| node(format!("worker-{number}"), Vec::new()));
@@ -105,6 +107,7 @@ impl Cluster {
             observations: &node.observations,
             info: Some(&node.info),
             redirect: node.redirect,
+            has_namesake: node.has_namesake,
         });
         let survey = Survey {
             cluster: "test",
@@ -222,8 +225,57 @@ fn a_silent_worker_is_a_problem_for_five_minutes() {
     let deleted = "No gossip for over 5 minutes from 1 node, probably deleted [worker-1]";
     cluster.check(true, &[deleted]);
     assert!(cluster.view().summary.ends_with("2 of 3 nodes live"));
-    assert!(cluster.view().expecting(2).all_right);
-    assert!(!cluster.view().expecting(3).all_right);
+    assert!(cluster.view().expecting(Some(2)).all_right);
+    assert!(!cluster.view().expecting(Some(3)).all_right);
+}
+
+#[test]
+fn absent_workers_are_no_problem_if_the_expected_nodes_are_live() {
+    let mut cluster = Cluster::new(2, 2);
+    (cluster.nodes[2].away, cluster.awaited) = (Some(MINUTE), 1);
+    let is_all_right = |cluster: &Cluster, nodes| cluster.view().expecting(Some(nodes)).all_right;
+    assert_eq!(
+        [2, 3, 4].map(|nodes| is_all_right(&cluster, nodes)),
+        [false, true, false]
+    );
+    cluster.nodes[1].away = Some(MINUTE);
+    assert!(!is_all_right(&cluster, 2));
+}
+
+#[test]
+fn a_node_that_lacks_an_announced_apiserver_disagrees() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster
+        .known
+        .push(known(endpoint(9), Source::Static, Ready));
+    cluster.nodes[0].observations.push(seen(endpoint(9), Ready));
+    cluster.check(true, &[]);
+    cluster.nodes[3].observations.remove(1);
+    let lacking = "cp-2 is not ready for 1 node, unlike for 3 nodes [worker-2] reported";
+    cluster.check(false, &[lacking]);
+
+    // A Report has no room for all apiservers.
+    let mut cluster = Cluster::new(crate::engine::policy::MAX_OBSERVATIONS + 1, 1);
+    cluster.nodes[1].observations.pop();
+    cluster.check(true, &[]);
+}
+
+#[test]
+fn unknown_readiness_is_a_problem_only_beside_known_readiness() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.known[1].readiness_unknown = true;
+    let starting = "cp-2 answers 401 or 403, unlike others: it may be starting []";
+    cluster.check(false, &[starting]);
+    cluster.known[0].readiness_unknown = true;
+    cluster.check(true, &[]);
+}
+
+#[test]
+fn two_workers_with_one_name_are_a_problem() {
+    let mut cluster = Cluster::new(1, 1);
+    cluster.nodes[1].has_namesake = true;
+    let clones = "Two machines share the name of 1 node; set `node` [worker-1] reported";
+    cluster.check(false, &[clones]);
 }
 
 #[test]
