@@ -138,6 +138,8 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
         })
     });
     let before = core_members(worker).await?;
+    let victims = [(worker, WORKER), (&cluster.control_plane, CONTROL_PLANE)];
+    let victims = victims.map(|(agent, host)| (agent, host, std::cell::Cell::new(0_u32)));
     for item in records.chain(views) {
         let is_view = matches!(item, Item::View(_));
         let forged = forge(item, &reader)?;
@@ -152,7 +154,8 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
             .cipher
             .seal(DatagramKind::Update, &push.encode().context("it fits")?)
             .context("it fits")?;
-        for (agent, host) in [(worker, WORKER), (&cluster.control_plane, CONTROL_PLANE)] {
+        for (agent, host, sends) in &victims {
+            let host = *host;
             let count = async || {
                 let forged = agent.metric_with("prismesh_gossip_dropped_total", "forged");
                 forged.await.ok()
@@ -160,6 +163,7 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
             let before = count().await.context("no count")?;
             // A busy machine can lose a datagram. A core member looks at no views.
             let is_counted = async || {
+                sends.set(sends.get() + 1);
                 let sent = attacker.socket.send_to(&push, env.gossip_addr(host)).await;
                 let has_grown = async || count().await > Some(before);
                 sent.is_ok()
@@ -169,7 +173,14 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
             wait_until("each forgery is counted", TIMEOUT, is_counted).await?;
         }
     }
-    for agent in [worker, &cluster.control_plane] {
+    for (agent, _, sends) in victims {
+        let forged = agent
+            .metric_with("prismesh_gossip_dropped_total", "forged")
+            .await?;
+        ensure!(
+            forged <= sends.get().into(),
+            "{forged} of {sends:?} counted"
+        );
         let size = agent.status().await?["cluster_size"].as_u64();
         ensure!(matches!(size, Some(2 | 3)), "{size:?} nodes");
         agent.check_all_stayed_ready().await?;

@@ -29,8 +29,8 @@ const REAL_SPAN: Duration = Duration::from_secs(10);
 const MODELLED_SPAN: Duration = Duration::from_secs(60);
 /// Maximum relative difference.
 const ALIKE: f64 = 0.1;
-/// How often the count on real sockets is tried.
-const MAX_COUNTS: usize = 5;
+/// The test fails once this many counts on real sockets have differed without a stall.
+const MAX_DIFFERING: usize = 5;
 
 #[derive(Debug)]
 struct Traffic {
@@ -227,15 +227,20 @@ fn the_model_has_as_much_gossip_as_real_sockets() {
     let is_alike = |one: f64, other: f64| (other / one - 1.0).abs() <= ALIKE;
     // A stall, also one before the count, makes rounds of members coincide, which needs more
     // datagrams. A fault of the model shows in every count.
-    let has_passed = (0..MAX_COUNTS).any(|_| {
+    let mut differing = 0;
+    for _ in 0..2 * MAX_DIFFERING {
         let real = real();
         println!("real {real:.2?}, modelled {modelled:.2?}");
+        if is_alike(
+            real.datagrams_per_node_round,
+            modelled.datagrams_per_node_round,
+        ) && is_alike(real.bytes_per_datagram, modelled.bytes_per_datagram)
+        {
+            return;
+        }
         // The count says nothing if the stalls exceed the distance between the members' rounds.
-        !lab::time::was_in_time(real.stalled, START_INTERVAL)
-            || is_alike(
-                real.datagrams_per_node_round,
-                modelled.datagrams_per_node_round,
-            ) && is_alike(real.bytes_per_datagram, modelled.bytes_per_datagram)
-    });
-    assert!(has_passed, "all {MAX_COUNTS} counts differ from the model");
+        differing += usize::from(lab::time::was_in_time(real.stalled, START_INTERVAL));
+        assert!(differing < MAX_DIFFERING, "the model differs");
+    }
+    println!("the machine stalled too often for a comparison");
 }
