@@ -57,6 +57,10 @@ impl Status {
         self.upstreams.iter().any(UpstreamStatus::can_serve)
     }
 
+    pub(crate) fn active_redirects(&self) -> impl Iterator<Item = &RedirectStatus> {
+        (self.redirects.iter()).filter(|one| one.state == RedirectState::Active)
+    }
+
     /// An endpoint of this peer that answers probes.
     pub(crate) fn answering_endpoint(&self, peer: &PeerStatus) -> Option<Endpoint> {
         let answering = self.upstreams.iter().filter(|upstream| {

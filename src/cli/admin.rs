@@ -175,7 +175,7 @@ impl AdminClient {
         failed: &str,
     ) -> Result<(SocketAddr, Bytes), Failure> {
         static WARNING: Once = Once::new();
-        let users = agent_users(&self.sources).await;
+        let users = agent_users(&self.sources, Setup::of(&self.sources).await).await;
         let users = self.checks_owner.then_some(users);
         let error = match Config::admin_of(&self.sources, &real::Files).await {
             Err(error) if self.sources.file.as_ref().is_some_and(|file| file.exists()) => error,

@@ -71,8 +71,8 @@ impl Setup {
 }
 
 /// The users whose sockets may be those of the agent: root, the caller, and the service's user.
-pub(super) async fn agent_users(sources: &Sources) -> [u32; 3] {
-    let service = match Setup::of(sources).await {
+pub(super) async fn agent_users(sources: &Sources, setup: Setup) -> [u32; 3] {
+    let service = match setup {
         // The state directory of an earlier `enable` may still be there.
         Setup::DaemonSet(user) => user,
         _ => service_user(sources).await.unwrap_or(DAEMON_SET_USER),

@@ -102,10 +102,11 @@ impl Doctor {
 }
 
 pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnosis {
+    let setup = Setup::of(sources).await;
     let mut facts = Facts {
         is_before_start,
-        setup: Setup::of(sources).await,
-        agent_users: agent_users(sources).await,
+        setup,
+        agent_users: agent_users(sources, setup).await,
         ..Facts::default()
     };
     let user = service_user(sources).await;

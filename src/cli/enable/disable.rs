@@ -10,7 +10,6 @@ use super::node::agent_status;
 use super::systemd::{AGENT, SYNC, UnitState, systemctl};
 use super::{package_account, report, report_dry_run};
 use crate::admin::Status;
-use crate::admin::status::RedirectState;
 use crate::cli::admin::runtime;
 use crate::cli::clients::{kube_proxy_file, kubelet_file};
 use crate::cli::kubeconfig::file::KubeconfigFile;
@@ -80,11 +79,8 @@ impl Disable {
 
 /// Fails if clients reach the API only because they are redirected.
 fn check_load_balancer_works(status: &Status) -> Result<()> {
-    let active = status
-        .redirects
-        .iter()
-        .filter(|one| one.state == RedirectState::Active);
-    let addresses: Vec<_> = active
+    let addresses: Vec<_> = status
+        .active_redirects()
         .filter(|one| one.clients == Clients::Host)
         .map(|one| one.address)
         .collect();

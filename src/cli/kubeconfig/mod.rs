@@ -18,7 +18,6 @@ use super::output::{Failure, Text, print, print_error, to_json};
 use super::resolve::is_own_address;
 use super::table::{optional, table};
 use crate::admin::Status;
-use crate::admin::status::RedirectState;
 use crate::config::{Layer, Setting};
 use crate::engine::event::Role;
 use crate::world::address::dialable;
@@ -202,13 +201,8 @@ fn table_of(files: &[Shown]) -> Text {
 /// to it now. A broken configuration must not hide the agent's clients.
 async fn addresses(agent: &AdminClient) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     if let Ok(status) = agent.status().await {
-        let Status {
-            listen, redirects, ..
-        } = status.parsed;
-        let active = redirects
-            .iter()
-            .filter(|one| one.state == RedirectState::Active);
-        return (listen, active.map(|one| one.address).collect());
+        let redirected = status.parsed.active_redirects().map(|one| one.address);
+        return (status.parsed.listen.clone(), redirected.collect());
     }
     let settings = agent.sources.merge(&real::Files).await;
     let listeners = configured_listeners(&settings.map_or_else(

@@ -169,6 +169,7 @@ impl Report {
     /// [`None`] if it is malformed, or if a list exceeds its limit. An [`AgentInfo`] with the name
     /// of another node is left out.
     pub fn decode(bytes: &[u8]) -> Option<Report> {
+        // The appended byte stands for a `redirect` that was not sent. Otherwise it is padding.
         let mut report: Report = codec::decode(&[bytes, &[0]].concat())?;
         report
             .info

@@ -7,10 +7,10 @@ use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
 use std::path::Path;
 
 use lab::netns::run;
+use lab::service_manager::ServiceManager;
 use rustix::process::Signal;
 use tokio::net::TcpSocket;
 
-use super::systemd::{notify_socket, receive};
 use crate::commands::doctor::{checks, expect};
 use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent};
 use crate::support::name_server::Etc;
@@ -393,12 +393,11 @@ async fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
     );
     client.bind(worker.admin)?;
     let taken = client.connect(server.local_addr()?).await?;
-    let (service_manager, environment) = notify_socket(&setup.env)?;
-    let agent = setup
-        .restart(&worker.clone().after_shell(&environment))
-        .await?;
+    let systemd = ServiceManager::new(worker.clone())?;
+    let agent = setup.restart(&systemd.agent).await?;
     check_one_error(&agent, "the admin port is missing").await?;
-    while !receive(&service_manager)
+    while !systemd
+        .receive()
         .await?
         .starts_with("STATUS=the admin port is missing")
     {}
@@ -411,7 +410,7 @@ async fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
     // The reset frees the port at once.
     drop(server);
     drop(taken);
-    while receive(&service_manager).await? != "STATUS=" {}
+    while systemd.receive().await? != "STATUS=" {}
     check_recovers(&agent).await
 }
 

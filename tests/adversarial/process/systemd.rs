@@ -2,52 +2,26 @@
 
 use std::net::TcpListener;
 
-use tokio::net::UnixDatagram;
+use lab::service_manager::ServiceManager;
 
 use crate::commands::doctor::{checks, expect};
 use crate::support::*;
 
-/// A socket that receives notifications as systemd does, and the shell command that tells the agent
-/// of it.
-pub(super) fn notify_socket(env: &TestEnv) -> Result<(UnixDatagram, String)> {
-    let path = env.path("notify");
-    let socket = UnixDatagram::bind(&path)?;
-    Ok((
-        socket,
-        format!("export WATCHDOG_PID=$$ NOTIFY_SOCKET={}", path.display()),
-    ))
-}
-
-/// The next notification.
-pub(super) async fn receive(socket: &UnixDatagram) -> Result<String> {
-    let mut buffer = [0; 256];
-    let length = timeout(TIMEOUT, socket.recv(&mut buffer))
-        .await
-        .context("no notification")??;
-    Ok(String::from_utf8_lossy(&buffer[..length])
-        .trim_end()
-        .to_owned())
-}
-
 #[tokio::test]
 async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
     let env = TestEnv::new().await?;
-    let (socket, environment) = notify_socket(&env)?;
     let begin = Instant::now();
     // It is ready without an apiserver.
-    let agent = env
-        .agent()
-        .endpoint(11)
-        .after_shell(&format!("{environment} WATCHDOG_USEC=5000000"));
-    let mut agent = agent.spawn()?;
-    ensure!(timeout(START_TIMEOUT, receive(&socket)).await?? == "READY=1");
+    let systemd = ServiceManager::with_watchdog(env.agent().endpoint(11), secs(5))?;
+    let mut agent = systemd.agent.clone().spawn()?;
+    ensure!(systemd.receive().await? == "READY=1");
     let ready = begin.elapsed();
     std::net::TcpStream::connect(agent.proxy).context("clients cannot connect")?;
     std::net::TcpStream::connect(agent.admin).context("the admin port is closed")?;
     ensure!(ready < allowed(secs(1)), "ready after {ready:?}");
     for _ in 0..3 {
         let begin = Instant::now();
-        ensure!(receive(&socket).await? == "WATCHDOG=1");
+        ensure!(systemd.receive().await? == "WATCHDOG=1");
         ensure!(
             begin.elapsed() < allowed(secs(1)),
             "late: {:?}",
@@ -57,7 +31,7 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
     agent.process.signal(rustix::process::Signal::HUP)?;
     let mut states = Vec::new();
     while states.last().is_none_or(|last| last != "READY=1") {
-        states.push(receive(&socket).await?);
+        states.push(systemd.receive().await?);
     }
     ensure!(
         states
@@ -66,7 +40,7 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
         "{states:?}"
     );
     agent.process.terminate()?;
-    while receive(&socket).await? != "STOPPING=1" {}
+    while systemd.receive().await? != "STOPPING=1" {}
     ensure!(agent.process.wait_for_exit(TIMEOUT).await?.success());
     Ok(())
 }
@@ -74,36 +48,33 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
 #[tokio::test]
 async fn a_notification_is_repeated_if_the_socket_was_full() -> Result<()> {
     let env = TestEnv::new().await?;
-    let (socket, environment) = notify_socket(&env)?;
+    let systemd = ServiceManager::new(env.agent().endpoint(11))?;
     let other_service = std::os::unix::net::UnixDatagram::unbound()?;
     other_service.set_nonblocking(true)?;
-    other_service.connect(env.path("notify"))?;
+    other_service.connect(&systemd.path)?;
     while other_service.send(b"STATUS=of another service").is_ok() {}
-    let agent = env.agent().endpoint(11).after_shell(&environment).spawn()?;
+    let agent = systemd.agent.clone().spawn()?;
     agent
         .wait_for_log(&["WARN", "cannot reach the service manager"], START_TIMEOUT)
         .await?;
-    while receive(&socket).await? != "READY=1" {}
+    while systemd.receive().await? != "READY=1" {}
     Ok(())
 }
 
 #[tokio::test]
 async fn a_suspended_agent_sends_no_watchdog_notification() -> Result<()> {
     let env = TestEnv::new().await?;
-    let (socket, environment) = notify_socket(&env)?;
-    let mut agent = env
-        .agent()
-        .after_shell(&format!("{environment} WATCHDOG_USEC=400000"))
-        .spawn()?;
-    while receive(&socket).await? != "WATCHDOG=1" {}
+    let systemd = ServiceManager::with_watchdog(env.agent(), millis(400))?;
+    let mut agent = systemd.agent.clone().spawn()?;
+    while systemd.receive().await? != "WATCHDOG=1" {}
     agent.process.suspend()?;
-    while timeout(millis(100), receive(&socket)).await.is_ok() {}
+    while timeout(millis(100), systemd.receive()).await.is_ok() {}
     ensure!(
-        timeout(secs(1), receive(&socket)).await.is_err(),
+        timeout(secs(1), systemd.receive()).await.is_err(),
         "there is a notification"
     );
     agent.process.resume()?;
-    while receive(&socket).await? != "WATCHDOG=1" {}
+    while systemd.receive().await? != "WATCHDOG=1" {}
     Ok(())
 }
 
@@ -112,12 +83,8 @@ async fn a_suspended_agent_sends_no_watchdog_notification() -> Result<()> {
 async fn neither_a_pause_of_3_s_nor_3_percent_of_a_core_trips_the_watchdog() -> Result<()> {
     let env = TestEnv::exclusive().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    let (socket, environment) = notify_socket(&env)?;
-    let agent = env
-        .agent()
-        .endpoint(11)
-        .after_shell(&format!("{environment} WATCHDOG_USEC=5000000"));
-    let mut agent = agent.start_ready(&[11]).await?;
+    let systemd = ServiceManager::with_watchdog(env.agent().endpoint(11), secs(5))?;
+    let mut agent = systemd.agent.clone().start_ready(&[11]).await?;
     let mut downloads = tokio::task::JoinSet::new();
     for _ in 0..8 {
         let client = env.client(&agent, "/")?;
@@ -138,7 +105,7 @@ async fn neither_a_pause_of_3_s_nor_3_percent_of_a_core_trips_the_watchdog() -> 
     });
     let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
     while !starving.is_finished() {
-        if receive(&socket).await? == "WATCHDOG=1" {
+        if systemd.receive().await? == "WATCHDOG=1" {
             longest = longest.max(last.elapsed());
             last = Instant::now();
         }

@@ -286,17 +286,21 @@ where
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let exchange = async {
         let response = sender.send_request(request).await.context("no answer")?;
-        let status = response.status();
-        if !status.is_success() {
-            return Err(StatusError {
-                status,
-                retry_after: retry_after(&response),
-            }
-            .into());
-        }
-        read(response.into_body()).await
+        read(successful_body(response)?).await
     };
     drive(connection, exchange).await
+}
+
+pub(crate) fn successful_body(response: hyper::Response<Incoming>) -> Result<Incoming> {
+    let (status, retry_after) = (response.status(), retry_after(&response));
+    ensure!(
+        status.is_success(),
+        StatusError {
+            status,
+            retry_after
+        }
+    );
+    Ok(response.into_body())
 }
 
 /// Polls an HTTP connection until an exchange on it has ended.

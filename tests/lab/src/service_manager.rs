@@ -4,6 +4,8 @@
 use std::io::IoSliceMut;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
@@ -23,23 +25,42 @@ pub struct ServiceManager {
     /// Without a store, descriptors are closed as soon as they arrive.
     pub has_store: bool,
     socket: UnixDatagram,
+    /// Where the socket is.
+    pub path: PathBuf,
     _dir: tempfile::TempDir,
 }
 
 impl ServiceManager {
     pub fn new(agent: AgentBuilder) -> Result<ServiceManager> {
+        ServiceManager::exporting(agent, "")
+    }
+
+    pub fn with_watchdog(agent: AgentBuilder, limit: Duration) -> Result<ServiceManager> {
+        let watchdog = format!("WATCHDOG_PID=$$ WATCHDOG_USEC={}", limit.as_micros());
+        ServiceManager::exporting(agent, &watchdog)
+    }
+
+    fn exporting(agent: AgentBuilder, variables: &str) -> Result<ServiceManager> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("notify");
         Ok(ServiceManager {
-            agent: agent.after_shell(&format!("export NOTIFY_SOCKET={}", path.display())),
+            agent: agent.after_shell(&format!(
+                "export {variables} NOTIFY_SOCKET={}",
+                path.display()
+            )),
             has_store: true,
-            socket: UnixDatagram::bind(path)?,
+            socket: UnixDatagram::bind(&path)?,
+            path,
             _dir: dir,
         })
     }
 
-    /// The next notification, and its descriptor.
-    pub async fn receive(&self) -> Result<(String, Option<OwnedFd>)> {
+    /// The next notification, without its last line break.
+    pub async fn receive(&self) -> Result<String> {
+        Ok(self.receive_with_descriptor().await?.0.trim_end().into())
+    }
+
+    async fn receive_with_descriptor(&self) -> Result<(String, Option<OwnedFd>)> {
         let receive = || {
             let (mut text, mut space) = ([0; 1024], [MaybeUninit::uninit(); 64]);
             let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -60,7 +81,7 @@ impl ServiceManager {
         agent.signal(Signal::USR1)?;
         let mut stored = None;
         loop {
-            match self.receive().await? {
+            match self.receive_with_descriptor().await? {
                 (text, _) if text == "BARRIER=1\n" => break,
                 (_, descriptor) => stored = descriptor.filter(|_| self.has_store).or(stored),
             }
@@ -72,7 +93,7 @@ impl ServiceManager {
 
     /// Waits until the next agent has emptied the store.
     pub async fn wait_until_taken_over(&self) -> Result<()> {
-        while !self.receive().await?.0.starts_with("FDSTOREREMOVE=1") {}
+        while !self.receive().await?.starts_with("FDSTOREREMOVE=1") {}
         Ok(())
     }
 }

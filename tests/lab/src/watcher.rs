@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::client::{Client, drive, get_request, is_reset, send_request};
+use super::client::{Client, drive, get_request, is_reset, send_request, successful_body};
 
 /// Delay before a new watch is started.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -167,10 +167,7 @@ async fn follow(client: &Client, recorder: &Recorder) -> Result<End> {
         http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
     drive(connection, async {
         let request = get_request(&format!("https://kubernetes{}", client.path))?;
-        let response = sender.send_request(request).await?;
-        let status = response.status();
-        ensure!(status.is_success(), "status {status}");
-        read(response.into_body()).await
+        read(successful_body(sender.send_request(request).await?)?).await
     })
     .await
 }

@@ -1,6 +1,7 @@
 //! Draws a table of horizontal bars as SVG. All bars have the same scale, which begins at zero.
 
 use crate::bench::results::Spread;
+use crate::sim::results::page::escape;
 
 /// Sizes in pixels. The width is about that of a README on GitHub.
 const WIDTH: f64 = 880.0;
@@ -155,6 +156,6 @@ fn rectangle(x: f64, y: f64, width: f64, colour: &str) -> String {
 }
 
 fn text(x: f64, y: f64, class: &str, content: &str) -> String {
-    let content = content.replace('&', "&amp;").replace('<', "&lt;");
+    let content = escape(content);
     format!(r#"<text x="{x}" y="{y}" class="{class}">{content}</text>"#)
 }

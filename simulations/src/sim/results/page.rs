@@ -327,7 +327,7 @@ fn stacked(layers: &[(&str, Series)], scale: &Series) -> String {
 }
 
 /// Escapes the content of an element. No name is ever put into an attribute.
-fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")
