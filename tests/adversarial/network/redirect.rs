@@ -369,21 +369,19 @@ fn simultaneous_connections_of_a_pod_all_go_to_the_agent() -> Result<()> {
         let _agent = node.agent.start_ready(&[11]).await?;
         let address: SocketAddr = CLUSTER_IP.parse()?;
         let dial = || (0..20).try_for_each(|_| std::net::TcpStream::connect(address).map(drop));
-        eventually(async || {
-            for _ in 0..25 {
-                // This also keeps the pod below its limit of connections.
-                shell("for set in bypass connections; do nft flush set ip prismesh $set; done")?;
-                wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
-                thread::scope(|scope| {
-                    for _ in 0..THREADS {
-                        scope.spawn(|| inside("pod", dial));
-                    }
-                });
-                ensure!(connect(true, CLUSTER_IP).await?.0 == Path::Agent);
-            }
-            Ok(())
-        })
-        .await
+        for _ in 0..50 {
+            wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
+            thread::scope(|scope| {
+                for _ in 0..THREADS {
+                    scope.spawn(|| inside("pod", dial));
+                }
+            });
+            // The flush keeps the pod below its limit of connections.
+            let set =
+                shell("nft flush set ip prismesh connections; nft list set ip prismesh bypass")?;
+            ensure!(!set.contains("elements"), "{set}");
+        }
+        Ok(())
     })
 }
 
