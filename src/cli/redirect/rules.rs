@@ -137,22 +137,18 @@ fn add_pod_rules(
     let enter = |set, rule: Rule| rule.change(set, SetOperation::Update, Field::Client);
     let bypass = |rule| enter(BYPASS, rule);
     let is_filtered = (any().found_in(Field::Client, PENDING)).missing_from(Field::Client, RECENT);
+    // Only a SYN is retransmitted on the other path. Other packets come here if conntrack does not
+    // know their connection.
+    let is_syn = |rule: Rule| rule.has_bit(Field::TcpFlags, &SYN, true);
+    let is_first_syn = is_syn(any()).missing_from(Field::Client, PENDING);
     // In this order, so that no other core finds the pod only in `PENDING`.
-    let pending = enter(
-        PENDING,
-        enter(RECENT, any().missing_from(Field::Client, PENDING)),
-    );
+    let pending = enter(PENDING, enter(RECENT, is_first_syn));
     let is_bypassing = any().found_in(Field::Client, BYPASS);
     let is_unconfirmed = any().has_bit(Field::Status, &CONFIRMED, false);
     let is_over_limit = any().has_more_connections(Field::Client, CONNECTIONS, limit);
     let direct = |client: &Rule| client.clone().differs(Field::Server, agent).jump("direct");
-    let passed = |first: Rule| {
-        let redirected = first.is(Field::Server, agent);
-        redirected.change(PENDING, SetOperation::Delete, Field::Client)
-    };
-    let is_first = client.clone().has_bit(Field::Status, &CONFIRMED, false);
-    // A connection of the host network is confirmed before it reaches the input hook.
-    let is_syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
+    let is_redirected_syn = is_syn(client.clone()).is(Field::Server, agent);
+    let passed = is_redirected_syn.change(PENDING, SetOperation::Delete, Field::Client);
     // The pod would give up at the error, instead of retransmitting.
     let rejection = (is_unconfirmed.clone().is(Field::Server, agent))
         .is(Field::Direction, &[Direction::Reply as u8])
@@ -168,8 +164,7 @@ fn add_pod_rules(
         ("new", "one pod cannot use up the agent", is_over_limit.leave()),
         ("new", "the SYN has yet to pass the filters", pending),
         ("new", "other connections go to the agent", any().translate(to)),
-        ("late-input", "no filter has stopped the first packet", passed(is_first)),
-        ("late-input", "no filter has stopped the SYN", passed(is_syn)),
+        ("late-input", "no filter has stopped the SYN", passed),
         ("output", "a filter's rejection of the SYN becomes a loss", rejection),
         ("input", "the agent's address is only for redirected connections", untranslated),
         ("forward", "a connection to another node's apiserver", direct(client)),

@@ -285,6 +285,8 @@ fn clients_of_a_full_agent_go_to_the_load_balancer() -> Result<()> {
 async fn check_pods(cluster_ip: &str) -> Result<()> {
     let mut node = Node::new("--redirect-pods", cluster_ip).await?;
     node.agent = node.agent.flag("--max-connections", "80");
+    // conntrack starts with the rules, and so does not know this connection.
+    let (_, untracked) = connect(false, cluster_ip).await?;
     node.load(&[])?;
     let (path, older) = connect(true, cluster_ip).await?;
     ensure!(path == Path::Direct);
@@ -293,6 +295,12 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
         .wait_for_log(&["is redirected (pods)"], TIMEOUT)
         .await?;
     check_is_reset(older).await?;
+    check_is_reset(untracked).await?;
+    let pending = shell("nft list sets | sed -n '/set pending/,/}/p'")?;
+    ensure!(
+        pending.contains("set") && !pending.contains("elements"),
+        "{pending}"
+    );
     wait_for_path(false, cluster_ip, Path::Agent).await?;
     wait_for_path(true, cluster_ip, Path::Agent).await?;
 
