@@ -42,6 +42,10 @@ pub(crate) const MAX_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Minimum attempt delay in round trips. It outweighs [`MAX_ATTEMPT_DELAY`], because a dial cannot
 /// connect within one round trip of a distant endpoint.
 pub(crate) const MIN_ATTEMPT_DELAY_ROUND_TRIPS: f64 = 1.5;
+/// A load balancer joins a race only when a dial to a ready apiserver has been pending for this long.
+/// A connection through the load balancer cannot be rescued when its apiserver fails, so a stall of
+/// a few attempt delays must not decide for that path.
+pub(crate) const LOAD_BALANCER_ATTEMPT_DELAY: Duration = MAX_ATTEMPT_DELAY;
 /// Consecutive dials that must be overtaken by a later dial before the endpoint becomes suspect.
 /// With 5% packet loss each way, two in a row are overtaken once in a hundred dials, and four in a
 /// row once in ten thousand.

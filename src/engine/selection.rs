@@ -74,7 +74,7 @@ impl Routing {
     /// to the agent gains nothing.
     pub(crate) fn has_available_apiserver(&self) -> bool {
         let mut available = self.upstreams.iter().filter(|one| one.is_available());
-        available.any(|upstream| Path::of(&upstream.sources) == Path::Direct)
+        available.any(|upstream| !upstream.is_load_balancer())
     }
 
     pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
@@ -103,6 +103,10 @@ impl Routing {
 impl Upstream {
     fn is_available(&self) -> bool {
         matches!(self.state, HealthState::Ready | HealthState::Draining)
+    }
+
+    pub(crate) fn is_load_balancer(&self) -> bool {
+        Path::of(&self.sources) == Path::LoadBalancer
     }
 
     /// How often the proxy may redial this upstream for one client after a refusal or a close. An

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::engine::event::HealthState;
-use crate::engine::{Endpoint, Upstream};
+use crate::engine::{Endpoint, Upstream, policy};
 use crate::world::{BoxFuture, Net, Stream};
 
 /// An upstream that a race may dial.
@@ -21,6 +21,7 @@ pub(super) struct DialTarget {
     pub(super) endpoint: Endpoint,
     /// The health state at the time when the race ranked the upstreams.
     pub(super) state: HealthState,
+    is_load_balancer: bool,
     pub(super) attempt_delay: Duration,
     pub(super) dial_timeout: Duration,
     pub(super) first_byte_timeout: Duration,
@@ -33,6 +34,7 @@ impl From<&Upstream> for DialTarget {
         DialTarget {
             endpoint: upstream.endpoint,
             state: upstream.state,
+            is_load_balancer: upstream.is_load_balancer(),
             attempt_delay: upstream.attempt_delay,
             dial_timeout: upstream.dial_timeout,
             first_byte_timeout: upstream.first_byte_timeout,
@@ -93,14 +95,21 @@ impl<'n> Dials<'n> {
             .any(|dial| dial.candidate.endpoint == endpoint)
     }
 
-    /// When the next dial may start: after the attempt delay of the newest dial, or at once if the
-    /// newest dial has failed or no dial is in flight.
-    pub(super) fn next_start(&self) -> Instant {
+    /// When the dial to `next` may start: after the attempt delay of the newest dial, or at once if
+    /// the newest dial has failed or no dial is in flight. A load balancer also waits for the oldest
+    /// dial to a ready apiserver.
+    pub(super) fn next_start(&self, next: &DialTarget) -> Instant {
         if self.is_empty() {
-            Instant::now()
-        } else {
-            self.next_start
+            return Instant::now();
         }
+        let preferred = self.in_flight.iter().find(|Dial { candidate, .. }| {
+            next.is_load_balancer
+                && !candidate.is_load_balancer
+                && candidate.state == HealthState::Ready
+        });
+        preferred.map_or(self.next_start, |dial| {
+            (dial.started + policy::LOAD_BALANCER_ATTEMPT_DELAY).max(self.next_start)
+        })
     }
 
     /// When the first dial timeout passes.

@@ -170,13 +170,17 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     }
 
     fn start_due_dials(&mut self) {
-        while self.wants_connection && self.dials.next_start() <= Instant::now() {
-            let Some(next) = self.candidates.pop_front() else {
-                return;
-            };
+        while self.next_dial().is_some_and(|due| due <= Instant::now())
+            && let Some(next) = self.candidates.pop_front()
+        {
             self.tried.push((next.endpoint, next.state));
             self.dials.start(next);
         }
+    }
+
+    fn next_dial(&self) -> Option<Instant> {
+        let next = self.candidates.front().filter(|_| self.wants_connection)?;
+        Some(self.dials.next_start(next))
     }
 
     /// Ends the race when neither a dial nor an attempt is pending. The first upstream that
@@ -228,15 +232,13 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let next_dial =
-            (self.wants_connection && !self.candidates.is_empty()).then(|| self.dials.next_start());
         let first_bytes = self
             .attempts
             .iter()
             .filter_map(Attempt::first_byte_deadline);
         let budget = self.next_budget_check.filter(|_| self.wants_replay());
         first_bytes
-            .chain(next_dial)
+            .chain(self.next_dial())
             .chain(self.dials.next_deadline())
             .chain(budget)
             .min()

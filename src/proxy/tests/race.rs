@@ -175,6 +175,23 @@ async fn a_load_balancer_is_redialled_after_all_others_and_at_most_four_times() 
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
+async fn a_load_balancer_does_not_overtake_a_briefly_delayed_apiserver() {
+    for (apiserver, winner, took) in [
+        (ConnectsAfter(ms(200)), 1, ms(200)),
+        (DropsPackets, 3, ms(250)),
+        (Refuses, 3, ms(0)),
+    ] {
+        let fixture = Fixture::new(&[(1, apiserver), (2, apiserver), (3, Answers)]);
+        fixture
+            .routing
+            .send_replace(with_load_balancer(3, &[1, 2, 3]));
+        let begun = Instant::now();
+        let (_client, port) = fixture.served_client().await;
+        assert_eq!((port, begun.elapsed()), (winner, took), "{apiserver:?}");
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_load_balancer_that_does_not_answer_dials_is_dialled_once() {
     let fixture = Fixture::new(&[(1, DropsPackets)]);
     fixture.routing.send_replace(with_load_balancer(1, &[1]));
