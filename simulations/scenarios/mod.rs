@@ -36,6 +36,7 @@ const ALL: &[Scenario] = &[
     moves::DRAINED_IS_THE_LAST,
     moves::ROLLING_RESTART,
     moves::FROM_AFAR,
+    moves::OFF_THE_LOAD_BALANCER,
     moves::NO_REASON,
     apiserver::CRASHES,
     startup::CLUSTER_REBOOTS,

@@ -202,6 +202,34 @@ pub(super) const FROM_AFAR: Scenario = Scenario {
     ..Scenario::LONG
 };
 
+pub(super) const OFF_THE_LOAD_BALANCER: Scenario = Scenario {
+    name: "redirect-leaves-the-load-balancer",
+    description: "As `rebalance-from-afar`, but with a redirect instead of `rebalance`. Only the connections on the load \
+                  balancer move.",
+    plan: |setup| {
+        let mut plan = (FROM_AFAR.plan)(setup);
+        "redirect-pods: 10.96.0.1:443".clone_into(&mut plan.cluster.config);
+        plan
+    },
+    expect: |run| {
+        let is_new = |client: &&ClientConn| {
+            client.kind == ClientKind::Lasting && client.opened > run.last_step()
+        };
+        let moved: Vec<_> = run
+            .proxied()
+            .filter(is_new)
+            .map(|client| client.node)
+            .collect();
+        let worker = run.named("worker-1");
+        if moved.len() != run.plan.cluster.lasting
+            || !moved.iter().all(|node| worker.contains(node))
+        {
+            run.fail(format!("connections have moved on the nodes {moved:?}"));
+        }
+    },
+    ..Scenario::LONG
+};
+
 pub(super) const NO_REASON: Scenario = Scenario {
     name: "rebalance-without-a-reason",
     description: "With `rebalance`, an apiserver pauses, an attacker forges reports, and then an apiserver is not ready for minutes. \

@@ -99,6 +99,9 @@ impl Driver {
         if self.config.rebalance {
             self.dispatch(Event::Rebalance(true));
         }
+        if self.config.has_redirect() {
+            self.dispatch(Event::Redirect(true));
+        }
         self.inputs.resolved.mark_unchanged();
         self.configure_endpoints();
         loop {
@@ -161,6 +164,9 @@ impl Driver {
                 }
                 if config.rebalance != self.config.rebalance {
                     self.dispatch(Event::Rebalance(config.rebalance));
+                }
+                if config.has_redirect() != self.config.has_redirect() {
+                    self.dispatch(Event::Redirect(config.has_redirect()));
                 }
                 if config.node != self.config.node {
                     self.dispatch(Event::NodeNamed(config.node.clone()));

@@ -62,6 +62,8 @@ pub enum Event {
     Drained(BTreeSet<NodeId>),
     /// The setting `rebalance`, which is off until this event.
     Rebalance(bool),
+    /// Whether a redirect is configured. None is until this event.
+    Redirect(bool),
     /// What other nodes observe of the health of endpoints. Replaces the previous set.
     FailingElsewhere {
         /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES)

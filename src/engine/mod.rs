@@ -165,6 +165,7 @@ impl Engine {
             Event::NodeRemoved { node } => self.remove_node(node),
             Event::Drained(nodes) => self.moves.drained = nodes,
             Event::Rebalance(is_on) => self.moves.is_rebalancing = is_on,
+            Event::Redirect(is_on) => self.moves.has_redirect = is_on,
             Event::FailingElsewhere { failing } => self.set_failing_elsewhere(failing),
             Event::Priors(priors) => self.set_priors(priors),
             Event::ClusterConnections(connections) => self.cluster_connections = Some(connections),

@@ -79,7 +79,8 @@ pub enum ResetReason {
     TrustWithdrawn,
     /// An administrator has drained the apiserver.
     Drain,
-    /// The setting `rebalance` moves the connection to the best group.
+    /// The connection moves to the best group: because of the setting `rebalance`, or off the load
+    /// balancer on a node with a redirect.
     Rebalance,
 }
 

@@ -28,6 +28,8 @@ pub(crate) struct Moves {
     pub(crate) drained: BTreeSet<NodeId>,
     /// The setting `rebalance`.
     pub(crate) is_rebalancing: bool,
+    /// The operator has chosen to take clients off the load balancer, at the price of one reset.
+    pub(crate) has_redirect: bool,
     group: BestGroup,
     running: BTreeMap<Endpoint, Move>,
 }
@@ -111,7 +113,7 @@ impl Engine {
 
     /// Begins and ends moves, and gives the orders that are due. The routing must be up to date.
     pub(super) fn move_connections(&mut self) {
-        if self.moves.drained.is_empty() && !self.moves.is_rebalancing {
+        if self.moves.drained.is_empty() && !self.moves.is_rebalancing && !self.moves.has_redirect {
             return self.moves.running.clear();
         }
         self.follow_best_group();
@@ -175,7 +177,9 @@ impl Engine {
         let health = |one: &KnownEndpoint| (one.health.state(), one.health.is_readiness_unknown());
         // Connections on an apiserver that is only less healthy work, as far as this node knows.
         let is_comparable = known.is_load_balancer() || health(known) == health(best);
-        if !(self.moves.is_rebalancing && is_stable && is_comparable) {
+        let is_wanted =
+            self.moves.is_rebalancing || self.moves.has_redirect && known.is_load_balancer();
+        if !(is_wanted && is_stable && is_comparable) {
             None
         } else if group.members.contains(&known.endpoint) {
             let is_other = |other: &Endpoint| {

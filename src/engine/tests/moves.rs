@@ -353,6 +353,22 @@ fn connections_leave_the_load_balancer_and_a_far_apiserver() {
 }
 
 #[test]
+fn with_a_redirect_connections_leave_only_the_load_balancer() {
+    for (has_redirect, moved) in [(false, 0), (true, 3)] {
+        let (mut harness, load_balancer) = Harness::with_apiservers(3, 1).with_load_balancer();
+        harness.set_round_trip(apiserver(2), ms(40));
+        harness.handle(Event::Redirect(has_redirect));
+        let mut node = Node::of(harness);
+        for endpoint in [apiserver(1), apiserver(2), load_balancer] {
+            node.connect(endpoint, 3);
+        }
+        node.run_for(secs(600));
+        assert_eq!(node.moved.len(), moved as usize);
+        assert_eq!(node.count(load_balancer), 3 - moved);
+    }
+}
+
+#[test]
 fn a_worse_health_state_a_401_or_a_403_alone_moves_nothing() {
     for code in [401, 403, 429, 500] {
         let mut node = Node::rebalancing(&[10, 10, 10], 1);

@@ -68,7 +68,10 @@ pub(super) fn may_move(
         .changes()
         .take_while(|change| *change <= at)
         .last();
-    let to_rebalance = rebalances(result)
+    let leaves_load_balancer = result.plan.cluster.config.contains("redirect")
+        && (result.history.at(at).servers.get(&upstream.to))
+            .is_some_and(|server| server.backends.is_some());
+    let to_rebalance = (rebalances(result) || leaves_load_balancer)
         && is_patient(client.opened)
         && recently().any(is_healthy)
         && at < last_change.unwrap_or(0).max(client.opened) + SETTLED;
