@@ -36,6 +36,8 @@ use crate::engine::{Beat, NodeId};
 const OBSERVATIONS: &str = "o";
 const INFO: &str = "i";
 const REDIRECT: &str = "r";
+/// Present, and empty, while another machine uses the member's name.
+const NAMESAKE: &str = "n";
 const ITEM: &str = "s";
 /// A member is dead when the time since its last heartbeat is this many times the mean interval.
 /// With one exchange in 256 ms a crash is detected after about 2 s, and with 30% loss a live
@@ -271,6 +273,11 @@ pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String>
             )
         })
         .chain(own)
+        .chain(
+            exchange
+                .has_namesake()
+                .then(|| (NAMESAKE.to_owned(), String::new())),
+        )
         .chain(redirect.map(|state| (REDIRECT.to_owned(), encode(&state.code()))))
         .collect()
 }
@@ -306,6 +313,7 @@ fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published
                 .get(REDIRECT)
                 .and_then(decode)
                 .and_then(Code::from_code),
+            has_namesake: state.get(NAMESAKE).is_some(),
         },
         items: items.collect(),
     })

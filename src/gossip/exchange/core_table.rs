@@ -23,6 +23,8 @@ pub(crate) struct CoreMember {
     pub(crate) observations: Vec<Observation>,
     pub(crate) info: Option<AgentInfo>,
     pub(crate) redirect: Option<RedirectState>,
+    /// The member says that another machine uses its name.
+    pub(crate) has_namesake: bool,
 }
 
 /// Dead members stay as long as they have a record.

@@ -643,6 +643,11 @@ impl Exchange {
         }
     }
 
+    /// Whether another machine uses this node's name.
+    pub(crate) fn has_namesake(&self) -> bool {
+        self.names.conflict().is_some()
+    }
+
     /// Sentences about a name conflict and about this node's removal.
     pub(crate) fn notes(&self) -> impl Iterator<Item = String> + use<> {
         self.name_conflict()

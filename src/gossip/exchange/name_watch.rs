@@ -10,7 +10,7 @@
 //! have signed it before it moved. It only makes its author a *rival*, to which this node sends
 //! Reports. If none is answered, the rival was this node's former self, unless it signs on.
 //!
-//! Any holder of a reader keyring can use any name. So a conflict changes only what this node logs,
+//! Any holder of a reader keyring can use any name. So a conflict changes only what operators see,
 //! unless the answer contains a [`proof`] that its sender holds the full keyring.
 
 use std::net::SocketAddr;

@@ -34,7 +34,7 @@ pub(crate) struct SurveyedNode<'a> {
     pub(crate) observations: &'a [Observation],
     pub(crate) info: Option<&'a AgentInfo>,
     pub(crate) redirect: Option<RedirectState>,
-    /// Another worker reports under the same name.
+    /// Another machine uses the same name. For this node, [`Survey::notes`] says so instead.
     pub(crate) has_namesake: bool,
 }
 
@@ -68,7 +68,7 @@ impl<'a> Survey<'a> {
                 observations: member.map_or(&[], |one| &one.observations),
                 info: member.and_then(|one| one.info.as_ref()),
                 redirect: member.and_then(|one| one.redirect),
-                has_namesake: false,
+                has_namesake: member.is_some_and(|one| one.has_namesake),
             }
         }));
         // A worker that has changed its address has two entries for a while.

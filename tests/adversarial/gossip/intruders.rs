@@ -271,6 +271,16 @@ async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
     env.check_gets_no_client(&forged, worker, secs(5)).await
 }
 
+async fn wait_for_namesakes_in_view(agent: &Agent) -> Result<()> {
+    let admin = agent.admin.to_string();
+    let is_in_view = async || {
+        let printed = run_prismesh(&["status", "--cluster", "--admin", &admin]);
+        printed.is_ok_and(|(all_right, text)| !all_right && text.contains("share the name"))
+    };
+    wait_until("the view of the cluster says so", TIMEOUT, is_in_view).await?;
+    Ok(())
+}
+
 #[tokio::test]
 async fn two_workers_with_one_name_are_reported_and_both_serve() -> Result<()> {
     let cluster = GossipCluster::start().await?;
@@ -294,12 +304,7 @@ async fn two_workers_with_one_name_are_reported_and_both_serve() -> Result<()> {
             .await?;
         agent.check_note("two machines have the name").await?;
     }
-    let admin = cluster.control_plane.admin.to_string();
-    let is_in_view = async || {
-        let printed = run_prismesh(&["status", "--cluster", "--admin", &admin]);
-        printed.is_ok_and(|(all_right, text)| !all_right && text.contains("share the name"))
-    };
-    wait_until("the view of the cluster says so", TIMEOUT, is_in_view).await?;
+    wait_for_namesakes_in_view(&cluster.control_plane).await?;
     let peers = live_peers(&cluster.control_plane).await?;
     let ready = second
         .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
@@ -332,7 +337,10 @@ async fn two_control_planes_with_one_name_are_reported_and_both_used() -> Result
             .wait_for_state(env.endpoint(host), "ready", START_TIMEOUT)
             .await?;
     }
-    cluster.worker.check_all_stayed_ready().await
+    cluster.worker.check_all_stayed_ready().await?;
+    let _third_apiserver = env.start_apiserver(13).await?;
+    let third = control_plane_agent(env, "third", 44, 13).start().await?;
+    wait_for_namesakes_in_view(&third).await
 }
 
 #[tokio::test]
@@ -363,7 +371,10 @@ async fn a_worker_with_a_control_planes_name_does_not_replace_it() -> Result<()>
         live_peers(&cluster.worker).await? == ["first"],
         "the control plane is not known any more"
     );
-    cluster.worker.check_all_stayed_ready().await
+    cluster.worker.check_all_stayed_ready().await?;
+    let _third_apiserver = env.start_apiserver(13).await?;
+    let third = control_plane_agent(env, "third", 44, 13).start().await?;
+    wait_for_namesakes_in_view(&third).await
 }
 
 #[tokio::test]

@@ -197,6 +197,7 @@ impl Agents {
                     observations: me.state.health.observations.clone(),
                     info: None,
                     redirect: None,
+                    has_namesake: false,
                 };
                 let items = catalog.items_to_publish().map(|(.., item)| item.clone());
                 for item in items.collect::<Vec<_>>() {

@@ -87,6 +87,7 @@ fn the_last_contact_is_shown_after_chitchat_has_forgotten_a_node() {
         observations: Vec::new(),
         info: None,
         redirect: None,
+        has_namesake: false,
     };
     let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;
     exchange.set_core(heard, [(node(2), member)].into(), false);

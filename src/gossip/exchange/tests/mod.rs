@@ -244,6 +244,7 @@ impl Net {
                             observations: Vec::new(),
                             info: None,
                             redirect: None,
+                            has_namesake: false,
                         };
                         (node(*other), member)
                     });

@@ -243,6 +243,7 @@ fn a_core_member_that_answers_stays_live_though_others_miss_it() {
                         observations: Vec::new(),
                         info: None,
                         redirect: None,
+                        has_namesake: false,
                     },
                 )
             });
