@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
 use clap::{Args, Subcommand};
+use serde_json::json;
 
 use super::admin::{AgentOptions, NoAgent, runtime};
 use super::enable::{Rotate, check_is_not_synced};
-use super::output::{Failure, Text, print, print_error, printable};
+use super::output::{Failure, Text, print, print_error, print_json, printable};
 use crate::admin::{PeerStatus, Status};
 use crate::config::MAX_FILE_BYTES;
 use crate::gossip::crypto::{EditError, Edited, KeyId, Keyring};
@@ -38,7 +39,13 @@ pub(super) enum Key {
     /// Print the reader keyring, for all nodes that are not core members. It is secret too.
     Reader(KeyringFile),
     /// Print the IDs of the keys in a keyring, the one in use first.
-    List(KeyringFile),
+    List {
+        /// The keyring's file
+        file: PathBuf,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// First step of a rotation by hand: add a new key, which is accepted but not used yet.
     Add(KeyringFile),
     /// Second step: use a key; the others are still accepted.
@@ -81,13 +88,15 @@ impl Key {
             Key::Generate { file: None } => print(&Keyring::generate()),
             Key::Generate { file: Some(file) } => generate(&file),
             Key::Reader(KeyringFile { file }) => print(&read_keyring(&file)?.reader_text()),
-            Key::List(KeyringFile { file }) => {
+            Key::List { file, json } => {
                 let keyring = read_keyring(&file)?;
+                let ids: Vec<_> = keyring.key_ids().iter().map(KeyId::to_string).collect();
+                if json {
+                    return print_json(&json!({"keys": ids, "full_keyring": keyring.is_full()}));
+                }
                 let kind = if keyring.is_full() { "full" } else { "reader" };
                 print(
-                    &keyring
-                        .key_ids()
-                        .iter()
+                    &ids.iter()
                         .map(|id| format!("{id} {kind}\n"))
                         .collect::<String>(),
                 )

@@ -4,7 +4,7 @@
 //! `<3>`. Lines for the journal therefore have that prefix and no time.
 
 use std::fmt::Display;
-use std::io::{self, IsTerminal};
+use std::io;
 
 use anyhow::Context as _;
 use tracing::dispatcher::{self, DefaultGuard};
@@ -13,6 +13,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use super::output::takes_colour;
 use crate::config::{Config, LogFormat, Setting, Sources};
 use crate::log::Log;
 use crate::service;
@@ -54,7 +55,7 @@ fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .log_internal_errors(false)
-        .with_ansi(!is_json && io::stderr().is_terminal())
+        .with_ansi(!is_json && takes_colour(&io::stderr()))
         .with_writer(writer);
     if is_json {
         let lines = lines

@@ -3,7 +3,7 @@
 //! Reports for people are a [`Text`]. Its lines are the same on a terminal and in a pipe, so that a
 //! pasted report looks like the documentation. Programs read `--json`.
 
-use std::io::{self, IsTerminal as _, Write};
+use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::{env, fmt};
 
@@ -96,8 +96,7 @@ impl Text {
     }
 
     pub(super) fn print(&self) -> Result<(), Failure> {
-        let is_wanted = env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        print_raw(&self.render(is_wanted && takes_escapes()))
+        print_raw(&self.render(takes_colour(&io::stdout())))
     }
 
     fn render(&self, has_colour: bool) -> String {
@@ -130,9 +129,14 @@ impl fmt::Display for Text {
     }
 }
 
-/// Whether standard output is a terminal that understands escape sequences.
-pub(super) fn takes_escapes() -> bool {
-    io::stdout().is_terminal() && env::var_os("TERM").is_some_and(|name| name != "dumb")
+/// Whether the stream can show colours, and the user has not declined them with `NO_COLOR`.
+pub(super) fn takes_colour(stream: &impl IsTerminal) -> bool {
+    takes_escapes(stream) && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+}
+
+/// Whether the stream is a terminal that understands escape sequences.
+pub(super) fn takes_escapes(stream: &impl IsTerminal) -> bool {
+    stream.is_terminal() && env::var_os("TERM").is_some_and(|name| name != "dumb")
 }
 
 /// Why a command failed.

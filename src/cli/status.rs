@@ -52,7 +52,11 @@ impl Status {
     /// Continues while the agent does not answer, so that a restart can be watched.
     fn watch(&self) -> Result<(), Failure> {
         const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
-        let separator = if takes_escapes() { CLEAR_SCREEN } else { "\n" };
+        let separator = if takes_escapes(&std::io::stdout()) {
+            CLEAR_SCREEN
+        } else {
+            "\n"
+        };
         loop {
             let answer = self.options.status();
             if !self.options.json && !matches!(answer, Err(Failure::Config(_))) {

@@ -34,7 +34,7 @@ fn a_new_keyring_is_private_and_never_overwrites_a_file() {
 }
 
 #[test]
-fn key_public_prints_the_reader_keyring() {
+fn key_reader_prints_the_reader_keyring() {
     let dir = Directory::new();
     let full = Keyring::parse(&fs::read(dir.path("k")).unwrap()).unwrap();
     let printed = out(&dir.run("key reader k"));
@@ -51,6 +51,12 @@ fn key_public_prints_the_reader_keyring() {
     assert_eq!(
         out(&dir.run("key list reader")),
         ids.replace("full", "reader")
+    );
+    let listed: serde_json::Value =
+        serde_json::from_str(&out(&dir.run("key list --json reader"))).unwrap();
+    assert_eq!(
+        listed,
+        serde_json::json!({"keys": [&ids[..8]], "full_keyring": false})
     );
     assert!(error_line(&dir.run("key reader none"), 1).contains("cannot read none"));
     assert!(
