@@ -114,7 +114,7 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
     };
     let slow_start = known
         .slow_start_began
-        .filter(|began| now.since(*began) < SLOW_START);
+        .filter(|began| now.since(*began) < SLOW_START && health.state() == HealthState::Ready);
     let sentences = [
         Some(health.reason().to_string()),
         known

@@ -227,6 +227,22 @@ fn slow_start_has_deadlines_of_its_own() {
 }
 
 #[test]
+fn only_a_ready_endpoint_is_explained_as_in_slow_start() {
+    let mut harness = Harness::with_apiservers(2, 1);
+    let refuses = || Server::Ends(ProbeOutcome::Refused);
+    for (server, is_starting) in [
+        (refuses(), false),
+        (Server::Status(200), true),
+        (refuses(), false),
+    ] {
+        harness.set_server(apiserver(1), server);
+        harness.run_for(secs(5));
+        let text = format!("{:?}", harness.explain_all());
+        assert_eq!(text.contains("slow start"), is_starting, "{text}");
+    }
+}
+
+#[test]
 fn a_refuted_suspicion_causes_no_slow_start() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.observe(apiserver(1), UpstreamEvent::Refused);
