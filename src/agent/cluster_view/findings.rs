@@ -168,7 +168,7 @@ impl<'a> Findings<'a> {
             }
             Trait::CoreAway => {
                 format!(
-                    "No gossip from {nodes} of the control plane; if deleted, use `prismesh forget`"
+                    "No gossip from {nodes} of the control plane; start the agent, or use `prismesh forget` for a deleted node"
                 )
             }
             Trait::WorkerAway => {

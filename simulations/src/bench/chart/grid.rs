@@ -6,7 +6,7 @@ use crate::sim::results::page::escape;
 /// Sizes in pixels. The width is about that of a README on GitHub.
 const WIDTH: f64 = 880.0;
 const MARGIN: f64 = 14.0;
-const FIRST_COLUMN: f64 = 250.0;
+const FIRST_COLUMN: f64 = 262.0;
 const COLUMN_GAP: f64 = 12.0;
 const BAR_HEIGHT: f64 = 14.0;
 /// Leaves room below a bar for the line of its range.

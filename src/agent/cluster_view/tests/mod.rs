@@ -282,8 +282,7 @@ fn two_workers_with_one_name_are_a_problem() {
 fn a_replaced_control_plane_node_is_a_problem_until_it_is_forgotten() {
     let mut cluster = Cluster::new(3, 0);
     (cluster.nodes[1].away, cluster.nodes[1].endpoints) = (Some(60 * MINUTE), vec![endpoint(2)]);
-    let away =
-        "No gossip from 1 node of the control plane; if deleted, use `prismesh forget` [cp-2]";
+    let away = "No gossip from 1 node of the control plane; start the agent, or use `prismesh forget` for a deleted node [cp-2]";
     cluster.check(false, &[away]);
     let names: Vec<_> = cluster
         .view()
