@@ -27,7 +27,9 @@ on_error() {
     local logs=$here/../../target/cluster/failures/$(date +%F-%H%M%S)
     mkdir -p "$logs"
     echo "All logs of the machines and their pods are in $(realpath "$logs")"
+    find /run/shared -maxdepth 1 -name '*.log' -exec cp {} "$logs" ';'
     for machine in $(ls /run/machines); do
+        on "$machine" 'nft list table ip prismesh || true; conntrack --dump; ss -tnp' >"$logs/$machine-network" 2>&1 || true
         on "$machine" 'journalctl --output short-precise; tail --lines 2000 /var/log/pods/*/*/*.log' >"$logs/$machine" 2>&1 || true
         on "$machine" journalctl --quiet --unit "'prismesh*'" --unit kubelet | grep -Ev 'eviction_manager|cri_stats_provider' | tail -8 | cut -c1-300 || true
     done
@@ -204,7 +206,9 @@ has_renewed_lease() { (($(date +%s -d "$(kubectl -n kube-node-lease get lease "$
 # Prints what prismesh must not change on the nodes in $protected: Kubernetes' files and ConfigMaps, and the processes of the API's clients.
 state_of_kubernetes() {
     for node in $protected; do
-        on "$node" 'find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort; pgrep -x "kubelet|kube-proxy"'
+        on "$node" 'find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort'
+        # A child has the name of its parent until it has started its own program.
+        on "$node" 'pgrep --oldest -x kubelet; pgrep --oldest -x kube-proxy'
     done
     kubectl -n kube-system get configmap kube-proxy kubeadm-config -o 'jsonpath={.items[*].data}'
     kubectl -n kube-public get configmap cluster-info -o 'jsonpath={.data.kubeconfig}'
