@@ -55,6 +55,8 @@ struct BestGroup {
     /// The group in the routing, and since when it is that.
     current: Vec<Endpoint>,
     current_since: Moment,
+    /// When `current` was last empty.
+    filled: Moment,
     members: Vec<Endpoint>,
     changed: Moment,
     /// When the newest member joined.
@@ -172,14 +174,18 @@ impl Engine {
                 .obeys_drain(known)
                 .then_some((ResetReason::Drain, self.now));
         }
+        // Any ready apiserver is better than the load balancer, so the group need not be stable.
+        if known.is_load_balancer() {
+            let is_wanted = self.moves.is_rebalancing || self.moves.has_redirect;
+            return (is_wanted && self.now.since(group.filled) >= REBALANCE_DELAY)
+                .then_some((ResetReason::Rebalance, self.now));
+        }
         let is_stable =
             self.now.since(group.changed) >= REBALANCE_DELAY && group.current == group.members;
         let health = |one: &KnownEndpoint| (one.health.state(), one.health.is_readiness_unknown());
         // Connections on an apiserver that is only less healthy work, as far as this node knows.
-        let is_comparable = known.is_load_balancer() || health(known) == health(best);
-        let is_wanted =
-            self.moves.is_rebalancing || self.moves.has_redirect && known.is_load_balancer();
-        if !(is_wanted && is_stable && is_comparable) {
+        let is_comparable = health(known) == health(best);
+        if !(self.moves.is_rebalancing && is_stable && is_comparable) {
             None
         } else if group.members.contains(&known.endpoint) {
             let is_other = |other: &Endpoint| {
@@ -260,6 +266,9 @@ impl Engine {
                 (health.state(), health.failure_mode()) != (HealthState::Down, FailureMode::Refuses)
             })
         });
+        if group.current.is_empty() {
+            group.filled = now;
+        }
         if best != group.current {
             (group.current, group.current_since) = (best, now);
         }

@@ -369,6 +369,19 @@ fn with_a_redirect_connections_leave_only_the_load_balancer() {
 }
 
 #[test]
+fn a_flapping_apiserver_keeps_no_connection_on_the_load_balancer() {
+    let (mut harness, load_balancer) = Harness::with_apiservers(3, 1).with_load_balancer();
+    harness.handle(Event::Redirect(true));
+    let mut node = Node::of(harness);
+    node.connect(load_balancer, 6);
+    for _ in 0..7 {
+        node.restart(3, secs(12));
+        node.run_for(secs(38));
+    }
+    assert_eq!(node.count(load_balancer), 0);
+}
+
+#[test]
 fn a_worse_health_state_a_401_or_a_403_alone_moves_nothing() {
     for code in [401, 403, 429, 500] {
         let mut node = Node::rebalancing(&[10, 10, 10], 1);
