@@ -51,8 +51,13 @@ pub(super) async fn run(
     results: &mut Results,
 ) -> Result<()> {
     let workers = u8::try_from(2 * balancers.len())?;
+    // The control-plane nodes run a copy. Otherwise they would share the pages of the measured
+    // agent's program, and its proportional set size would have only a quarter of those pages.
+    let directory = tempfile::tempdir_in(lab::kubernetes::target_dir()?)?;
+    let copy = directory.path().join("prismesh");
+    std::fs::copy(&balancers[0].program, &copy)?;
     let mut cluster = Cluster::prepare(ClusterConfig {
-        prismesh: Some(balancers[0].program.clone()),
+        prismesh: Some(copy),
         workers,
         load_balancer: false,
         ..ClusterConfig::default()
