@@ -260,7 +260,9 @@ impl Engine {
     pub(super) fn probe_control_endpoint(&mut self, failing: Endpoint) {
         let answering = self
             .independent_of(&self.endpoints[&failing])
-            .filter(|known| known.health.is_answering());
+            .filter(|known| known.health.is_answering())
+            // Such a probe fails at once and asks for a control endpoint in turn, without end.
+            .filter(|known| known.unreachable_since().is_none());
         let control = answering.max_by_key(|known| known.health.last_answer());
         if let Some(control) = control.filter(|known| known.schedule.is_idle()) {
             let now = self.now;

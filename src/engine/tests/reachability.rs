@@ -127,3 +127,17 @@ fn explain_shows_a_lack_of_local_resources() {
             .any(|reason| reason.contains("EMFILE"))
     );
 }
+
+#[test]
+fn endpoints_without_a_route_do_not_prompt_each_others_probes() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    for n in 1..=3 {
+        harness.set_server(apiserver(n), unreachable());
+    }
+    let since = harness.now;
+    harness.run_for(secs(5));
+    for n in 1..=3 {
+        let probes = harness.probes(apiserver(n), since).len();
+        assert!(probes <= 15, "{probes} probes in 5 s");
+    }
+}
