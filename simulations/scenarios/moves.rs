@@ -211,20 +211,20 @@ pub(super) const OFF_THE_LOAD_BALANCER: Scenario = Scenario {
         "redirect-pods: 10.96.0.1:443".clone_into(&mut plan.cluster.config);
         plan
     },
+    // Invariant 4 forbids all other moves.
     expect: |run| {
-        let is_new = |client: &&ClientConn| {
-            client.kind == ClientKind::Lasting && client.opened > run.last_step()
+        let apiservers = run.history.advertised();
+        let is_indirect = |client: &&ClientConn| {
+            client.kind == ClientKind::Lasting
+                && run
+                    .upstream(client)
+                    .is_some_and(|upstream| !apiservers.contains(&upstream.to))
         };
-        let moved: Vec<_> = run
-            .proxied()
-            .filter(is_new)
-            .map(|client| client.node)
-            .collect();
-        let worker = run.named("worker-1");
-        if moved.len() != run.plan.cluster.lasting
-            || !moved.iter().all(|node| worker.contains(node))
-        {
-            run.fail(format!("connections have moved on the nodes {moved:?}"));
+        let indirect: Vec<_> = run.proxied().filter(is_indirect).collect();
+        let deadline = run.last_step() + 340_000;
+        let stays = |client: &&ClientConn| client.ended.is_none_or(|(at, _)| at > deadline);
+        if indirect.is_empty() || indirect.iter().any(stays) {
+            run.fail("no connection landed on the load balancer, or one stayed there".to_owned());
         }
     },
     ..Scenario::LONG
