@@ -18,8 +18,8 @@ use super::ProxyState;
 use crate::engine::event::UpstreamEvent;
 use crate::engine::{Endpoint, Event};
 
-/// Debounce for the number of waiting clients. The delay is short, because the engine releases
-/// clients only if it knows that some wait.
+/// Debounce for the number of waiting clients. The delay is short, because the engine probes
+/// more often while clients wait.
 const WAITING_DELAY: Duration = Duration::from_millis(1);
 /// Debounce for the numbers of connections. A connection that opens and closes within this time
 /// causes no event.

@@ -30,7 +30,8 @@ impl Engine {
             self.update_routing();
         }
         self.move_connections();
-        if std::mem::take(&mut self.has_new_answer) && self.waiting_clients > 0 {
+        // Also if `waiting_clients` is 0, because the proxy reports that number with a delay.
+        if std::mem::take(&mut self.has_new_answer) {
             self.effects.push(Effect::ReleaseClients);
         }
         self.publish_health();

@@ -174,12 +174,13 @@ fn while_another_endpoint_answers_the_backoff_continues() {
     );
 }
 
+/// The proxy reports the number of waiting clients with a delay.
 #[test]
-fn without_waiting_clients_nothing_is_released() {
+fn an_answer_releases_clients_that_are_not_reported_yet() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
     harness.run_for(secs(10));
-    assert!(releases(&harness, since).is_empty());
+    assert!(!releases(&harness, since).is_empty());
 }
 
 #[test]
