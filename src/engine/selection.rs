@@ -109,6 +109,12 @@ impl Upstream {
         Path::of(&self.sources) == Path::LoadBalancer
     }
 
+    /// How long a pending dial to this upstream keeps load balancers out of the race.
+    pub(crate) fn head_start(&self) -> Option<Duration> {
+        (self.state == HealthState::Ready && !self.is_load_balancer())
+            .then_some(policy::LOAD_BALANCER_ATTEMPT_DELAY)
+    }
+
     /// How often the proxy may redial this upstream for one client after a refusal or a close. An
     /// apiserver would fail again, but a load balancer may choose another apiserver.
     pub(crate) fn max_redials(&self) -> u32 {

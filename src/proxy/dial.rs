@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::engine::event::HealthState;
-use crate::engine::{Endpoint, Upstream, policy};
+use crate::engine::{Endpoint, Upstream};
 use crate::world::{BoxFuture, Net, Stream};
 
 /// An upstream that a race may dial.
@@ -22,6 +22,7 @@ pub(super) struct DialTarget {
     /// The health state at the time when the race ranked the upstreams.
     pub(super) state: HealthState,
     is_load_balancer: bool,
+    head_start: Option<Duration>,
     pub(super) attempt_delay: Duration,
     pub(super) dial_timeout: Duration,
     pub(super) first_byte_timeout: Duration,
@@ -35,6 +36,7 @@ impl From<&Upstream> for DialTarget {
             endpoint: upstream.endpoint,
             state: upstream.state,
             is_load_balancer: upstream.is_load_balancer(),
+            head_start: upstream.head_start(),
             attempt_delay: upstream.attempt_delay,
             dial_timeout: upstream.dial_timeout,
             first_byte_timeout: upstream.first_byte_timeout,
@@ -97,19 +99,15 @@ impl<'n> Dials<'n> {
 
     /// When the dial to `next` may start: after the attempt delay of the newest dial, or at once if
     /// the newest dial has failed or no dial is in flight. A load balancer also waits for the oldest
-    /// dial to a ready apiserver.
+    /// dial that has a [head start](Upstream::head_start).
     pub(super) fn next_start(&self, next: &DialTarget) -> Instant {
         if self.is_empty() {
             return Instant::now();
         }
-        let preferred = self.in_flight.iter().find(|Dial { candidate, .. }| {
-            next.is_load_balancer
-                && !candidate.is_load_balancer
-                && candidate.state == HealthState::Ready
-        });
-        preferred.map_or(self.next_start, |dial| {
-            (dial.started + policy::LOAD_BALANCER_ATTEMPT_DELAY).max(self.next_start)
-        })
+        (self.in_flight.iter())
+            .find_map(|dial| Some(dial.started + dial.candidate.head_start?))
+            .filter(|_| next.is_load_balancer)
+            .map_or(self.next_start, |end| end.max(self.next_start))
     }
 
     /// When the first dial timeout passes.
