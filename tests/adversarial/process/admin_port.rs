@@ -157,6 +157,12 @@ async fn liveness_checks_succeed_while_others_send_requests_without_end() -> Res
         failed.len(),
         failed.first()
     );
+    // The flood has used up the quota of this test's address, so the port resets other requests
+    // until the next interval.
+    let limited = "prismesh_admin_rejections_total{reason=\"limited\"";
+    agent
+        .wait_for_metric(limited, secs(1), |count| count > 0.0)
+        .await?;
     agent.check_no_panic().await
 }
 
