@@ -2,11 +2,13 @@
 //! servers, with equal clients, so the same fault hits them at the same moment. Each fault gets new
 //! balancers and new clients. The servers stay, because their start would take as long as the fault.
 
+use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
+use lab::client::Client;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::kubernetes::{CHANGING_WIDGET, WIDGETS, keep_changing_widget};
@@ -32,9 +34,11 @@ pub(super) const STILL_SILENT: &str = "watches silent at the end";
 
 /// The leaders and the watches of each balancer.
 pub(super) const LEADERS: usize = 3 * LEADERS_PER_APISERVER;
-pub(super) const WATCHES: usize = 5 * WATCHES_PER_NODE;
+pub(super) const WATCHES: usize = 3 * WATCHES_PER_APISERVER;
 const LEADERS_PER_APISERVER: usize = 3;
-const WATCHES_PER_NODE: usize = 3;
+const WATCHES_PER_APISERVER: usize = 5;
+/// Limits the search for watches that reach each apiserver.
+const MAX_WATCH_ATTEMPTS: usize = 400;
 const REQUEST_INTERVAL: Duration = millis(500);
 /// client-go's limit for a TLS handshake. The duration of a fault that ends is added to it.
 const REQUEST_TIMEOUT: Duration = secs(10);
@@ -324,15 +328,7 @@ impl<'b> Group<'b> {
         let name = format!("leaders-{}", balancer.name.to_lowercase().replace(' ', "-"));
         let leaders =
             Leaders::start(cluster, kubernetes, &name, &addrs, LEADERS_PER_APISERVER).await?;
-        let mut watchers = Vec::new();
-        // The watches of a node start one after another, so that "least connections" spreads them.
-        for client in std::iter::repeat_n(&clients, WATCHES_PER_NODE).flatten() {
-            let client = client.with_path(&format!("{WIDGETS}?watch=true"));
-            let watcher = Watcher::start(client.offering_http2());
-            let has_started = async || watcher.current().is_some();
-            wait_until("a watch has started", secs(60), has_started).await?;
-            watchers.push(watcher);
-        }
+        let watchers = spread_watches(&clients).await?;
         let (log, path) = (
             RequestLog::default(),
             format!("{WIDGETS}/{CHANGING_WIDGET}"),
@@ -380,6 +376,34 @@ impl<'b> Group<'b> {
             ),
         ]
     }
+}
+
+/// Starts watches through the clients in turn, until each apiserver has the same number. Otherwise
+/// chance would decide how many watches a fault hits.
+async fn spread_watches(clients: &[&Client]) -> Result<Vec<Watcher>> {
+    let mut by_apiserver = HashMap::<_, usize>::new();
+    // The surplus stays open for now, so that "least connections" chooses another apiserver.
+    let (mut placed, mut surplus) = (Vec::new(), Vec::new());
+    for client in clients.iter().cycle().take(MAX_WATCH_ATTEMPTS) {
+        let client = client.with_path(&format!("{WIDGETS}?watch=true"));
+        let watcher = Watcher::start(client.offering_http2());
+        let has_started = async || watcher.current().is_some();
+        wait_until("a watch has started", secs(60), has_started).await?;
+        let Some(stream) = watcher.current() else {
+            continue;
+        };
+        let count = by_apiserver.entry(stream.certificate).or_default();
+        *count += 1;
+        if *count <= WATCHES_PER_APISERVER {
+            placed.push(watcher);
+        } else {
+            surplus.push(watcher);
+        }
+        if placed.len() == WATCHES {
+            return Ok(placed);
+        }
+    }
+    bail!("the watches are uneven: {:?}", by_apiserver.values())
 }
 
 /// Evaluates the requests that had not ended when the fault began.

@@ -9,6 +9,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::pki_types::CertificateDer;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -43,6 +44,8 @@ pub struct Stream {
     pub lines: u64,
     /// Name of the apiserver that sends.
     pub server: Option<String>,
+    /// The certificate of that apiserver. Real API servers do not send a name.
+    pub certificate: Option<CertificateDer<'static>>,
     /// When and how the stream ended; [`None`] while it lasts.
     pub ended: Option<(Instant, End)>,
 }
@@ -108,6 +111,7 @@ async fn watch(client: Client, recorder: Recorder) {
             last: None,
             lines: 0,
             server: None,
+            certificate: None,
             ended: None,
         };
         recorder.with(|records| records.streams.push(stream));
@@ -159,8 +163,11 @@ impl Recorder {
 
 async fn follow(client: &Client, recorder: &Recorder) -> Result<End> {
     let stream = timeout(CONNECT_TIMEOUT, client.connect()).await??;
+    let (_, tls) = stream.get_ref();
+    let chain = tls.peer_certificates().unwrap_or_default();
+    recorder.with_stream(|stream| stream.certificate = chain.first().cloned());
     let read = |body| read_lines(body, recorder);
-    if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+    if tls.alpn_protocol() != Some(b"h2") {
         return send_request(stream, get_request(&client.path)?, read).await;
     }
     let (mut sender, connection) =
