@@ -96,7 +96,7 @@ impl ProxyStats {
             help,
             u64::from(self.clients_waiting),
         );
-        let help = "Clients that had to wait because no apiserver answered";
+        let help = "How often clients had to wait because no apiserver answered";
         metrics.counter("prismesh_client_waits_total", help, self.client_waits);
         let rejections = RejectReason::ALL.map(|reason| {
             (
