@@ -163,8 +163,8 @@ impl Proxy {
         self.shared.clients.usage()
     }
 
-    /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. To be called when
-    /// an endpoint starts to answer.
+    /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. Called at each
+    /// answer of an endpoint, so it must be cheap while no client waits.
     pub(crate) fn release_clients(&self) {
         self.shared.wait_queue.release();
     }

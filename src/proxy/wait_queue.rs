@@ -5,7 +5,7 @@
 //! arrival, in batches.
 //!
 //! Releases are numbered. If a release happened while a client was still racing, and its race then
-//! fails, the client has not yet tried the endpoint that caused the release. The client therefore
+//! fails, the client may not have tried the endpoint that caused the release. The client therefore
 //! joins the next batch, and does not wait for another release. Other waiting clients stay in the
 //! queue, because they have tried that endpoint.
 

@@ -176,10 +176,13 @@ fn while_another_endpoint_answers_the_backoff_continues() {
 
 /// The proxy reports the number of waiting clients with a delay.
 #[test]
-fn an_answer_releases_clients_that_are_not_reported_yet() {
-    let mut harness = Harness::with_apiservers(3, 1);
+fn the_first_answer_releases_clients_that_are_not_reported_yet() {
+    let mut harness = Harness::worker(1);
     let since = harness.now;
-    harness.run_for(secs(10));
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.record(1, &[apiserver(1)]);
+    harness.run_for(ms(100));
+    assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
     assert!(!releases(&harness, since).is_empty());
 }
 
