@@ -11,14 +11,19 @@ use super::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
 use super::status::state;
 use super::table::{duration, table};
 use crate::admin::Status;
-use crate::admin::cluster::{Apiserver, ClusterView, Nodes};
+use crate::admin::cluster::{Apiserver, ClusterView, Finding, Nodes};
 use crate::engine::event::HealthState;
 
 /// A terminal of 24 lines also has room for the next prompt.
 const MAX_LINES: usize = 23;
-const MAX_APISERVERS: usize = 8;
-/// With a longer name, the table would not fit the width.
-const MAX_NAME: usize = 40;
+/// The verdict, two empty lines, and the line that counts what does not fit.
+const FRAME_LINES: usize = 4;
+/// The table of apiservers may have so many lines, however many findings there are.
+const MIN_TABLE_LINES: usize = 10;
+/// The longest host name of Linux.
+const MAX_NAME: usize = 64;
+/// What is left of a longer name. A row of the table then needs only one line.
+const CUT_NAME: usize = 40;
 /// Of a finding, after its label.
 const INDENT: usize = 9;
 
@@ -98,36 +103,21 @@ fn text(view: &ClusterView) -> Text {
         format!(": {}", view.summary).into(),
     ]);
     text.paragraph("");
+    let findings: Vec<_> = view.findings.iter().map(finding).collect();
+    let other_lines = FRAME_LINES + findings.iter().map(Text::height).sum::<usize>();
+    let room = MAX_LINES.saturating_sub(other_lines).max(MIN_TABLE_LINES);
     let mut apiservers: Vec<_> = view.apiservers.iter().collect();
-    if apiservers.len() > MAX_APISERVERS {
+    while apiserver_table(&apiservers).height() > room {
         apiservers.sort_by_key(|one| one.state == HealthState::Ready);
+        apiservers.truncate(room.min(apiservers.len() - 1));
     }
-    let rows: Vec<_> = apiservers
-        .into_iter()
-        .take(MAX_APISERVERS)
-        .map(row)
-        .collect();
-    text.append(table(
-        ["APISERVER", "STATE", "FOR", "REPORTED SHARE"],
-        &rows,
-    ));
-    let mut left_out = view.apiservers.len() - rows.len();
-    if !view.findings.is_empty() {
+    text.append(apiserver_table(&apiservers));
+    let mut left_out = view.apiservers.len() - apiservers.len();
+    if !findings.is_empty() {
         text.paragraph("");
     }
-    for (place, finding) in view.findings.iter().enumerate() {
-        let label = if finding.problem {
-            Tone::Bad.paint("problem")
-        } else {
-            Tone::Warning.paint("note")
-        };
-        let mut lines = Text::default();
-        let words: Vec<_> = finding.text.split(' ').map(cut).collect();
-        lines.item(label, INDENT, &words.join(" "));
-        if finding.nodes.count > 0 {
-            lines.item("", INDENT, &names(&finding.nodes));
-        }
-        if format!("{text}{lines}").lines().count() >= MAX_LINES {
+    for (place, lines) in findings.into_iter().enumerate() {
+        if text.height() + lines.height() >= MAX_LINES {
             left_out += view.findings.len() - place;
             break;
         }
@@ -141,16 +131,35 @@ fn text(view: &ClusterView) -> Text {
     text
 }
 
-fn row(apiserver: &Apiserver) -> [Span; 4] {
-    [
-        cut(&apiserver.name).into(),
-        state(apiserver.state),
-        duration(apiserver.since_s as f64).into(),
-        format!("{:3}% ({})", apiserver.share, apiserver.connections).into(),
-    ]
+fn apiserver_table(apiservers: &[&Apiserver]) -> Text {
+    let row = |apiserver: &&Apiserver| -> [Span; 4] {
+        [
+            cut(&apiserver.name).into(),
+            state(apiserver.state),
+            duration(apiserver.since_s as f64).into(),
+            format!("{:3}% ({})", apiserver.share, apiserver.connections).into(),
+        ]
+    };
+    let rows: Vec<_> = apiservers.iter().map(row).collect();
+    table(["APISERVER", "STATE", "FOR", "REPORTED SHARE"], &rows)
 }
 
-/// As many names as fit into one line.
+fn finding(finding: &Finding) -> Text {
+    let label = if finding.problem {
+        Tone::Bad.paint("problem")
+    } else {
+        Tone::Warning.paint("note")
+    };
+    let mut text = Text::default();
+    let words: Vec<_> = finding.text.split(' ').map(cut).collect();
+    text.item(label, INDENT, &words.join(" "));
+    if finding.nodes.count > 0 {
+        text.item("", INDENT, &names(&finding.nodes));
+    }
+    text
+}
+
+/// As many names as fit into one line, and at least one name.
 fn names(nodes: &Nodes) -> String {
     let names: Vec<_> = nodes.names.iter().map(|name| cut(name)).collect();
     let prefix = if nodes.reported { "reported by " } else { "" };
@@ -158,21 +167,19 @@ fn names(nodes: &Nodes) -> String {
         (names, 0) => format!("{prefix}{names}"),
         (names, more) => format!("{prefix}{names} and {more} more"),
     };
-    let mut lines = (1..=names.len()).rev().map(line);
-    lines
-        .find(|line| INDENT + line.len() <= WIDTH)
-        .unwrap_or_default()
+    let fits = |shown: &usize| *shown == 1 || INDENT + line(*shown).len() <= WIDTH;
+    (1..=names.len()).rfind(fits).map(line).unwrap_or_default()
 }
 
-/// Leaves out the middle of a long name. Names of nodes differ at their start or at their end.
+/// Leaves out the middle of a name that is longer than any host name.
 fn cut(name: &str) -> String {
     let characters: Vec<char> = name.chars().collect();
     if characters.len() <= MAX_NAME {
         return name.to_owned();
     }
     let (start, end) = (
-        &characters[..MAX_NAME / 2],
-        &characters[characters.len() + 2 - MAX_NAME / 2..],
+        &characters[..CUT_NAME / 2],
+        &characters[characters.len() + 2 - CUT_NAME / 2..],
     );
     start.iter().chain(&['.', '.']).chain(end).collect()
 }
@@ -208,8 +215,24 @@ note     No gossip for over 5 minutes from 1 node, probably deleted
     }
 
     #[test]
+    fn long_host_names_stay_whole_because_they_may_differ_anywhere() {
+        let long =
+            |name: &str| format!("kubernetes-production-main-{name}.eu-central-1.example.com");
+        let mut cluster = Cluster::new(5, 3);
+        for node in &mut cluster.nodes {
+            node.info.name = long(&node.info.name);
+        }
+        cluster.set_state(1, HealthState::Down);
+        cluster.nodes[6].observations[1].state = HealthState::Ready;
+        let text = text(&cluster.view()).to_string();
+        for (name, times) in [("cp-1", 1), ("cp-2", 3), ("cp-5", 1), ("worker-2", 1)] {
+            assert_eq!(text.matches(&long(name)).count(), times, "{name}: {text}");
+        }
+    }
+
+    #[test]
     fn five_thousand_nodes_with_all_problems_fit_one_screen() {
-        for (apiservers, suffix) in [(3, 0), (5, 30), (16, 240)] {
+        for (apiservers, suffix) in [(3, 0), (5, 30), (5, 48), (16, 0), (16, 240)] {
             let mut cluster = troubled(apiservers, 5_000);
             for node in &mut cluster.nodes {
                 node.info.name += &"x".repeat(suffix);

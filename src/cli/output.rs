@@ -95,6 +95,11 @@ impl Text {
         self.0.extend(other.0);
     }
 
+    /// The number of lines.
+    pub(super) fn height(&self) -> usize {
+        self.0.len()
+    }
+
     pub(super) fn print(&self) -> Result<(), Failure> {
         print_raw(&self.render(takes_colour(&io::stdout())))
     }
