@@ -14,7 +14,7 @@ const INDENT: usize = 4;
 ///
 /// No cell is cut. While the table is too wide, its widest column is folded. The cells of the first
 /// column name their rows, and get a line above the row. Those of other columns get a labelled line
-/// below the row.
+/// below the row. The column STATE is folded last, because readers scan it.
 pub(super) fn table<const COLUMNS: usize>(
     heading: [&str; COLUMNS],
     rows: &[[impl Into<Span> + Clone; COLUMNS]],
@@ -30,8 +30,9 @@ pub(super) fn table<const COLUMNS: usize>(
         .filter(|column| lines[1..].iter().any(|row| has_value(&row[*column])))
         .collect();
     let (mut indent, mut below) = (0, Vec::new());
+    let fold_order = |at: &usize| (heading[*at] != "STATE", widths[*at]);
     while indent + columns.iter().map(|at| widths[*at] + GAP).sum::<usize>() > WIDTH + GAP
-        && let Some(widest) = columns.iter().copied().max_by_key(|at| widths[*at])
+        && let Some(widest) = columns.iter().copied().max_by_key(fold_order)
     {
         columns.retain(|column| *column != widest);
         match widest {
@@ -110,6 +111,15 @@ mod tests {
                 "NODE\n    {:42}  STATE\n{name}\n    {address}  down\n    reason: {reason}\nb\n    {:42}  ready\n",
                 "ENDPOINT", "c"
             )
+        );
+    }
+
+    #[test]
+    fn the_state_stays_in_the_table_although_it_is_the_widest_column() {
+        let (state, keys) = ("s".repeat(40), "k".repeat(38));
+        assert_eq!(
+            table(["NODE", "STATE", "KEYS"], &[["a", &state, &keys]]).to_string(),
+            format!("NODE  STATE\na     {state}\n    keys: {keys}\n")
         );
     }
 
