@@ -208,10 +208,7 @@ impl Display for HealthReason {
             Probe(ProbeOutcome::NotTls) => "it does not speak TLS",
             Probe(ProbeOutcome::Stale) => "closed the connection before its answer",
             Probe(ProbeOutcome::Untrusted(error)) => {
-                return write!(
-                    f,
-                    "its certificate is not signed by the cluster's CA: {error}"
-                );
+                return write!(f, "its certificate is rejected: {error}");
             }
             Probe(ProbeOutcome::WrongName(error)) => {
                 return write!(
@@ -249,7 +246,7 @@ impl Display for HealthReason {
             }
             Self::FailingElsewhere => "other nodes report that it fails",
             Self::ClaimedDown => "its own node reports that it is down",
-            Self::ClaimedDraining => "its own node reports that it is draining",
+            Self::ClaimedDraining => "its own node reports that it is not ready",
             Self::RejectedByNewCa(error) => {
                 return write!(f, "the new CA rejects its certificate: {error}");
             }
