@@ -3,17 +3,30 @@
 
 use std::sync::Arc;
 
+use clap::Args;
+use serde_json::{Value, json};
+
 use super::admin::runtime;
-use super::output::{Failure, print, print_error};
+use super::output::{Failure, print, print_error, print_json};
 use super::settings::Settings;
 use super::user::{AssumedUser, service_user};
 use crate::agent::process::StartError;
 use crate::agent::secrets::Secrets;
-use crate::config::Config;
+use crate::config::{Config, Layer, Setting};
 use crate::probe::PreviousCa;
 use crate::world::real;
 
-pub(super) fn check(settings: Settings) -> Result<(), Failure> {
+#[derive(Debug, Args)]
+pub(super) struct Check {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    settings: Settings,
+}
+
+pub(super) fn check(Check { json, settings }: Check) -> Result<(), Failure> {
     let sources = settings.sources();
     let runtime = runtime()?;
     let user = AssumedUser::assume(runtime.block_on(service_user(&sources)).unwrap_or(0))?;
@@ -47,5 +60,22 @@ pub(super) fn check(settings: Settings) -> Result<(), Failure> {
             "warning: {problem}; no certificate would be verified"
         ));
     }
+    if json {
+        return print_json(&settings_as_json(&loaded.effective));
+    }
     print(&loaded.effective.to_yaml())
+}
+
+fn settings_as_json(layer: &Layer) -> Value {
+    let describe = |setting: Setting| {
+        let entry = layer.get(setting)?;
+        let texts: Vec<_> = entry.values.iter().map(|value| &value.text).collect();
+        let value = if setting.about().is_list {
+            json!(texts)
+        } else {
+            json!(texts.first())
+        };
+        Some(json!({"value": value, "origin": entry.origin.to_string()}))
+    };
+    Value::from_iter(Setting::ALL.map(|setting| (setting.key(), describe(setting))))
 }

@@ -130,7 +130,7 @@ enum CliCommand {
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
     /// Validate the configuration as `run` does, and print each value with its origin.
-    Check(Box<settings::Settings>),
+    Check(Box<config_check::Check>),
 }
 
 /// Runs the command line `args`, which starts with the program's name, and returns the exit code.
@@ -171,7 +171,7 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Undrain(target) => target.undrain(),
         CliCommand::Forget(forget) => forget.execute(),
         CliCommand::Key(key) => key.execute(),
-        CliCommand::Config(ConfigCommand::Check(settings)) => config_check::check(*settings),
+        CliCommand::Config(ConfigCommand::Check(check)) => config_check::check(*check),
         CliCommand::Completions(completions) => completions.execute(),
     }
 }

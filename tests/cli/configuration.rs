@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Output;
 
 use prismesh::internal::config::Setting;
+use serde_json::{Value, json};
 
 use super::{Directory, out};
 
@@ -246,6 +247,25 @@ fn config_check_prints_a_configuration_file_with_origins() {
             .collect::<Vec<_>>()
     };
     assert_eq!(values(&check("again.yaml")), values(&first));
+}
+
+#[test]
+fn config_check_prints_values_and_origins_as_json() {
+    let dir = Directory::new();
+    dir.write("c.yaml", "cluster: prod\nkeyring: r\nload-balancers: []\n");
+    let output = dir.run("config check --json --config c.yaml --seed cp1:7447");
+    let all: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for (setting, expected) in [
+        ("cluster", json!({"value": "prod", "origin": "c.yaml:1"})),
+        ("load-balancers", json!({"value": [], "origin": "c.yaml:3"})),
+        (
+            "seeds",
+            json!({"value": ["cp1:7447"], "origin": "flag --seed"}),
+        ),
+        ("max-connections", Value::Null),
+    ] {
+        assert_eq!(all.get(setting), Some(&expected));
+    }
 }
 
 #[test]
