@@ -179,7 +179,8 @@ fn failover(results: &Results) -> Grid {
                 let spread = figure.spread(name)?;
                 let stays_dead = find(fault, STILL_SILENT)?.spread(name)?.p50 > 0.0;
                 let label = if harm == Harm::DeadWatch && stays_dead {
-                    "watch stays dead".to_owned()
+                    // The observation has ended first, so the time is only a lower bound.
+                    format!("watch dead > {} s", spread.p50.floor())
                 } else {
                     harm.label(spread.p50)
                 };
