@@ -141,18 +141,21 @@ async fn a_million_junk_datagrams_are_counted_and_cost_little_memory() -> Result
             .map_err(|_| anyhow::anyhow!("a sender panicked"))??;
     }
     let duration = begin.elapsed();
-    // The agent learns with the next datagram that arrives how many the kernel has dropped because
-    // the socket's buffer was full.
     let dropped = async || {
         worker
             .metric("prismesh_gossip_dropped_total")
             .await
             .map(|dropped| dropped - dropped_before)
     };
+    // The kernel reports its drops with the next datagram on the same socket. The control plane has
+    // a socket of its own, so the test sends that datagram, which must be counted too.
+    let (socket, mut sent) = (UdpSocket::bind(from)?, JUNK_DATAGRAMS);
     let are_counted = async || {
-        dropped()
-            .await
-            .is_ok_and(|dropped| dropped >= JUNK_DATAGRAMS as f64)
+        let is_complete = dropped().await.is_ok_and(|dropped| dropped >= sent as f64);
+        if !is_complete && socket.send_to(&junk(0), to).is_ok() {
+            sent += 1;
+        }
+        is_complete
     };
     let counted = wait_until("each datagram is counted", TIMEOUT, are_counted).await;
     let metrics = admin_page(worker.admin, "/metrics").await?;
@@ -162,7 +165,7 @@ async fn a_million_junk_datagrams_are_counted_and_cost_little_memory() -> Result
         .collect();
     let (dropped, growth) = (dropped().await?, peak - before);
     print_measurement(&format!(
-        "{JUNK_DATAGRAMS} junk datagrams in {duration:?}: {dropped} counted, {growth:.0} KiB more; {by_reason:#?}"
+        "{sent} junk datagrams in {duration:?}: {dropped} counted, {growth:.0} KiB more; {by_reason:#?}"
     ));
     counted?;
     ensure!(
