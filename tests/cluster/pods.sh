@@ -75,7 +75,7 @@ control_plane_fault() {
     each "$workers" covers_all_pods
 }
 
-covers_all_pods() { fails prints elements on "$1" nft list set ip prismesh bypass; }
+covers_all_pods() { fails prints elements on "$1" nft list set ip prismesh bypassing; }
 
 power-loss() { control_plane_fault "A control-plane machine is gone for 20 s" 'links $victim all down' 'links $victim all'; }
 

@@ -87,7 +87,7 @@ fn host_port(text: &str) -> Result<HostPort, &'static str> {
 #[derive(Debug, Args)]
 struct RedirectOptions {
     /// Also redirect the connections of pods. Apiservers then see the node's address instead of the
-    /// pod's
+    /// pod's. Bypasses network policies under Calico, and covers no pod under Cilium
     #[arg(long)]
     pods: bool,
     /// Do not redirect the load balancer's address

@@ -3,6 +3,9 @@
 //!
 //! No rule affects a client unless its destination is in the set [`ACTIVE`], which only the agent's
 //! heartbeats fill.
+//!
+//! `nft` must be able to parse what it prints of these rules. Operators save their firewall with
+//! `nft list ruleset`, and one line that does not parse makes the whole file fail at the next boot.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,8 +17,9 @@ use crate::world::real::netlink::octets;
 
 /// The redirected addresses with a recent heartbeat.
 pub(super) const ACTIVE: &str = "active";
-/// The pods that use kube-proxy's path although the redirect is active.
-pub(super) const BYPASS: &str = "bypass";
+/// The pods that use kube-proxy's path although the redirect is active. `bypass` is a keyword in
+/// nft 0.9.8.
+pub(super) const BYPASS: &str = "bypassing";
 /// The pods with a translated SYN that has not passed the filters yet.
 const PENDING: &str = "pending";
 /// The pods that have entered [`PENDING`] within the last [`FILTER_TIME`].
@@ -27,6 +31,8 @@ const BYPASS_TIMEOUT: Duration = Duration::from_mins(5);
 /// A SYN that is pending for longer was dropped. Less than the 1 s after which a SYN is retransmitted.
 const FILTER_TIME: Duration = Duration::from_millis(500);
 
+/// After conntrack, which has -200, and before all translations.
+const AFTER_CONNTRACK: i32 = -150;
 /// Before kube-proxy's translations, which have -100.
 const BEFORE_NAT: i32 = -110;
 /// After all translations, and before firewalls, which usually have 0 to 10.
@@ -54,33 +60,37 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32, pod_limit
         let Some(listener) = redirect.listener.filter(is_of_family) else {
             continue;
         };
-        let heartbeat = to(&table, redirect.heartbeat_address()).is(Field::User, &user);
-        let rule = heartbeat.clone().translate(listener);
+        let heartbeat = redirect.heartbeat_address();
+        let rule = to(tcp(&table), heartbeat)
+            .is(Field::User, &user)
+            .translate(listener);
         table.add("nat-output", "a heartbeat returns to the agent", &rule);
-        let rule = heartbeat
+        let rule = to(tcp(&table).has_bit(Field::TcpFlags, &PUSH, true), heartbeat)
+            .is(Field::User, &user)
             .is(Field::Server, &octets(listener.ip()))
-            .has_bit(Field::TcpFlags, &PUSH, true)
             .change(ACTIVE, SetOperation::Update, Field::Destination);
         table.add("output", "its data activates the redirect", &rule);
 
         match redirect.clients {
             Clients::Host => add_host_rules(&mut table, redirect.address, listener, &user),
             Clients::Pods => {
-                let client = to(&table, redirect.address).found_in(Field::Destination, ACTIVE);
-                let local_client = client.clone().differs(Field::User, &user);
-                add_pod_rules(&mut table, &client, &local_client, listener, pod_limit);
+                add_pod_rules(&mut table, redirect.address, listener, &user, pod_limit)
             }
         }
     }
     table
 }
 
-/// Matches the packets that a client sends on a TCP connection to this address.
-fn to(table: &Table, address: SocketAddr) -> Rule {
-    table
-        .any_packet()
-        .is(Field::Destination, &octets(address.ip()))
-        .is(Field::Protocol, &TCP)
+fn tcp(table: &Table) -> Rule {
+    table.any_packet().is(Field::Protocol, &TCP)
+}
+
+/// Narrows a rule for TCP to the packets that a client sends on a connection to this address.
+///
+/// A test of the TCP flags must come before this one. `nft` omits the protocol from a rule that tests
+/// the flags, and cannot parse a port before it knows the protocol.
+fn to(tcp: Rule, address: SocketAddr) -> Rule {
+    tcp.is(Field::Destination, &octets(address.ip()))
         .is(Field::DestinationPort, &address.port().to_be_bytes())
         .is(Field::Direction, &[Direction::Original as u8])
 }
@@ -112,9 +122,9 @@ fn add_host_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, 
 /// core, from counting as dropped: a controller opens many connections at the same moment.
 fn add_pod_rules(
     table: &mut Table,
-    client: &Rule,
-    local_client: &Rule,
-    to: SocketAddr,
+    address: SocketAddr,
+    listener: SocketAddr,
+    user: &[u8],
     limit: u32,
 ) {
     table.set(BYPASS, Some(BYPASS_TIMEOUT));
@@ -122,6 +132,7 @@ fn add_pod_rules(
     table.set(RECENT, Some(FILTER_TIME));
     table.set(CONNECTIONS, None);
     for (name, base) in [
+        ("prerouting", ("filter", Hook::Prerouting, AFTER_CONNTRACK)),
         ("nat-prerouting", ("nat", Hook::Prerouting, BEFORE_NAT)),
         ("input", ("filter", Hook::Input, BEFORE_FIREWALL)),
         ("forward", ("filter", Hook::Forward, BEFORE_FIREWALL)),
@@ -132,7 +143,16 @@ fn add_pod_rules(
     table.chain("new", None);
     table.chain("direct", None);
 
-    let (any, agent) = (table.any_packet(), &octets(to.ip()));
+    let client = &to(tcp(table), address).found_in(Field::Destination, ACTIVE);
+    let local_client = &client.clone().differs(Field::User, user);
+    // For a bridged packet the kernel sends the reset straight to the bridge's port, without NAT. After
+    // kube-proxy's translation, the reset would come from an address that the pod does not know.
+    let untranslated_client = tcp(table)
+        .is(Field::PacketDestination, &octets(address.ip()))
+        .is(Field::PacketPort, &address.port().to_be_bytes())
+        .found_in(Field::PacketDestination, ACTIVE)
+        .has_bit(Field::Status, &CONFIRMED, true);
+    let (any, agent) = (table.any_packet(), &octets(listener.ip()));
     let any = || any.clone();
     let enter = |set, rule: Rule| rule.change(set, SetOperation::Update, Field::Client);
     let bypass = |rule| enter(BYPASS, rule);
@@ -140,14 +160,16 @@ fn add_pod_rules(
     // Only a SYN is retransmitted on the other path. Other packets come here if conntrack does not
     // know their connection.
     let is_syn = |rule: Rule| rule.has_bit(Field::TcpFlags, &SYN, true);
-    let is_first_syn = is_syn(any()).missing_from(Field::Client, PENDING);
+    let is_first_syn = is_syn(tcp(table)).missing_from(Field::Client, PENDING);
     // In this order, so that no other core finds the pod only in `PENDING`.
     let pending = enter(PENDING, enter(RECENT, is_first_syn));
     let is_bypassing = any().found_in(Field::Client, BYPASS);
     let is_unconfirmed = any().has_bit(Field::Status, &CONFIRMED, false);
     let is_over_limit = any().has_more_connections(Field::Client, CONNECTIONS, limit);
     let direct = |client: &Rule| client.clone().differs(Field::Server, agent).jump("direct");
-    let is_redirected_syn = is_syn(client.clone()).is(Field::Server, agent);
+    let is_redirected_syn = to(is_syn(tcp(table)), address)
+        .found_in(Field::Destination, ACTIVE)
+        .is(Field::Server, agent);
     let passed = is_redirected_syn.change(PENDING, SetOperation::Delete, Field::Client);
     // The pod would give up at the error, instead of retransmitting.
     let rejection = (is_unconfirmed.clone().is(Field::Server, agent))
@@ -163,16 +185,17 @@ fn add_pod_rules(
         ("new", "a filter has stopped an earlier SYN", is_filtered.leave()),
         ("new", "one pod cannot use up the agent", is_over_limit.leave()),
         ("new", "the SYN has yet to pass the filters", pending),
-        ("new", "other connections go to the agent", any().translate(to)),
+        ("new", "other connections go to the agent", tcp(table).translate(listener)),
         ("late-input", "no filter has stopped the SYN", passed),
         ("output", "a filter's rejection of the SYN becomes a loss", rejection),
         ("input", "the agent's address is only for redirected connections", untranslated),
+        ("prerouting", "an established connection of a pod", direct(&untranslated_client)),
         ("forward", "a connection to another node's apiserver", direct(client)),
         ("input", "a connection to this node's apiserver", direct(client)),
         ("output", "a connection of the host network", direct(local_client)),
         ("direct", "a new connection bypasses the agent on purpose", bypass(is_unconfirmed).leave()),
         ("direct", "its packets keep its pod in the set", bypass(is_bypassing).leave()),
-        ("direct", "an older connection is reset", any().is(Field::Protocol, &TCP).reset()),
+        ("direct", "an older connection is reset", tcp(table).reset()),
     ];
     for (chain, comment, rule) in rules {
         table.add(chain, comment, &rule);

@@ -311,7 +311,7 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
         "ip"
     };
     let forget_pod = format!(
-        "for set in bypass pending connections; do nft flush set {family} prismesh $set; done"
+        "for set in bypassing pending connections; do nft flush set {family} prismesh $set; done"
     );
     let mut redirected = Vec::new();
     eventually(async || {
@@ -386,7 +386,7 @@ fn simultaneous_connections_of_a_pod_all_go_to_the_agent() -> Result<()> {
             });
             // The flush keeps the pod below its limit of connections.
             let set =
-                shell("nft flush set ip prismesh connections; nft list set ip prismesh bypass")?;
+                shell("nft flush set ip prismesh connections; nft list set ip prismesh bypassing")?;
             ensure!(!set.contains("elements"), "{set}");
         }
         Ok(())
@@ -614,5 +614,78 @@ fn a_reload_can_turn_the_redirect_on() -> Result<()> {
         agent.reload("configuration reloaded").await?;
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
         agent.check_no_panic().await
+    })
+}
+
+async fn check_saved_ruleset(load_balancer: &str, cluster_ip: &str) -> Result<()> {
+    let mut node = Node::new("--redirect", load_balancer).await?;
+    node.agent = node
+        .agent
+        .flag("--redirect-pods", cluster_ip)
+        .flag("--listen", "127.0.0.1:7445")
+        .flag("--listen", "[::1]:7445");
+    node.load(&[])?;
+    let mut agent = node.agent.start_ready(&[11]).await?;
+    wait_for_path(false, load_balancer, Path::Agent).await?;
+    wait_for_path(true, cluster_ip, Path::Agent).await?;
+    let saved = node.env.path("ruleset");
+    let saved = saved.display();
+    shell(&format!(
+        "nft add table inet firewall; nft list ruleset >{saved}"
+    ))?;
+    agent.stop().await?;
+
+    shell(&format!(
+        "nft flush ruleset; nft -f {saved}; nft list table inet firewall"
+    ))?;
+    wait_for_path(false, load_balancer, Path::Direct).await?;
+
+    // The restored rules mean the same as the loaded rules.
+    let _agent = node.agent.name("second").start_ready(&[11]).await?;
+    wait_for_path(false, load_balancer, Path::Agent).await?;
+    wait_for_path(true, cluster_ip, Path::Agent).await.map(drop)
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn a_saved_ruleset_loads_and_redirects_only_to_a_working_agent() -> Result<()> {
+    in_namespace_as_root(check_saved_ruleset(LOAD_BALANCER, CLUSTER_IP))
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn a_saved_ruleset_loads_with_ipv6_too() -> Result<()> {
+    in_namespace_as_root(check_saved_ruleset("[fd00:96::1]:6443", "[fd00:96::2]:443"))
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn the_older_connection_of_a_pod_behind_a_bridge_is_reset() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect-pods", LOAD_BALANCER).await?;
+        node.agent = node.agent.set_flag("--redirect-pods", CLUSTER_IP);
+        // Flannel's bridge, and kube-proxy's translation.
+        shell(&format!(
+            "ip link add cni0 up type bridge
+            ip address flush dev pod
+            ip link set pod master cni0
+            ip address add 198.51.2.1/24 dev cni0
+            echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
+            nft 'table ip kube-proxy {{ chain services {{
+                type nat hook prerouting priority -100; tcp dport 443 dnat to {LOAD_BALANCER}; }}; }}'"
+        ))?;
+        node.load(&[])?;
+        let (path, older) = connect(true, CLUSTER_IP).await?;
+        ensure!(path == Path::Direct);
+        shell(
+            "ip netns exec pod nft 'table ip count { chain input {
+                type filter hook input priority 0; tcp sport 6443 counter; }; }'",
+        )?;
+        let _agent = node.agent.start_ready(&[11]).await?;
+        check_is_reset(older).await?;
+        // The pod would ignore a reset from the apiserver's address, and hang until conntrack forgets.
+        let ignored = shell("ip netns exec pod nft list ruleset")?;
+        ensure!(ignored.contains("packets 0"), "{ignored}");
+        wait_for_path(true, CLUSTER_IP, Path::Agent).await.map(drop)
     })
 }

@@ -106,7 +106,7 @@ agent-fails() {
     fails on worker-2 pgrep -x prismesh
     on worker-1 "rm $drop_in; systemctl daemon-reload; systemctl reset-failed; systemctl restart prismesh"
     install_package worker-2
-    follow worker-2 install#enable-prismesh
+    quietly on worker-2 prismesh enable --pods
     recover
 }
 

@@ -25,7 +25,10 @@ ends_with() {
 # refuses MACHINE PATTERN: `enable` fails with this reason, and leaves the machine as it was.
 refuses() { changes_nothing "$1" prints "$2" on "$1" 'output=$(prismesh enable --pods 2>&1) || echo "$output"'; }
 
-enable_node() { ends_with changed: output_of "$1" install#enable-prismesh; }
+# The guides leave this flag out.
+with_pods() { sed 's/prismesh enable/& --pods/'; }
+
+enable_node() { ends_with changed: on "$1" prismesh enable --pods; }
 
 enable_everywhere() {
     local before
@@ -46,7 +49,7 @@ enable_everywhere() {
     step "A second enable changes nothing"
     has_seeds cp-1 12 13
     has_seeds worker-1 11 12 13
-    for node in cp-1 worker-1; do changes_nothing $node ends_with unchanged: output_of $node install#enable-prismesh; done
+    for node in cp-1 worker-1; do changes_nothing $node ends_with unchanged: on $node prismesh enable --pods; done
 }
 
 # has_seeds MACHINE NUMBER...: the seeds are exactly the machines with these last numbers in their addresses.
@@ -209,7 +212,7 @@ disable() {
 # After `disable`, this part begins with a cluster that has nothing of prismesh.
 ansible() {
     step "The playbook enables prismesh on all nodes, and a second run changes nothing"
-    block automation#ansible yaml >packages/playbook.yaml
+    block automation#ansible yaml | with_pods >packages/playbook.yaml
     printf '%s\n' '[control_plane]' $control_planes '[workers]' $workers >inventory
     # The last two arguments of ssh are the machine and the command.
     printf '#!/bin/bash\nexec on "${@: -2}"\n' | install /dev/stdin ssh

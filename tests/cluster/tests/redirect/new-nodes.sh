@@ -17,13 +17,13 @@ late-join() {
     each "worker-4 worker-5" start_new_node
 
     step "cloud-init joins a worker, and enables prismesh"
-    block automation#cloud-init yaml | sed "s|https://packages.example.com|file:///shared/packages|; s|kubeadm join .*|$join|" >user-data
+    block automation#cloud-init yaml | with_pods | sed "s|https://packages.example.com|file:///shared/packages|; s|kubeadm join .*|$join|" >user-data
     run_cloud_init worker-4
     is_protected worker-4
 
     step "A worker enables prismesh with a bootstrap token, and joins while the load balancer is dead"
     install_package worker-5
-    ends_with changed: output_of worker-5 automation#enable-a-node-before-it-joins "JOIN='${join#kubeadm join }'"
+    ends_with changed: output_of worker-5 automation#enable-a-node-before-it-joins "JOIN='--pods ${join#kubeadm join }'"
     kill_load_balancer
     quietly on worker-5 "$join"
     is_protected worker-5
