@@ -2,7 +2,7 @@
 //!
 //! The store gets a single descriptor, the *carrier*: one end of a datagram socket pair. The sockets
 //! of all connections wait in the carrier's receive queue.
-//! docs/decisions/0014-handover.md has the reasons.
+//! docs/design/decisions/0014-handover.md has the reasons.
 //!
 //! | datagram | bytes | descriptors |
 //! |---|---|---|

@@ -2,7 +2,7 @@
 //! metrics of the agent, and the metrics of endpoints, whose labels only the engine knows.
 //!
 //! Nothing on the data path waits for a scrape, and the series of an endpoint end when the engine
-//! no longer knows the endpoint. `docs/METRICS.md` lists the metrics; a test compares the page with
+//! no longer knows the endpoint. `docs/reference/METRICS.md` lists the metrics; a test compares the page with
 //! a scrape.
 
 use std::collections::BTreeMap;
@@ -476,7 +476,7 @@ pub(super) mod tests {
     use crate::world::testing::Unused;
     use crate::world::{BoxFuture, Clock, DatagramSocket, Listener, Received, Stream, World};
 
-    const PAGE: &str = include_str!("../../docs/METRICS.md");
+    const PAGE: &str = include_str!("../../docs/reference/METRICS.md");
 
     /// A socket on which nothing arrives.
     struct IdleSocket;
@@ -587,7 +587,7 @@ pub(super) mod tests {
         let listed: Vec<&str> = PAGE.lines().filter(is_metric).collect();
         assert_eq!(
             exported, listed,
-            "left: the rows that docs/METRICS.md should have; right: those that it has"
+            "left: the rows that docs/reference/METRICS.md should have; right: those that it has"
         );
     }
 
@@ -612,7 +612,7 @@ pub(super) mod tests {
                     .map(|(values, _)| values[place].as_str())
                     .collect();
                 let (_, section) = PAGE.split_once(&format!("\n### `{label}` of `{name}`\n")).unwrap_or_else(|| {
-                    panic!("docs/METRICS.md has no section \"`{label}` of `{name}`\", with {exported:?}");
+                    panic!("docs/reference/METRICS.md has no section \"`{label}` of `{name}`\", with {exported:?}");
                 });
                 let section = section.split("\n#").next().unwrap_or_default();
                 let explained = section
@@ -621,7 +621,7 @@ pub(super) mod tests {
                     .collect();
                 assert_eq!(
                     exported, explained,
-                    "{name}: left: the values of {label}; right: those in docs/METRICS.md"
+                    "{name}: left: the values of {label}; right: those in docs/reference/METRICS.md"
                 );
             }
         }

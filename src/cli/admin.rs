@@ -275,7 +275,7 @@ async fn owner_of_peer(stream: &TcpStream) -> anyhow::Result<u32> {
 }
 
 /// A runtime with one thread, also for the agent: one thread forwards more than a node needs, and
-/// waking a second thread costs CPU (docs/decisions/0010-data-path.md).
+/// waking a second thread costs CPU (docs/design/decisions/0010-data-path.md).
 pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let build = || {
         tokio::runtime::Builder::new_current_thread()

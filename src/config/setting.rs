@@ -1,7 +1,7 @@
 //! The table of all settings.
 //!
 //! Flags, environment variables, keys of the configuration file, `config check` and the test that
-//! keeps `docs/CONFIGURATION.md` complete are all derived from this table. A new setting needs an
+//! keeps `docs/reference/CONFIGURATION.md` complete are all derived from this table. A new setting needs an
 //! entry here and a field in [`Config`](super::Config).
 
 use std::fmt;

@@ -1,6 +1,6 @@
 //! All numbers of the policy: unit, what each number bounds, and why it has this value.
 //!
-//! `docs/ARCHITECTURE.md` explains the rules that use them. No other file repeats a value. "Round
+//! `docs/design/ARCHITECTURE.md` explains the rules that use them. No other file repeats a value. "Round
 //! trip" is the estimated network round trip to the endpoint concerned.
 
 use std::time::Duration;

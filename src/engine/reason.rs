@@ -33,7 +33,7 @@ pub enum HealthReason {
     UnverifiedByNewCa,
 }
 
-/// Why an endpoint is removed. `docs/ARCHITECTURE.md` has the rules, under "Known endpoints".
+/// Why an endpoint is removed. `docs/design/ARCHITECTURE.md` has the rules, under "Known endpoints".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemovalReason {
     /// The configuration no longer names the endpoint.

@@ -100,7 +100,7 @@ const RESERVED: [Reserved; 7] = [
 
 #[test]
 fn modules_import_only_what_the_architecture_page_allows() {
-    let page = fs::read_to_string("docs/ARCHITECTURE.md").unwrap();
+    let page = fs::read_to_string("docs/design/ARCHITECTURE.md").unwrap();
     let mut table: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for row in page.lines().filter(|line| line.starts_with("| `src/")) {
         let [_, module, _, imports, _] = row.split('|').collect::<Vec<_>>()[..] else {
@@ -133,7 +133,7 @@ fn modules_import_only_what_the_architecture_page_allows() {
         };
         let Some(allowed) = table.get(module) else {
             findings.push(format!(
-                "{}:1: add `src/{module}` to the table of modules in docs/ARCHITECTURE.md",
+                "{}:1: add `src/{module}` to the table of modules in docs/design/ARCHITECTURE.md",
                 source.path
             ));
             continue;
@@ -145,7 +145,7 @@ fn modules_import_only_what_the_architecture_page_allows() {
             .imports("crate::")
             .filter(|(_, import)| is_forbidden(import))
         {
-            let advice = "move the code, or change the table of modules in docs/ARCHITECTURE.md";
+            let advice = "move the code, or change the table of modules in docs/design/ARCHITECTURE.md";
             findings.push(format!(
                 "{}:{line}: `{module}` may not import `{import}`; {advice}",
                 source.path
@@ -407,7 +407,7 @@ fn settings_metrics_and_constants_in_the_documentation_exist() {
                     || word
                         .strip_prefix("prismesh_")
                         .is_some_and(|rest| rest.starts_with(char::is_alphabetic))
-                    || page.path == "docs/ARCHITECTURE.md" && is_constant(word);
+                    || page.path == "docs/design/ARCHITECTURE.md" && is_constant(word);
                 if is_checked && !known.contains(word) {
                     findings.push(format!(
                         "{}:{}: {word} does not exist in the code; correct the name",

@@ -1,4 +1,4 @@
-//! The table of faults in docs/TESTING.md, one test for each row.
+//! The table of faults in docs/design/TESTING.md, one test for each row.
 
 use std::net::TcpListener;
 use std::time::Duration;

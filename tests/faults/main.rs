@@ -4,7 +4,7 @@
 //! [`fault_table`] has a test for each row of the table of faults, [`guarantees`] those that do not
 //! depend on a fault, and [`misbehaving`] apiservers that answer wrongly. An ordinary run checks
 //! the order and the number of events in a few faults. `.ci/run bounds` runs all tests and checks
-//! the guaranteed times: see [`lab::time`] and docs/TESTING.md.
+//! the guaranteed times: see [`lab::time`] and docs/design/TESTING.md.
 
 mod checks;
 mod fault_table;

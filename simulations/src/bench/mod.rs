@@ -1,4 +1,4 @@
-//! Compares prismesh with what an operator would run instead. docs/BENCHMARKS.md explains the
+//! Compares prismesh with what an operator would run instead. docs/reference/BENCHMARKS.md explains the
 //! method and has results.
 //!
 //! Programs are built first. The measurements then run in a network namespace, where packets can be
@@ -54,7 +54,7 @@ pub struct Options {
     /// Directory for tables, JSON and charts [default: target/bench, or target/bench-partial]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Measure nothing, and copy the results in that directory to docs/BENCHMARKS.md
+    /// Measure nothing, and copy the results in that directory to docs/reference/BENCHMARKS.md
     #[arg(long, conflicts_with_all = ["rounds", "smoke", "only", "prismesh", "compare"])]
     publish: bool,
     /// The programs as JSON, for the process in the namespace.

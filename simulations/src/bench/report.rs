@@ -11,8 +11,8 @@ use super::results::{Figure, Results, number};
 use super::{ROOT, Suite, chart, rest};
 
 /// Where published results are kept.
-const PUBLISHED: &str = "docs/benchmarks";
-const PAGE: &str = "docs/BENCHMARKS.md";
+const PUBLISHED: &str = "docs/reference/benchmarks";
+const PAGE: &str = "docs/reference/BENCHMARKS.md";
 /// On a machine that was busier, in percent of all cores, processes have waited for the CPU.
 const MAX_BUSY: f64 = 85.0;
 const PEERS: &[&str] = &[KUBEPRISM, HAPROXY, NGINX];

@@ -1,4 +1,4 @@
-//! Decides what is wrong with the cluster, and words it. `docs/OPERATIONS.md` lists the findings.
+//! Decides what is wrong with the cluster, and words it. `docs/reference/OPERATIONS.md` lists the findings.
 //!
 //! A *problem* is something that an operator waits for or repairs. A state that may be meant to last
 //! is a *note*, so that it does not keep `--wait` from ending.

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::cli::output::{Span, Text, Tone};
 
 /// The page of the repository that explains each check under its id.
-const PAGE: &str = "docs/DOCTOR.md";
+const PAGE: &str = "docs/reference/DOCTOR.md";
 /// Where the packages install the pages.
 const INSTALLED: &str = "/usr/share/doc/prismesh/";
 

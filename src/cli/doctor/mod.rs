@@ -1,5 +1,5 @@
 //! `prismesh doctor`: checks this node and its view of the cluster, and changes nothing.
-//! `docs/DOCTOR.md` explains each check.
+//! `docs/reference/DOCTOR.md` explains each check.
 //!
 //! Each file is one category of checks. A check runs whenever its own inputs exist, so that one
 //! mistake does not hide the others.

@@ -1,4 +1,4 @@
-//! The rules that lead connections to the agent. `docs/ARCHITECTURE.md` explains them, and
+//! The rules that lead connections to the agent. `docs/design/ARCHITECTURE.md` explains them, and
 //! `nft list table ip prismesh` shows them.
 //!
 //! No rule affects a client unless its destination is in the set [`ACTIVE`], which only the agent's

@@ -1,5 +1,5 @@
 //! What the outcome of a probe says about its endpoint: the table under "Health checks" in
-//! `docs/ARCHITECTURE.md`.
+//! `docs/design/ARCHITECTURE.md`.
 
 use crate::engine::event::ProbeOutcome;
 

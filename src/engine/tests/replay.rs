@@ -197,7 +197,7 @@ fn an_early_wake_up_does_nothing() {
 
 /// Replays the log of a simulated node on which an earlier engine failed. The first line is the
 /// node's settings, the others are its events. The log has no effects, because the policy may
-/// change and only the rule of the test must hold. `docs/SIMULATIONS.md` describes how to write
+/// change and only the rule of the test must hold. `docs/design/SIMULATIONS.md` describes how to write
 /// such a log.
 fn replay(log: &str) -> Harness {
     let mut lines = log.lines();

@@ -9,7 +9,7 @@
 //!
 //! An idle connection owns neither a buffer nor a pipe. Thousands of idle watches therefore cost
 //! little more than their sockets, unlike with `tokio::io::copy_bidirectional`.
-//! docs/decisions/0010-data-path.md has the alternatives.
+//! docs/design/decisions/0010-data-path.md has the alternatives.
 //!
 //! An end of stream is forwarded as a half-close, and a reset as a reset, both after the last byte
 //! that was received. If *writing* fails, the other direction still delivers everything: a server

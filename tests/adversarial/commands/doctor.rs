@@ -83,7 +83,7 @@ async fn a_healthy_node_passes_and_each_check_is_documented() -> Result<()> {
     ] {
         expect(&checks, id, "success", "")?;
     }
-    let page = fs::read_to_string("docs/DOCTOR.md")?;
+    let page = fs::read_to_string("docs/reference/DOCTOR.md")?;
     let anchors: Vec<&str> = checks
         .iter()
         .filter_map(|check| Some(check["hint"].as_str()?.split_once('#')?.1))

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what real API servers do while etcd is suspended, and after SIGTERM without a shutdown delay.
 
-The simulator's constants come from these measurements (docs/SIMULATIONS.md). The script needs Python 3, curl and openssl,
+The simulator's constants come from these measurements (docs/design/SIMULATIONS.md). The script needs Python 3, curl and openssl,
 and takes two minutes. Its argument is the built program:
 
     tests/lab/kubernetes/measure.py target/kubernetes/prismesh-kubernetes

@@ -31,7 +31,7 @@ kill_load_balancer
 each "$control_planes" stop_control_plane
 
 step "A running kubelet is given a static pod while all apiservers refuse connections"
-# Here prismesh does cost time, because kubelet first tries to create the mirror pod: docs/decisions/0009-waiting-clients.md.
+# Here prismesh does cost time, because kubelet first tries to create the mirror pod: docs/design/decisions/0009-waiting-clients.md.
 compare true 10000
 
 step "kubelet starts while all apiservers refuse connections"

@@ -1,6 +1,6 @@
 # A cluster in three zones with a control-plane node in each. An apiserver dies, a zone is cut off, and the load balancer fails.
 #
-#   cargo run --release -p simulations -- run --cluster docs/simulations/three-zones.yaml
+#   cargo run --release -p simulations -- run --cluster docs/design/simulations/three-zones.yaml
 #
 # Times have a unit: 250ms, 10s, 1.5m or 2h. A * at the end of a node's name matches any rest.
 cluster:

@@ -1,7 +1,7 @@
 # One of three apiservers hangs in a cluster of 200 nodes: it accepts connections and does not answer. All connections to it must be
 # gone after 10 s (invariant 5), although each node probes it only every 10 s. The run takes two to three minutes.
 #
-#   cargo run --release -p simulations -- run --cluster docs/simulations/hang-at-200-nodes.yaml
+#   cargo run --release -p simulations -- run --cluster docs/design/simulations/hang-at-200-nodes.yaml
 cluster:
   zones: [[2]]
   jitter: 0.1
