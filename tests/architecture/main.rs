@@ -145,7 +145,8 @@ fn modules_import_only_what_the_architecture_page_allows() {
             .imports("crate::")
             .filter(|(_, import)| is_forbidden(import))
         {
-            let advice = "move the code, or change the table of modules in docs/design/ARCHITECTURE.md";
+            let advice =
+                "move the code, or change the table of modules in docs/design/ARCHITECTURE.md";
             findings.push(format!(
                 "{}:{line}: `{module}` may not import `{import}`; {advice}",
                 source.path

@@ -14,8 +14,7 @@ pub(crate) static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(|| {
         "src",
         "simulations",
         "tests/lab",
-        "tests/adversarial",
-        "tests/faults",
+        "tests/process",
         "tests/differential",
         "tests/gossip",
     ];

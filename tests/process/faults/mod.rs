@@ -11,5 +11,3 @@ mod fault_table;
 mod guarantees;
 mod loaded_cluster;
 mod misbehaving;
-
-lab::server_entry_point!();

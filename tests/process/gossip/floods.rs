@@ -13,7 +13,7 @@ use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind};
 use prismesh::internal::gossip::wire::{CoreMessage, UNSET, Update};
 use socket2::{Domain, Socket, Type};
 
-use crate::process::admin_port::check_liveness;
+use crate::lifecycle::admin_port::check_liveness;
 use crate::support::attacker::{Attacker, CLUSTER, read_keyring, reader_keyring};
 use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent};
 use crate::support::*;

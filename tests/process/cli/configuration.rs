@@ -308,7 +308,7 @@ fn an_unknown_variable_and_a_missing_ca_are_warnings() {
     }
 }
 
-const PAGE: &str = include_str!("../../docs/reference/CONFIGURATION.md");
+const PAGE: &str = include_str!("../../../docs/reference/CONFIGURATION.md");
 
 #[test]
 fn the_configuration_page_documents_every_setting() {

@@ -9,8 +9,8 @@ use lab::request_log::Request;
 use lab::time::{allowed, millis, secs};
 use prismesh::internal::engine::policy::SLOW_START;
 
-use crate::checks::{Checks, check_guarantee, check_guarantee_in_namespace, strict_or_ordinary};
-use crate::loaded_cluster::{LoadedCluster, NOT_LATE};
+use super::checks::{Checks, check_guarantee, check_guarantee_in_namespace, strict_or_ordinary};
+use super::loaded_cluster::{LoadedCluster, NOT_LATE};
 
 const FIRST: Target = Target::Apiserver(0);
 

@@ -15,7 +15,7 @@ use lab::time::{TIMEOUT, allowed, is_strict, millis, secs, time_until, wait_unti
 use lab::watcher::{End, Stream, Watcher};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::checks::{Checks, strict_or_ordinary};
+use super::checks::{Checks, strict_or_ordinary};
 
 /// Interval between two new connections of each half of a node's clients.
 const REQUEST_INTERVAL: Duration = millis(200);

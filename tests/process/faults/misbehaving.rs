@@ -7,8 +7,8 @@ use lab::ca::{Ca, CertificateFiles};
 use lab::fault::{Fault, Target};
 use lab::time::{allowed, secs};
 
-use crate::checks::{Checks, check_guarantee};
-use crate::loaded_cluster::LoadedCluster;
+use super::checks::{Checks, check_guarantee};
+use super::loaded_cluster::LoadedCluster;
 
 /// Index of the apiserver that misbehaves: the last of three.
 const MISBEHAVING: usize = 2;

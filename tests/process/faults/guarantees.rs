@@ -11,7 +11,7 @@ use lab::fault::{Fault, Target};
 use lab::time::{START_TIMEOUT, allowed, millis, secs, time_until, wait_until};
 use tokio::time::{Instant, sleep};
 
-use crate::checks::{Checks, check_guarantee, strict_or_ordinary};
+use super::checks::{Checks, check_guarantee, strict_or_ordinary};
 
 /// A cluster whose agents are not configured with the load balancer: they know the apiservers only
 /// by gossip.

@@ -6,6 +6,8 @@
 //! connections, or floods an agent with datagrams, is ignored by default and has the machine for
 //! itself: see [`support::TestEnv::exclusive`].
 
+mod cli;
+mod faults;
 mod support;
 
 mod clients {
@@ -57,7 +59,7 @@ mod commands {
     mod other_users;
 }
 
-mod process {
+mod lifecycle {
     pub(crate) mod admin_port;
     mod clock;
     mod event_log;
