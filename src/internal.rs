@@ -16,7 +16,7 @@ pub mod agent {
 }
 
 pub mod cli {
-    pub use crate::cli::explain::explanation;
+    pub use crate::report::explain::explanation;
 }
 
 pub mod config {
@@ -99,7 +99,7 @@ pub mod proxy {
 }
 
 pub mod service {
-    pub use crate::service::{Inherited, StoredSocket, raise_descriptor_limit};
+    pub use crate::agent::service_manager::{Inherited, StoredSocket, raise_descriptor_limit};
 }
 
 pub mod world {

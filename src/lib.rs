@@ -4,22 +4,18 @@
 
 mod admin;
 mod agent;
-mod budget;
 pub mod cli;
 mod config;
 mod engine;
 mod gossip;
 #[doc(hidden)]
 pub mod internal;
-mod log;
-mod metrics;
-mod mutex;
 mod names;
 mod probe;
 mod proxy;
-mod service;
-mod supervise;
-mod text;
+mod report;
+mod root;
+mod support;
 mod world;
 
 /// Makes a property test store its failing cases beside its source: those of `parse.rs` in

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use tokio_util::sync::CancellationToken;
 
 use super::{MAX_CONNECTIONS, Rejections};
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 
 #[derive(Debug, Default)]
 pub(super) struct Connections {

@@ -44,8 +44,8 @@ use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::budget::Budget;
-use crate::supervise::Supervised;
+use crate::support::budget::Budget;
+use crate::support::supervise::Supervised;
 use crate::world::real::{answer_at_once, socket_of};
 use crate::world::{BoxFuture, Listener, Stream};
 
@@ -58,7 +58,7 @@ pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
-use crate::metrics::{Format, Metrics};
+use crate::support::metrics::{Format, Metrics};
 use cluster::ClusterView;
 use connections::{Connections, Permit};
 use quota::Quota;

@@ -26,7 +26,7 @@ use crate::engine::event::CachedEndpoint;
 use crate::engine::{Endpoint, Event, NodeId};
 use crate::gossip::crypto::{open_file, seal_file};
 use crate::gossip::{Keyring, SavedState};
-use crate::supervise::Supervised;
+use crate::support::supervise::Supervised;
 use crate::world::{Store, WallClock};
 
 /// The file, in the state directory.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::engine::event::{ProbeOutcome, UnverifiedReason};
 use crate::engine::{Endpoint, Explanation};
-use crate::metrics::Histogram;
-use crate::mutex::Mutex;
+use crate::support::metrics::Histogram;
+use crate::support::mutex::Mutex;
 
 /// Upper bounds of the buckets for the duration of dials, in seconds.
 const DIAL_DURATIONS: [f64; 14] = [

@@ -25,10 +25,10 @@ use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, Gossip, LocalState};
-use crate::mutex::Mutex;
 use crate::names::Resolved;
 use crate::proxy::Proxy;
-use crate::supervise::catch_panic;
+use crate::support::mutex::Mutex;
+use crate::support::supervise::catch_panic;
 use crate::world::{DatagramSocket, Prober, World};
 
 /// How often the driver checks which addresses this machine has, if the proxy has a wildcard

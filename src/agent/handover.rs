@@ -29,10 +29,10 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFl
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
+use crate::agent::service_manager::{self, MAX_DESCRIPTORS, StoredSocket};
 use crate::engine::event::Configured;
 use crate::proxy::forward::DirectionEnd;
 use crate::proxy::handover::{Connection, Handover, Route, Side};
-use crate::service::{self, MAX_DESCRIPTORS, StoredSocket};
 use crate::world::real::{socket_of, stream_of};
 
 /// Changes only if an earlier release would misread the state. That release ignores new fields.
@@ -76,7 +76,7 @@ impl Sender {
         socket.set_nonblocking(true)?;
         // The kernel grants twice `net.core.wmem_max`. Its default is enough for 70,000 connections.
         set_socket_send_buffer_size(&socket, 1 << 24)?;
-        service::store(carrier).await?;
+        service_manager::store(carrier).await?;
         // systemd does not answer, but closes a descriptor that it does not keep. From version 254
         // on, a child process does that a moment later.
         tokio::time::sleep(CLOSE_DELAY).await;
@@ -100,7 +100,11 @@ impl Sender {
         }
         let count = u32::try_from(connections.len()).unwrap_or(u32::MAX);
         let header = [VERSION, count].map(u32::to_be_bytes);
-        service::send_descriptors(&self.socket, header.as_flattened(), &[self.state.as_fd()])?;
+        service_manager::send_descriptors(
+            &self.socket,
+            header.as_flattened(),
+            &[self.state.as_fd()],
+        )?;
 
         let side_state = |side: &Side| SideState {
             unsent: side.unsent.len() as u64,
@@ -121,7 +125,7 @@ impl Sender {
         file.flush()?;
         sockets
             .chunks(MAX_DESCRIPTORS)
-            .try_for_each(|sockets| service::send_descriptors(&self.socket, &[], sockets))
+            .try_for_each(|sockets| service_manager::send_descriptors(&self.socket, &[], sockets))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Keeps the redirects active while this agent can serve their clients.
 //!
 //! The agent may not change the kernel's rules, and a dead agent could not remove them. So the rules
-//! (`src/cli/redirect/rules.rs`) redirect an address only for [`HEARTBEAT_EXPIRY`] after a *heartbeat*:
+//! (`src/root/redirect/rules.rs`) redirect an address only for [`HEARTBEAT_EXPIRY`] after a *heartbeat*:
 //! a TCP connection from the agent's user to that address, which the kernel leads back to the agent's
 //! listener. The heartbeat takes the path of a client, so a firewall that would stop clients stops
 //! the heartbeat too. A [`Schedule`] decides when to send heartbeats.
@@ -30,8 +30,8 @@ use crate::config::redirect::{Clients, Redirect};
 use crate::config::{Config, HostPort};
 use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
 use crate::engine::redirect::{RedirectState, Schedule, Situation};
-use crate::mutex::Mutex;
 use crate::names::Resolved;
+use crate::support::mutex::Mutex;
 use crate::world::address::{covers, wildcard_for};
 use crate::world::real::{self, RealNet};
 use crate::world::{BoxFuture, Datagram as _, Listener, Net, Store as _, Stream};

@@ -14,14 +14,14 @@ use super::counters::Counters;
 use super::driver::EngineStatus;
 use crate::admin::Backend as _;
 use crate::admin::status::RedirectState;
+use crate::agent::log;
 use crate::engine::event::{HealthState, ResetReason};
 use crate::engine::{Endpoint, Explanation};
 use crate::gossip;
-use crate::log;
-use crate::metrics::{Kind, Metrics};
 use crate::proxy::forward::{PIPES, PipeStats};
 use crate::proxy::{DialOutcome, ProxyStats, UpstreamCounts};
-use crate::supervise::{self, Supervised};
+use crate::support::metrics::{Kind, Metrics};
+use crate::support::supervise::{self, Supervised};
 use crate::world::real::ProcessStats;
 
 const HEALTH_STATES: [HealthState; 5] = [
@@ -472,7 +472,7 @@ pub(super) mod tests {
     use crate::config::{Config, Layer, Origin, Setting, Sources};
     use crate::engine::Source;
     use crate::gossip::Keyring;
-    use crate::metrics::{Family, Format};
+    use crate::support::metrics::{Family, Format};
     use crate::world::testing::Unused;
     use crate::world::{BoxFuture, Clock, DatagramSocket, Listener, Received, Stream, World};
 

@@ -21,12 +21,12 @@ use crate::engine::event::{AgentState, LocalHealth, Reverification, Role};
 use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing, policy};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, LocalState};
-use crate::metrics::label_values;
-use crate::mutex::Mutex;
 use crate::names::Names;
 use crate::proxy::Proxy;
 use crate::proxy::handover::{Connection, Handover};
-use crate::supervise::{Ended, Essential, Supervised};
+use crate::support::metrics::label_values;
+use crate::support::mutex::Mutex;
+use crate::support::supervise::{Ended, Essential, Supervised};
 use crate::world::address::POD_LISTENERS;
 use crate::world::{DatagramSocket, Listener, World};
 
@@ -40,12 +40,16 @@ mod endpoints;
 mod handover;
 mod heartbeat;
 pub(crate) mod last_good;
+pub(crate) mod log;
+pub(crate) mod logging;
 mod metrics;
 mod own_listeners;
 pub(crate) mod policy_engine;
 pub(crate) mod process;
 mod retrying_store;
+pub(crate) mod runtime;
 pub(crate) mod secrets;
+pub(crate) mod service_manager;
 mod sockets;
 #[cfg(test)]
 mod tests;
@@ -413,7 +417,7 @@ fn addresses(
 fn log_start(config: &Config, addresses: &Addresses) {
     info!(
         node = %config.node, role = role(config).as_str(), cluster = %config.cluster,
-        listen = crate::log::list(&addresses.proxy), admin = %addresses.admin, gossip = addresses.gossip.map(tracing::field::display),
+        listen = crate::support::text::list(&addresses.proxy), admin = %addresses.admin, gossip = addresses.gossip.map(tracing::field::display),
         "prismesh started"
     );
 }

@@ -21,16 +21,16 @@ use super::policy_engine::PolicyEngine;
 use super::secrets::{LoadError, Secrets};
 use super::sockets::SocketError;
 use super::{Agent, Sockets, WaitingFor, handover, last_good, sockets};
+use crate::agent::service_manager::{self, Inherited};
 use crate::config::{
     Config, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources, Start,
 };
 use crate::engine::Engine;
 use crate::gossip::crypto::Keyring;
-use crate::log::list;
 use crate::names::SystemResolver;
 use crate::probe::{PreviousCa, TlsProber};
 use crate::proxy::forward::PIPES;
-use crate::service::{self, Inherited};
+use crate::support::text::list;
 use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
 /// How often files are checked for changes. SIGHUP checks at once.
@@ -83,7 +83,7 @@ pub async fn run(
     mut signals: Signals,
     wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
 ) -> Result<(), StartError> {
-    let descriptors = service::raise_descriptor_limit();
+    let descriptors = service_manager::raise_descriptor_limit();
     let store: Arc<dyn Store> = Arc::new(real::Files);
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
     let heartbeat = Arc::new(Heartbeat::new(&loaded.config));
@@ -140,7 +140,7 @@ pub async fn run(
     }
     let ca = CaStatus::of(&prober.trust());
     report_start(&agent, &start, ca).await;
-    service::ready();
+    service_manager::ready();
     let process = Process {
         agent: &agent,
         world: &world,
@@ -169,11 +169,11 @@ pub async fn run(
     };
     let stop =
         served.inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
-    service::stopping();
+    service_manager::stopping();
     // Stopping can take longer than the watchdog allows.
     tokio::select! {
         () = end(agent, stop, signals, &heartbeat) => {}
-        () = service::feed_watchdog() => {}
+        () = service_manager::feed_watchdog() => {}
         _ = heartbeats => {}
     }
     Ok(())
@@ -300,7 +300,7 @@ impl Process<'_> {
             stop = self.follow_signals(signals) => Ok(stop),
             () = self.follow_files(files) => Ok(Stop::Drain),
             () = self.feed_watchdog() => Ok(Stop::Drain),
-            () = service::retry_notifications() => Ok(Stop::Drain),
+            () = service_manager::retry_notifications() => Ok(Stop::Drain),
             reason = self.agent.ended() => Err(StartError::Ended(reason)),
         }
     }
@@ -338,14 +338,14 @@ impl Process<'_> {
     /// for a check of the other tasks: an agent that gets little CPU answers that check late, and a
     /// restart would only break its connections.
     async fn feed_watchdog(&self) {
-        while service::watchdog_interval().is_some() {
+        while service_manager::watchdog_interval().is_some() {
             let stuck = async {
                 while let Ok(Ok(())) = timeout(STUCK_TIMEOUT, self.agent.healthy()).await {
                     sleep_until(self.world.clock.next_beat(STUCK_CHECK_INTERVAL)).await;
                 }
             };
             tokio::select! {
-                () = service::feed_watchdog() => {}
+                () = service_manager::feed_watchdog() => {}
                 () = stuck => {}
             }
             error!(
@@ -376,7 +376,7 @@ impl Process<'_> {
             let config = self.agent.config();
             let files = Arc::new(Snapshot::new(self.world.store.clone()));
             if requested {
-                service::reloading();
+                service_manager::reloading();
             }
             let has_failed = self.agent.backend.conditions.lock().reload_error.is_some();
             // The machine has just got a hostname, for which gossip has been waiting.
@@ -391,7 +391,7 @@ impl Process<'_> {
             self.start_late(&mut state).await;
             self.report(&mut state, false);
             if requested {
-                service::ready();
+                service_manager::ready();
             }
         }
     }
@@ -592,7 +592,7 @@ impl Process<'_> {
         }
         let status = conditions.notes().join("; ");
         if status != state.status {
-            service::status(&status);
+            service_manager::status(&status);
             state.status = status;
         }
     }

@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::mutex::Mutex;
-use crate::supervise::Supervised;
+use crate::support::mutex::Mutex;
+use crate::support::supervise::Supervised;
 use crate::world::{Access, BoxFuture, Store};
 
 /// The interval between retries of failed writes.

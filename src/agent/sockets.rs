@@ -7,8 +7,8 @@
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 
+use crate::agent::service_manager::Inherited;
 use crate::config::{Config, Listen};
-use crate::service::Inherited;
 use crate::world::address::{POD_LISTENERS, covers, pod_listener};
 use crate::world::real::socket_table::{Protocol, holders_of};
 use crate::world::real::{RealDatagramSocket, RealListener};

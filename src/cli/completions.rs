@@ -4,7 +4,7 @@ use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
 use super::Cli;
-use super::output::{Failure, print};
+use crate::report::output::{Failure, print};
 
 #[derive(Debug, Args)]
 pub(super) struct Completions {

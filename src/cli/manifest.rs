@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::output::{Failure, print};
+use crate::report::output::{Failure, print};
 
 /// The image as the files name it.
 const IMAGE: &str = concat!("localhost/prismesh:", env!("CARGO_PKG_VERSION"));

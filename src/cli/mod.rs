@@ -10,35 +10,15 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-mod admin;
-mod bundle;
-mod clients;
-mod cluster;
 mod completions;
-mod config_check;
-mod doctor;
-mod drain;
-mod enable;
-pub(crate) mod explain;
-mod forget;
-mod key;
-mod kubeconfig;
-mod logging;
 mod man;
 mod manifest;
-mod output;
-mod peers;
 mod record;
-mod redirect;
-mod resolve;
 mod run;
-mod settings;
-mod signing;
-mod status;
-mod table;
-mod user;
 
-use output::Failure;
+use crate::report::output::{self, Failure};
+use crate::report::{explain, peers, status};
+use crate::root::{bundle, config_check, doctor, drain, enable, forget, key, kubeconfig, redirect};
 
 /// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.
 #[derive(Debug, Parser)]
@@ -142,7 +122,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(cli) => cli.command,
         Err(error) => {
             // A unit with a wrong flag must not leave the previous agent's connections frozen.
-            drop(crate::service::inherited());
+            drop(crate::agent::service_manager::inherited());
             // Help, version or wrong usage. A closed output is ignored.
             let _ = error.print();
             return u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from);

@@ -18,9 +18,9 @@ use rustix::fs::OFlags;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::output::Failure;
 use crate::agent::policy_engine::EventLogEntry;
 use crate::config::ConfigError;
+use crate::report::output::Failure;
 use crate::world::real::Place;
 
 /// Maximum number of entries that wait for the disk: a few seconds of a busy engine.

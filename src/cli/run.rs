@@ -9,18 +9,18 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use super::admin::runtime;
-use super::logging;
-use super::output::Failure;
 use super::record::Recording;
-use super::settings::Settings;
 use crate::agent::last_good;
+use crate::agent::log::{self, Log};
+use crate::agent::logging;
 use crate::agent::policy_engine::{PolicyEngine, RecordingEngine};
 use crate::agent::process::{self, Signals, StartError, Stop};
+use crate::agent::runtime::runtime;
+use crate::agent::service_manager::{self, Inherited};
+use crate::config::flags::Settings;
 use crate::config::{Config, Loaded, Setting, Snapshot, Sources, Start};
-use crate::log::{self, Log};
-use crate::service::{self, Inherited};
-use crate::supervise::{self, catch_panic};
+use crate::report::output::Failure;
+use crate::support::supervise::{self, catch_panic};
 use crate::world::real;
 use crate::world::real::socket_table::{Protocol, holders_of};
 
@@ -43,7 +43,7 @@ pub(super) struct Run {
 /// or pipe cannot block the agent.
 pub(super) fn run(run: Run) -> Result<(), Failure> {
     // This call changes the environment, so it must run before other threads exist.
-    let inherited = service::inherited();
+    let inherited = service_manager::inherited();
     let sources = run.settings.sources();
     let log = log::start();
     supervise::hook_panics();
@@ -130,7 +130,7 @@ async fn wait_for_configuration(
                     inherited.stored = None;
                     let _early = logging::start_early(sources, log).await;
                     tracing::warn!("{error}; waiting for it, and serving nothing until then");
-                    service::status(&format!("waiting: {error}"));
+                    service_manager::status(&format!("waiting: {error}"));
                 }
                 let _ = timeout(MISSING_FILE_INTERVAL, hangup.recv()).await;
                 sources.refresh_hostname();
@@ -155,7 +155,7 @@ async fn wait_for_configuration(
             }
             loaded => {
                 if is_reported {
-                    service::status("");
+                    service_manager::status("");
                 }
                 return Ok((loaded?, files));
             }

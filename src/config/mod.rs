@@ -20,6 +20,7 @@ pub(crate) mod access;
 mod bundle;
 mod error;
 mod files;
+pub(crate) mod flags;
 mod layer;
 mod parse;
 pub(crate) mod redirect;

@@ -2,7 +2,7 @@
 
 use super::exchange::workers_with_full_keyring;
 use super::{DropReason, Gossip};
-use crate::metrics::{Kind, Metrics};
+use crate::support::metrics::{Kind, Metrics};
 
 /// Adds the metrics of gossip, with their initial values if it has not started yet. `now` is in
 /// milliseconds since 1970.

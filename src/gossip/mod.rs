@@ -52,13 +52,13 @@ pub(crate) use self::metrics::add_metrics;
 pub use self::stats::DropReason;
 pub(crate) use self::stats::Stats;
 use self::wire::{AgentInfo, Cookie, ItemError};
-use crate::budget::Budget;
 use crate::engine::Event;
 use crate::engine::endpoint::{Endpoint, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, LocalHealth, Role};
 use crate::engine::redirect::RedirectState;
-use crate::mutex::Mutex;
-use crate::supervise::Supervised;
+use crate::support::budget::Budget;
+use crate::support::mutex::Mutex;
+use crate::support::supervise::Supervised;
 use crate::world::{DatagramSocket, World};
 
 /// Time between two rounds of chitchat.

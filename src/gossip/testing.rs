@@ -17,7 +17,7 @@ use crate::engine::endpoint::{EndpointTag, NodeId};
 use crate::engine::event::{AgentState, LocalHealth, MemberRecord, Role};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::wire::View;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::testing::{Disk, Unused, Wall};
 use crate::world::*;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::log::list;
+use crate::support::text::list;
 use crate::world::{Family, Lookup, ResolveError};
 
 /// First backoff after a failed look-up. The backoff doubles with each further failure in a row.

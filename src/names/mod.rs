@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::{Host, HostPort};
-use crate::supervise::{Supervised, catch_panic};
+use crate::support::supervise::{Supervised, catch_panic};
 use crate::world::{Family, Lookup, ResolveError, Resolver};
 
 mod addresses;

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult};
 use crate::engine::policy;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::{BoxFuture, Clock, Net, Prober};
 
 mod algorithms;

@@ -26,7 +26,7 @@ use super::verify::{
 };
 use crate::config::{Bundle, Config, MAX_FILE_BYTES, ProbeCredentials, read_ca};
 use crate::engine::event::ProbeOutcome;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::{Store, WallClock};
 
 /// Maximum size of a token file. A service account's token has about 1 KiB.

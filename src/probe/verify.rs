@@ -20,7 +20,7 @@ use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 use super::algorithms;
 use crate::engine::event::UnverifiedReason;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 
 /// Maximum number of intermediate certificates whose validity is considered. Cluster PKIs have none
 /// or one.

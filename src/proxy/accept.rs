@@ -13,7 +13,7 @@ use super::handover::Connection;
 use super::stats::RejectReason;
 use super::{ProxyState, session};
 use crate::engine::policy::MAX_USAGE_TO_ADMIT_PODS;
-use crate::supervise::catch_panic;
+use crate::support::supervise::catch_panic;
 use crate::world::address::POD_LISTENERS;
 use crate::world::{Listener, Stream};
 

@@ -12,7 +12,7 @@ use super::forward::ConnectionStats;
 use super::stats::RejectReason;
 use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, Moment, policy};
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 
 #[derive(Debug)]
 pub(super) struct Clients {

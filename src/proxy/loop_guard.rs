@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::dial::DialTarget;
 use crate::engine::Endpoint;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 
 /// Maximum number of concurrent races with the same ClientHello.
 const MAX_RACES_PER_HELLO: usize = 64;

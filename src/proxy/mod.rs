@@ -41,8 +41,8 @@ use self::stats::{RejectReason, Stats};
 use self::wait_queue::WaitQueue;
 use crate::engine::event::{ResetOrder, UpstreamEvent};
 use crate::engine::{Endpoint, Event, Routing, policy};
-use crate::mutex::Mutex;
-use crate::supervise::{Ended, Essential, Supervised};
+use crate::support::mutex::Mutex;
+use crate::support::supervise::{Ended, Essential, Supervised};
 use crate::world::{Clock, Listener, Net, World};
 
 mod accept;

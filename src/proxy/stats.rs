@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
-use crate::metrics::{Kind, Metrics, label_values};
-use crate::mutex::Mutex;
+use crate::support::metrics::{Kind, Metrics, label_values};
+use crate::support::mutex::Mutex;
 
 label_values! {
     pub(crate) enum DialOutcome {

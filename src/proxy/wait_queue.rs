@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
 use crate::engine::policy::{MAX_WAITING_CLIENTS, RELEASE_BATCH, RELEASE_BATCH_INTERVAL};
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 
 #[derive(Debug)]
 pub(super) struct WaitQueue {

@@ -44,9 +44,10 @@ const RESERVED: [Reserved; 7] = [
             // Splices only between streams that are real sockets.
             "src/proxy/forward/pipes.rs",
             // Connects to the admin port of a running agent.
-            "src/cli/",
+            "src/report/",
+            "src/root/",
             // These two take over inherited sockets.
-            "src/service.rs",
+            "src/agent/service_manager.rs",
             "src/agent/sockets.rs",
         ],
         advice: "use the traits in src/world/mod.rs, so that simulations can replace the network",
@@ -58,6 +59,8 @@ const RESERVED: [Reserved; 7] = [
             "src/world/real/",
             "src/names/resolver/",
             "src/cli/",
+            "src/report/",
+            "src/root/",
             // Its file is in memory, and passes between two real processes.
             "src/agent/handover.rs",
         ],

@@ -11,7 +11,7 @@ use super::status::{PeerStatus, UpstreamStatus};
 use super::*;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
 use crate::engine::{Endpoint, NodeId, Source};
-use crate::metrics::{Histogram, Kind};
+use crate::support::metrics::{Histogram, Kind};
 use crate::world::testing::{Plain, compute_for};
 
 mod clients;

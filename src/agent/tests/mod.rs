@@ -6,7 +6,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::metrics::tests::{agent, scrape};
-use crate::metrics::{Family, Kind};
+use crate::support::metrics::{Family, Kind};
 
 const DASHBOARD: &str = "docs/deploy/chart/files/dashboard.json";
 const RULES: &str = "docs/deploy/chart/files/rules.yaml";

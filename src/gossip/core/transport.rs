@@ -11,10 +11,10 @@ use chitchat::{ChitchatMessage, Serializable as _};
 use tokio::sync::mpsc;
 
 use super::decode_message;
-use crate::budget::Budget;
 use crate::gossip::GossipState;
 use crate::gossip::stats::{DropReason, Stats};
-use crate::mutex::Mutex;
+use crate::support::budget::Budget;
+use crate::support::mutex::Mutex;
 use crate::world::BoxFuture;
 
 /// Maximum number of messages in a queue. Further ones are dropped, as on a network.

@@ -242,7 +242,7 @@ fn list(asked: &[SocketAddr]) -> String {
     };
     format!(
         "; tried {}{more}",
-        crate::log::list(asked.iter().take(MAX_NAMED))
+        crate::support::text::list(asked.iter().take(MAX_NAMED))
     )
 }
 

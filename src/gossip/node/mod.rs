@@ -1,7 +1,7 @@
 //! The task that runs gossip. It owns the socket, and passes datagrams and time to the [`Exchange`]
 //! and, on a core member, to chitchat.
 //!
-//! The task waits for nothing but the socket, its [budget](crate::budget) and, when it starts a
+//! The task waits for nothing but the socket, its [budget](crate::support::budget) and, when it starts a
 //! generation, the disk, for two seconds at most. If it panics it is restarted after a pause, and
 //! what was known stays known.
 //!
@@ -31,7 +31,7 @@ use super::core::Output;
 use super::crypto::{DatagramKind, MAX_DATAGRAM};
 use super::{DropReason, GossipState, INTERVAL, Settings, TaskSignal};
 use crate::engine::{Event, NodeId};
-use crate::supervise::catch_panic;
+use crate::support::supervise::catch_panic;
 use crate::world::{Received, World};
 
 /// The pause after a receive error, so that the task does not spin.

@@ -15,7 +15,7 @@ use crate::gossip::core::split;
 use crate::gossip::crypto::{DatagramCipher, DatagramKind, Keyring};
 use crate::gossip::testing::{CLUSTER, Lan, Machine, Node, at};
 use crate::gossip::wire::CoreMessage;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::testing::compute_for;
 use crate::world::{BoxFuture, DatagramSocket, Received};
 

@@ -11,7 +11,7 @@ use hickory_proto::rr::Name;
 use tokio::time::Instant;
 
 use super::error::{InvalidName, QueryError};
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::Family;
 
 /// glibc uses only three servers. More servers cost nothing while the first servers answer.

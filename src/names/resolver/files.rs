@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::conf::Conf;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::real::open_regular;
 
 /// How long a look-up waits for a file.

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use crate::engine::Moment;
 use crate::engine::event::ResetReason;
 use crate::engine::liveness::AckHistory;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::{Clock, Stream};
 
 /// Shared between [`forward`](super::forward), which updates the counts and handles the requests,

@@ -12,7 +12,7 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 
 /// The capacity that is requested for each pipe. The kernel grants 64 MiB to each user by default
 /// (`fs.pipe-user-pages-soft`).

@@ -27,7 +27,7 @@ use tokio::net::UdpSocket;
 
 use super::net::allow_nonlocal;
 use super::socket_table::udp_sockets_at;
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::address::wildcard_for;
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::{fmt, fs, io};
 
 use super::netlink::{self, attributes, family, octets};
-use crate::text::printable;
+use crate::support::text::printable;
 use crate::world::address::covers;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

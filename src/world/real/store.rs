@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::place::{Place, link_owners};
-use crate::mutex::Mutex;
+use crate::support::mutex::Mutex;
 use crate::world::{Access, BoxFuture, Store};
 
 /// Permission bits, including set-id and sticky bits.

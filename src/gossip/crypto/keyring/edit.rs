@@ -5,7 +5,7 @@
 //! what the old key sealed), *remove* the old key.
 
 use super::{Key, KeyId, KeyKind, Keyring, KeyringError, Lines, MAX_KEYS};
-use crate::log::list;
+use crate::support::text::list;
 
 /// The result of an edit.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,0 +1,20 @@
+//! The async runtime of the agent and of the commands.
+
+use anyhow::Context as _;
+
+use crate::world::real;
+
+/// A runtime with one thread, also for the agent: one thread forwards more than a node needs, and
+/// waking a second thread costs CPU (docs/design/decisions/0010-data-path.md).
+pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    let build = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+    };
+    // The first runtime loads the code from the disk, which would take too long for `BEATS`.
+    drop(build());
+    build()
+        .inspect(|_| _ = *real::BEATS)
+        .context("cannot start the runtime")
+}

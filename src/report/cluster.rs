@@ -1,0 +1,247 @@
+//! `prismesh status --cluster`: the whole cluster on one screen, at any size.
+
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::Instant;
+
+use crate::admin::Status;
+use crate::admin::cluster::{Apiserver, ClusterView, Finding, Nodes};
+use crate::engine::event::HealthState;
+use crate::report::admin::StatusOptions;
+use crate::report::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
+use crate::report::status::state;
+use crate::report::table::seconds;
+use crate::report::table::{duration, table};
+
+/// A terminal of 24 lines also has room for the next prompt.
+const MAX_LINES: usize = 23;
+/// The verdict, two empty lines, and the line that counts what does not fit.
+const FRAME_LINES: usize = 4;
+/// The table of apiservers may have so many lines, however many findings there are.
+const MIN_TABLE_LINES: usize = 10;
+/// The longest host name of Linux.
+const MAX_NAME: usize = 64;
+/// What is left of a longer name. A row of the table then needs only one line.
+const CUT_NAME: usize = 40;
+/// Of a finding, after its label.
+const INDENT: usize = 9;
+
+#[derive(Debug, Args)]
+pub(crate) struct ClusterOptions {
+    /// Show the whole cluster, on a control-plane node. Exits with 1 unless it is all right
+    #[arg(long = "cluster", conflicts_with = "watch")]
+    pub(crate) is_chosen: bool,
+
+    /// With --cluster: wait until the cluster is all right
+    #[arg(long, requires = "is_chosen")]
+    wait: bool,
+
+    /// With --cluster: the cluster is all right only if at least N nodes are live
+    #[arg(long, requires = "is_chosen", value_name = "N")]
+    nodes: Option<usize>,
+
+    /// How long --wait waits, such as 90s or 10m
+    #[arg(long, requires = "wait", value_name = "DURATION", default_value = "2m", value_parser = seconds)]
+    timeout: u32,
+}
+
+impl ClusterOptions {
+    pub(crate) fn execute(&self, options: &StatusOptions) -> Result<(), Failure> {
+        let (began, mut last_reason) = (Instant::now(), String::new());
+        let view = loop {
+            let answer = options.get::<ClusterView>("/cluster.json");
+            let answer = answer.map(|view| view.parsed.expecting(self.nodes));
+            let reason = match &answer {
+                _ if !self.wait || began.elapsed().as_secs() >= self.timeout.into() => None,
+                Ok(view) => (view.findings.iter())
+                    .find_map(|finding| finding.problem.then(|| finding.text.clone())),
+                Err(Failure::Config(_)) => None,
+                Err(_)
+                    if options
+                        .status()
+                        .is_ok_and(|status| has_no_view(&status.parsed)) =>
+                {
+                    None
+                }
+                // The agent may be restarting.
+                Err(error) => Some(error.to_string()),
+            };
+            let Some(reason) = reason else { break answer? };
+            if reason != last_reason {
+                print_error(&format!("waiting: {reason}"));
+                last_reason = reason;
+            }
+            std::thread::sleep(Duration::from_secs(1));
+        };
+        let printed = if options.json {
+            print_json(&view)
+        } else {
+            text(&view).print()
+        };
+        if view.all_right {
+            printed
+        } else {
+            Err(Failure::Reported(1))
+        }
+    }
+}
+
+fn has_no_view(status: &Status) -> bool {
+    !status.core || status.gossip.is_none()
+}
+
+fn text(view: &ClusterView) -> Text {
+    let mut text = Text::default();
+    let tone = if view.all_right {
+        Tone::Good
+    } else {
+        Tone::Bad
+    };
+    text.line([
+        tone.paint(&view.verdict),
+        format!(": {}", view.summary).into(),
+    ]);
+    text.paragraph("");
+    let findings: Vec<_> = view.findings.iter().map(finding).collect();
+    let other_lines = FRAME_LINES + findings.iter().map(Text::height).sum::<usize>();
+    let room = MAX_LINES.saturating_sub(other_lines).max(MIN_TABLE_LINES);
+    let mut apiservers: Vec<_> = view.apiservers.iter().collect();
+    while apiserver_table(&apiservers).height() > room {
+        apiservers.sort_by_key(|one| one.state == HealthState::Ready);
+        apiservers.truncate(room.min(apiservers.len() - 1));
+    }
+    text.append(apiserver_table(&apiservers));
+    let mut left_out = view.apiservers.len() - apiservers.len();
+    if !findings.is_empty() {
+        text.paragraph("");
+    }
+    for (place, lines) in findings.into_iter().enumerate() {
+        if text.height() + lines.height() >= MAX_LINES {
+            left_out += view.findings.len() - place;
+            break;
+        }
+        text.append(lines);
+    }
+    if left_out > 0 {
+        text.paragraph(&format!(
+            "{left_out} more entries do not fit; --json has all."
+        ));
+    }
+    text
+}
+
+fn apiserver_table(apiservers: &[&Apiserver]) -> Text {
+    let row = |apiserver: &&Apiserver| -> [Span; 4] {
+        [
+            cut(&apiserver.name).into(),
+            state(apiserver.state),
+            duration(apiserver.since_s as f64).into(),
+            format!("{:3}% ({})", apiserver.share, apiserver.connections).into(),
+        ]
+    };
+    let rows: Vec<_> = apiservers.iter().map(row).collect();
+    table(["APISERVER", "STATE", "FOR", "REPORTED SHARE"], &rows)
+}
+
+fn finding(finding: &Finding) -> Text {
+    let label = if finding.problem {
+        Tone::Bad.paint("problem")
+    } else {
+        Tone::Warning.paint("note")
+    };
+    let mut text = Text::default();
+    let words: Vec<_> = finding.text.split(' ').map(cut).collect();
+    text.item(label, INDENT, &words.join(" "));
+    if finding.nodes.count > 0 {
+        text.item("", INDENT, &names(&finding.nodes));
+    }
+    text
+}
+
+/// As many names as fit into one line, and at least one name.
+fn names(nodes: &Nodes) -> String {
+    let names: Vec<_> = nodes.names.iter().map(|name| cut(name)).collect();
+    let prefix = if nodes.reported { "reported by " } else { "" };
+    let line = |shown: usize| match (names[..shown].join(", "), nodes.count.saturating_sub(shown)) {
+        (names, 0) => format!("{prefix}{names}"),
+        (names, more) => format!("{prefix}{names} and {more} more"),
+    };
+    let fits = |shown: &usize| *shown == 1 || INDENT + line(*shown).len() <= WIDTH;
+    (1..=names.len()).rfind(fits).map(line).unwrap_or_default()
+}
+
+/// Leaves out the middle of a name that is longer than any host name.
+fn cut(name: &str) -> String {
+    let characters: Vec<char> = name.chars().collect();
+    if characters.len() <= MAX_NAME {
+        return name.to_owned();
+    }
+    let (start, end) = (
+        &characters[..CUT_NAME / 2],
+        &characters[characters.len() + 2 - CUT_NAME / 2..],
+    );
+    start.iter().chain(&['.', '.']).chain(end).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::cluster_view::tests::{Cluster, troubled};
+
+    #[test]
+    fn the_verdict_comes_first_then_apiservers_then_findings() {
+        let mut cluster = Cluster::new(3, 3);
+        cluster.set_state(1, HealthState::Down);
+        cluster.nodes[4].observations[1].state = HealthState::Ready;
+        cluster.nodes[5].away = Some(Duration::from_secs(900));
+        assert_eq!(
+            text(&cluster.view()).to_string(),
+            "\
+Needs attention: 2 of 3 apiservers ready, 5 of 6 nodes live
+
+APISERVER  STATE  FOR     REPORTED SHARE
+cp-1       ready  10 min   33% (10)
+cp-2       down   10 min   33% (10)
+cp-3       ready  10 min   33% (10)
+
+problem  cp-2 is down: the reason
+problem  cp-2 is ready for 1 node, unlike for 4 nodes
+         reported by worker-2
+note     No gossip for over 5 minutes from 1 node, probably deleted
+         worker-3
+"
+        );
+    }
+
+    #[test]
+    fn long_host_names_stay_whole_because_they_may_differ_anywhere() {
+        let long =
+            |name: &str| format!("kubernetes-production-main-{name}.eu-central-1.example.com");
+        let mut cluster = Cluster::new(5, 3);
+        for node in &mut cluster.nodes {
+            node.info.name = long(&node.info.name);
+        }
+        cluster.set_state(1, HealthState::Down);
+        cluster.nodes[6].observations[1].state = HealthState::Ready;
+        let text = text(&cluster.view()).to_string();
+        for (name, times) in [("cp-1", 1), ("cp-2", 3), ("cp-5", 1), ("worker-2", 1)] {
+            assert_eq!(text.matches(&long(name)).count(), times, "{name}: {text}");
+        }
+    }
+
+    #[test]
+    fn five_thousand_nodes_with_all_problems_fit_one_screen() {
+        for (apiservers, suffix) in [(3, 0), (5, 30), (5, 48), (16, 0), (16, 240)] {
+            let mut cluster = troubled(apiservers, 5_000);
+            for node in &mut cluster.nodes {
+                node.info.name += &"x".repeat(suffix);
+            }
+            let text = text(&cluster.view()).to_string();
+            assert!(text.lines().count() < 24, "{text}");
+            assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+            assert!(text.starts_with("Needs attention: ") && text.contains("reported by worker-"));
+            assert!(text.ends_with("--json has all.\n"), "{text}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! `prismesh peers`: the other nodes.
+
+use clap::Args;
+
+use crate::admin::{PeerStatus, Status};
+use crate::engine::event::{AgentState, ApiserverState, Role};
+use crate::report::admin::StatusOptions;
+use crate::report::output::{Failure, Span, Text, Tone, print_json};
+use crate::report::table::{NONE, duration, optional, table};
+
+#[derive(Debug, Args)]
+pub(crate) struct Peers {
+    #[command(flatten)]
+    options: StatusOptions,
+}
+
+impl Peers {
+    pub(crate) fn execute(self) -> Result<(), Failure> {
+        let answer = self.options.status()?;
+        if self.options.json {
+            return print_json(&answer.json["peers"]);
+        }
+        text(&answer.parsed).print()
+    }
+}
+
+fn text(status: &Status) -> Text {
+    let rows: Vec<_> = status.peers.iter().map(row).collect();
+    let heading = [
+        "NAME", "ROLE", "ADDRESS", "STATE", "VERSION", "KEYS", "CONNS",
+    ];
+    let mut text = match (&rows[..], status.gossip) {
+        ([], Some(_)) => "No other node has answered.".into(),
+        ([], None) => "Gossip is off.".into(),
+        _ => table(heading, &rows),
+    };
+    let size = status.cluster_size;
+    if !status.core && size as usize > 1 + rows.len() {
+        text.paragraph(&format!(
+            "The cluster has about {size} nodes. Run this on a control-plane node to see all."
+        ));
+    }
+    text
+}
+
+fn row(peer: &PeerStatus) -> [Span; 7] {
+    let keys = if peer.keys.is_empty() {
+        NONE.to_owned()
+    } else {
+        peer.keys.join(",")
+    };
+    let full = if peer.full_keyring == Some(true) {
+        " full"
+    } else {
+        ""
+    };
+    let is_core_worker = peer.core && peer.role == Role::Worker;
+    let tone = match (peer.alive, peer.apiserver) {
+        (false, _) | (_, Some(ApiserverState::Down)) => Tone::Bad,
+        (_, None | Some(ApiserverState::Ready)) if peer.agent != AgentState::Leaving => Tone::Good,
+        _ => Tone::Warning,
+    };
+    [
+        (&peer.name).into(),
+        if is_core_worker {
+            "core"
+        } else {
+            peer.role.as_str()
+        }
+        .into(),
+        peer.address.into(),
+        tone.paint(state(peer)),
+        optional(peer.version.as_ref()).into(),
+        (keys + full).into(),
+        optional(peer.connections).into(),
+    ]
+}
+
+/// The state of a live node, or for how long it has been away.
+fn state(peer: &PeerStatus) -> String {
+    let is_leaving = peer.agent == AgentState::Leaving;
+    match peer.apiserver {
+        _ if !peer.alive => {
+            let gone = if is_leaving { "left" } else { "away" };
+            peer.away_s.map_or_else(
+                || gone.to_owned(),
+                |seconds| format!("{gone} {}", duration(seconds)),
+            )
+        }
+        _ if is_leaving => "leaving".to_owned(),
+        Some(ApiserverState::Ready) => "ready".to_owned(),
+        Some(ApiserverState::Draining) => "draining".to_owned(),
+        Some(ApiserverState::WithoutEtcd) => "without etcd".to_owned(),
+        Some(ApiserverState::Down) => "down".to_owned(),
+        Some(ApiserverState::ReadinessUnknown) => "readiness-unknown".to_owned(),
+        None => "live".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::admin::testing;
+
+    #[test]
+    fn a_node_that_is_gone_is_away_or_left_with_the_time_since() {
+        let core = || testing::peer("cp", Role::ControlPlane);
+        let away = PeerStatus {
+            alive: false,
+            away_s: Some(300.0),
+            ..core()
+        };
+        assert_eq!(state(&away), "away 5 min");
+        let left = PeerStatus {
+            agent: AgentState::Leaving,
+            away_s: Some(5_000_000.0),
+            ..away
+        };
+        assert_eq!(state(&left), "left 58 d");
+        assert_eq!(
+            state(&PeerStatus {
+                away_s: None,
+                ..left
+            }),
+            "left"
+        );
+        let ready = PeerStatus {
+            apiserver: Some(ApiserverState::Ready),
+            ..core()
+        };
+        assert_eq!(state(&ready), "ready");
+        assert_eq!(
+            state(&PeerStatus {
+                agent: AgentState::Leaving,
+                ..ready
+            }),
+            "leaving"
+        );
+        assert_eq!(state(&testing::peer("w", Role::Worker)), "live");
+    }
+
+    #[test]
+    fn the_table_has_the_documented_columns() {
+        let worker = PeerStatus {
+            version: Some("0.1.0".to_owned()),
+            keys: vec!["0a1b2c3d".to_owned()],
+            full_keyring: Some(true),
+            connections: Some(4),
+            ..testing::peer("w", Role::Worker)
+        };
+        let core = PeerStatus {
+            apiserver: Some(ApiserverState::Ready),
+            ..testing::peer("cp", Role::ControlPlane)
+        };
+        assert_eq!(
+            text(&testing::status(vec![core, worker])).to_string(),
+            "NAME  ROLE           ADDRESS        STATE  VERSION  KEYS           CONNS\n\
+             cp    control-plane  10.0.0.1:7447  ready  -        -              -\n\
+             w     worker         10.0.0.1:7447  live   0.1.0    0a1b2c3d full  4\n"
+        );
+    }
+}

@@ -1,0 +1,193 @@
+//! `prismesh status`: this node and its endpoints, best first.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use clap::Args;
+
+use crate::admin;
+use crate::admin::status::UpstreamStatus;
+use crate::engine::Source;
+use crate::engine::event::HealthState;
+use crate::report::admin::StatusOptions;
+use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
+use crate::report::table::{duration, milliseconds, optional, table};
+use crate::support::text::list;
+use crate::support::text::takes_escapes;
+
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    #[command(flatten)]
+    options: StatusOptions,
+
+    /// Show it again every second, until Ctrl-C. With --json, one line each time
+    #[arg(short, long)]
+    watch: bool,
+
+    #[command(flatten)]
+    cluster: crate::report::cluster::ClusterOptions,
+}
+
+impl Status {
+    pub(crate) fn execute(self) -> Result<(), Failure> {
+        if self.cluster.is_chosen {
+            return self.cluster.execute(&self.options);
+        }
+        if self.watch {
+            return self.watch();
+        }
+        let answer = self.options.status()?;
+        let printed = if self.options.json {
+            print_json(&answer.json)
+        } else {
+            text(&answer.parsed).print()
+        };
+        if answer.parsed.can_serve() {
+            printed
+        } else {
+            Err(anyhow!("no endpoint can take connections").into())
+        }
+    }
+
+    /// Continues while the agent does not answer, so that a restart can be watched.
+    fn watch(&self) -> Result<(), Failure> {
+        const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+        let separator = if takes_escapes(&std::io::stdout()) {
+            CLEAR_SCREEN
+        } else {
+            "\n"
+        };
+        loop {
+            let answer = self.options.status();
+            if !self.options.json && !matches!(answer, Err(Failure::Config(_))) {
+                print_raw(separator)?;
+            }
+            match answer {
+                Err(error @ Failure::Config(_)) => Err(error),
+                Ok(answer) if self.options.json => print(&format!("{}\n", answer.json)),
+                Err(error) if self.options.json => print(&format!(
+                    "{}\n",
+                    serde_json::json!({"error": error.to_string()})
+                )),
+                Ok(answer) => text(&answer.parsed).print(),
+                Err(error) => Text::from(error.to_string()).print(),
+            }?;
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+}
+
+fn text(status: &admin::Status) -> Text {
+    let mut text = Text::default();
+    let mut field = |name: Span, value: String| text.item(name, 9, &value);
+    let (node, role, version) = (&status.node, status.role.as_str(), &status.version);
+    field(
+        "node".into(),
+        format!("{node} ({role}), prismesh {version}"),
+    );
+    let (cluster, size) = (&status.cluster, status.cluster_size);
+    let plural = if size == 1 { "" } else { "s" };
+    field("cluster".into(), format!("{cluster}, {size} node{plural}"));
+    field("listen".into(), list(&status.listen));
+    field("admin".into(), status.admin.to_string());
+    field(
+        "gossip".into(),
+        status
+            .gossip
+            .map_or("off".into(), |gossip| gossip.to_string()),
+    );
+    for redirect in status.redirects.iter().filter(|one| one.note().is_none()) {
+        let tone = match redirect.state.is_as_intended() {
+            true => Tone::Good,
+            false => Tone::Warning,
+        };
+        field(tone.paint("redirect"), redirect.to_string());
+    }
+    for drain in status.drains.iter().filter(|drain| drain.seconds_left > 0) {
+        let (name, left) = (&drain.name, drain.connections);
+        let time = duration(drain.seconds_left.into());
+        field(
+            Tone::Warning.paint("drained"),
+            format!("{name}, for another {time}; connections left in the cluster: {left}"),
+        );
+    }
+    for note in &status.notes {
+        field(Tone::Warning.paint("note"), note.clone());
+    }
+    text.paragraph("");
+    let row = |upstream: &UpstreamStatus| -> [Span; 7] {
+        let (mark, endpoint) = (if upstream.best { '*' } else { ' ' }, upstream.endpoint);
+        let reason = (upstream.state != HealthState::Ready || upstream.unreachable)
+            .then_some(&*upstream.reason)
+            .or(upstream.drained.then_some("drained by an administrator"));
+        [
+            format!("{mark} {endpoint}").into(),
+            node_of(status, endpoint.addr())
+                .map_or_else(|| format!("({})", sources(upstream)).into(), Span::from),
+            state(upstream.state),
+            milliseconds(upstream.rtt_ms).into(),
+            upstream.connections.into(),
+            optional(upstream.cluster_connections).into(),
+            optional(reason).into(),
+        ]
+    };
+    let rows: Vec<_> = status.upstreams.iter().map(row).collect();
+    let heading = [
+        "  ENDPOINT",
+        "NODE",
+        "STATE",
+        "RTT",
+        "CONNS",
+        "CLUSTER",
+        "REASON",
+    ];
+    text.append(match rows[..] {
+        [] => no_endpoint(status).into(),
+        _ => table(heading, &rows),
+    });
+    text
+}
+
+pub(crate) fn state(state: HealthState) -> Span {
+    let tone = match state {
+        HealthState::Ready => Tone::Good,
+        HealthState::Down => Tone::Bad,
+        _ => Tone::Warning,
+    };
+    tone.paint(state.as_str())
+}
+
+pub(crate) fn sources(upstream: &UpstreamStatus) -> String {
+    list(upstream.sources.iter().map(|source| source.as_str()))
+}
+
+/// The name of the control-plane node whose apiserver has this address.
+fn node_of(status: &admin::Status, addr: SocketAddr) -> Option<&String> {
+    let is_own =
+        |one: &UpstreamStatus| one.endpoint.addr() == addr && one.sources.contains(&Source::Local);
+    if status.upstreams.iter().any(is_own) {
+        return Some(&status.node);
+    }
+    // A node that is away may have left its address to another node.
+    let owners = status
+        .peers
+        .iter()
+        .filter(|peer| peer.endpoints.iter().any(|one| one.addr() == addr));
+    owners.max_by_key(|peer| peer.alive).map(|peer| &peer.name)
+}
+
+/// An endpoint for prose: its address, and its node if the agent knows that.
+pub(crate) fn named(status: Option<&admin::Status>, addr: SocketAddr) -> String {
+    let node = status.and_then(|status| node_of(status, addr));
+    node.map_or(addr.to_string(), |node| format!("{addr} ({node})"))
+}
+
+/// What is printed instead of endpoints if none is known.
+pub(crate) fn no_endpoint(status: &admin::Status) -> &'static str {
+    if status.seeds.is_empty() {
+        "No endpoint is known: give --seed, --load-balancer or --static-endpoint.\n"
+    } else {
+        "No endpoint is known yet: no control-plane node has answered.\n"
+    }
+}

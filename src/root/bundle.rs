@@ -1,0 +1,159 @@
+//! `prismesh bundle`: one text file for a bug report. The file is plain text, so that the sender
+//! can review all of it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::{doctor, kubeconfig};
+use crate::agent::runtime::runtime;
+use crate::config::flags::Settings;
+use crate::config::{Setting, Sources};
+use crate::report::admin::AdminClient;
+use crate::report::output::{Failure, print, printable, to_json};
+use crate::world::{Store as _, real};
+
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Args)]
+pub(crate) struct Bundle {
+    /// The file to write, with mode 0600; - for standard output
+    #[arg(
+        short,
+        long,
+        value_name = "FILE",
+        default_value = "prismesh-bundle.txt"
+    )]
+    output: PathBuf,
+
+    #[command(flatten)]
+    settings: Settings,
+}
+
+impl Bundle {
+    pub(crate) fn execute(self) -> Result<(), Failure> {
+        let runtime = runtime()?;
+        let text = runtime.block_on(collect(self.settings.sources()));
+        if self.output.as_os_str() == "-" {
+            return print(&text);
+        }
+        let path = self.output.display();
+        runtime
+            .block_on(real::Files.write(&self.output, text.as_bytes()))
+            .with_context(|| format!("cannot write {path}"))?;
+        print(&format!(
+            "Wrote {path}. Read it before you publish it.\nIt has names and addresses of your nodes, and no keys.\n"
+        ))
+    }
+}
+
+async fn collect(sources: Sources) -> String {
+    let agent = AdminClient::new(sources.clone());
+    let machine = ["/proc/version", "/etc/os-release"]
+        .map(|path| fs::read_to_string(path).unwrap_or_default())
+        .concat();
+    let sections = [
+        (
+            "version",
+            Ok(format!("prismesh {}\n{machine}", env!("CARGO_PKG_VERSION"))),
+        ),
+        // JSON has each message on one line, so that `redacted` removes all of a secret.
+        ("doctor", to_json(&doctor::examine(&sources, false).await)),
+        (
+            "configuration",
+            sources
+                .merge(&real::Files)
+                .await
+                .map(|(settings, _)| settings.to_yaml())
+                .map_err(Failure::from),
+        ),
+        (
+            "kubeconfig",
+            kubeconfig::show(&agent, Vec::new())
+                .await
+                .and_then(|files| to_json(&files)),
+        ),
+        (
+            "status",
+            agent
+                .status()
+                .await
+                .map(|status| format!("{:#}", status.json)),
+        ),
+        ("metrics", agent.metrics().await),
+        ("log", journal().await),
+    ];
+    let secrets = secrets(&sources).await;
+    let section = |(name, content): (&str, Result<String, Failure>)| {
+        let content = content.unwrap_or_else(|error| format!("not available: {error}"));
+        format!(
+            "===== {name}\n{}\n\n",
+            content
+                .lines()
+                .map(|line| redacted(line, &secrets))
+                .collect::<Vec<_>>()
+                .join("\n")
+        )
+    };
+    sections.map(section).concat()
+}
+
+async fn journal() -> Result<String, Failure> {
+    let arguments = [
+        "--unit=prismesh.service",
+        "--lines=2000",
+        "--output=short-iso-precise",
+        "--no-pager",
+    ];
+    let output = timeout(
+        JOURNAL_TIMEOUT,
+        Command::new("journalctl")
+            .args(arguments)
+            .kill_on_drop(true)
+            .output(),
+    )
+    .await;
+    let output = output.context("journalctl")?.context("journalctl")?;
+    Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+/// The prefixes by which secrets are recognised. No section is made from a secret file, but a
+/// secret that was written in place of its file's name appears in messages.
+async fn secrets(sources: &Sources) -> Vec<String> {
+    // Gossip keys, PEM, PEM in base64, and JSON web tokens.
+    const KNOWN: [&str; 5] = [
+        "prismesh-full-1",
+        "prismesh-reader-1",
+        "-----BEGIN",
+        "LS0tLS1",
+        "eyJ",
+    ];
+    let (settings, _) = sources.merge(&real::Files).await.unwrap_or_default();
+    let values = [Setting::Keyring, Setting::ProbeKey, Setting::ProbeTokenFile]
+        .map(|setting| settings.text(setting));
+    let misplaced = values
+        .into_iter()
+        .flatten()
+        .filter(|value| !value.starts_with('/') && !Path::new(value).exists());
+    misplaced
+        .filter_map(|value| value.get(..12))
+        .chain(KNOWN)
+        .map(str::to_owned)
+        .collect()
+}
+
+fn redacted(line: &str, secrets: &[String]) -> String {
+    match secrets
+        .iter()
+        .filter_map(|beginning| line.find(beginning))
+        .min()
+    {
+        Some(secret) => printable(&line[..secret]) + "[removed]",
+        None => printable(line),
+    }
+}

@@ -1,0 +1,139 @@
+//! `prismesh doctor`: checks this node and its view of the cluster, and changes nothing.
+//! `docs/reference/DOCTOR.md` explains each check.
+//!
+//! Each file is one category of checks. A check runs whenever its own inputs exist, so that one
+//! mistake does not hide the others.
+//!
+//! A check runs with the user, the names and the credentials of the thing that it vouches for, or
+//! says what it did not test.
+
+use clap::Args;
+use nix::unistd::geteuid;
+
+use self::diagnosis::{Diagnosis, Problem, skipped};
+use crate::admin::{PeerStatus, Status};
+use crate::agent::runtime::runtime;
+use crate::config::flags::Settings;
+use crate::config::{Config, Sources};
+use crate::gossip::Keyring;
+use crate::probe::Trust;
+use crate::report::admin::AdminClient;
+use crate::report::output::{Failure, print_json};
+use crate::report::user::{Setup, agent_users, service_user};
+use crate::root::user::AssumedUser;
+
+mod apiservers;
+mod clients;
+mod configuration;
+mod diagnosis;
+mod gossip;
+mod redirect;
+mod service;
+
+#[derive(Debug, Args)]
+pub(crate) struct Doctor {
+    /// Check what must be right before the agent starts for the first time
+    #[arg(long)]
+    pre: bool,
+
+    /// Also show the checks that were skipped, and why
+    #[arg(long)]
+    all: bool,
+
+    /// Print JSON, with all checks
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    settings: Settings,
+}
+
+/// What the checks have found out so far.
+#[derive(Default)]
+struct Facts {
+    /// The agent is not expected to run.
+    is_before_start: bool,
+    setup: Setup,
+    /// The users whose sockets may be those of the agent.
+    agent_users: [u32; 3],
+    config: Option<Config>,
+    keyring: Option<Keyring>,
+    trust: Option<Trust>,
+    status: Option<Status>,
+    /// All other nodes that are live.
+    peers: Vec<PeerStatus>,
+}
+
+impl Facts {
+    fn config(&self) -> Result<&Config, Problem> {
+        self.skip_for_daemon_set()?;
+        self.config
+            .as_ref()
+            .ok_or_else(|| skipped("needs a valid configuration"))
+    }
+
+    /// On its node, the files of a DaemonSet's agent are not available.
+    fn skip_for_daemon_set(&self) -> Result<(), Problem> {
+        match self.setup {
+            Setup::DaemonSet(_) => Err(skipped("the agent runs as a DaemonSet")),
+            _ => Ok(()),
+        }
+    }
+
+    fn status(&self) -> Result<&Status, Problem> {
+        self.status
+            .as_ref()
+            .ok_or_else(|| skipped("needs a running agent"))
+    }
+}
+
+impl Doctor {
+    pub(crate) fn execute(self) -> Result<(), Failure> {
+        let diagnosis = runtime()?.block_on(examine(&self.settings.sources(), self.pre));
+        let printed = if self.json {
+            print_json(&diagnosis)
+        } else {
+            diagnosis.text(self.all).print()
+        };
+        if diagnosis.success {
+            printed
+        } else {
+            Err(Failure::Reported(1))
+        }
+    }
+}
+
+pub(crate) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnosis {
+    let setup = Setup::of(sources).await;
+    let mut facts = Facts {
+        is_before_start,
+        setup,
+        agent_users: agent_users(sources, setup).await,
+        ..Facts::default()
+    };
+    let user = service_user(sources).await;
+    // If this fails, the checks of files say that they did not run as the service's user.
+    let as_service = || AssumedUser::assume(user.unwrap_or(0));
+    let assumed = as_service();
+    let configuration = configuration::check(&mut facts, sources, user).await;
+    drop(assumed);
+    let service = service::check(&mut facts, &AdminClient::new(sources.clone())).await;
+    // A firewall may have rules for single users.
+    let assumed = as_service();
+    let (gossip, announced) = gossip::check(&facts).await;
+    let apiservers = apiservers::check(&facts, announced).await;
+    drop(assumed);
+    let mut categories = vec![configuration, service, gossip, apiservers];
+    if !is_before_start {
+        categories.push(redirect::check(&facts, facts.agent_users[2]).await);
+        categories.push(clients::check(&facts).await);
+    }
+    let advice = match facts.setup {
+        _ if !geteuid().is_root() => Some("Some checks need root on the node."),
+        Setup::DaemonSet(_) => {
+            Some("Some checks need the DaemonSet's pod: run `/prismesh doctor` there too.")
+        }
+        _ => None,
+    };
+    Diagnosis::new(categories, advice)
+}

@@ -1,0 +1,104 @@
+//! A share of the thread, for work that others can cause at will: gossip and the admin port.
+//!
+//! A limit on requests would not do, because one request can cost a thousand times as much as
+//! another. The budget measures time instead, with tokio's clock. That clock stands still while a
+//! simulation computes, so the budget changes nothing there.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep};
+
+use crate::support::mutex::Mutex;
+
+/// Work is paid for after this many times its duration, so it gets a fifth of the thread.
+const PRICE: u32 = 5;
+/// Work may be this far ahead of its payment. That allows 0.2 s of work without a pause, in which a
+/// core member pushes to 5,000 workers.
+const CREDIT: Duration = Duration::from_secs(1);
+/// Caps the debt, because a process that is suspended in the middle of its work seems to work.
+const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// After this much work, the other tasks and their sockets get a turn.
+const TURN: Duration = Duration::from_micros(200);
+
+#[derive(Default)]
+pub(crate) struct Budget(Mutex<Account>);
+
+#[derive(Default)]
+struct Account {
+    working_since: Option<Instant>,
+    paid_at: Option<Instant>,
+    /// The work since the last pause.
+    turn: Duration,
+}
+
+impl Budget {
+    /// Runs `work`, and charges the time of each poll. Only [`Budget::pause`] slows the work down.
+    pub(crate) async fn measure<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        poll_fn(|cx| {
+            self.begin();
+            let polled = work.as_mut().poll(cx);
+            self.charge();
+            polled
+        })
+        .await
+    }
+
+    /// Call this between two pieces of work. Waits if the budget is spent, and yields if the turn
+    /// is over. Cancel-safe.
+    pub(crate) async fn pause(&self) {
+        let debt = self.charge();
+        if !debt.is_zero() {
+            sleep(debt).await;
+        } else if self.0.lock().turn < TURN {
+            return self.begin();
+        } else {
+            yield_now().await;
+        }
+        self.0.lock().turn = Duration::ZERO;
+        self.begin();
+    }
+
+    /// The time from now until the next pause is work.
+    pub(crate) fn begin(&self) {
+        self.0.lock().working_since = Some(Instant::now());
+    }
+
+    /// Returns by how much the credit is exceeded.
+    fn charge(&self) -> Duration {
+        let (now, mut account) = (Instant::now(), self.0.lock());
+        let began = account.working_since.take().unwrap_or(now);
+        let paid_at = account.paid_at.unwrap_or(began).max(began) + (now - began) * PRICE;
+        let paid_at = paid_at.min(now + CREDIT + MAX_PAUSE);
+        account.paid_at = Some(paid_at);
+        account.turn += now - began;
+        paid_at - (now + CREDIT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    async fn pause_after(budget: &Budget, work: Duration) -> Duration {
+        let compute = async { tokio::time::advance(work).now_or_never() };
+        budget.measure(compute).await;
+        let begun = Instant::now();
+        budget.measure(budget.pause()).await;
+        begun.elapsed()
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn a_burst_needs_no_pause_and_a_suspension_only_a_short_one() {
+        let budget = Budget::default();
+        assert_eq!(pause_after(&budget, CREDIT / PRICE).await, Duration::ZERO);
+        assert_eq!(pause_after(&budget, 100 * CREDIT).await, MAX_PAUSE);
+        sleep(CREDIT).await;
+        assert_eq!(pause_after(&budget, CREDIT / PRICE).await, Duration::ZERO);
+    }
+}
