@@ -64,7 +64,7 @@ install_agents() {
 
 # enable_nodes "WORKER..." [PAGE#ANCHOR]: the two commands of the install guide, on the control-plane nodes and these workers.
 enable_nodes() {
-    local section=${2-install#enable-prismesh}
+    local section=${2-"install#enable-prismesh"}
     step "Install the package, and enable prismesh"
     each "$control_planes $1" install_package
     each "$control_planes" enable_patiently "$section"
