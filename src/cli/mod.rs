@@ -13,7 +13,6 @@ use clap::{Parser, Subcommand};
 mod completions;
 mod man;
 mod manifest;
-mod record;
 mod run;
 
 use crate::report::output::{self, Failure};

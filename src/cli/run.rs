@@ -1,6 +1,5 @@
 //! `prismesh run`: loads the configuration, starts the log, and runs the agent.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,16 +8,14 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use super::record::Recording;
 use crate::agent::last_good;
 use crate::agent::log::{self, Log};
 use crate::agent::logging;
-use crate::agent::policy_engine::{PolicyEngine, RecordingEngine};
 use crate::agent::process::{self, Signals, StartError, Stop};
 use crate::agent::runtime::runtime;
 use crate::agent::service_manager::{self, Inherited};
 use crate::config::flags::Settings;
-use crate::config::{Config, Loaded, Setting, Snapshot, Sources, Start};
+use crate::config::{Config, Loaded, Setting, Snapshot, Sources};
 use crate::report::output::Failure;
 use crate::support::supervise::{self, catch_panic};
 use crate::world::real;
@@ -31,12 +28,6 @@ const MISSING_FILE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Run {
     #[command(flatten)]
     settings: Settings,
-
-    /// Write all events and effects of the engine to this file as JSON lines, so that its decisions
-    /// can be replayed. About 1 MB a minute in a small cluster; contains names and addresses of
-    /// nodes
-    #[arg(long, value_name = "FILE")]
-    record: Option<PathBuf>,
 }
 
 /// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal
@@ -48,7 +39,7 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
     let log = log::start();
     supervise::hook_panics();
     let ended = runtime().map_err(Failure::from).and_then(|runtime| {
-        let agent = serve(sources, inherited, run.record.as_deref(), log);
+        let agent = serve(sources, inherited, log);
         let ended = runtime
             .block_on(catch_panic(agent))
             .unwrap_or_else(|panic| Err(StartError::Ended(panic.to_string()).into()));
@@ -67,7 +58,6 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
 async fn serve(
     mut sources: Sources,
     mut inherited: Inherited,
-    record: Option<&Path>,
     log: &'static Log,
 ) -> Result<(), Failure> {
     // Without a handler this signal ends the process when a file reaches its size limit. With a
@@ -90,25 +80,12 @@ async fn serve(
     for warning in &inherited.warnings {
         tracing::warn!("{warning}");
     }
-    let recording = match record {
-        Some(path) => match Recording::create(path).await {
-            Err(error) if loaded.start != Start::First => {
-                tracing::error!(%error, "nothing is recorded");
-                None
-            }
-            created => Some(created?),
-        },
-        None => None,
-    };
-    let wrap = |engine| -> Box<dyn PolicyEngine> {
-        match recording {
-            None => Box::new(engine),
-            Some(mut recording) => Box::new(RecordingEngine::new(engine, move |entry| {
-                recording.write(entry);
-            })),
-        }
-    };
-    Ok(process::run(loaded, files, sources, inherited, signals, wrap).await?)
+    Ok(
+        process::run(loaded, files, sources, inherited, signals, |engine| {
+            Box::new(engine)
+        })
+        .await?,
+    )
 }
 
 /// Loads the configuration, or the last good configuration. Without either, waits for a file that

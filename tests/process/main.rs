@@ -62,7 +62,6 @@ mod commands {
 mod lifecycle {
     pub(crate) mod admin_port;
     mod clock;
-    mod event_log;
     mod handover;
     mod hanging_files;
     mod kernel;

@@ -186,22 +186,6 @@ fn a_placeholder_hostname_is_rejected_as_a_node_name() {
 }
 
 #[test]
-fn only_a_run_with_a_valid_configuration_replaces_an_event_log() {
-    let dir = Directory::new();
-    let run = "run --cluster a --keyring r --ca ca.pem --state-dir state --record";
-    assert!(
-        dir.rejected(&format!("{run} none/events"))
-            .starts_with("flag --record: cannot write none/events: ")
-    );
-    dir.write("events", "of yesterday");
-    dir.rejected(&format!("{run} events --max-connections none"));
-    assert_eq!(
-        fs::read_to_string(dir.path("events")).unwrap(),
-        "of yesterday"
-    );
-}
-
-#[test]
 fn config_check_prints_a_configuration_file_with_origins() {
     let dir = Directory::new();
     dir.write(

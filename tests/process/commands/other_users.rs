@@ -248,13 +248,6 @@ async fn no_command_follows_a_link_of_another_user() -> Result<()> {
         );
     }
     ensure!(fs::read_to_string(&of_root)? == original && fs::read(env.keyring())? == keys);
-    let recording = env.agent().node("recording", 50).flag("--record", &link);
-    ensure!(
-        recording
-            .check_exits_with(2)
-            .await?
-            .contains(&format!("user {OTHER}"))
-    );
     ensure!(!env.path("new").exists());
     Ok(())
 }
@@ -310,17 +303,6 @@ async fn a_backup_of_another_user_is_not_restored() -> Result<()> {
         false,
         "earlier server is unknown",
     )
-}
-
-#[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
-async fn no_event_log_is_written_into_a_file_of_another_user() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_, path) = home(&env)?;
-    let agent = env.agent().endpoint(11).flag("--record", &path);
-    agent.check_exits_with(2).await?;
-    ensure!(fs::read_to_string(path)?.contains("clusters"));
-    Ok(())
 }
 
 #[tokio::test]

@@ -360,16 +360,6 @@ async fn a_last_good_configuration_of_another_user_is_not_used() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_event_log_that_cannot_be_written_ends_only_a_first_start() -> Result<()> {
-    let setup = Setup::start(no_settings).await?;
-    let worker = setup
-        .worker
-        .clone()
-        .flag("--record", setup.env.path("gone/events"));
-    check_one_error(&setup.restart(&worker).await?, "nothing is recorded").await
-}
-
-#[tokio::test]
 async fn the_gossip_port_is_bound_when_it_becomes_free() -> Result<()> {
     let setup = Setup::start(no_settings).await?;
     let taken = UdpSocket::bind(setup.env.gossip_addr(WORKER))?;
