@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tracing::{error, info, warn};
 
-use super::last_good;
+use super::state_files;
 use crate::config::Config;
 use crate::probe::Trust;
 use crate::world::Store;
@@ -75,7 +75,7 @@ impl CaStatus {
 /// empty copy, which verifies nothing.
 pub(super) async fn previous(config: &Config) -> Option<Vec<u8>> {
     let path = copy_path(config);
-    match last_good::read(&path).await {
+    match state_files::read(&path).await {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Ok(pem) => Some(pem),
         Err(error) => {
@@ -88,7 +88,7 @@ pub(super) async fn previous(config: &Config) -> Option<Vec<u8>> {
 /// Writes the copy if a CA is in force.
 pub(super) async fn remember(store: &dyn Store, config: &Config, trust: &Trust) {
     if let Some(pem) = trust.ca_pem() {
-        last_good::write(store, &copy_path(config), pem.as_bytes()).await;
+        state_files::write(store, &copy_path(config), pem.as_bytes()).await;
     }
 }
 

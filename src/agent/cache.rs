@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::last_good;
+use super::state_files;
 use crate::engine::event::CachedEndpoint;
 use crate::engine::{Endpoint, Event, NodeId};
 use crate::gossip::crypto::{open_file, seal_file};
@@ -161,7 +161,7 @@ impl PeerCache {
         if has_gossip {
             self.is_empty.cancelled().await;
         }
-        let file = last_good::read(&self.file.with_file_name(UNSEALED_FILE)).await;
+        let file = state_files::read(&self.file.with_file_name(UNSEALED_FILE)).await;
         let mut content = Content::default();
         if let Ok((cluster, size, endpoints)) =
             serde_json::from_slice::<(String, _, _)>(&file.unwrap_or_default())
@@ -184,7 +184,7 @@ impl PeerCache {
             if let Some((size, endpoints)) = latest.cluster_size.zip(latest.endpoints)
                 && let Ok(json) = serde_json::to_vec(&(&self.cluster, size, endpoints))
             {
-                last_good::write(&*self.store, &file, &json).await;
+                state_files::write(&*self.store, &file, &json).await;
             }
             tokio::time::sleep(UNSEALED_WRITE_INTERVAL).await;
             // Cannot fail: `self` holds the sender.

@@ -23,7 +23,7 @@ use tracing::{info, warn};
 
 use super::backend::AdminBackend;
 use super::cache::DISK_TIMEOUT;
-use super::last_good;
+use super::state_files;
 use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
 use crate::config::redirect::{Clients, Redirect};
@@ -84,7 +84,7 @@ impl Heartbeat {
         mut reloads: watch::Receiver<Vec<HostPort>>,
     ) -> Infallible {
         let marker = backend.config.load().state_dir.join(RUNNING_FILE);
-        let read = async || timeout(DISK_TIMEOUT, last_good::read(&marker)).await;
+        let read = async || timeout(DISK_TIMEOUT, state_files::read(&marker)).await;
         let has_crashed =
             self.is_used.load(Relaxed) && matches!(read().await, Ok(Ok(text)) if !text.is_empty());
         let mut marker = Some(marker);

@@ -39,7 +39,6 @@ mod driver;
 mod endpoints;
 mod handover;
 mod heartbeat;
-pub(crate) mod last_good;
 pub(crate) mod log;
 pub(crate) mod logging;
 mod metrics;
@@ -51,6 +50,8 @@ pub(crate) mod runtime;
 pub(crate) mod secrets;
 pub(crate) mod service_manager;
 mod sockets;
+pub(crate) mod start;
+mod state_files;
 #[cfg(test)]
 mod tests;
 mod timeline;

@@ -20,7 +20,7 @@ use super::heartbeat::Heartbeat;
 use super::policy_engine::PolicyEngine;
 use super::secrets::{LoadError, Secrets};
 use super::sockets::SocketError;
-use super::{Agent, Sockets, WaitingFor, handover, last_good, sockets};
+use super::{Agent, Sockets, WaitingFor, handover, sockets, state_files};
 use crate::agent::service_manager::{self, Inherited};
 use crate::config::{
     Config, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources, Start,
@@ -61,6 +61,9 @@ pub enum StartError {
     /// The operating system refused something else. Nothing was started.
     #[error(transparent)]
     Io(#[from] std::io::Error),
+    /// The process could not be set up. Nothing was started.
+    #[error("{0:#}")]
+    Setup(#[from] anyhow::Error),
     /// The agent ran, and a task without which it is of no use has ended.
     #[error("{0}")]
     Ended(String),
@@ -111,7 +114,7 @@ pub async fn run(
             ..
         },
     ) = (secrets, loaded);
-    let copy = last_good::copy_of(&config, &files).await;
+    let copy = state_files::copy_of(&config, &files).await;
     // The fingerprint covers the files as they are, so that their repair causes a reload.
     files.remove_substitutes().await;
     let fingerprint = config.fingerprint(&*files).await;
@@ -327,7 +330,7 @@ impl Process<'_> {
         tokio::join!(
             read,
             cache.write_unsealed(),
-            last_good::follow_names(self.agent)
+            state_files::follow_names(self.agent)
         );
         std::future::pending::<()>().await;
     }
@@ -448,7 +451,7 @@ impl Process<'_> {
                 // The fingerprint comes from the snapshot, so that a file that changed during the
                 // load causes another reload.
                 let fingerprint = reload.config.fingerprint(&**files).await;
-                state.copy = last_good::copy_of(&reload.config, files).await;
+                state.copy = state_files::copy_of(&reload.config, files).await;
                 files.release().await;
                 let (ca, reverified) = (CaStatus::of(&trust), self.prober.replace(trust).await);
                 changed.extend(reverified.is_some().then_some("trusted certificates"));
@@ -502,7 +505,7 @@ impl Process<'_> {
     /// Keeps the configuration and the CA that are in force for the next start.
     async fn remember(&self, state: &FileState) {
         let store = &*self.agent.backend.store;
-        last_good::remember(store, &self.agent.config(), &state.copy).await;
+        state_files::remember(store, &self.agent.config(), &state.copy).await;
         self.remember_ca().await;
     }
 

@@ -13,8 +13,9 @@ use clap::{Parser, Subcommand};
 mod completions;
 mod man;
 mod manifest;
-mod run;
 
+use crate::agent::start;
+use crate::config::flags::Settings;
 use crate::report::output::{self, Failure};
 use crate::report::{explain, peers, status};
 use crate::root::{bundle, config_check, doctor, drain, enable, forget, key, kubeconfig, redirect};
@@ -45,7 +46,7 @@ enum CliCommand {
     /// Undo `enable` on this node.
     Disable(enable::Disable),
     /// Run the agent of this node.
-    Run(Box<run::Run>),
+    Run(Box<Settings>),
     /// Show this node's agent and the endpoints that it knows, best first.
     ///
     /// `*` marks the endpoints that get new connections first. CONNS counts the connections
@@ -136,7 +137,8 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Disable(disable) => disable.execute(),
         CliCommand::Sync => enable::sync(),
         CliCommand::Sidecar(sidecar) => sidecar.execute(),
-        CliCommand::Run(run) => run::run(*run),
+        CliCommand::Run(options) => start::run(options.sources())
+            .map_err(|logged| Failure::Reported(Failure::from(logged).exit_code())),
         CliCommand::Status(status) => status.execute(),
         CliCommand::Peers(peers) => peers.execute(),
         CliCommand::Explain(explain) => explain.execute(),

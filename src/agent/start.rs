@@ -4,19 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use crate::agent::last_good;
-use crate::agent::log::{self, Log};
-use crate::agent::logging;
-use crate::agent::process::{self, Signals, StartError, Stop};
-use crate::agent::runtime::runtime;
-use crate::agent::service_manager::{self, Inherited};
-use crate::config::flags::Settings;
+use super::log::{self, Log};
+use super::logging;
+use super::process::{self, Signals, StartError, Stop};
+use super::runtime::runtime;
+use super::secrets::LoadError;
+use super::service_manager::{self, Inherited};
+use super::state_files;
 use crate::config::{Config, Loaded, Setting, Snapshot, Sources};
-use crate::report::output::Failure;
 use crate::support::supervise::{self, catch_panic};
 use crate::world::real;
 use crate::world::real::socket_table::{Protocol, holders_of};
@@ -24,33 +22,28 @@ use crate::world::real::socket_table::{Protocol, holders_of};
 /// How often a missing configuration file is looked for.
 const MISSING_FILE_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Args)]
-pub(super) struct Run {
-    #[command(flatten)]
-    settings: Settings,
-}
-
 /// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal
 /// or pipe cannot block the agent.
-pub(super) fn run(run: Run) -> Result<(), Failure> {
+///
+/// # Errors
+/// The error has been written to the log already.
+pub(crate) fn run(sources: Sources) -> Result<(), StartError> {
     // This call changes the environment, so it must run before other threads exist.
     let inherited = service_manager::inherited();
-    let sources = run.settings.sources();
     let log = log::start();
     supervise::hook_panics();
-    let ended = runtime().map_err(Failure::from).and_then(|runtime| {
+    let ended = runtime().map_err(StartError::from).and_then(|runtime| {
         let agent = serve(sources, inherited, log);
         let ended = runtime
             .block_on(catch_panic(agent))
-            .unwrap_or_else(|panic| Err(StartError::Ended(panic.to_string()).into()));
+            .unwrap_or_else(|panic| Err(StartError::Ended(panic.to_string())));
         // Does not wait for blocking calls, which never return on a file system that hangs.
         runtime.shutdown_background();
         ended
     });
-    let ended = ended.map_err(|failure| {
-        logging::fatal(log, &failure);
-        Failure::Reported(failure.exit_code())
-    });
+    if let Err(error) = &ended {
+        logging::fatal(log, error);
+    }
     log.finish();
     ended
 }
@@ -59,7 +52,7 @@ async fn serve(
     mut sources: Sources,
     mut inherited: Inherited,
     log: &'static Log,
-) -> Result<(), Failure> {
+) -> Result<(), StartError> {
     // Without a handler this signal ends the process when a file reaches its size limit. With a
     // handler, the write fails instead.
     let _file_too_large =
@@ -94,13 +87,13 @@ async fn wait_for_configuration(
     sources: &mut Sources,
     inherited: &mut Inherited,
     log: &'static Log,
-) -> Result<(Loaded, Arc<Snapshot>), Failure> {
+) -> Result<(Loaded, Arc<Snapshot>), StartError> {
     // SIGHUP retries at once.
     let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
     let mut is_reported = false;
     loop {
         let files = Arc::new(Snapshot::new(Arc::new(real::Files)));
-        match last_good::load(sources, &files).await {
+        match state_files::load(sources, &files).await {
             Err(error) if error.is_missing_file => {
                 if !std::mem::replace(&mut is_reported, true) {
                     // Clients of the previous agent would be frozen for as long as this wait lasts.
@@ -115,26 +108,24 @@ async fn wait_for_configuration(
             // An operator who starts a second agent as root fails at the owner of the service's
             // state directory. If the service runs, say that instead.
             Err(error) if error.place.ends_with(Setting::StateDir.key()) => {
-                let admin = Config::admin_of(sources, &*files).await?;
-                let mut holders = holders_of(Protocol::Tcp, admin).into_iter().flatten();
-                return Err(
-                    match holders
-                        .find(|holder| holder.is_prismesh() && holder.pid != std::process::id())
-                    {
-                        Some(other) => anyhow!(
-                            "another prismesh is running (pid {}): see `prismesh status`",
-                            other.pid
-                        )
-                        .into(),
-                        None => error.into(),
-                    },
-                );
+                if let Ok(admin) = Config::admin_of(sources, &*files).await {
+                    for holder in holders_of(Protocol::Tcp, admin).into_iter().flatten() {
+                        let pid = holder.pid;
+                        if holder.is_prismesh() && pid != std::process::id() {
+                            return Err(anyhow!(
+                                "another prismesh is running (pid {pid}): see `prismesh status`"
+                            )
+                            .into());
+                        }
+                    }
+                }
+                return Err(LoadError::Config(error).into());
             }
             loaded => {
                 if is_reported {
                     service_manager::status("");
                 }
-                return Ok((loaded?, files));
+                return Ok((loaded.map_err(LoadError::Config)?, files));
             }
         }
     }
