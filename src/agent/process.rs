@@ -23,7 +23,7 @@ use super::sockets::SocketError;
 use super::{Agent, Sockets, WaitingFor, handover, sockets, state_files};
 use crate::agent::service_manager::{self, Inherited};
 use crate::config::{
-    Config, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources, Start,
+    Config, Host, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources, Start,
 };
 use crate::engine::Engine;
 use crate::gossip::crypto::Keyring;
@@ -114,9 +114,8 @@ pub async fn run(
             ..
         },
     ) = (secrets, loaded);
-    let copy = state_files::copy_of(&config, &files).await;
     // The fingerprint covers the files as they are, so that their repair causes a reload.
-    files.remove_substitutes().await;
+    files.reveal_all().await;
     let fingerprint = config.fingerprint(&*files).await;
     files.release().await;
     let prober = Arc::new(TlsProber::new(net.clone(), clock, trust));
@@ -157,7 +156,6 @@ pub async fn run(
         fingerprint,
         missing,
         late,
-        copy,
         status: String::new(),
     };
     process.report(&mut files, start == Start::Again);
@@ -183,14 +181,14 @@ pub async fn run(
 }
 
 async fn report_start(agent: &Agent, start: &Start, ca: CaStatus) {
-    let Start::WithLastGood(reason) = start else {
+    let Start::WithoutWrongFiles(reason) = start else {
         return agent.trust_changed(ca, None).await;
     };
     // The wrong file may be the CA, whose problem must not become a second ERROR.
     error!(
         reason,
         ca = ca.problem,
-        "the configuration is rejected: prismesh starts with the last good configuration, and tries again"
+        "a file that the configuration names is rejected: prismesh starts without it, and tries again"
     );
     let mut conditions = agent.backend.conditions.lock();
     (conditions.ca, conditions.reload_error) = (ca, Some(reason.clone()));
@@ -243,8 +241,6 @@ struct FileState {
     /// Files that have been missing since the start.
     missing: Vec<MissingFile>,
     late: LateSockets,
-    /// The configuration file that was accepted last, for the next start.
-    copy: Vec<u8>,
     /// The text that `systemctl status` shows.
     status: String,
 }
@@ -327,11 +323,7 @@ impl Process<'_> {
                 cache.read_unsealed(has_gossip, &self.agent.events).await;
             }
         };
-        tokio::join!(
-            read,
-            cache.write_unsealed(),
-            state_files::follow_names(self.agent)
-        );
+        tokio::join!(read, cache.write_unsealed(), follow_names(self.agent));
         std::future::pending::<()>().await;
     }
 
@@ -363,7 +355,9 @@ impl Process<'_> {
 
     /// Reloads when a file has changed or SIGHUP asks for it. Never completes.
     async fn follow_files(&self, mut state: FileState) {
-        self.remember(&state).await;
+        let started = self.agent.config().state_dir.join(state_files::STARTED);
+        state_files::write(&*self.agent.backend.store, &started, b"").await;
+        self.remember_ca().await;
         loop {
             let is_waiting = !self.agent.backend.conditions.lock().waiting.is_empty();
             let pause = if is_waiting {
@@ -451,13 +445,12 @@ impl Process<'_> {
                 // The fingerprint comes from the snapshot, so that a file that changed during the
                 // load causes another reload.
                 let fingerprint = reload.config.fingerprint(&**files).await;
-                state.copy = state_files::copy_of(&reload.config, files).await;
                 files.release().await;
                 let (ca, reverified) = (CaStatus::of(&trust), self.prober.replace(trust).await);
                 changed.extend(reverified.is_some().then_some("trusted certificates"));
                 self.agent.reload(reload.config, keyring).await;
                 self.agent.trust_changed(ca, reverified).await;
-                self.remember(state).await;
+                self.remember_ca().await;
                 info!(
                     changed = if changed.is_empty() {
                         "no setting".into()
@@ -502,13 +495,7 @@ impl Process<'_> {
         self.remember_ca().await;
     }
 
-    /// Keeps the configuration and the CA that are in force for the next start.
-    async fn remember(&self, state: &FileState) {
-        let store = &*self.agent.backend.store;
-        state_files::remember(store, &self.agent.config(), &state.copy).await;
-        self.remember_ca().await;
-    }
-
+    /// Keeps the CA that is in force for the next start.
     async fn remember_ca(&self) {
         ca::remember(
             &*self.agent.backend.store,
@@ -597,6 +584,43 @@ impl Process<'_> {
         if status != state.status {
             service_manager::status(&status);
             state.status = status;
+        }
+    }
+}
+
+/// Lets the agent use the last known addresses of its names until DNS answers, and keeps them for
+/// the next start. Completes only when the agent has ended.
+async fn follow_names(agent: &Agent) {
+    let (store, path) = (
+        &*agent.backend.store,
+        agent.config().state_dir.join(state_files::NAMES),
+    );
+    let json = state_files::read(&path).await.unwrap_or_default();
+    let earlier = &agent.names.earlier;
+    let earlier = earlier.get_or_init(|| serde_json::from_slice(&json).unwrap_or_default());
+    // Makes the task of the names publish again.
+    agent.resolved_hosts.send_modify(|_| ());
+    let mut resolved = agent.names.resolved.clone();
+    loop {
+        let mut names = BTreeMap::new();
+        for host in agent.resolved_hosts.borrow().iter() {
+            let name = host.to_string();
+            if let Host::Name(_) = host.host
+                && let Some(addrs) = resolved.borrow().get(host).or(earlier.get(&name))
+            {
+                names.insert(name, addrs.clone());
+            }
+        }
+        if !names.is_empty() {
+            state_files::write(
+                store,
+                &path,
+                &serde_json::to_vec(&names).unwrap_or_default(),
+            )
+            .await;
+        }
+        if resolved.changed().await.is_err() {
+            return;
         }
     }
 }

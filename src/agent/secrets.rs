@@ -65,11 +65,13 @@ impl Secrets {
                 "{} is not a keyring that this node can use: {error}",
                 gossip.keyring.display()
             );
-            effective.error(
-                Setting::Keyring,
-                problem,
-                "copy it from another node with the same role",
-            )
+            effective
+                .error(
+                    Setting::Keyring,
+                    problem,
+                    "copy it from another node with the same role",
+                )
+                .in_file(&gossip.keyring)
         };
         let text = Zeroizing::new(
             store

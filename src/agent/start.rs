@@ -1,4 +1,8 @@
 //! `prismesh run`: loads the configuration, starts the log, and runs the agent.
+//!
+//! A running agent rejects a wrong keyring, credential or CA and keeps serving, so the mistake may
+//! stay unnoticed until a reboot months later. Only a first start is therefore strict about these
+//! files; a later start treats them as missing. A wrong setting fails every start.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +15,11 @@ use super::log::{self, Log};
 use super::logging;
 use super::process::{self, Signals, StartError, Stop};
 use super::runtime::runtime;
-use super::secrets::LoadError;
+use super::secrets::{LoadError, Secrets};
 use super::service_manager::{self, Inherited};
 use super::state_files;
-use crate::config::{Config, Loaded, Setting, Snapshot, Sources};
+use crate::config::{Config, ConfigError, Loaded, Setting, Snapshot, Sources, Start};
+use crate::probe::{PreviousCa, TrustError};
 use crate::support::supervise::{self, catch_panic};
 use crate::world::real;
 use crate::world::real::socket_table::{Protocol, holders_of};
@@ -81,8 +86,7 @@ async fn serve(
     )
 }
 
-/// Loads the configuration, or the last good configuration. Without either, waits for a file that
-/// is missing or cannot be read at the moment, and returns other errors.
+/// Loads the configuration. Waits while its file is missing or cannot be read.
 async fn wait_for_configuration(
     sources: &mut Sources,
     inherited: &mut Inherited,
@@ -93,7 +97,7 @@ async fn wait_for_configuration(
     let mut is_reported = false;
     loop {
         let files = Arc::new(Snapshot::new(Arc::new(real::Files)));
-        match state_files::load(sources, &files).await {
+        match load(sources, &files).await {
             Err(error) if error.is_missing_file => {
                 if !std::mem::replace(&mut is_reported, true) {
                     // Clients of the previous agent would be frozen for as long as this wait lasts.
@@ -129,4 +133,52 @@ async fn wait_for_configuration(
             }
         }
     }
+}
+
+/// Loads the configuration once. If the agent has run before, wrong files are hidden in `files`.
+async fn load(sources: &Sources, files: &Arc<Snapshot>) -> Result<Loaded, ConfigError> {
+    let (settings, _) = sources.merge(&**files).await?;
+    let state_dir = Config::parse(&settings, sources)?.state_dir;
+    let marker = state_dir.join(state_files::STARTED);
+    // Side by side, so that a state directory that hangs delays the start only once.
+    let (strict, marker) =
+        tokio::join!(Config::load(sources, &**files), state_files::read(&marker));
+    if marker.is_err() {
+        return strict;
+    }
+
+    // Hide one wrong file after the other, until the rest is accepted.
+    let mut start = Start::Again;
+    loop {
+        let error = match load_with_secrets(sources, files).await {
+            Ok(loaded) => return Ok(Loaded { start, ..loaded }),
+            Err(error) => error,
+        };
+        let path = match &error {
+            LoadError::Config(ConfigError {
+                file: Some(path), ..
+            })
+            | LoadError::Trust(
+                TrustError::Unreadable { path, .. } | TrustError::Malformed { path, .. },
+            ) => path,
+            _ => break,
+        };
+        if !files.hide(path, error.to_string()).await {
+            break;
+        }
+        if start == Start::Again {
+            start = Start::WithoutWrongFiles(error.to_string());
+        }
+    }
+    // Hiding does not help, so the start fails as a first start would.
+    files.reveal_all().await;
+    strict
+}
+
+/// Fails if the agent would reject the configuration or one of its secrets.
+async fn load_with_secrets(sources: &Sources, files: &Arc<Snapshot>) -> Result<Loaded, LoadError> {
+    let loaded = Config::load(sources, &**files).await?;
+    let wall = Arc::new(real::SystemClock);
+    Secrets::load(&loaded, files.clone(), wall, PreviousCa::Never).await?;
+    Ok(loaded)
 }

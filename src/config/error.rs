@@ -2,8 +2,7 @@
 
 use std::fmt;
 use std::io;
-
-use super::setting::Setting;
+use std::path::{Path, PathBuf};
 
 /// A configuration that cannot be used.
 ///
@@ -17,8 +16,8 @@ pub struct ConfigError {
     pub fix: String,
     /// A file is missing or cannot be read at the moment, so loading again later may succeed.
     pub is_missing_file: bool,
-    /// The setting whose value, or whose file, is wrong.
-    pub setting: Option<Setting>,
+    /// The wrong file, if the error is about a file that a setting names.
+    pub file: Option<PathBuf>,
 }
 
 impl ConfigError {
@@ -32,7 +31,15 @@ impl ConfigError {
             problem: one_line(&problem.into()),
             fix: one_line(&fix.into()),
             is_missing_file: false,
-            setting: None,
+            file: None,
+        }
+    }
+
+    #[must_use]
+    pub(crate) fn in_file(self, path: &Path) -> ConfigError {
+        ConfigError {
+            file: Some(path.to_owned()),
+            ..self
         }
     }
 

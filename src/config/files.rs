@@ -76,7 +76,11 @@ pub(super) async fn check(
     // first write.
     if let Ok(access) = store.access(&config.state_dir).await {
         let checked = access::state_directory(&config.state_dir, &access, store.user());
-        checked.map_err(|invalid| given.error(Setting::StateDir, invalid.problem, invalid.fix))?;
+        checked.map_err(|invalid| {
+            given
+                .error(Setting::StateDir, invalid.problem, invalid.fix)
+                .in_file(&config.state_dir)
+        })?;
     }
     if let Some(ca) = &config.ca {
         files.check_ca(ca).await?;
@@ -102,6 +106,7 @@ impl Files<'_> {
     fn error(&self, setting: Setting, path: &Path, problem: &str, fix: &str) -> ConfigError {
         self.given
             .error(setting, format!("{} {problem}", path.display()), fix)
+            .in_file(path)
     }
 
     /// Records a file that may appear later; any other error is returned.
@@ -144,6 +149,7 @@ impl Files<'_> {
         checked.map_err(|invalid| {
             self.given
                 .error(Setting::Keyring, invalid.problem, invalid.fix)
+                .in_file(path)
         })?;
         if bytes.trim_ascii().is_empty() {
             return Err(self.error(

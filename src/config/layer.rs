@@ -34,10 +34,7 @@ impl Origin {
             Origin::Default | Origin::File { .. } => format!("{self}: {setting}"),
             Origin::Environment(_) | Origin::Flag(_) => self.to_string(),
         };
-        ConfigError {
-            setting: Some(setting),
-            ..ConfigError::new(place, invalid.problem, invalid.fix)
-        }
+        ConfigError::new(place, invalid.problem, invalid.fix)
     }
 }
 

@@ -112,8 +112,9 @@ pub enum Start {
     First,
     /// The agent has run before, and its configuration is valid.
     Again,
-    /// The configuration was rejected for this reason, and the last good configuration is used.
-    WithLastGood(String),
+    /// The agent has run before. Files that the configuration names were rejected, the first for
+    /// this reason, and count as missing.
+    WithoutWrongFiles(String),
 }
 
 /// A file that is missing or cannot be read at the moment.

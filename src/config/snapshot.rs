@@ -21,8 +21,8 @@ pub struct Snapshot {
     store: Arc<dyn Store>,
     /// [`None`] after [`Snapshot::release`].
     contents: Mutex<Option<Contents>>,
-    /// Contents that hide those of the disk, or reasons why a file counts as unreadable.
-    substitutes: Mutex<BTreeMap<PathBuf, Result<Vec<u8>, String>>>,
+    /// Files that count as unreadable, each with the reason.
+    hidden: Mutex<BTreeMap<PathBuf, String>>,
 }
 
 type Contents = BTreeMap<PathBuf, Result<Zeroizing<Vec<u8>>, Arc<io::Error>>>;
@@ -32,24 +32,25 @@ impl Snapshot {
         Snapshot {
             store,
             contents: Mutex::new(Some(BTreeMap::new())),
-            substitutes: Mutex::default(),
+            hidden: Mutex::default(),
         }
     }
 
-    /// Gives a file other content, or makes it unreadable with this reason. Returns false if the
-    /// file had a substitute already.
-    pub(crate) async fn substitute(&self, path: &Path, content: Result<Vec<u8>, String>) -> bool {
-        let mut substitutes = self.substitutes.lock().await;
-        substitutes.insert(path.to_owned(), content).is_none()
+    /// Makes a file unreadable with this reason. Returns false if the file was hidden already.
+    pub(crate) async fn hide(&self, path: &Path, reason: String) -> bool {
+        let mut hidden = self.hidden.lock().await;
+        hidden.insert(path.to_owned(), reason).is_none()
     }
 
-    pub(crate) async fn remove_substitutes(&self) {
-        self.substitutes.lock().await.clear();
+    pub(crate) async fn reveal_all(&self) {
+        self.hidden.lock().await.clear();
     }
 
-    async fn substitute_of(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
-        let content = self.substitutes.lock().await.get(path).cloned();
-        content.transpose().map_err(io::Error::other)
+    async fn check_not_hidden(&self, path: &Path) -> io::Result<()> {
+        match self.hidden.lock().await.get(path) {
+            Some(reason) => Err(io::Error::other(reason.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Drops the contents and reads the current files from now on. The probe token needs this: it
@@ -59,9 +60,7 @@ impl Snapshot {
     }
 
     async fn read_once(&self, path: &Path, max: usize) -> io::Result<Vec<u8>> {
-        if let Some(content) = self.substitute_of(path).await? {
-            return Ok(content);
-        }
+        self.check_not_hidden(path).await?;
         let mut contents = self.contents.lock().await;
         let Some(known) = contents.as_mut() else {
             drop(contents);
@@ -96,7 +95,7 @@ impl Store for Snapshot {
 
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
         Box::pin(async {
-            self.substitute_of(path).await?;
+            self.check_not_hidden(path).await?;
             self.store.access(path).await
         })
     }

@@ -132,28 +132,6 @@ impl Sources {
         ))
     }
 
-    /// The directories that may be the state directory, the likeliest first. The file may be wrong,
-    /// so each line that sets `state-dir` is parsed alone.
-    pub(crate) async fn state_dirs(&self, store: &dyn Store) -> Vec<PathBuf> {
-        let mut layers = Vec::new();
-        if let Some(path) = &self.file {
-            let text = store.read(path, MAX_FILE_BYTES).await.unwrap_or_default();
-            let lines = text.split(|byte| *byte == b'\n');
-            let lines = lines.filter(|line| line.starts_with(Setting::StateDir.key().as_bytes()));
-            layers.extend(lines.flat_map(|line| Layer::from_yaml(path, line)));
-        }
-        layers.push(self.defaults());
-        let directory = |layer: Layer| {
-            let layer = layer
-                .overlay(self.environment_layer().ok()?)
-                .overlay(self.flags.clone());
-            layer.text(Setting::StateDir).map(PathBuf::from)
-        };
-        let mut directories: Vec<_> = layers.into_iter().filter_map(directory).collect();
-        directories.dedup();
-        directories
-    }
-
     /// The settings that apply if no source sets any.
     pub(crate) fn defaults(&self) -> Layer {
         let mut layer = Layer::default();

@@ -1,9 +1,10 @@
-//! What a running agent survives, its next start survives too. Each test breaks one file, port or
-//! address at a time, and starts a worker again that knows its apiserver only from gossip.
+//! What a running agent survives, its next start survives too, except for a wrong setting. Each
+//! test breaks one file, port or address at a time, and starts a worker again that knows its
+//! apiserver only from gossip.
 
 use std::fs::{self, Permissions};
 use std::net::{TcpListener, UdpSocket};
-use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 
 use lab::netns::run;
@@ -92,12 +93,7 @@ impl Setup {
         damage(&path)?;
         let check = async {
             let mut agent = self.restart(&self.worker).await?;
-            let text = if id == "configuration" {
-                "last good"
-            } else {
-                name
-            };
-            self.check_reported(&agent, text, gauge, id).await?;
+            self.check_reported(&agent, name, gauge, id).await?;
             let _ = fs::remove_dir(&path);
             fs::rename(&kept, &path)?;
             agent.process.signal(Signal::HUP)?;
@@ -145,72 +141,10 @@ const DOUBLE: Damage = |path| fs::write(path, fs::read(path)?.repeat(2));
 const OPEN: Damage = |path| set_mode(path, 0o644);
 
 #[tokio::test]
-async fn a_wrong_configuration_is_replaced_by_the_last_good_one() -> Result<()> {
+async fn a_wrong_configuration_file_fails_a_later_start_too() -> Result<()> {
     let setup = Setup::start(no_settings).await?;
-    for damage in [
-        DOUBLE,
-        DELETE,
-        MAKE_UNREADABLE,
-        EMPTY,
-        GARBLE,
-        MAKE_DIRECTORY,
-    ] {
-        setup
-            .check_file("config.yaml", damage, REJECTED, "configuration")
-            .await?;
-    }
     DOUBLE(&setup.env.path("config.yaml"))?;
-    fs::remove_dir_all(setup.env.path("worker-state"))?;
     setup.worker.check_exits_with(2).await.map(drop)
-}
-
-#[tokio::test]
-async fn the_last_good_configuration_is_that_of_the_last_reload() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let _apiserver = env.start_apiserver(11).await?;
-    // Only the wrong file says where its copy is.
-    let state = format!("state-dir: {}\n", env.path("state").display());
-    let file = env.write("config.yaml", &state)?;
-    let builder = env
-        .agent()
-        .without_flag("--state-dir")
-        .flag("--config", &file);
-    let mut agent = builder.start().await?;
-    fs::write(
-        &file,
-        format!("{state}static-endpoints: [{}]\n", env.endpoint(11)),
-    )?;
-    agent.reload("configuration reloaded").await?;
-    fs::write(&file, format!("static-endpoints: [\n{state}"))?;
-    agent.reload("reload failed").await?;
-    agent.stop().await?;
-    env.check_serves(&builder.start_ready(&[11]).await?).await
-}
-
-#[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
-fn the_configuration_in_a_former_state_directory_does_not_return() -> Result<()> {
-    in_namespace(async {
-        run("mount -t tmpfs tmpfs /var/lib")?;
-        let env = TestEnv::new().await?;
-        let (file, moved) = (env.path("config.yaml"), env.path("state"));
-        let builder = env.agent().endpoint(11).without_flag("--state-dir");
-        let builder = builder.flag("--config", &file);
-        for (config, state) in [
-            ("rebalance: true".to_owned(), Path::new("/var/lib/prismesh")),
-            (format!("state-dir: {}", moved.display()), &moved),
-        ] {
-            fs::write(&file, config)?;
-            let mut agent = builder.start().await?;
-            let is_stored = async || state.join("last-good-config").exists();
-            agent
-                .wait_until("the copy is stored", TIMEOUT, is_stored)
-                .await?;
-            agent.stop().await?;
-        }
-        GARBLE(&file)?;
-        builder.check_exits_with(2).await.map(drop)
-    })
 }
 
 #[tokio::test]
@@ -324,13 +258,7 @@ async fn no_single_file_of_the_state_directory_is_needed() -> Result<()> {
     let mut setup = Setup::start(no_settings).await?;
     setup.control_plane.process.kill();
     let (state, kept) = (setup.env.path("worker-state"), setup.env.path("kept"));
-    for name in [
-        "last-good-config",
-        "ca-in-force",
-        "peers",
-        "endpoints",
-        "generation",
-    ] {
+    for name in ["started", "ca-in-force", "peers", "endpoints", "generation"] {
         for damage in [DELETE, GARBLE] {
             let path = state.join(name);
             fs::copy(&path, &kept)?;
@@ -344,19 +272,6 @@ async fn no_single_file_of_the_state_directory_is_needed() -> Result<()> {
     setup
         .check_reported(&agent, "written by others", REJECTED, "state-directory")
         .await
-}
-
-#[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
-async fn a_last_good_configuration_of_another_user_is_not_used() -> Result<()> {
-    let setup = Setup::start(no_settings).await?;
-    chown(
-        setup.env.path("worker-state/last-good-config"),
-        Some(64_991),
-        None,
-    )?;
-    DOUBLE(&setup.env.path("config.yaml"))?;
-    setup.worker.check_exits_with(2).await.map(drop)
 }
 
 #[tokio::test]
