@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::InvalidValue;
+use super::error::InvalidValue;
 use crate::world::Access;
 
 const ROOT: u32 = 0;

@@ -11,12 +11,25 @@ use super::bundle::holds_a_certificate;
 use super::error::ConfigError;
 use super::layer::Layer;
 use super::setting::Setting;
-use super::{Config, DEFAULT_CA, MAX_FILE_BYTES, MissingFile, ProbeCredentials};
+use super::types::{Config, ProbeCredentials};
 use crate::world::Store;
+
+/// Where kubeadm stores the cluster's CA. This file is used if it exists and no CA is configured.
+pub(super) const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
+
+/// Maximum size of the configuration file and of each file that it names, in bytes.
+pub(crate) const MAX_FILE_BYTES: usize = 1024 * 1024;
 
 /// Where `prismesh-ca.service`, which runs as root, keeps the certificates of [`DEFAULT_CA`]. The
 /// file is empty while there are none.
 const CA_FROM_ROOT: &str = "/run/prismesh-ca/ca.crt";
+
+/// A file that is missing or cannot be read at the moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingFile {
+    pub setting: Setting,
+    pub error: ConfigError,
+}
 
 /// Reads a file that may be the CA. If this user may not read the default CA, root's copy stands in
 /// for it.
@@ -31,6 +44,18 @@ pub(crate) async fn read_ca(store: &dyn Store, path: &Path) -> io::Result<Vec<u8
             }
         }
         read => read,
+    }
+}
+
+/// Whether kubeadm's CA is there. A file that exists but cannot be read counts: without a CA, any
+/// server would be trusted.
+pub(super) async fn default_ca_exists(store: &dyn Store) -> bool {
+    match read_ca(store, Path::new(DEFAULT_CA)).await {
+        Ok(_) => true,
+        Err(error) => !matches!(
+            error.kind(),
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+        ),
     }
 }
 

@@ -8,278 +8,37 @@
 //! A running agent loads the same sources again; [`Config::reload`] says which changes the agent
 //! can apply.
 
-use std::fmt;
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
-
-use ipnet::IpNet;
-
-use crate::world::Store;
-
 pub(crate) mod access;
 mod bundle;
 mod error;
 mod files;
 pub(crate) mod flags;
 mod layer;
+mod load;
 mod parse;
 pub(crate) mod redirect;
 mod reload;
 mod setting;
 mod snapshot;
 mod sources;
+mod types;
 mod validate;
 mod yaml;
 
 pub(crate) use bundle::Bundle;
 pub use error::ConfigError;
 pub(crate) use error::InvalidValue;
-pub(crate) use files::read_ca;
+pub(crate) use files::{MAX_FILE_BYTES, MissingFile, read_ca};
 pub(crate) use layer::{Layer, Origin};
+pub use load::Loaded;
+pub(crate) use load::Start;
 pub(crate) use reload::Reload;
 pub(crate) use setting::DefaultValue;
 pub use setting::Setting;
 pub use snapshot::Snapshot;
 pub use sources::Sources;
-
-/// Where kubeadm stores the cluster's CA. This file is used if it exists and no CA is configured.
-const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
-
-/// Maximum size of the configuration file and of each file that it names, in bytes.
-pub(crate) const MAX_FILE_BYTES: usize = 1024 * 1024;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
-    /// The cluster's ID, 1 to 64 bytes. The ID is authenticated with every datagram of gossip.
-    pub cluster: String,
-    /// This node's name, 1 to 253 bytes of printable ASCII.
-    pub node: String,
-    /// Where clients connect; at least one.
-    pub listen: Vec<Listen>,
-    /// Where health, metrics and status are served.
-    pub admin: Listen,
-    /// [`None`] if gossip is off.
-    pub gossip: Option<GossipConfig>,
-    /// Where other nodes reach this node's apiserver. Empty on workers.
-    pub apiservers: Vec<SocketAddr>,
-    /// Where this node reaches its own apiserver. [`None`] on workers.
-    pub local_apiserver: Option<SocketAddr>,
-    /// External load balancers in front of the apiservers.
-    pub load_balancers: Vec<ConfiguredEndpoint>,
-    /// Apiservers that are used without having been discovered.
-    pub static_endpoints: Vec<ConfiguredEndpoint>,
-    /// Whether established HTTP/2 connections are moved to the best endpoints.
-    pub rebalance: bool,
-    /// The load balancer whose clients on this node are redirected to the agent.
-    pub redirect: Option<HostPort>,
-    /// The ClusterIP whose clients on this node are redirected to the agent.
-    pub redirect_pods: Option<SocketAddr>,
-    /// The cluster's CA, PEM. Without a CA no certificate can be verified.
-    pub ca: Option<PathBuf>,
-    /// The name that apiserver certificates must cover.
-    pub server_name: String,
-    /// How probes authenticate.
-    pub probe_credentials: Option<ProbeCredentials>,
-    /// Networks that discovered endpoints must be in. Empty: any.
-    pub allow_cidrs: Vec<IpNet>,
-    /// Maximum number of client connections. [`None`]: derived from the limit of descriptors.
-    pub max_connections: Option<usize>,
-    /// Directory of the generation and the peer cache.
-    pub state_dir: PathBuf,
-    pub log_format: LogFormat,
-    /// A `tracing` filter.
-    pub log_level: String,
-    pub file: Option<PathBuf>,
-}
-
-/// A configuration together with what was found while it was loaded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Loaded {
-    pub config: Config,
-    /// All settings as text, defaults included, each with its origin.
-    pub effective: Layer,
-    /// Warnings, one line each.
-    pub warnings: Vec<String>,
-    /// Files that the configuration names and that are missing or cannot be read at the moment.
-    pub missing: Vec<MissingFile>,
-    pub start: Start,
-}
-
-/// How a start relates to earlier runs of the agent.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Start {
-    /// No earlier run is known.
-    First,
-    /// The agent has run before, and its configuration is valid.
-    Again,
-    /// The agent has run before. Files that the configuration names were rejected, the first for
-    /// this reason, and count as missing.
-    WithoutWrongFiles(String),
-}
-
-/// A file that is missing or cannot be read at the moment.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MissingFile {
-    pub setting: Setting,
-    pub error: ConfigError,
-}
-
-impl Config {
-    /// Reads, merges and checks all sources and the files that they name. Writes nothing and binds
-    /// no port.
-    ///
-    /// # Errors
-    ///
-    /// The first problem that is found.
-    pub async fn load(sources: &Sources, store: &dyn Store) -> Result<Loaded, ConfigError> {
-        let (effective, mut warnings) = sources.merge(store).await?;
-        let config = Config::parse(&effective, sources)?;
-        let missing = files::check(&config, &effective, store).await?;
-        if config.ca.is_none() {
-            warnings.push(format!(
-                "no CA: certificates cannot be verified, so any address that a node announces may be taken for an apiserver; \
-                 give --ca, or make {DEFAULT_CA} readable. This is normal until the node has joined"
-            ));
-        }
-        Ok(Loaded {
-            config,
-            effective,
-            warnings,
-            missing,
-            start: Start::First,
-        })
-    }
-
-    /// Parses the merged settings of `sources`, without a look at the files that they name.
-    pub(crate) fn parse(settings: &Layer, sources: &Sources) -> Result<Config, ConfigError> {
-        validate::config(settings, sources.file.clone())
-    }
-
-    /// Whether this node is a core member of gossip, which signs a record of its own. Control-plane
-    /// nodes always are.
-    pub fn is_core(&self) -> bool {
-        self.gossip
-            .as_ref()
-            .map_or(!self.apiservers.is_empty(), |gossip| gossip.is_core)
-    }
-
-    /// Whether the machine has no name yet and none is configured, so that this node cannot be told
-    /// from others.
-    pub(crate) fn is_unnamed(&self) -> bool {
-        parse::is_placeholder(&self.node)
-    }
-
-    /// The admin address of the agent that `sources` configure. Other settings are not checked.
-    ///
-    /// # Errors
-    ///
-    /// A source cannot be read, or the address is invalid.
-    pub(crate) async fn admin_of(
-        sources: &Sources,
-        store: &dyn Store,
-    ) -> Result<SocketAddr, ConfigError> {
-        let (effective, _) = sources.merge(store).await?;
-        validate::admin_addr(&effective)
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listen {
-    /// Port 0 takes a free port.
-    pub addr: SocketAddr,
-    /// The address was configured, so the agent waits for it. A default address is skipped if the
-    /// machine lacks it.
-    pub is_explicit: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GossipConfig {
-    /// Where datagrams are received.
-    pub listen: Listen,
-    /// Where other nodes send their datagrams. [`None`]: determined from the routes.
-    pub advertise: Option<SocketAddr>,
-    /// Nodes to join the cluster through.
-    pub seeds: Vec<HostPort>,
-    /// The file with the keys.
-    pub keyring: PathBuf,
-    /// This node is a core member.
-    pub is_core: bool,
-    /// Networks whose Reports count. Empty: any.
-    pub allow_cidrs: Vec<IpNet>,
-    /// How many nodes behind one address count towards the cluster's size.
-    pub names_per_address: usize,
-}
-
-/// A host and a port other than 0.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct HostPort {
-    pub host: Host,
-    pub port: u16,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Host {
-    Ip(IpAddr),
-    /// A DNS name, in lower case.
-    Name(String),
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Host::Ip(ip) => ip.fmt(f),
-            Host::Name(name) => name.fmt(f),
-        }
-    }
-}
-
-impl fmt::Display for HostPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.host {
-            Host::Ip(ip) => SocketAddr::new(*ip, self.port).fmt(f),
-            Host::Name(name) => write!(f, "{name}:{}", self.port),
-        }
-    }
-}
-
-/// An endpoint that the configuration names.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfiguredEndpoint {
-    /// A name may resolve to several endpoints.
-    pub address: HostPort,
-    /// The name that the endpoint's certificate must cover, if that is not [`Config::server_name`].
-    pub server_name: Option<String>,
-}
-
-impl fmt::Display for ConfiguredEndpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.address.fmt(f)?;
-        match &self.server_name {
-            Some(name) => write!(f, ",server-name={name}"),
-            None => Ok(()),
-        }
-    }
-}
-
-/// How probes authenticate.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProbeCredentials {
-    Certificate {
-        /// The certificate chain, PEM.
-        cert: PathBuf,
-        /// The private key, PEM.
-        key: PathBuf,
-    },
-    /// With a bearer token, which is read from this file again for each connection.
-    Token(PathBuf),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
-    Human,
-    /// One JSON object a line.
-    Json,
-}
+pub use types::{Config, Listen, LogFormat};
+pub(crate) use types::{ConfiguredEndpoint, Host, HostPort, ProbeCredentials};
 
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use rustls_pki_types::{DnsName, ServerName};
 use tracing_subscriber::EnvFilter;
 
 use super::error::{InvalidValue, quoted};
-use super::{ConfiguredEndpoint, Host, HostPort, LogFormat};
+use super::types::{ConfiguredEndpoint, Host, HostPort, LogFormat};
 use crate::engine::policy::MAX_NODES_PER_ADDRESS;
 
 /// Maximum length of a cluster's ID, in bytes.
@@ -46,14 +46,6 @@ pub(super) fn node(text: &str) -> Result<String, InvalidValue> {
         format!("{} is not a node name", quoted(text)),
         fix,
     ))
-}
-
-/// Whether a hostname is a placeholder that machines have before they are given a name.
-pub(super) fn is_placeholder(name: &str) -> bool {
-    let first = name.split('.').next().unwrap_or_default();
-    ["", "(none)", "localhost", "localhost4", "localhost6"]
-        .iter()
-        .any(|placeholder| first.eq_ignore_ascii_case(placeholder))
 }
 
 /// An address to listen on. Port 0 is allowed.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Config;
+use super::types::Config;
 use crate::world::address::{dialable, pod_listener};
 
 /// The agent sends its heartbeats to this port of each redirected address.

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use sha2::{Digest, Sha256};
 
+use super::files::{DEFAULT_CA, default_ca_exists, read_ca};
 use super::setting::Setting;
-use super::sources::default_ca_exists;
-use super::{Config, DEFAULT_CA, GossipConfig, ProbeCredentials, read_ca};
+use super::types::{Config, GossipConfig, ProbeCredentials};
 use crate::world::Store;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
-use super::MAX_FILE_BYTES;
+use super::files::MAX_FILE_BYTES;
 use crate::world::{Access, BoxFuture, Store};
 
 /// A store that reads each file once.

@@ -1,16 +1,15 @@
 //! The sources of a configuration, and how they are merged.
 
 use std::ffi::{OsStr, OsString};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rustix::fs::Access;
 
 use super::error::{ConfigError, InvalidValue};
+use super::files::{self, DEFAULT_CA, MAX_FILE_BYTES, default_ca_exists};
 use super::layer::{Layer, Origin};
-use super::parse::is_placeholder;
 use super::setting::{DefaultValue, Setting};
-use super::{DEFAULT_CA, MAX_FILE_BYTES, files};
+use super::types::is_placeholder;
 use crate::world::Store;
 
 /// The name of a node whose machine has no name yet.
@@ -222,18 +221,6 @@ fn ignored(variable: &str) -> String {
         format!("; did you mean {}?", setting.variable())
     });
     format!("environment {variable}: no setting of this name; it is ignored{hint}")
-}
-
-/// Whether kubeadm's CA is there. A file that exists but cannot be read counts: without a CA, any
-/// server would be trusted.
-pub(super) async fn default_ca_exists(store: &dyn Store) -> bool {
-    match files::read_ca(store, Path::new(DEFAULT_CA)).await {
-        Ok(_) => true,
-        Err(error) => !matches!(
-            error.kind(),
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-        ),
-    }
 }
 
 #[cfg(test)]

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 
 use super::error::{ConfigError, InvalidValue};
 use super::layer::Layer;
+use super::parse;
 use super::redirect::HEARTBEAT_PORT;
 use super::setting::Setting;
-use super::{
-    Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, ProbeCredentials, parse,
+use super::types::{
+    Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, ProbeCredentials,
+    is_placeholder,
 };
 use crate::engine::policy;
 use crate::world::address::covers;
@@ -111,7 +113,7 @@ impl Layer {
 /// placeholder; gossip then waits for a name.
 fn node(given: &Layer) -> Result<String, ConfigError> {
     let node = given.required(Setting::Node, parse::node)?;
-    if given.is_explicit(Setting::Node) && parse::is_placeholder(&node) {
+    if given.is_explicit(Setting::Node) && is_placeholder(&node) {
         let fix =
             "write the name that `kubectl get nodes` shows, or leave it out to use the hostname";
         return Err(given.error(

@@ -5,9 +5,10 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::files::DEFAULT_CA;
 use super::reload::needs_restart;
 use super::*;
-use crate::world::{Access, BoxFuture};
+use crate::world::{Access, BoxFuture, Store};
 
 /// Files in memory: content and mode; one without content cannot be read.
 #[derive(Default)]
