@@ -21,7 +21,7 @@ pub mod cli {
 
 pub mod config {
     pub use crate::config::{
-        Config, ConfigError, Listen, Loaded, LogFormat, Setting, Snapshot, Sources,
+        Config, ConfigError, Listen, Loaded, LogFormat, Setting, Settings, Snapshot, Sources,
     };
 }
 

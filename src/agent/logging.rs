@@ -15,7 +15,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::agent::log::Log;
 use crate::agent::service_manager;
-use crate::config::{Config, LogFormat, Setting, Sources};
+use crate::config::{Config, LogFormat, Sources};
 use crate::support::text::takes_colour;
 use crate::world::real;
 
@@ -37,7 +37,7 @@ pub(crate) async fn start_early(sources: &Sources, log: &'static Log) -> Default
         ..sources.clone()
     };
     let is_json = match without_file.merge(&real::Files).await {
-        Ok((layer, _)) => layer.text(Setting::LogFormat) == Some("json"),
+        Ok((settings, _)) => settings.log_format.as_deref() == Some("json"),
         Err(_) => false,
     };
     dispatcher::set_default(&subscriber(EnvFilter::new("info"), is_json, log))

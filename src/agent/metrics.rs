@@ -469,7 +469,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::agent::{Agent, CaStatus, Sockets};
-    use crate::config::{Config, Layer, Origin, Setting, Sources};
+    use crate::config::{Config, Settings, Sources};
     use crate::engine::Source;
     use crate::gossip::Keyring;
     use crate::support::metrics::{Family, Format};
@@ -511,16 +511,13 @@ pub(super) mod tests {
 
     /// The agent of a control-plane node, which can reach nothing.
     pub(in crate::agent) async fn agent() -> Agent {
-        let mut flags = Layer::default();
-        let settings = [
-            (Setting::Cluster, "test"),
-            (Setting::Node, "control-1"),
-            (Setting::Apiservers, "10.0.0.1:6443"),
-            (Setting::Keyring, "/etc/prismesh/keyring"),
-        ];
-        for (setting, value) in settings {
-            flags.set(setting, &Origin::Flag(setting), [value]);
-        }
+        let flags = Settings {
+            cluster: Some("test".into()),
+            node: Some("control-1".into()),
+            apiservers: Some(vec!["10.0.0.1:6443".into()]),
+            keyring: Some("/etc/prismesh/keyring".into()),
+            ..Settings::default()
+        };
         let config = Config::load(
             &Sources {
                 flags,

@@ -23,7 +23,7 @@ use super::sockets::SocketError;
 use super::{Agent, Sockets, WaitingFor, handover, sockets, state_files};
 use crate::agent::service_manager::{self, Inherited};
 use crate::config::{
-    Config, Host, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources, Start,
+    Config, Host, Loaded, MissingFile, Reload, Setting, Settings, Snapshot, Sources, Start,
 };
 use crate::engine::Engine;
 use crate::gossip::crypto::Keyring;
@@ -235,7 +235,7 @@ struct Process<'a> {
 /// The configuration's sources, and what was found when they were last loaded.
 struct FileState {
     sources: Sources,
-    settings: Layer,
+    settings: Settings,
     keyring: Option<Keyring>,
     fingerprint: [u8; 32],
     /// Files that have been missing since the start.
@@ -257,11 +257,15 @@ struct LateSockets {
 impl FileState {
     /// Stores the settings and keys that a reload has read. Logs each change, and returns the
     /// names of the changed settings.
-    fn log_changes(&mut self, settings: Layer, keyring: Option<&Keyring>) -> Vec<&'static str> {
+    fn log_changes(&mut self, settings: Settings, keyring: Option<&Keyring>) -> Vec<&'static str> {
         let mut changed = Vec::new();
-        for (setting, from, to) in self.settings.changes(&settings) {
-            info!(setting = setting.key(), from, to, "setting changed");
-            changed.push(setting.key());
+        for Setting { key, .. } in Setting::all() {
+            let from = self.settings.values(key).join(" ");
+            let to = settings.values(key).join(" ");
+            if from != to {
+                info!(setting = key, from, to, "setting changed");
+                changed.push(key.as_str());
+            }
         }
         let (from, to) = (describe(self.keyring.as_ref()), describe(keyring));
         if from != to {
@@ -545,8 +549,8 @@ impl Process<'_> {
     fn report(&self, state: &mut FileState, has_run_before: bool) {
         let mut waiting = state.late.unbound.clone();
         for MissingFile { setting, error } in &state.missing {
-            match setting {
-                Setting::Keyring => waiting.insert(
+            match *setting {
+                "keyring" => waiting.insert(
                     WaitingFor::Keyring,
                     format!("gossip waits for its keyring: {error}"),
                 ),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-use crate::config::{Config, ConfigError, Loaded, MAX_FILE_BYTES, Setting};
+use crate::config::{Config, ConfigError, Loaded, MAX_FILE_BYTES};
 use crate::gossip::Keyring;
 use crate::probe::{PreviousCa, Trust, TrustError};
 use crate::world::{Store, WallClock};
@@ -40,11 +40,7 @@ impl Secrets {
             ..
         } = loaded;
         let lacks = |setting| missing.iter().any(|one| one.setting == setting);
-        let credentials = [
-            Setting::ProbeCert,
-            Setting::ProbeKey,
-            Setting::ProbeTokenFile,
-        ];
+        let credentials = ["probe-cert", "probe-key", "probe-token-file"];
         let probe_credentials = config
             .probe_credentials
             .clone()
@@ -54,7 +50,7 @@ impl Secrets {
             ..config.clone()
         };
         let trust = Trust::load(store.clone(), wall, &trusting, previous_ca).await?;
-        let Some(gossip) = config.gossip.as_ref().filter(|_| !lacks(Setting::Keyring)) else {
+        let Some(gossip) = config.gossip.as_ref().filter(|_| !lacks("keyring")) else {
             return Ok(Secrets {
                 trust,
                 keyring: None,
@@ -67,7 +63,7 @@ impl Secrets {
             );
             effective
                 .error(
-                    Setting::Keyring,
+                    "keyring",
                     problem,
                     "copy it from another node with the same role",
                 )

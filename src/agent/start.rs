@@ -18,7 +18,7 @@ use super::runtime::runtime;
 use super::secrets::{LoadError, Secrets};
 use super::service_manager::{self, Inherited};
 use super::state_files;
-use crate::config::{Config, ConfigError, Loaded, Setting, Snapshot, Sources, Start};
+use crate::config::{Config, ConfigError, Loaded, Snapshot, Sources, Start};
 use crate::probe::{PreviousCa, TrustError};
 use crate::support::supervise::{self, catch_panic};
 use crate::world::real;
@@ -78,12 +78,10 @@ async fn serve(
     for warning in &inherited.warnings {
         tracing::warn!("{warning}");
     }
-    Ok(
-        process::run(loaded, files, sources, inherited, signals, |engine| {
-            Box::new(engine)
-        })
-        .await?,
-    )
+    process::run(loaded, files, sources, inherited, signals, |engine| {
+        Box::new(engine)
+    })
+    .await
 }
 
 /// Loads the configuration. Waits while its file is missing or cannot be read.
@@ -111,7 +109,7 @@ async fn wait_for_configuration(
             }
             // An operator who starts a second agent as root fails at the owner of the service's
             // state directory. If the service runs, say that instead.
-            Err(error) if error.place.ends_with(Setting::StateDir.key()) => {
+            Err(error) if error.place.ends_with("state-dir") => {
                 if let Ok(admin) = Config::admin_of(sources, &*files).await {
                     for holder in holders_of(Protocol::Tcp, admin).into_iter().flatten() {
                         let pid = holder.pid;

@@ -30,7 +30,7 @@ pub(super) fn write(directory: &Path) -> anyhow::Result<()> {
         }
     }
     let mut settings = Roff::new();
-    for about in Setting::ALL.map(Setting::about) {
+    for about in Setting::all() {
         let list = if about.is_list { ", a list" } else { "" };
         let restart = if about.is_reloadable {
             ""
@@ -39,9 +39,9 @@ pub(super) fn write(directory: &Path) -> anyhow::Result<()> {
         };
         settings
             .control("TP", [])
-            .text([bold(about.key), roman(format!(": {}{list}", about.value))])
+            .text([bold(&about.key), roman(format!(": {}{list}", about.value))])
             .text([roman(format!(
-                "{} Default: {}.{restart}",
+                "{}. Default: {}.{restart}",
                 about.help, about.default
             ))]);
     }

@@ -15,7 +15,7 @@ mod man;
 mod manifest;
 
 use crate::agent::start;
-use crate::config::flags::Settings;
+use crate::config::ConfigOptions;
 use crate::report::output::{self, Failure};
 use crate::report::{explain, peers, status};
 use crate::root::{bundle, config_check, doctor, drain, enable, forget, key, kubeconfig, redirect};
@@ -46,7 +46,7 @@ enum CliCommand {
     /// Undo `enable` on this node.
     Disable(enable::Disable),
     /// Run the agent of this node.
-    Run(Box<Settings>),
+    Run(Box<ConfigOptions>),
     /// Show this node's agent and the endpoints that it knows, best first.
     ///
     /// `*` marks the endpoints that get new connections first. CONNS counts the connections
@@ -162,7 +162,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::Cli;
-    use crate::config::{DefaultValue, Setting};
+    use crate::config::Setting;
 
     #[test]
     fn the_command_line_is_consistent() {
@@ -180,15 +180,13 @@ mod tests {
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ");
-        for setting in Setting::ALL {
-            let about = setting.about();
-            let default = if about.default == DefaultValue::None {
-                String::new()
-            } else {
-                about.default.to_string()
-            };
-            for part in [format!("--{}", about.flag), setting.variable(), default] {
-                assert!(help.contains(&part), "{part} is missing in:\n{help}");
+        for setting in Setting::all() {
+            for part in [
+                &format!("--{}", setting.flag),
+                &setting.variable,
+                &setting.default,
+            ] {
+                assert!(help.contains(part), "{part} is missing in:\n{help}");
             }
         }
         assert!(help.contains("PRISMESH_CONFIG"));

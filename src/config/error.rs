@@ -61,6 +61,61 @@ impl ConfigError {
     }
 }
 
+/// Where a value comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Default,
+    /// The root service has found the value.
+    Found,
+    File {
+        path: PathBuf,
+        /// The line of the key, from 1.
+        line: u64,
+        /// The lines of a list's items, if each follows a dash.
+        items: Vec<u64>,
+    },
+    Variable(String),
+    Flag(String),
+}
+
+impl Origin {
+    /// The origin of one item of the list that comes from here.
+    pub(super) fn of_item(&self, index: usize) -> Origin {
+        let mut origin = self.clone();
+        if let Origin::File { line, items, .. } = &mut origin
+            && let Some(item) = items.get(index)
+        {
+            *line = *item;
+        }
+        origin
+    }
+
+    /// An error in a value of the setting `key` that comes from here.
+    pub(super) fn error(
+        &self,
+        key: &str,
+        problem: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ConfigError {
+        match self {
+            Origin::Variable(_) | Origin::Flag(_) => ConfigError::new(self, problem, fix),
+            _ => ConfigError::new(format!("{self}: {key}"), problem, fix),
+        }
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Origin::Default => f.write_str("default"),
+            Origin::Found => f.write_str("found by the root service"),
+            Origin::File { path, line, .. } => write!(f, "{}:{line}", path.display()),
+            Origin::Variable(name) => write!(f, "environment {name}"),
+            Origin::Flag(name) => write!(f, "flag --{name}"),
+        }
+    }
+}
+
 /// A value that cannot be parsed. The caller knows the value's origin, and turns this error into a
 /// [`ConfigError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -9,8 +9,7 @@ use std::path::Path;
 use super::access;
 use super::bundle::holds_a_certificate;
 use super::error::ConfigError;
-use super::layer::Layer;
-use super::setting::Setting;
+use super::settings::Settings;
 use super::types::{Config, ProbeCredentials};
 use crate::world::Store;
 
@@ -20,14 +19,14 @@ pub(super) const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
 /// Maximum size of the configuration file and of each file that it names, in bytes.
 pub(crate) const MAX_FILE_BYTES: usize = 1024 * 1024;
 
-/// Where `prismesh-ca.service`, which runs as root, keeps the certificates of [`DEFAULT_CA`]. The
-/// file is empty while there are none.
-const CA_FROM_ROOT: &str = "/run/prismesh-ca/ca.crt";
+/// Where the root service keeps the certificates of [`DEFAULT_CA`]. The file is empty while there
+/// are none.
+const CA_FROM_ROOT: &str = "/var/lib/prismesh-root/ca.crt";
 
 /// A file that is missing or cannot be read at the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingFile {
-    pub setting: Setting,
+    pub setting: &'static str,
     pub error: ConfigError,
 }
 
@@ -86,7 +85,7 @@ pub(super) fn reason(error: &io::Error) -> (String, &'static str) {
 /// read at the moment.
 pub(super) async fn check(
     config: &Config,
-    given: &Layer,
+    given: &Settings,
     store: &dyn Store,
 ) -> Result<Vec<MissingFile>, ConfigError> {
     let mut files = Files {
@@ -103,7 +102,7 @@ pub(super) async fn check(
         let checked = access::state_directory(&config.state_dir, &access, store.user());
         checked.map_err(|invalid| {
             given
-                .error(Setting::StateDir, invalid.problem, invalid.fix)
+                .error("state-dir", invalid.problem, invalid.fix)
                 .in_file(&config.state_dir)
         })?;
     }
@@ -112,23 +111,23 @@ pub(super) async fn check(
     }
     match &config.probe_credentials {
         Some(ProbeCredentials::Certificate { cert, key }) => {
-            files.read(Setting::ProbeCert, cert).await?;
-            files.read(Setting::ProbeKey, key).await?;
+            files.read("probe-cert", cert).await?;
+            files.read("probe-key", key).await?;
         }
-        Some(ProbeCredentials::Token(token)) => files.read(Setting::ProbeTokenFile, token).await?,
+        Some(ProbeCredentials::Token(token)) => files.read("probe-token-file", token).await?,
         None => {}
     }
     Ok(files.missing)
 }
 
 struct Files<'a> {
-    given: &'a Layer,
+    given: &'a Settings,
     store: &'a dyn Store,
     missing: Vec<MissingFile>,
 }
 
 impl Files<'_> {
-    fn error(&self, setting: Setting, path: &Path, problem: &str, fix: &str) -> ConfigError {
+    fn error(&self, setting: &'static str, path: &Path, problem: &str, fix: &str) -> ConfigError {
         self.given
             .error(setting, format!("{} {problem}", path.display()), fix)
             .in_file(path)
@@ -137,7 +136,7 @@ impl Files<'_> {
     /// Records a file that may appear later; any other error is returned.
     fn note_missing(
         &mut self,
-        setting: Setting,
+        setting: &'static str,
         path: &Path,
         error: &io::Error,
     ) -> Result<(), ConfigError> {
@@ -150,7 +149,7 @@ impl Files<'_> {
         Ok(())
     }
 
-    async fn read(&mut self, setting: Setting, path: &Path) -> Result<(), ConfigError> {
+    async fn read(&mut self, setting: &'static str, path: &Path) -> Result<(), ConfigError> {
         self.store
             .read(path, MAX_FILE_BYTES)
             .await
@@ -168,17 +167,17 @@ impl Files<'_> {
         };
         let (bytes, access) = match read.await {
             Ok(read) => read,
-            Err(error) => return self.note_missing(Setting::Keyring, path, &error),
+            Err(error) => return self.note_missing("keyring", path, &error),
         };
         let checked = access::secret(path, &access, self.store.user());
         checked.map_err(|invalid| {
             self.given
-                .error(Setting::Keyring, invalid.problem, invalid.fix)
+                .error("keyring", invalid.problem, invalid.fix)
                 .in_file(path)
         })?;
         if bytes.trim_ascii().is_empty() {
             return Err(self.error(
-                Setting::Keyring,
+                "keyring",
                 path,
                 "is empty",
                 "copy the cluster's keyring, or make a key with `prismesh key generate`",
@@ -192,13 +191,13 @@ impl Files<'_> {
     async fn check_ca(&mut self, path: &Path) -> Result<(), ConfigError> {
         match read_ca(self.store, path).await {
             Ok(bytes) if !holds_a_certificate(&bytes) => Err(self.error(
-                Setting::Ca,
+                "ca",
                 path,
                 "holds no certificate in PEM",
                 "it begins with -----BEGIN CERTIFICATE-----",
             )),
             Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
-                self.note_missing(Setting::Ca, path, &error)
+                self.note_missing("ca", path, &error)
             }
             _ => Ok(()),
         }

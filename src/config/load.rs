@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::error::ConfigError;
 use super::files::{self, DEFAULT_CA, MissingFile};
-use super::layer::Layer;
+use super::settings::Settings;
 use super::sources::Sources;
 use super::types::Config;
 use super::validate;
@@ -15,7 +15,7 @@ use crate::world::Store;
 pub struct Loaded {
     pub config: Config,
     /// All settings as text, defaults included, each with its origin.
-    pub effective: Layer,
+    pub effective: Settings,
     /// Warnings, one line each.
     pub warnings: Vec<String>,
     /// Files that the configuration names and that are missing or cannot be read at the moment.
@@ -62,7 +62,7 @@ impl Config {
     }
 
     /// Parses the merged settings of `sources`, without a look at the files that they name.
-    pub(crate) fn parse(settings: &Layer, sources: &Sources) -> Result<Config, ConfigError> {
+    pub(crate) fn parse(settings: &Settings, sources: &Sources) -> Result<Config, ConfigError> {
         validate::config(settings, sources.file.clone())
     }
 

@@ -1,7 +1,8 @@
 //! The configuration of an agent.
 //!
-//! Values come as text from four [`Sources`]: flags, environment, file and defaults. The sources
-//! are merged setting by setting and then parsed once into a [`Config`]. Its types are valid by
+//! Values come as text from the [`Sources`]: flags, environment, file, what the root service has
+//! found, and defaults. Each source is one [`Settings`]. The sources are merged setting by setting
+//! and then parsed once into a [`Config`]. Its types are valid by
 //! construction, so no other module checks the values again. An error is reported before any port
 //! is bound, as one line with the place, the problem and how to fix it.
 //!
@@ -12,13 +13,11 @@ pub(crate) mod access;
 mod bundle;
 mod error;
 mod files;
-pub(crate) mod flags;
-mod layer;
 mod load;
 mod parse;
 pub(crate) mod redirect;
 mod reload;
-mod setting;
+mod settings;
 mod snapshot;
 mod sources;
 mod types;
@@ -27,16 +26,14 @@ mod yaml;
 
 pub(crate) use bundle::Bundle;
 pub use error::ConfigError;
-pub(crate) use error::InvalidValue;
 pub(crate) use files::{MAX_FILE_BYTES, MissingFile, read_ca};
-pub(crate) use layer::{Layer, Origin};
 pub use load::Loaded;
 pub(crate) use load::Start;
 pub(crate) use reload::Reload;
-pub(crate) use setting::DefaultValue;
-pub use setting::Setting;
+pub use settings::{Setting, Settings};
 pub use snapshot::Snapshot;
 pub use sources::Sources;
+pub(crate) use sources::{AGENT_FILE, ConfigOptions, OPERATOR_FILE};
 pub use types::{Config, Listen, LogFormat};
 pub(crate) use types::{ConfiguredEndpoint, Host, HostPort, ProbeCredentials};
 

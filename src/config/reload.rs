@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use sha2::{Digest, Sha256};
 
 use super::files::{DEFAULT_CA, default_ca_exists, read_ca};
-use super::setting::Setting;
 use super::types::{Config, GossipConfig, ProbeCredentials};
 use crate::world::Store;
 
@@ -104,50 +103,44 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
     // gossip.
     let both = old.gossip.as_ref().zip(new.gossip.as_ref());
     let changed = [
-        (Setting::Cluster, old.cluster != new.cluster),
-        (Setting::Node, old.node != new.node && !old.is_unnamed()),
-        (Setting::Listen, old.listen != new.listen),
-        (Setting::Admin, old.admin != new.admin),
-        (
-            Setting::GossipListen,
-            gossip_listen(old) != gossip_listen(new),
-        ),
-        (Setting::GossipAdvertise, advertise(old) != advertise(new)),
+        ("cluster", old.cluster != new.cluster),
+        ("node", old.node != new.node && !old.is_unnamed()),
+        ("listen", old.listen != new.listen),
+        ("admin", old.admin != new.admin),
+        ("gossip-listen", gossip_listen(old) != gossip_listen(new)),
+        ("gossip-advertise", advertise(old) != advertise(new)),
         // If a change of `apiservers` is the cause, only that setting is named.
         (
-            Setting::GossipCore,
+            "gossip-core",
             old.is_core() != new.is_core()
                 && old.apiservers.is_empty() == new.apiservers.is_empty(),
         ),
         (
-            Setting::GossipAllowCidrs,
+            "gossip-allow-cidrs",
             both.is_some_and(|(old, new)| old.allow_cidrs != new.allow_cidrs),
         ),
         (
-            Setting::GossipNamesPerAddress,
+            "gossip-names-per-address",
             both.is_some_and(|(old, new)| old.names_per_address != new.names_per_address),
         ),
-        (Setting::Apiservers, old.apiservers != new.apiservers),
+        ("apiservers", old.apiservers != new.apiservers),
         (
-            Setting::LocalApiserver,
+            "local-apiserver",
             old.local_apiserver != new.local_apiserver,
         ),
+        ("redirect-pods", old.redirect_pods != new.redirect_pods),
+        ("ca", old.ca.is_some() && new.ca.is_none()),
         (
-            Setting::RedirectPods,
-            old.redirect_pods != new.redirect_pods,
-        ),
-        (Setting::Ca, old.ca.is_some() && new.ca.is_none()),
-        (
-            Setting::MaxConnections,
+            "max-connections",
             old.max_connections != new.max_connections,
         ),
-        (Setting::StateDir, old.state_dir != new.state_dir),
-        (Setting::LogFormat, old.log_format != new.log_format),
-        (Setting::LogLevel, old.log_level != new.log_level),
+        ("state-dir", old.state_dir != new.state_dir),
+        ("log-format", old.log_format != new.log_format),
+        ("log-level", old.log_level != new.log_level),
     ];
     changed
         .into_iter()
         .filter(|(_, changed)| *changed)
-        .map(|(setting, _)| setting.key())
+        .map(|(setting, _)| setting)
         .collect()
 }

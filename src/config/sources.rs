@@ -3,17 +3,59 @@
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-use rustix::fs::Access;
+use clap::{Arg, Args};
+use rustix::fs::{Access, access};
+use serde_json::{Map, Value};
 
-use super::error::{ConfigError, InvalidValue};
+use super::error::{ConfigError, Origin};
 use super::files::{self, DEFAULT_CA, MAX_FILE_BYTES, default_ca_exists};
-use super::layer::{Layer, Origin};
-use super::setting::{DefaultValue, Setting};
+use super::settings::{Setting, Settings};
 use super::types::is_placeholder;
 use crate::world::Store;
 
-/// The name of a node whose machine has no name yet.
-const PLACEHOLDER: &str = "localhost";
+/// The operator's configuration file, which prismesh never writes.
+pub(crate) const OPERATOR_FILE: &str = "/etc/prismesh/config.yaml";
+/// The validated file that the root service writes for the agent.
+pub(crate) const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
+
+#[derive(Debug, Args)]
+#[command(mut_args = complete_help)]
+#[command(
+    after_help = "Every setting can be given as a flag, as an environment variable, or in the configuration file. Flags override \
+                  the environment, and the environment overrides the file. A list replaces the whole list of a lower source. \
+                  Lists in the environment are separated by spaces."
+)]
+pub(crate) struct ConfigOptions {
+    /// A YAML file with settings [default, unless a cluster is given:
+    /// /var/lib/prismesh-root/agent.yaml, else /etc/prismesh/config.yaml] [env: PRISMESH_CONFIG]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+
+    #[command(flatten)]
+    flags: Settings,
+}
+
+impl ConfigOptions {
+    pub(crate) fn sources(self) -> Sources {
+        Sources::from_process(self.config, self.flags)
+    }
+}
+
+/// Adds the default and the variable to the help of a setting. clap is not told of either: its
+/// default would override the file, and its variable would look like a flag in errors.
+fn complete_help(flag: Arg) -> Arg {
+    let Some(setting) = Setting::named(&flag.get_id().as_str().replace('_', "-")) else {
+        return flag;
+    };
+    let mut help = setting.help.clone();
+    if setting.is_list {
+        help += "; repeatable";
+    }
+    if setting.default != "none" {
+        help += &format!(" [default: {}]", setting.default);
+    }
+    flag.help(format!("{help} [env: {}]", setting.variable))
+}
 
 /// Everything that a configuration is made from. An agent keeps the sources, because a reload
 /// merges them again.
@@ -22,7 +64,9 @@ pub struct Sources {
     /// The configuration file: `--config` or `PRISMESH_CONFIG`.
     pub file: Option<PathBuf>,
     pub environment: Vec<(OsString, OsString)>,
-    pub flags: Layer,
+    pub flags: Settings,
+    /// What the root service has found. These settings override only the defaults.
+    pub found: Settings,
     /// The hostname, which is the default of `node`.
     pub hostname: Option<String>,
 }
@@ -31,12 +75,9 @@ impl Sources {
     /// The environment variable that names the configuration file.
     const FILE_VARIABLE: &'static str = "PRISMESH_CONFIG";
 
-    /// The configuration file of the packages.
-    pub(crate) const DEFAULT_FILE: &'static str = "/etc/prismesh/config.yaml";
-
     /// These flags with the environment and the hostname of this process. `file` is the value of
     /// `--config`.
-    pub(crate) fn from_process(file: Option<PathBuf>, flags: Layer) -> Sources {
+    pub(crate) fn from_process(file: Option<PathBuf>, flags: Settings) -> Sources {
         let environment: Vec<_> = std::env::vars_os().collect();
         let named = environment
             .iter()
@@ -46,21 +87,18 @@ impl Sources {
             file,
             environment,
             flags,
-            hostname: None,
+            ..Sources::default()
         };
         sources.refresh_hostname();
         // Flags or variables that name the cluster are a complete configuration, so the default
         // file is not mixed in.
-        let names_cluster = |layer: &Layer| layer.get(Setting::Cluster).is_some();
-        let is_complete = names_cluster(&sources.flags)
-            || sources
-                .environment_layer()
-                .is_ok_and(|layer| names_cluster(&layer));
-        if sources.file.is_none()
-            && !is_complete
-            && rustix::fs::access(Sources::DEFAULT_FILE, Access::READ_OK).is_ok()
-        {
-            sources.file = Some(Sources::DEFAULT_FILE.into());
+        let is_complete = sources.flags.cluster.is_some()
+            || sources.variables().is_ok_and(|set| set.cluster.is_some());
+        if sources.file.is_none() && !is_complete {
+            sources.file = [AGENT_FILE, OPERATOR_FILE]
+                .into_iter()
+                .find(|file| access(*file, Access::READ_OK).is_ok())
+                .map(PathBuf::from);
         }
         sources
     }
@@ -84,8 +122,8 @@ impl Sources {
     /// # Errors
     ///
     /// The file cannot be read or is not a configuration file, or a variable is not UTF-8.
-    pub async fn merge(&self, store: &dyn Store) -> Result<(Layer, Vec<String>), ConfigError> {
-        let mut merged = self.defaults();
+    pub async fn merge(&self, store: &dyn Store) -> Result<(Settings, Vec<String>), ConfigError> {
+        let mut merged = self.found.clone();
         if let Some(path) = &self.file {
             let bytes = store.read(path, MAX_FILE_BYTES).await.map_err(|error| {
                 let (problem, fix) = files::reason(&error);
@@ -95,87 +133,54 @@ impl Sources {
                 );
                 ConfigError::new(path.display(), problem, fix).unreadable(&error)
             })?;
-            merged = merged.overlay(Layer::from_yaml(path, &bytes)?);
+            merged = merged.overlay(&Settings::from_yaml(path, &bytes)?);
         }
+        let flags = self
+            .flags
+            .clone()
+            .with_origin(|setting| Origin::Flag(setting.flag.clone()));
         merged = merged
-            .overlay(self.environment_layer()?)
-            .overlay(self.flags.clone());
-        // A probe token is sent only to servers that a CA has signed, so with a token the default
-        // CA is expected to appear.
-        let expects_ca = merged.get(Setting::ProbeTokenFile).is_some();
-        if merged.get(Setting::Ca).is_none() && (expects_ca || default_ca_exists(store).await) {
-            merged.set(Setting::Ca, &Origin::Default, [DEFAULT_CA]);
+            .overlay(&self.variables()?)
+            .overlay(&flags)
+            .with_defaults(self.hostname.as_deref());
+        if merged.ca.is_none() && default_ca_exists(store).await {
+            merged.ca = Some(DEFAULT_CA.into());
+            merged.origins.insert("ca".into(), Origin::Default);
         }
-        if merged.get(Setting::LocalApiserver).is_none()
-            && let Some(first) = merged.values(Setting::Apiservers).first().cloned()
-        {
-            merged.set(Setting::LocalApiserver, &Origin::Default, [first.text]);
-        }
-        // An invalid address is reported when all settings are parsed.
-        if let Ok(Some(address)) = super::validate::redirect(&merged) {
-            for (setting, value) in [
-                (Setting::LoadBalancers, address.to_string()),
-                (Setting::ServerName, address.host.to_string()),
-            ] {
-                if !merged.is_explicit(setting) {
-                    merged.set(setting, &Origin::Default, [value]);
-                }
-            }
-        }
-        Ok((
-            merged,
-            self.unknown_variables()
-                .iter()
-                .map(|name| ignored(name))
-                .collect(),
-        ))
+        let warnings = self.unknown_variables().into_iter().map(ignored).collect();
+        Ok((merged, warnings))
     }
 
     /// The settings that apply if no source sets any.
-    pub(crate) fn defaults(&self) -> Layer {
-        let mut layer = Layer::default();
-        for setting in Setting::ALL {
-            if let DefaultValue::Fixed(values) = setting.about().default {
-                layer.set(setting, &Origin::Default, values.iter().copied());
-            }
-        }
-        let hostname = self
-            .hostname
-            .as_deref()
-            .filter(|hostname| !hostname.is_empty());
-        layer.set(
-            Setting::Node,
-            &Origin::Default,
-            [hostname.unwrap_or(PLACEHOLDER)],
-        );
-        layer
+    pub(crate) fn defaults(&self) -> Settings {
+        Settings::default().with_defaults(self.hostname.as_deref())
     }
 
     /// The settings in the environment. An empty variable counts as unset. Lists are separated by
     /// white space.
-    fn environment_layer(&self) -> Result<Layer, ConfigError> {
-        let mut layer = Layer::default();
-        for setting in Setting::ALL {
-            let variable = setting.variable();
-            let Some((_, value)) = self.environment.iter().find(|(name, _)| *name == *variable)
-            else {
+    fn variables(&self) -> Result<Settings, ConfigError> {
+        let mut values = Map::new();
+        for (name, value) in &self.environment {
+            let Some(setting) = Setting::all().iter().find(|one| *name == *one.variable) else {
                 continue;
             };
-            let origin = Origin::Environment(setting);
-            let not_text = || {
-                origin.error(
-                    setting,
-                    InvalidValue::new("the value is not UTF-8", "write plain text"),
-                )
+            let value: Value = match value.to_str().map(str::trim) {
+                Some("") => continue,
+                Some(text) if setting.is_list => text.split_whitespace().collect(),
+                Some(text) => text.into(),
+                None => {
+                    let origin = Origin::Variable(setting.variable.clone());
+                    return Err(ConfigError::new(
+                        origin,
+                        "the value is not UTF-8",
+                        "write plain text",
+                    ));
+                }
             };
-            let text = value.to_str().ok_or_else(not_text)?.trim();
-            if setting.about().is_list && !text.is_empty() {
-                layer.set(setting, &origin, text.split_whitespace());
-            } else if !text.is_empty() {
-                layer.set(setting, &origin, [text]);
-            }
+            values.insert(setting.key.clone(), value);
         }
-        Ok(layer)
+        Ok(Settings::from_map(values)
+            .with_origin(|setting| Origin::Variable(setting.variable.clone())))
     }
 
     /// Variables with our prefix that are no setting, except those that Kubernetes sets in a pod
@@ -183,9 +188,9 @@ impl Sources {
     fn unknown_variables(&self) -> Vec<&str> {
         let is_known = |name: &str| {
             name == Sources::FILE_VARIABLE
-                || Setting::ALL
+                || Setting::all()
                     .iter()
-                    .any(|setting| setting.variable() == name)
+                    .any(|setting| setting.variable == name)
         };
         let names = self
             .environment
@@ -218,7 +223,7 @@ fn ignored(variable: &str) -> String {
         .strip_prefix("PRISMESH_")
         .and_then(Setting::closest);
     let hint = closest.map_or_else(String::new, |setting| {
-        format!("; did you mean {}?", setting.variable())
+        format!("; did you mean {}?", setting.variable)
     });
     format!("environment {variable}: no setting of this name; it is ignored{hint}")
 }
@@ -244,21 +249,17 @@ mod tests {
             "PRISMESH_LOAD_BALANCERS",
             " lb:6443,server-name=api\n other:6443 ",
         )]);
-        let layer = sources.environment_layer().unwrap();
-        let texts: Vec<&str> = layer
-            .values(Setting::LoadBalancers)
-            .iter()
-            .map(|value| value.text.as_str())
-            .collect();
+        let settings = sources.variables().unwrap();
+        let texts = settings.load_balancers.unwrap();
         assert_eq!(texts, ["lb:6443,server-name=api", "other:6443"]);
     }
 
     #[test]
     fn an_empty_variable_counts_as_unset() {
-        let layer = environment(&[("PRISMESH_CLUSTER", " "), ("PRISMESH_SEEDS", "")])
-            .environment_layer()
+        let settings = environment(&[("PRISMESH_CLUSTER", " "), ("PRISMESH_SEEDS", "")])
+            .variables()
             .unwrap();
-        assert_eq!(layer, Layer::default());
+        assert!(settings.to_map().is_empty());
     }
 
     #[test]
@@ -306,7 +307,7 @@ mod tests {
             environment,
             ..Sources::default()
         }
-        .environment_layer()
+        .variables()
         .unwrap_err();
         assert!(
             error.to_string().starts_with("environment PRISMESH_NODE: "),

@@ -3,11 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use super::error::{ConfigError, InvalidValue};
-use super::layer::Layer;
+use super::error::{ConfigError, InvalidValue, Origin};
+use super::files::DEFAULT_CA;
 use super::parse;
 use super::redirect::HEARTBEAT_PORT;
-use super::setting::Setting;
+use super::settings::{Setting, Settings};
 use super::types::{
     Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, ProbeCredentials,
     is_placeholder,
@@ -16,8 +16,8 @@ use crate::engine::policy;
 use crate::world::address::covers;
 
 /// Parses the merged settings. `file` becomes [`Config::file`].
-pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, ConfigError> {
-    let cluster = given.required(Setting::Cluster, parse::cluster)?;
+pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, ConfigError> {
+    let cluster = given.required("cluster", parse::cluster)?;
     let listen = listen(given)?;
     let gossip = gossip(given)?;
     let apiservers = apiservers(given, &listen, gossip.as_ref())?;
@@ -31,7 +31,7 @@ pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, Con
     let redirect = redirect(given)?;
     let config = Config {
         redirect,
-        redirect_pods: given.optional(Setting::RedirectPods, |text| {
+        redirect_pods: given.optional("redirect-pods", |text| {
             let addr = parse::destination(text)?;
             check_not_heartbeat_port(addr.port()).map(|()| addr)
         })?,
@@ -39,17 +39,17 @@ pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, Con
         node: node(given)?,
         admin: admin(given, &listen)?,
         local_apiserver: local_apiserver(given, &listen, &apiservers)?,
-        load_balancers: given.list(Setting::LoadBalancers, endpoint)?,
-        static_endpoints: given.list(Setting::StaticEndpoints, endpoint)?,
-        rebalance: given.required(Setting::Rebalance, parse::boolean)?,
-        ca: given.optional(Setting::Ca, parse::path)?,
-        server_name: given.required(Setting::ServerName, parse::server_name)?,
+        load_balancers: given.list("load-balancers", endpoint)?,
+        static_endpoints: given.list("static-endpoints", endpoint)?,
+        rebalance: given.required("rebalance", parse::boolean)?,
+        ca: given.optional("ca", parse::path)?,
+        server_name: given.required("server-name", parse::server_name)?,
         probe_credentials: probe_credentials(given)?,
-        allow_cidrs: given.list(Setting::AllowCidrs, parse::network)?,
-        max_connections: given.optional(Setting::MaxConnections, parse::max_connections)?,
-        state_dir: given.required(Setting::StateDir, parse::path)?,
-        log_format: given.required(Setting::LogFormat, parse::log_format)?,
-        log_level: given.required(Setting::LogLevel, parse::log_level)?,
+        allow_cidrs: given.list("allow-cidrs", parse::network)?,
+        max_connections: given.optional("max-connections", parse::max_connections)?,
+        state_dir: given.required("state-dir", parse::path)?,
+        log_format: given.required("log-format", parse::log_format)?,
+        log_level: given.required("log-level", parse::log_level)?,
         listen,
         gossip,
         apiservers,
@@ -58,9 +58,9 @@ pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, Con
     let (balancers, endpoints) = (config.load_balancers.len(), config.static_endpoints.len());
     if balancers + endpoints > policy::MAX_ENDPOINTS {
         let setting = if endpoints > balancers {
-            Setting::StaticEndpoints
+            "static-endpoints"
         } else {
-            Setting::LoadBalancers
+            "load-balancers"
         };
         let fix = format!(
             "name at most {} with load-balancers and static-endpoints together",
@@ -71,109 +71,143 @@ pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, Con
     Ok(config)
 }
 
-impl Layer {
+impl Settings {
+    /// The configuration that these settings and the defaults give. Reads no file, so the default CA
+    /// is not looked for.
+    ///
+    /// # Errors
+    ///
+    /// The first problem that is found.
+    pub fn validate(&self, hostname: Option<&str>) -> Result<Config, ConfigError> {
+        config(&self.with_defaults(hostname), None)
+    }
+
+    pub(super) fn with_defaults(&self, hostname: Option<&str>) -> Settings {
+        let mut defaults = Settings::fixed_defaults();
+        let hostname = hostname.filter(|name| !name.is_empty());
+        defaults.node = Some(hostname.unwrap_or("localhost").into());
+        defaults.local_apiserver = self.apiservers.iter().flatten().next().cloned();
+        // A probe token is sent only to servers that a CA has signed, so with a token the default
+        // CA is expected to appear.
+        if self.probe_token_file.is_some() {
+            defaults.ca = Some(DEFAULT_CA.into());
+        }
+        // An invalid address is reported when all settings are parsed.
+        if let Some(redirect) = &self.redirect
+            && let Ok(address) = redirect.parse::<HostPort>()
+        {
+            defaults.load_balancers = Some(vec![address.to_string()]);
+            defaults.server_name = Some(address.host.to_string());
+        }
+        defaults.with_origin(|_| Origin::Default).overlay(self)
+    }
+
+    fn is_explicit(&self, key: &str) -> bool {
+        *self.origin(key) != Origin::Default
+    }
+
     /// Parses the value of a setting, if it is set.
     fn optional<T>(
         &self,
-        setting: Setting,
+        key: &str,
         parse: impl Fn(&str) -> Result<T, InvalidValue>,
     ) -> Result<Option<T>, ConfigError> {
-        Ok(self.list(setting, parse)?.pop())
+        Ok(self.list(key, parse)?.pop())
     }
 
     fn required<T>(
         &self,
-        setting: Setting,
+        key: &str,
         parse: impl Fn(&str) -> Result<T, InvalidValue>,
     ) -> Result<T, ConfigError> {
-        self.optional(setting, parse)?.ok_or_else(|| {
-            let (flag, value) = (setting.about().flag, setting.about().value);
-            let fix = format!(
-                "give --{flag} {value}, {}, or {setting}: in the file",
-                setting.variable()
-            );
-            ConfigError::new(setting, "not set, and it is required", fix)
+        self.optional(key, parse)?.ok_or_else(|| {
+            let Setting {
+                flag,
+                value,
+                variable,
+                ..
+            } = Setting::named(key).expect("the key of a setting");
+            let fix = format!("give --{flag} {value}, {variable}, or {key}: in the file");
+            ConfigError::new(key, "not set, and it is required", fix)
         })
     }
 
     /// Parses each value of a setting. An error names the place of the value.
     fn list<T>(
         &self,
-        setting: Setting,
+        key: &str,
         parse: impl Fn(&str) -> Result<T, InvalidValue>,
     ) -> Result<Vec<T>, ConfigError> {
-        let values = self.values(setting).iter();
-        values
-            .map(|value| parse(&value.text).map_err(|invalid| value.origin.error(setting, invalid)))
-            .collect()
+        let origin = self.origin(key);
+        let mut values = Vec::new();
+        for (index, text) in self.values(key).iter().enumerate() {
+            match parse(text) {
+                Ok(value) => values.push(value),
+                Err(InvalidValue { problem, fix }) => {
+                    return Err(origin.of_item(index).error(key, problem, fix));
+                }
+            }
+        }
+        Ok(values)
     }
 }
 
 /// A configured name must not be a placeholder such as `localhost`. The hostname may be a
 /// placeholder; gossip then waits for a name.
-fn node(given: &Layer) -> Result<String, ConfigError> {
-    let node = given.required(Setting::Node, parse::node)?;
-    if given.is_explicit(Setting::Node) && is_placeholder(&node) {
+fn node(given: &Settings) -> Result<String, ConfigError> {
+    let node = given.required("node", parse::node)?;
+    if given.is_explicit("node") && is_placeholder(&node) {
         let fix =
             "write the name that `kubectl get nodes` shows, or leave it out to use the hostname";
-        return Err(given.error(
-            Setting::Node,
-            format!("{node} is the name of every machine"),
-            fix,
-        ));
+        return Err(given.error("node", format!("{node} is the name of every machine"), fix));
     }
     Ok(node)
 }
 
-fn listen(given: &Layer) -> Result<Vec<Listen>, ConfigError> {
-    let is_explicit = given.is_explicit(Setting::Listen);
+fn listen(given: &Settings) -> Result<Vec<Listen>, ConfigError> {
+    let is_explicit = given.is_explicit("listen");
     let mut listen: Vec<Listen> = Vec::new();
-    for (addr, value) in given
-        .list(Setting::Listen, parse::listen)?
-        .into_iter()
-        .zip(given.values(Setting::Listen))
-    {
+    for (index, addr) in given.list("listen", parse::listen)?.into_iter().enumerate() {
         if addr.port() != 0 && listen.iter().any(|earlier| earlier.addr == addr) {
-            let invalid =
-                InvalidValue::new(format!("{addr} is given twice"), "give each address once");
-            return Err(value.origin.error(Setting::Listen, invalid));
+            let origin = given.origin("listen").of_item(index);
+            return Err(origin.error(
+                "listen",
+                format!("{addr} is given twice"),
+                "give each address once",
+            ));
         }
         listen.push(Listen { addr, is_explicit });
     }
     if listen.is_empty() {
-        return Err(given.error(
-            Setting::Listen,
-            "no address to listen on",
-            "give at least one",
-        ));
+        return Err(given.error("listen", "no address to listen on", "give at least one"));
     }
     Ok(listen)
 }
 
-pub(super) fn admin_addr(given: &Layer) -> Result<SocketAddr, ConfigError> {
-    given.required(Setting::Admin, parse::listen)
+pub(super) fn admin_addr(given: &Settings) -> Result<SocketAddr, ConfigError> {
+    given.required("admin", parse::listen)
 }
 
-fn admin(given: &Layer, listen: &[Listen]) -> Result<Listen, ConfigError> {
+fn admin(given: &Settings, listen: &[Listen]) -> Result<Listen, ConfigError> {
     let addr = admin_addr(given)?;
     if addr.port() != 0 && listen.iter().any(|listen| listen.addr == addr) {
         return Err(given.error(
-            Setting::Admin,
+            "admin",
             format!("{addr} is a listen address too"),
             "give each its own port",
         ));
     }
     Ok(Listen {
         addr,
-        is_explicit: given.is_explicit(Setting::Admin),
+        is_explicit: given.is_explicit("admin"),
     })
 }
 
-fn gossip(given: &Layer) -> Result<Option<GossipConfig>, ConfigError> {
-    let advertise = given.optional(Setting::GossipAdvertise, parse::destination)?;
-    let seeds = given.list(Setting::Seeds, str::parse)?;
-    let keyring = given.optional(Setting::Keyring, parse::path)?;
-    let listen = given.required(Setting::GossipListen, |text| match text {
+fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
+    let advertise = given.optional("gossip-advertise", parse::destination)?;
+    let seeds = given.list("seeds", str::parse)?;
+    let keyring = given.optional("keyring", parse::path)?;
+    let listen = given.required("gossip-listen", |text| match text {
         "off" => Ok(None),
         _ => parse::listen(text).map(Some),
     })?;
@@ -182,28 +216,27 @@ fn gossip(given: &Layer) -> Result<Option<GossipConfig>, ConfigError> {
         let fix = "copy the cluster's keyring, or make the first one with `prismesh key generate FILE`, and \
                    give --keyring FILE (PRISMESH_KEYRING, keyring: in the file), \
                    or turn gossip off with --gossip-listen off";
-        ConfigError::new(Setting::Keyring, "not set, and gossip needs its keys", fix)
+        ConfigError::new("keyring", "not set, and gossip needs its keys", fix)
     })?;
-    let is_control_plane = !given.values(Setting::Apiservers).is_empty();
+    let is_control_plane = !given.values("apiservers").is_empty();
     let is_core = given
-        .optional(Setting::GossipCore, parse::boolean)?
+        .optional("gossip-core", parse::boolean)?
         .unwrap_or(is_control_plane);
     if is_control_plane && !is_core {
         let problem = "a node with an apiserver is a core member of gossip";
-        return Err(given.error(Setting::GossipCore, problem, "leave it out, or write true"));
+        return Err(given.error("gossip-core", problem, "leave it out, or write true"));
     }
-    let names_per_address =
-        given.optional(Setting::GossipNamesPerAddress, parse::names_per_address)?;
+    let names_per_address = given.optional("gossip-names-per-address", parse::names_per_address)?;
     let gossip = GossipConfig {
         listen: Listen {
             addr,
-            is_explicit: given.is_explicit(Setting::GossipListen),
+            is_explicit: given.is_explicit("gossip-listen"),
         },
         advertise,
         seeds,
         keyring,
         is_core,
-        allow_cidrs: given.list(Setting::GossipAllowCidrs, parse::network)?,
+        allow_cidrs: given.list("gossip-allow-cidrs", parse::network)?,
         names_per_address: names_per_address.unwrap_or(policy::COUNTED_NODES_PER_ADDRESS),
     };
     check_seeds_can_answer(given, &gossip)?;
@@ -211,14 +244,14 @@ fn gossip(given: &Layer) -> Result<Option<GossipConfig>, ConfigError> {
 }
 
 /// A seed on another machine cannot answer to a loopback address.
-fn check_seeds_can_answer(given: &Layer, gossip: &GossipConfig) -> Result<(), ConfigError> {
+fn check_seeds_can_answer(given: &Settings, gossip: &GossipConfig) -> Result<(), ConfigError> {
     let is_remote = |host: &Host| matches!(host, Host::Ip(ip) if !ip.is_loopback());
     let Some(seed) = gossip.seeds.iter().find(|seed| is_remote(&seed.host)) else {
         return Ok(());
     };
     let addresses = [
-        (Setting::GossipListen, Some(gossip.listen.addr)),
-        (Setting::GossipAdvertise, gossip.advertise),
+        ("gossip-listen", Some(gossip.listen.addr)),
+        ("gossip-advertise", gossip.advertise),
     ];
     for (setting, addr) in addresses {
         if let Some(addr) = addr.filter(|addr| addr.ip().is_loopback()) {
@@ -233,11 +266,11 @@ fn check_seeds_can_answer(given: &Layer, gossip: &GossipConfig) -> Result<(), Co
 }
 
 fn apiservers(
-    given: &Layer,
+    given: &Settings,
     listen: &[Listen],
     gossip: Option<&GossipConfig>,
 ) -> Result<Vec<SocketAddr>, ConfigError> {
-    let apiservers = given.list(Setting::Apiservers, |text| {
+    let apiservers = given.list("apiservers", |text| {
         let addr = parse::destination(text)?;
         check_not_own_listener(listen, addr)?;
         gossip.map_or(Ok(()), |gossip| check_can_be_announced(gossip, addr.ip()))?;
@@ -248,11 +281,7 @@ fn apiservers(
             "give at most {}: other nodes accept no more",
             policy::MAX_ENDPOINTS_PER_MEMBER
         );
-        return Err(given.error(
-            Setting::Apiservers,
-            format!("{} addresses", apiservers.len()),
-            fix,
-        ));
+        return Err(given.error("apiservers", format!("{} addresses", apiservers.len()), fix));
     }
     Ok(apiservers)
 }
@@ -277,18 +306,18 @@ fn check_can_be_announced(gossip: &GossipConfig, ip: IpAddr) -> Result<(), Inval
 }
 
 fn local_apiserver(
-    given: &Layer,
+    given: &Settings,
     listen: &[Listen],
     apiservers: &[SocketAddr],
 ) -> Result<Option<SocketAddr>, ConfigError> {
-    let local = given.optional(Setting::LocalApiserver, |text| {
+    let local = given.optional("local-apiserver", |text| {
         let addr = parse::destination(text)?;
         check_not_own_listener(listen, addr)?;
         Ok(addr)
     })?;
     if local.is_some() && apiservers.is_empty() {
         let fix = "give --apiserver, where other nodes reach it, as well; or use --static-endpoint if others should not use it";
-        return Err(given.error(Setting::LocalApiserver, "given without apiservers", fix));
+        return Err(given.error("local-apiserver", "given without apiservers", fix));
     }
     Ok(local)
 }
@@ -313,12 +342,12 @@ fn check_not_own_listener(listen: &[Listen], addr: SocketAddr) -> Result<(), Inv
 
 /// Clients verify the name of the redirected address, whichever apiserver the agent chooses. Probes
 /// must verify the same name, so that an apiserver whose certificate lacks it gets no client.
-pub(super) fn redirect(given: &Layer) -> Result<Option<HostPort>, ConfigError> {
-    let address = given.optional(Setting::Redirect, |text| {
+fn redirect(given: &Settings) -> Result<Option<HostPort>, ConfigError> {
+    let address = given.optional("redirect", |text| {
         let address: HostPort = text.parse()?;
         check_not_heartbeat_port(address.port).map(|()| address)
     })?;
-    let name = given.text(Setting::ServerName).unwrap_or_default();
+    let name = given.server_name.as_deref().unwrap_or_default();
     let differs = |host: &Host| match host {
         Host::Ip(ip) => name.parse() != Ok(*ip),
         Host::Name(host) => {
@@ -326,13 +355,12 @@ pub(super) fn redirect(given: &Layer) -> Result<Option<HostPort>, ConfigError> {
         }
     };
     match address {
-        Some(address) if given.is_explicit(Setting::ServerName) && differs(&address.host) => {
-            Err(given.error(
-                Setting::ServerName,
+        Some(address) if given.is_explicit("server-name") && differs(&address.host) => Err(given
+            .error(
+                "server-name",
                 format!("redirected clients expect a certificate for the host of {address}"),
                 "leave it out",
-            ))
-        }
+            )),
         address => Ok(address),
     }
 }
@@ -347,27 +375,27 @@ fn check_not_heartbeat_port(port: u16) -> Result<(), InvalidValue> {
     ))
 }
 
-fn probe_credentials(given: &Layer) -> Result<Option<ProbeCredentials>, ConfigError> {
-    let cert = given.optional(Setting::ProbeCert, parse::path)?;
-    let key = given.optional(Setting::ProbeKey, parse::path)?;
-    let token = given.optional(Setting::ProbeTokenFile, parse::path)?;
+fn probe_credentials(given: &Settings) -> Result<Option<ProbeCredentials>, ConfigError> {
+    let cert = given.optional("probe-cert", parse::path)?;
+    let key = given.optional("probe-key", parse::path)?;
+    let token = given.optional("probe-token-file", parse::path)?;
     let (setting, problem, fix) = match (cert, key, token) {
         (None, None, token) => return Ok(token.map(ProbeCredentials::Token)),
         (Some(cert), Some(key), None) => {
             return Ok(Some(ProbeCredentials::Certificate { cert, key }));
         }
         (Some(_), None, _) => (
-            Setting::ProbeCert,
+            "probe-cert",
             "given without probe-key",
             "give its private key with --probe-key FILE",
         ),
         (None, Some(_), _) => (
-            Setting::ProbeKey,
+            "probe-key",
             "given without probe-cert",
             "give its certificate with --probe-cert FILE",
         ),
         (Some(_), Some(_), Some(_)) => (
-            Setting::ProbeTokenFile,
+            "probe-token-file",
             "given together with probe-cert",
             "give one of them: a certificate or a token",
         ),

@@ -1,273 +1,216 @@
-//! The YAML form of a configuration: reads the configuration file, and prints what `config check`
-//! shows.
+//! Reads and writes the configuration file.
 //!
-//! The file is read setting by setting, not into a derived struct. So an error about a wrong type
-//! can say what the setting expects, and every value keeps its line for later checks. A scalar is
-//! taken as the text in the file, so that `node: 007` is the name `007`.
+//! A scalar is taken as the text in the file, so that `node: 007` is the name `007`. The library's
+//! default limits on depth, size and aliases protect against hostile files.
 
-use std::fmt;
+use std::collections::HashMap;
 use std::path::Path;
-use std::sync::Arc;
 
-use serde::de::{DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
-use serde_saphyr::{DoubleQuoted, Spanned};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
+use serde_saphyr::{Error, NonFiniteFloatPolicy, Spanned, UserMessageFormatter};
 
-use super::error::{ConfigError, quoted};
-use super::layer::{Entry, Layer, Origin, Value};
-use super::setting::Setting;
+use super::error::{ConfigError, Origin, quoted};
+use super::settings::{Setting, Settings};
 
-impl Layer {
+impl Settings {
     /// Parses the text of a configuration file. `path` is used in messages and origins only.
     ///
     /// # Errors
     ///
     /// The text is not YAML, or not a mapping of settings to values. The values themselves are not
     /// parsed.
-    pub(crate) fn from_yaml(path: &Path, bytes: &[u8]) -> Result<Layer, ConfigError> {
-        let path: Arc<Path> = path.into();
-        let text = std::str::from_utf8(bytes).map_err(|error| {
-            let line = bytes
-                .iter()
-                .take(error.valid_up_to())
-                .filter(|byte| **byte == b'\n')
-                .count() as u64
-                + 1;
-            let origin = Origin::File {
-                path: path.clone(),
+    pub fn from_yaml(path: &Path, bytes: &[u8]) -> Result<Settings, ConfigError> {
+        let text = &String::from_utf8_lossy(bytes);
+        let file = File { path, text };
+        if let Err(error) = std::str::from_utf8(bytes) {
+            let line = text[..error.valid_up_to()].split('\n').count() as u64;
+            return Err(file.error(
                 line,
-            };
-            ConfigError::new(
-                origin,
                 "not UTF-8 text",
                 "write the configuration as YAML in UTF-8",
-            )
+            ));
+        }
+
+        // serde's derive tells neither the line of a field nor the field of an error, so the keys
+        // are read first.
+        let keys = file.keys()?;
+        let mut settings: Settings = file.parse().map_err(|error| {
+            let place = error.location().map(|at| (at.line(), at.column()));
+            match keys.iter().rfind(|(key, _)| Some(*key) <= place) {
+                Some((_, setting)) => file.wrong_type(line_of(&error), setting),
+                None => file.invalid(&error),
+            }
         })?;
-        let is_blank = |line: &str| line.is_empty() || line.starts_with('#');
-        if text
-            .trim_start_matches('\u{feff}')
-            .lines()
-            .map(str::trim)
-            .all(is_blank)
-        {
-            return Ok(Layer::default());
+
+        let values = settings.to_map();
+        for ((line, _), setting) in keys {
+            // A key without a value is more likely a mistake than a wish for the default.
+            if !values.contains_key(&setting.key) {
+                return Err(file.wrong_type(line, setting));
+            }
+            let (path, items) = (path.to_owned(), file.items_after(line));
+            settings
+                .origins
+                .insert(setting.key.clone(), Origin::File { path, line, items });
         }
-        let mut reader = Reader {
-            path,
-            layer: Layer::default(),
-            current: None,
-            unknown: None,
-        };
-        let options = serde_saphyr::options! { with_snippet: false };
-        let read =
-            serde_saphyr::with_deserializer_from_str_with_options(text, options, |deserializer| {
-                reader.deserialize(deserializer)
-            });
-        match read {
-            Ok(()) => Ok(reader.layer),
-            Err(error) => Err(reader
-                .unknown
-                .take()
-                .unwrap_or_else(|| reader.explain(text, &error))),
-        }
+        Ok(settings)
     }
 
-    /// Prints this layer as a configuration file with the origin of each value in a comment. Unset
-    /// settings are commented out.
+    /// A configuration file with one line `key: JSON` for each setting that is set, except defaults.
     pub fn to_yaml(&self) -> String {
-        let mut lines: Vec<(String, String)> = Vec::new();
-        for setting in Setting::ALL {
-            match self.get(setting) {
-                None => lines.push((format!("# {setting}:"), "not set".to_owned())),
-                Some(entry) if entry.values.is_empty() => {
-                    lines.push((format!("{setting}: []"), entry.origin.to_string()));
-                }
-                Some(entry) => {
-                    let mut key = format!("{setting}:");
-                    if setting.about().is_list {
-                        lines.push((std::mem::replace(&mut key, "  -".to_owned()), String::new()));
+        let values = self.to_map();
+        let mut text = String::new();
+        for Setting { key, .. } in Setting::all() {
+            if let Some(value) = values.get(key)
+                && *self.origin(key) != Origin::Default
+            {
+                text += &format!("{key}: {}\n", json(value));
+            }
+        }
+        text
+    }
+
+    /// A configuration file with the origin of each value in a comment. Unset settings are
+    /// commented out.
+    pub fn to_commented_yaml(&self) -> String {
+        let values = self.to_map();
+        let mut text = String::new();
+        for Setting { key, .. } in Setting::all() {
+            let origin = self.origin(key);
+            match values.get(key) {
+                None => text += &commented(&format!("# {key}:"), &"not set"),
+                Some(Value::Array(items)) if !items.is_empty() => {
+                    text += &format!("{key}:\n");
+                    for (index, item) in items.iter().enumerate() {
+                        text += &commented(&format!("  - {}", plain(item)), &origin.of_item(index));
                     }
-                    let values = entry.values.iter();
-                    lines.extend(values.map(|value| {
-                        (
-                            format!("{key} {}", scalar(&value.text)),
-                            value.origin.to_string(),
-                        )
-                    }));
                 }
+                Some(value) => text += &commented(&format!("{key}: {}", plain(value)), origin),
             }
         }
-        let line = |(value, comment): (String, String)| match comment.replace(char::is_control, " ")
-        {
-            none if none.is_empty() => format!("{value}\n"),
-            comment => format!("{value:COMMENT_COLUMN$} # {comment}\n"),
-        };
-        lines.into_iter().map(line).collect()
+        text
     }
 }
 
-/// Comments begin in this column unless the value is longer.
-const COMMENT_COLUMN: usize = 44;
-
-/// The text as a scalar in one line. Numbers and booleans are not quoted.
-fn scalar(text: &str) -> String {
-    let is_plain = serde_saphyr::to_string(&text).is_ok_and(|yaml| yaml.trim_end() == text);
-    if is_plain || text.parse::<u64>().is_ok() || text.parse::<bool>().is_ok() {
-        return text.to_owned();
-    }
-    serde_saphyr::to_string(&DoubleQuoted(text))
-        .expect("any text can be quoted")
-        .trim_end()
-        .to_owned()
+fn commented(line: &str, comment: &impl ToString) -> String {
+    let comment = comment.to_string().replace(char::is_control, " ");
+    format!("{line:44} # {comment}\n")
 }
 
-/// Reads the mapping of settings to values.
-struct Reader {
-    path: Arc<Path>,
-    layer: Layer,
-    /// The setting whose value is being read. An error that occurs meanwhile is about its type.
-    current: Option<Setting>,
-    /// The error about an unknown key, which the YAML library cannot carry.
-    unknown: Option<ConfigError>,
-}
-
-impl Reader {
-    fn origin<T>(&self, value: &Spanned<T>) -> Origin {
-        Origin::File {
-            path: self.path.clone(),
-            line: value.referenced.line(),
+/// A value in one line, without quotes where they are not needed.
+fn plain(value: &Value) -> String {
+    if let Some(text) = value.as_str() {
+        let is_plain = serde_saphyr::to_string(&text).is_ok_and(|yaml| yaml.trim_end() == text);
+        if is_plain || text.parse::<u64>().is_ok() || text.parse::<bool>().is_ok() {
+            return text.to_owned();
         }
     }
+    json(value)
+}
 
-    fn unknown(&self, key: &Spanned<String>) -> ConfigError {
-        let fix = match Setting::closest(&key.value) {
-            Some(setting) => format!("did you mean {setting}?"),
-            None => format!("known are {}", Setting::ALL.map(Setting::key).join(", ")),
-        };
-        ConfigError::new(
-            self.origin(key),
-            format!("unknown setting {}", quoted(&key.value)),
-            fix,
-        )
-    }
-
-    fn entry<'de, M: MapAccess<'de>>(
-        &self,
-        setting: Setting,
-        map: &mut M,
-    ) -> Result<Entry, M::Error> {
-        if setting.about().is_list {
-            let list: Spanned<Vec<Spanned<String>>> = map.next_value()?;
-            let origin = self.origin(&list);
-            let values = list.value.into_iter().map(|item| Value {
-                origin: self.origin(&item),
-                text: item.value,
-            });
-            return Ok(Entry {
-                origin,
-                values: values.collect(),
-            });
-        }
-        let value: Spanned<String> = map.next_value()?;
-        let origin = self.origin(&value);
-        Ok(Entry {
-            origin: origin.clone(),
-            values: vec![Value {
-                text: value.value,
-                origin,
-            }],
-        })
-    }
-
-    /// Turns an error of the YAML library into an error that says what the setting expects.
-    fn explain(&self, text: &str, error: &serde_saphyr::Error) -> ConfigError {
-        use serde_saphyr::Error::{Budget, Eof, ExternalMessage, UnknownAnchor};
-        let line = error
-            .location()
-            .map_or(1, |location| location.line())
-            .max(1);
-        let is_syntax = matches!(
-            error.without_snippet(),
-            ExternalMessage { .. } | Eof { .. } | Budget { .. } | UnknownAnchor { .. }
-        );
-        let (problem, fix) = match self
-            .current
-            .filter(|_| !is_syntax)
-            .map(|setting| (setting, setting.about()))
-        {
-            Some((setting, about)) if about.is_list => (
-                format!("{setting} is a list of texts"),
-                format!(
-                    "write {setting}: [\"{}\"], or an item a line, each after a dash",
-                    about.value
-                ),
-            ),
-            Some((setting, about)) => (
-                format!("{setting} is a single text"),
-                format!("write {setting}: {}", about.value),
-            ),
-            None => {
-                let message = error
-                    .without_snippet()
-                    .render_with_formatter(&serde_saphyr::UserMessageFormatter);
-                // The library appends the place, which is in our message already.
-                let message = message.split(" at line ").next().unwrap_or_default();
-                (
-                    format!("not valid YAML: {message}"),
-                    "write one setting a line, such as cluster: NAME".to_owned(),
-                )
+/// JSON that is YAML too: YAML forbids some characters that JSON does not escape.
+fn json(value: &Value) -> String {
+    let mut text = String::new();
+    for character in value.to_string().chars() {
+        match u32::from(character) {
+            code @ (0x7f..=0x9f | 0x2028 | 0x2029 | 0xfeff | 0xfffe | 0xffff) => {
+                text += &format!("\\u{code:04x}");
             }
+            _ => text.push(character),
+        }
+    }
+    text
+}
+
+struct File<'a> {
+    path: &'a Path,
+    text: &'a str,
+}
+
+/// A line and a column, from 1.
+type Place = (u64, u64);
+
+impl File<'_> {
+    /// A file without content gives the default.
+    fn parse<T: DeserializeOwned + Default>(&self) -> Result<T, Error> {
+        let options = serde_saphyr::options! {
+            with_snippet: false,
+            // An ID such as 1e999 is no number.
+            non_finite_float_policy: NonFiniteFloatPolicy::AsString,
         };
-        let written = usize::try_from(line)
-            .ok()
-            .and_then(|line| text.lines().nth(line - 1))
-            .unwrap_or_default();
+        serde_saphyr::from_str_with_options(self.text, options).map(Option::unwrap_or_default)
+    }
+
+    /// The settings that the file names, in its order.
+    fn keys(&self) -> Result<Vec<(Place, &'static Setting)>, ConfigError> {
+        let mapping: HashMap<Spanned<String>, IgnoredAny> =
+            self.parse().map_err(|error| self.invalid(&error))?;
+        let mut keys: Vec<_> = mapping
+            .into_keys()
+            .map(|key| ((key.referenced.line(), key.referenced.column()), key.value))
+            .collect();
+        keys.sort();
+        keys.into_iter()
+            .map(|(place, key)| match Setting::named(&key) {
+                Some(setting) => Ok((place, setting)),
+                None => Err(self.unknown(place.0, &key)),
+            })
+            .collect()
+    }
+
+    /// The numbers of the lines with a dash that directly follow this line.
+    fn items_after(&self, key: u64) -> Vec<u64> {
+        (1..)
+            .zip(self.text.lines().map(str::trim))
+            .filter(|(number, line)| *number > key && !line.is_empty() && !line.starts_with('#'))
+            .take_while(|(_, line)| line.starts_with("- "))
+            .map(|(number, _)| number)
+            .collect()
+    }
+
+    fn unknown(&self, line: u64, key: &str) -> ConfigError {
+        let known: Vec<&str> = Setting::all().iter().map(|one| &*one.key).collect();
+        let fix = match Setting::closest(key) {
+            Some(setting) => format!("did you mean {}?", setting.key),
+            None => format!("known are {}", known.join(", ")),
+        };
+        self.error(line, &format!("unknown setting {}", quoted(key)), &fix)
+    }
+
+    fn wrong_type(&self, line: u64, setting: &Setting) -> ConfigError {
+        let Setting { key, value, .. } = setting;
+        if setting.is_list {
+            let fix = format!("write {key}: [\"{value}\"], or an item a line, each after a dash");
+            self.error(line, &format!("{key} is a list of texts"), &fix)
+        } else {
+            let fix = format!("write {key}: {value}");
+            self.error(line, &format!("{key} is a single text"), &fix)
+        }
+    }
+
+    fn invalid(&self, error: &Error) -> ConfigError {
+        let line = line_of(error);
+        let message = error.render_with_formatter(&UserMessageFormatter);
+        // The library appends the place, which is in our message already.
+        let message = message.split(" at line ").next().unwrap_or_default();
         // YAML reads an unquoted `[::1]:7445` as the beginning of a list.
-        let has_address = written.contains('[') && written.contains("]:");
-        let quote =
-            || "put quotes around an address in brackets, such as \"[::1]:7445\"".to_owned();
-        let fix = if has_address { quote() } else { fix };
-        ConfigError::new(
-            Origin::File {
-                path: self.path.clone(),
-                line,
-            },
-            problem,
-            fix,
-        )
+        let mut lines = (1..).zip(self.text.lines());
+        let fix = if lines.any(|(number, text)| line == number && text.contains("]:")) {
+            "put quotes around an address in brackets, such as \"[::1]:7445\""
+        } else {
+            "write one setting a line, such as cluster: NAME"
+        };
+        self.error(line, &format!("not valid YAML: {message}"), fix)
+    }
+
+    fn error(&self, line: u64, problem: &str, fix: &str) -> ConfigError {
+        ConfigError::new(format!("{}:{line}", self.path.display()), problem, fix)
     }
 }
 
-impl<'de> DeserializeSeed<'de> for &mut Reader {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_map(self)
-    }
-}
-
-impl<'de> Visitor<'de> for &mut Reader {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a mapping of settings to values")
-    }
-
-    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
-        while let Some(key) = map.next_key::<Spanned<String>>()? {
-            let Some(setting) = Setting::from_key(&key.value) else {
-                // The value is consumed too, so that the library reports no follow-up error of its
-                // own.
-                self.unknown = Some(self.unknown(&key));
-                map.next_value::<IgnoredAny>()?;
-                return Err(M::Error::custom("unknown setting"));
-            };
-            self.current = Some(setting);
-            let entry = self.entry(setting, &mut map)?;
-            self.current = None;
-            self.layer.insert(setting, entry);
-        }
-        Ok(())
-    }
+fn line_of(error: &Error) -> u64 {
+    error.location().map_or(1, |at| at.line().max(1))
 }
 
 #[cfg(test)]
@@ -276,8 +219,8 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<Layer, String> {
-        Layer::from_yaml(Path::new("p.yaml"), text.as_bytes()).map_err(|error| error.to_string())
+    fn read(text: &str) -> Result<Settings, String> {
+        Settings::from_yaml(Path::new("p.yaml"), text.as_bytes()).map_err(|error| error.to_string())
     }
 
     fn rejected(text: &str) -> String {
@@ -286,46 +229,31 @@ mod tests {
 
     #[test]
     fn each_value_keeps_its_line() {
-        let layer =
+        let settings =
             read("# a comment\ncluster: prod\nseeds:\n  - a:1\n\n  - \"[::1]:2\"\n").unwrap();
-        let seeds: Vec<String> = layer
-            .values(Setting::Seeds)
-            .iter()
-            .map(|seed| format!("{} {}", seed.origin, seed.text))
-            .collect();
-        assert_eq!(seeds, ["p.yaml:4 a:1", "p.yaml:6 [::1]:2"]);
-        assert_eq!(
-            layer.get(Setting::Cluster).unwrap().origin.to_string(),
-            "p.yaml:2"
-        );
+        let seeds = [0, 1].map(|index| settings.origin("seeds").of_item(index).to_string());
+        assert_eq!(seeds, ["p.yaml:4", "p.yaml:6"]);
+        assert_eq!(settings.values("seeds"), ["a:1", "[::1]:2"]);
+        assert_eq!(settings.origin("cluster").to_string(), "p.yaml:2");
     }
 
     #[test]
     fn a_scalar_is_taken_as_the_text_in_the_file() {
-        let layer = read("node: 007\ncluster: no\nlog-level: 1.50\n").unwrap();
-        let texts: Vec<&str> = [Setting::Node, Setting::Cluster, Setting::LogLevel]
-            .map(|setting| layer.text(setting).unwrap())
-            .to_vec();
-        assert_eq!(texts, ["007", "no", "1.50"]);
+        for text in ["007", "no", "1.50", "1e999", ".inf", "0x1F"] {
+            assert_eq!(read(&format!("node: {text}")).unwrap().node.unwrap(), text);
+        }
     }
 
     #[test]
     fn an_empty_file_sets_nothing() {
-        for text in ["", "\n \n", "# only\n# comments", "\u{feff}"] {
-            assert_eq!(read(text).unwrap(), Layer::default(), "{text:?}");
+        for text in ["", "{}", "---\n", "\n \n", "# only\n# comments", "\u{feff}"] {
+            assert_eq!(read(text).unwrap(), Settings::default(), "{text:?}");
         }
     }
 
     #[test]
     fn an_empty_list_is_a_list() {
-        assert_eq!(
-            read("seeds: []\n")
-                .unwrap()
-                .get(Setting::Seeds)
-                .unwrap()
-                .values,
-            []
-        );
+        assert_eq!(read("seeds: []\n").unwrap().seeds, Some(Vec::new()));
     }
 
     #[test]
@@ -374,7 +302,7 @@ mod tests {
             assert_eq!(error.lines().count(), 1, "{error}");
         }
         assert!(rejected("cluster: a\ncluster: b\n").starts_with("p.yaml:2: "));
-        assert!(rejected("a: b\n---\nc: d\n").starts_with("p.yaml:1: "));
+        assert!(rejected("node: b\n---\nca: d\n").contains("not valid YAML"));
     }
 
     #[test]
@@ -388,7 +316,8 @@ mod tests {
 
     #[test]
     fn bytes_that_are_not_utf8_are_rejected_with_their_line() {
-        let error = Layer::from_yaml(Path::new("p.yaml"), b"cluster: a\nnode: \xff\n").unwrap_err();
+        let error =
+            Settings::from_yaml(Path::new("p.yaml"), b"cluster: a\nnode: \xff\n").unwrap_err();
         assert!(
             error.to_string().starts_with("p.yaml:2: not UTF-8"),
             "{error}"
@@ -397,26 +326,18 @@ mod tests {
 
     #[test]
     fn an_alias_bomb_ends_in_an_error() {
-        let mut text = String::from("seeds: &a [x, x]\n");
-        for depth in 0..30 {
-            text.push_str(&format!("k{depth}: &b{depth} [*a, *a]\n"));
+        let mut text = String::from("seeds:\n- &a0 [x, x]\n");
+        for depth in 0..40 {
+            text += &format!("- &a{} [*a{depth}, *a{depth}]\n", depth + 1);
         }
         rejected(&text);
     }
 
-    fn texts(layer: &Layer) -> Vec<(Setting, Vec<String>)> {
-        let values = |setting| {
-            layer
-                .values(setting)
-                .iter()
-                .map(|value| value.text.clone())
-                .collect()
-        };
-        Setting::ALL
-            .into_iter()
-            .filter(|setting| layer.get(*setting).is_some())
-            .map(|setting| (setting, values(setting)))
-            .collect()
+    #[test]
+    fn deep_nesting_ends_in_an_error() {
+        for open in ["[", "{a: ", "- ", "? "] {
+            rejected(&format!("seeds:\n  {}", open.repeat(50_000)));
+        }
     }
 
     proptest! {
@@ -426,18 +347,16 @@ mod tests {
         fn a_printed_configuration_reads_back_the_same(
             node in ".{1,40}", log in "null|~|true|0x1|[a-z:#' -]{1,20}", seeds in proptest::collection::vec(".{0,30}", 0..4)
         ) {
-            let mut layer = Layer::default();
-            layer.set(Setting::Node, &Origin::Default, [node]);
-            layer.set(Setting::LogLevel, &Origin::Flag(Setting::LogLevel), [log]);
-            layer.set(Setting::Seeds, &Origin::Environment(Setting::Seeds), seeds);
-            let printed = layer.to_yaml();
-            let again = Layer::from_yaml(Path::new("p"), printed.as_bytes()).map_err(|error| TestCaseError::fail(format!("{error}\n{printed}")))?;
-            prop_assert_eq!(texts(&again), texts(&layer), "{}", printed);
+            let settings = Settings { node: Some(node), log_level: Some(log), seeds: Some(seeds), ..Settings::default() };
+            prop_assert_eq!(settings.to_yaml().lines().count(), 3);
+            for printed in [settings.to_yaml(), settings.to_commented_yaml()] {
+                prop_assert_eq!(read(&printed).map(|again| again.to_map()), Ok(settings.to_map()), "{}", printed);
+            }
         }
 
         #[test]
         fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-            let _ = Layer::from_yaml(Path::new("p"), &bytes);
+            let _ = Settings::from_yaml(Path::new("p"), &bytes);
         }
 
         #[test]

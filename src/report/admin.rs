@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin::Status;
 use crate::agent::runtime::runtime;
-use crate::config::{Config, Layer, Origin, Setting, Sources};
+use crate::config::{Config, Settings, Sources};
 use crate::report::output::{Failure, print_error};
 use crate::report::user::{NOT_ENABLED, Setup, agent_users};
 use crate::world::address::dialable;
@@ -44,8 +44,8 @@ pub(crate) struct AgentOptions {
     #[arg(long, value_name = "IP:PORT")]
     admin: Option<String>,
 
-    /// The agent's configuration file [default: /etc/prismesh/config.yaml if it exists] [env:
-    /// PRISMESH_CONFIG]
+    /// The agent's configuration file [default: /var/lib/prismesh-root/agent.yaml, else
+    /// /etc/prismesh/config.yaml] [env: PRISMESH_CONFIG]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -109,14 +109,10 @@ impl StatusOptions {
 
 impl AgentOptions {
     pub(crate) fn client(&self) -> AdminClient {
-        let mut flags = Layer::default();
-        if let Some(admin) = &self.admin {
-            flags.set(
-                Setting::Admin,
-                &Origin::Flag(Setting::Admin),
-                [admin.as_str()],
-            );
-        }
+        let flags = Settings {
+            admin: self.admin.clone(),
+            ..Settings::default()
+        };
         AdminClient::new(Sources::from_process(self.config.clone(), flags))
     }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use nix::unistd::geteuid;
 
-use crate::config::{Setting, Sources};
+use crate::config::{AGENT_FILE, OPERATOR_FILE, Sources};
 use crate::world::{Store as _, real};
 
 /// The account that the packages create.
@@ -31,9 +31,10 @@ pub(crate) async fn service_user(sources: &Sources) -> Option<u32> {
     let settings = sources.merge(&real::Files).await;
     let settings = settings.map_or_else(|_| sources.defaults(), |(settings, _)| settings);
     let state = real::Files
-        .access(settings.text(Setting::StateDir)?.as_ref())
+        .access(settings.state_dir.as_deref()?.as_ref())
         .await;
-    let is_packaged = sources.file.as_deref() == Some(Path::new(Sources::DEFAULT_FILE));
+    let file = sources.file.as_deref().and_then(Path::to_str);
+    let is_packaged = matches!(file, Some(AGENT_FILE | OPERATOR_FILE));
     let account = || Some(service_account().ok().filter(|_| is_packaged)?.0);
     state.ok().map(|state| state.owner).or_else(account)
 }
@@ -60,9 +61,9 @@ pub(crate) enum Setup {
 
 impl Setup {
     pub(crate) async fn of(sources: &Sources) -> Setup {
-        let is_unreadable = sources.file.is_none() && Path::new(Sources::DEFAULT_FILE).exists();
+        let is_unreadable = sources.file.is_none() && Path::new(OPERATOR_FILE).exists();
         let merged = sources.merge(&real::Files).await;
-        if is_unreadable || !merged.is_ok_and(|(all, _)| all.get(Setting::Cluster).is_none()) {
+        if is_unreadable || !merged.is_ok_and(|(all, _)| all.cluster.is_none()) {
             return Setup::Own;
         }
         fs::metadata(CHART_VOLUME).map_or(Setup::Missing, |volume| Setup::DaemonSet(volume.gid()))

@@ -12,8 +12,7 @@ use tokio::time::timeout;
 
 use super::{doctor, kubeconfig};
 use crate::agent::runtime::runtime;
-use crate::config::flags::Settings;
-use crate::config::{Setting, Sources};
+use crate::config::{ConfigOptions, Sources};
 use crate::report::admin::AdminClient;
 use crate::report::output::{Failure, print, printable, to_json};
 use crate::world::{Store as _, real};
@@ -32,7 +31,7 @@ pub(crate) struct Bundle {
     output: PathBuf,
 
     #[command(flatten)]
-    settings: Settings,
+    settings: ConfigOptions,
 }
 
 impl Bundle {
@@ -69,7 +68,7 @@ async fn collect(sources: Sources) -> String {
             sources
                 .merge(&real::Files)
                 .await
-                .map(|(settings, _)| settings.to_yaml())
+                .map(|(settings, _)| settings.to_commented_yaml())
                 .map_err(Failure::from),
         ),
         (
@@ -134,8 +133,11 @@ async fn secrets(sources: &Sources) -> Vec<String> {
         "eyJ",
     ];
     let (settings, _) = sources.merge(&real::Files).await.unwrap_or_default();
-    let values = [Setting::Keyring, Setting::ProbeKey, Setting::ProbeTokenFile]
-        .map(|setting| settings.text(setting));
+    let values = [
+        &settings.keyring,
+        &settings.probe_key,
+        &settings.probe_token_file,
+    ];
     let misplaced = values
         .into_iter()
         .flatten()

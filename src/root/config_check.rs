@@ -9,8 +9,7 @@ use serde_json::{Value, json};
 use crate::agent::process::StartError;
 use crate::agent::runtime::runtime;
 use crate::agent::secrets::Secrets;
-use crate::config::flags::Settings;
-use crate::config::{Config, Layer, Setting};
+use crate::config::{Config, ConfigOptions, Settings};
 use crate::probe::PreviousCa;
 use crate::report::output::{Failure, print, print_error, print_json};
 use crate::report::user::service_user;
@@ -24,7 +23,7 @@ pub(crate) struct Check {
     json: bool,
 
     #[command(flatten)]
-    settings: Settings,
+    settings: ConfigOptions,
 }
 
 pub(crate) fn check(Check { json, settings }: Check) -> Result<(), Failure> {
@@ -64,19 +63,13 @@ pub(crate) fn check(Check { json, settings }: Check) -> Result<(), Failure> {
     if json {
         return print_json(&settings_as_json(&loaded.effective));
     }
-    print(&loaded.effective.to_yaml())
+    print(&loaded.effective.to_commented_yaml())
 }
 
-fn settings_as_json(layer: &Layer) -> Value {
-    let describe = |setting: Setting| {
-        let entry = layer.get(setting)?;
-        let texts: Vec<_> = entry.values.iter().map(|value| &value.text).collect();
-        let value = if setting.about().is_list {
-            json!(texts)
-        } else {
-            json!(texts.first())
-        };
-        Some(json!({"value": value, "origin": entry.origin.to_string()}))
-    };
-    Value::from_iter(Setting::ALL.map(|setting| (setting.key(), describe(setting))))
+fn settings_as_json(settings: &Settings) -> Value {
+    let mut all = json!(settings);
+    for (key, value) in settings.to_map() {
+        all[&key] = json!({"value": value, "origin": settings.origin(&key).to_string()});
+    }
+    all
 }

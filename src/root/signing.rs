@@ -9,7 +9,6 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
 use crate::admin::Status;
-use crate::config::Setting;
 use crate::gossip::crypto::Keyring;
 use crate::gossip::wire::{ItemError, SignedItem};
 use crate::report::admin::AgentOptions;
@@ -42,10 +41,9 @@ impl SigningOptions {
     /// Also returns the status of the agent.
     pub(crate) async fn signer(&self) -> Result<(Signer, Status), Failure> {
         let client = self.agent.client();
-        let (layer, _) = client.sources.merge(&real::Files).await?;
-        let configured = |setting| layer.text(setting).map(str::to_owned);
+        let (settings, _) = client.sources.merge(&real::Files).await?;
         let file = (self.keyring.clone())
-            .or_else(|| configured(Setting::Keyring).map(PathBuf::from))
+            .or_else(|| settings.keyring.map(PathBuf::from))
             .context("no keyring is configured: give the full keyring with --keyring FILE")?;
         let keyring = read_keyring(&file)?;
         if !keyring.is_full() {
@@ -55,7 +53,7 @@ impl SigningOptions {
                 file.display()
             ).into());
         }
-        let cluster = (self.cluster.clone().or(configured(Setting::Cluster)))
+        let cluster = (self.cluster.clone().or(settings.cluster))
             .context("no cluster is configured: give its ID with --cluster ID")?;
         let status = client.status().await?.parsed;
         if status.cluster != cluster {
@@ -64,7 +62,7 @@ impl SigningOptions {
                 anyhow!("the agent belongs to the cluster {theirs}, and not to {cluster}").into(),
             );
         }
-        let node = configured(Setting::Node);
+        let node = settings.node;
         Ok((
             Signer {
                 keyring,

@@ -393,10 +393,10 @@ fn settings_metrics_and_constants_in_the_documentation_exist() {
         .iter()
         .map(|source| source.text.as_str())
         .chain(scripts.iter().map(String::as_str));
-    let variables = Setting::ALL.map(Setting::variable);
+    let variables = Setting::all().iter().map(|setting| &*setting.variable);
     let known: HashSet<&str> = texts
         .flat_map(|text| words(text, "_"))
-        .chain(variables.iter().map(String::as_str))
+        .chain(variables)
         .collect();
     let is_constant = |word: &str| {
         word.contains('_') && !word.contains(|character: char| character.is_lowercase())

@@ -5,6 +5,8 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use clap::{Args as _, Command, FromArgMatches as _};
+
 use super::files::DEFAULT_CA;
 use super::reload::needs_restart;
 use super::*;
@@ -69,23 +71,13 @@ fn files() -> Files {
         .with("/token", 0o600, "abc.def\n")
 }
 
-/// `--a b --c d` as a layer.
-fn flags(line: &str) -> Layer {
-    let mut values: BTreeMap<Setting, Vec<&str>> = BTreeMap::new();
-    let mut words = line.split_whitespace();
-    while let (Some(name), Some(value)) = (words.next(), words.next()) {
-        let flag = name.trim_start_matches("--");
-        let setting = Setting::ALL
-            .into_iter()
-            .find(|setting| setting.about().flag == flag)
-            .unwrap();
-        values.entry(setting).or_default().push(value);
-    }
-    let mut layer = Layer::default();
-    for (setting, values) in values {
-        layer.set(setting, &Origin::Flag(setting), values);
-    }
-    layer
+/// Parses `--a b --c d`. The last of several values for a single setting wins.
+fn flags(line: &str) -> Settings {
+    let command = Command::new("run")
+        .no_binary_name(true)
+        .args_override_self(true);
+    let matches = Settings::augment_args(command).try_get_matches_from(line.split_whitespace());
+    Settings::from_arg_matches(&matches.unwrap()).unwrap()
 }
 
 fn sources(line: &str) -> Sources {
@@ -177,29 +169,29 @@ fn flags_override_the_environment_which_overrides_the_file() {
             .map(|(name, value)| (OsString::from(name), OsString::from(value)))
             .to_vec(),
         flags: flags("--log-level debug --seed x:9"),
+        found: flags("--cluster found --rebalance true"),
         hostname: None,
     };
     let loaded = block_on(Config::load(&sources, &files)).unwrap();
-    let origin = |setting| loaded.effective.get(setting).unwrap().origin.to_string();
+    let origin = |setting| loaded.effective.origin(setting).to_string();
     assert_eq!(
-        (
-            loaded.config.cluster.as_str(),
-            origin(Setting::Cluster).as_str()
-        ),
+        (loaded.config.cluster.as_str(), origin("cluster").as_str()),
         ("file", "/c.yaml:1")
     );
     assert_eq!(
-        (loaded.config.node.as_str(), origin(Setting::Node).as_str()),
+        (loaded.config.node.as_str(), origin("node").as_str()),
         ("env", "environment PRISMESH_NODE")
     );
     assert_eq!(
         (
             loaded.config.log_level.as_str(),
-            origin(Setting::LogLevel).as_str()
+            origin("log-level").as_str()
         ),
         ("debug", "flag --log-level")
     );
-    assert_eq!(origin(Setting::StateDir), "default");
+    assert!(loaded.config.rebalance);
+    assert_eq!(origin("rebalance"), "found by the root service");
+    assert_eq!(origin("state-dir"), "default");
     let seeds: Vec<String> = loaded
         .config
         .gossip
@@ -638,13 +630,13 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--log-level warn",
     ];
     let files = files().with("/key2", 0o600, pem().1);
-    for (setting, change) in Setting::ALL.into_iter().zip(changes) {
+    for (setting, change) in Setting::all().iter().zip(changes) {
         let kept: String = ["--cluster prod", "--keyring /k", "--ca /ca"]
             .into_iter()
             .filter(|kept| !change.starts_with(&kept[..5]))
             .collect::<Vec<_>>()
             .join(" ");
-        let old = if setting == Setting::LocalApiserver {
+        let old = if setting.key == "local-apiserver" {
             good("--apiserver 10.0.0.9:9")
         } else {
             good("")
@@ -654,8 +646,8 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
             .config;
         let restart = needs_restart(&old, &new);
         assert_eq!(
-            restart.contains(&setting.key()),
-            !setting.about().is_reloadable,
+            restart.contains(&setting.key.as_str()),
+            !setting.is_reloadable,
             "{change}: {restart:?}"
         );
     }
@@ -753,15 +745,15 @@ fn a_file_that_may_appear_later_is_missing_and_not_an_error() {
     let loaded =
         load("--cluster prod --keyring /none --ca /ca --probe-cert /cert --probe-key /none")
             .unwrap();
-    let missing: Vec<Setting> = loaded
+    let missing: Vec<&str> = loaded
         .missing
         .iter()
         .map(|missing| missing.setting)
         .collect();
-    assert_eq!(missing, [Setting::Keyring, Setting::ProbeKey]);
+    assert_eq!(missing, ["keyring", "probe-key"]);
     let unreadable = files().with_unreadable("/k");
     let loaded = block_on(Config::load(&sources(GOOD), &unreadable)).unwrap();
-    assert_eq!(loaded.missing[0].setting, Setting::Keyring);
+    assert_eq!(loaded.missing[0].setting, "keyring");
     let error = block_on(Config::load(
         &Sources {
             file: Some("/none".into()),
@@ -834,4 +826,16 @@ fn core_members_are_control_planes_and_nodes_with_gossip_core() {
             "gossip-names-per-address"
         ]
     );
+}
+
+#[test]
+fn written_settings_leave_out_defaults_and_give_the_same_configuration() {
+    let loaded = load(&format!("{GOOD} --seed [::1]:1 --redirect lb:1")).unwrap();
+    let text = loaded.effective.to_yaml();
+    assert_eq!(
+        text,
+        "cluster: \"prod\"\nseeds: [\"[::1]:1\"]\nkeyring: \"/k\"\nredirect: \"lb:1\"\nca: \"/ca\"\n"
+    );
+    let again = Settings::from_yaml(Path::new("f"), text.as_bytes()).unwrap();
+    assert_eq!(again.validate(Some("host")), Ok(loaded.config));
 }

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::agent::ca_copy_path;
-use crate::config::{Config, MAX_FILE_BYTES, Setting, Sources, access};
+use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Sources, access};
 use crate::gossip::Keyring;
 use crate::probe::{PreviousCa, Trust};
 use crate::report::user::NOT_ENABLED;
@@ -72,10 +72,7 @@ pub(super) async fn check(
 
 async fn load(facts: &mut Facts, sources: &Sources) -> Finding {
     facts.skip_for_daemon_set()?;
-    let file = sources
-        .file
-        .as_deref()
-        .unwrap_or(Sources::DEFAULT_FILE.as_ref());
+    let file = sources.file.as_deref().unwrap_or(OPERATOR_FILE.as_ref());
     // `access` uses the real user, which is root while root acts as the service's user.
     let is_denied = rustix::fs::access(file, Access::READ_OK) == Err(Errno::ACCESS);
     let failed = |problem: String| match is_denied {
@@ -84,7 +81,7 @@ async fn load(facts: &mut Facts, sources: &Sources) -> Finding {
     };
     let merged = sources.merge(&real::Files).await;
     let (settings, warnings) = merged.map_err(|problem| failed(problem.to_string()))?;
-    if sources.file.is_none() && settings.get(Setting::Cluster).is_none() {
+    if sources.file.is_none() && settings.cluster.is_none() {
         return Err(failed(NOT_ENABLED.into()));
     }
     let config = facts

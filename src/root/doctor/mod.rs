@@ -13,8 +13,7 @@ use nix::unistd::geteuid;
 use self::diagnosis::{Diagnosis, Problem, skipped};
 use crate::admin::{PeerStatus, Status};
 use crate::agent::runtime::runtime;
-use crate::config::flags::Settings;
-use crate::config::{Config, Sources};
+use crate::config::{Config, ConfigOptions, Sources};
 use crate::gossip::Keyring;
 use crate::probe::Trust;
 use crate::report::admin::AdminClient;
@@ -45,7 +44,7 @@ pub(crate) struct Doctor {
     json: bool,
 
     #[command(flatten)]
-    settings: Settings,
+    settings: ConfigOptions,
 }
 
 /// What the checks have found out so far.

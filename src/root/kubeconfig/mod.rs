@@ -14,7 +14,7 @@ use self::file::{KubeconfigFile, not_tested};
 use self::target::Target;
 use crate::admin::Status;
 use crate::agent::runtime::runtime;
-use crate::config::{Layer, Setting};
+use crate::config::Settings;
 use crate::engine::event::Role;
 use crate::report::admin::{AdminClient, AgentOptions, StatusOptions};
 use crate::report::output::{Failure, Text, print, print_error, to_json};
@@ -216,9 +216,9 @@ async fn addresses(agent: &AdminClient) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     (listeners, Vec::new())
 }
 
-fn configured_listeners(settings: &Layer) -> Vec<SocketAddr> {
-    let values = settings.values(Setting::Listen).iter();
-    values.filter_map(|value| value.text.parse().ok()).collect()
+fn configured_listeners(settings: &Settings) -> Vec<SocketAddr> {
+    let values = settings.listen.iter().flatten();
+    values.filter_map(|value| value.parse().ok()).collect()
 }
 
 impl Selection {
@@ -235,7 +235,7 @@ impl Selection {
         let listener = (agent.listen.iter().copied().map(dialable))
             .min_by_key(|addr| (!addr.ip().is_loopback(), addr.is_ipv6()))
             .context("the agent listens neither on loopback nor on a configured address of this machine; give its --config")?;
-        let name = settings.text(Setting::ServerName).unwrap_or_default();
+        let name = settings.server_name.as_deref().unwrap_or_default();
         if !agent.server_name.eq_ignore_ascii_case(name) {
             return Err(anyhow!(
                 "the agent uses the server name {}, but {name} is configured; give its --config, or PRISMESH_SERVER_NAME",

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use libfuzzer_sys::fuzz_target;
-use prismesh::internal::config::{Config, ConfigError, Loaded, Setting, Sources};
+use prismesh::internal::config::{Config, ConfigError, Loaded, Sources};
 use prismesh::internal::world::{BoxFuture, Store};
 
 const FILE: &str = "config.yaml";
@@ -51,30 +51,18 @@ fn load(file: &[u8]) -> Result<Loaded, ConfigError> {
     }
 }
 
-/// The values of all settings, without their origins.
-fn texts(loaded: &Loaded) -> Vec<(Setting, Vec<&str>)> {
-    let text = |setting: Setting| {
-        loaded
-            .effective
-            .values(setting)
-            .iter()
-            .map(|value| value.text.as_str())
-            .collect()
-    };
-    Setting::ALL
-        .into_iter()
-        .map(|setting| (setting, text(setting)))
-        .collect()
-}
-
 fuzz_target!(|bytes: &[u8]| {
     match load(bytes) {
         Ok(loaded) => {
-            let printed = loaded.effective.to_yaml();
+            let printed = loaded.effective.to_commented_yaml();
             let again =
                 load(printed.as_bytes()).unwrap_or_else(|error| panic!("{error}\n{printed}"));
             // Only the texts are equal: a default value counts as configured once it is in a file.
-            assert_eq!(texts(&again), texts(&loaded), "{printed}");
+            assert_eq!(
+                again.effective.to_map(),
+                loaded.effective.to_map(),
+                "{printed}"
+            );
         }
         Err(error) => assert!(
             !error.to_string().contains('\n'),

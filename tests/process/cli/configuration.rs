@@ -296,8 +296,8 @@ const PAGE: &str = include_str!("../../../docs/reference/CONFIGURATION.md");
 
 #[test]
 fn the_configuration_page_documents_every_setting() {
-    for setting in Setting::ALL {
-        let about = setting.about();
+    for about in Setting::all() {
+        let setting = &about.key;
         let section = PAGE
             .split("\n### ")
             .find(|section| section.starts_with(&format!("{setting}\n")));
@@ -311,7 +311,7 @@ fn the_configuration_page_documents_every_setting() {
         };
         for part in [
             format!("--{} {}", about.flag, about.value),
-            setting.variable(),
+            about.variable.clone(),
             format!("- Default: {}", about.default),
             reload.to_owned(),
         ] {
@@ -358,7 +358,8 @@ fn the_examples_of_the_configuration_page_are_valid() {
         .iter()
         .find(|example| example.starts_with("# everything"))
         .expect("the example with everything");
-    for setting in Setting::ALL {
+    for about in Setting::all() {
+        let setting = &about.key;
         let there = everything.lines().any(|line| {
             line.trim_start_matches("# ")
                 .starts_with(&format!("{setting}:"))

@@ -168,7 +168,8 @@ fn each_manual_page_has_files_and_valid_examples() {
         );
     }
     let settings = fs::read_to_string(dir.path("man/prismesh-config.5")).unwrap();
-    for setting in prismesh::internal::config::Setting::ALL {
+    for setting in prismesh::internal::config::Setting::all() {
+        let setting = &setting.key;
         assert!(
             settings
                 .replace("\\-", "-")
