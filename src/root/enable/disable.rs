@@ -11,7 +11,6 @@ use super::systemd::{AGENT, SYNC, UnitState, systemctl};
 use super::{package_account, report, report_dry_run};
 use crate::admin::Status;
 use crate::agent::runtime::runtime;
-use crate::config::Setting;
 use crate::config::redirect::Clients;
 use crate::report::output::{Failure, Text, print};
 use crate::root::clients::{kube_proxy_file, kubelet_file};
@@ -39,7 +38,7 @@ impl Disable {
                 return print("unchanged: this node is not enabled\n");
             };
             // An agent that was set up by hand goes on with the operator's settings and keyring.
-            let is_by_hand = block.get(Setting::Keyring).is_none();
+            let is_by_hand = block.keyring.is_none();
             let remaining = file.config().await.ok().filter(|_| is_by_hand);
             if !self.force {
                 let status = agent_status().await.ok();
@@ -99,7 +98,11 @@ fn check_load_balancer_works(status: &Status) -> Result<()> {
 async fn check_no_client_is_pointed(status: Option<Status>) -> Result<()> {
     let listeners = match status {
         Some(status) => status.listen,
-        None => Setting::Listen.default_addresses().collect(),
+        None => crate::config::Settings::fixed_defaults()
+            .values("listen")
+            .iter()
+            .flat_map(|text| text.parse())
+            .collect(),
     };
     for (client, path) in [
         ("kubelet", Some(kubelet_file())),

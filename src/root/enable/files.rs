@@ -13,12 +13,12 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::secret::Shared;
-use crate::config::{Config, Layer, MAX_FILE_BYTES, Origin, Setting, Sources};
+use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Setting, Settings, Sources};
 use crate::gossip::crypto::Keyring;
 use crate::world::real::{self, Place};
 
 const DIRECTORY: &str = "/etc/prismesh";
-pub(super) const CONFIG: &str = Sources::DEFAULT_FILE;
+pub(super) const CONFIG: &str = OPERATOR_FILE;
 pub(super) const KEYRING: &str = "/etc/prismesh/keyring";
 /// The cluster's CA on a node that has not joined. kubeadm refuses to join if its own file exists.
 pub(super) const CA: &str = "/etc/prismesh/join-ca.crt";
@@ -32,7 +32,7 @@ pub(super) struct ConfigFile {
     /// The operator's text.
     own: String,
     /// [`None`] if the node is not enabled.
-    pub(super) block: Option<Layer>,
+    pub(super) block: Option<Settings>,
 }
 
 impl ConfigFile {
@@ -56,41 +56,50 @@ impl ConfigFile {
         })
     }
 
-    pub(super) fn own_settings(&self) -> Result<Layer> {
+    pub(super) fn own_settings(&self) -> Result<Settings> {
         layer(&self.own)
     }
 
     /// The value that the operator or the block gives a setting.
-    pub(super) fn value(&self, setting: Setting) -> Option<String> {
-        Some(layer(&self.text().ok()?).ok()?.text(setting)?.to_owned())
+    pub(super) fn value(&self, setting: &str) -> Option<String> {
+        layer(&self.text().ok()?).ok()?.values(setting).pop()
     }
 
     /// Sets a setting of the block, or without values removes it.
-    pub(super) fn set(&mut self, setting: Setting, values: impl IntoIterator<Item: ToString>) {
+    pub(super) fn set(&mut self, setting: &str, values: impl IntoIterator<Item: ToString>) {
         let values = values.into_iter().map(|value| value.to_string());
         let block = self.block.get_or_insert_default();
-        block.set(setting, &Origin::Default, values);
+        let values: Vec<String> = values.collect();
+        let is_list = Setting::all()
+            .iter()
+            .any(|one| one.key == setting && one.is_list);
+        let mut all = json!(block);
+        all[setting] = if is_list {
+            json!(values)
+        } else {
+            json!(values.first())
+        };
+        *block = serde_json::from_value(all).expect("the key of a setting");
     }
 
     /// Takes the cluster's name and the seeds from the Secret. `apiserver` is this node's.
     pub(super) fn follow(&mut self, shared: &Shared, apiserver: Option<SocketAddr>) -> Result<()> {
         let own = self.own_settings()?;
-        let name = own.text(Setting::Cluster).unwrap_or(&shared.cluster);
+        let name = own.cluster.as_deref().unwrap_or(&shared.cluster);
         ensure!(
             name == shared.cluster,
             "{CONFIG} names the cluster {name}, and the Secret {}; remove the setting `cluster`",
             shared.cluster
         );
         ensure!(
-            own.text(Setting::Keyring)
-                .is_none_or(|path| path == KEYRING),
+            own.keyring.as_deref().is_none_or(|path| path == KEYRING),
             "{CONFIG} names another keyring than {KEYRING}; move the keyring there, and remove the setting"
         );
-        self.set(Setting::Cluster, [&shared.cluster]);
-        self.set(Setting::Keyring, [KEYRING]);
+        self.set("cluster", [&shared.cluster]);
+        self.set("keyring", [KEYRING]);
         // An agent whose only seed is its own address would report that it is isolated.
         let is_other = |seed: &&SocketAddr| apiserver.is_none_or(|own| own.ip() != seed.ip());
-        self.set(Setting::Seeds, shared.seeds.iter().filter(is_other));
+        self.set("seeds", shared.seeds.iter().filter(is_other));
         Ok(())
     }
 
@@ -103,10 +112,17 @@ impl ConfigFile {
             text.push('\n');
         }
         text += &format!("{BEGIN}\n{ADVICE}\n");
-        for setting in Setting::ALL.into_iter().filter(|s| own.get(*s).is_none()) {
-            let values: Vec<&str> = block.values(setting).iter().map(|v| &*v.text).collect();
+        for Setting {
+            key: setting,
+            is_list,
+            ..
+        } in Setting::all()
+            .iter()
+            .filter(|s| !own.to_map().contains_key(&s.key))
+        {
+            let values = block.values(setting);
             // JSON is YAML, and no value can end its own quotes.
-            match (&values[..], setting.about().is_list) {
+            match (&values[..], is_list) {
                 ([], _) => {}
                 ([value], false) => text += &format!("{setting}: {}\n", json!(value)),
                 _ => text += &format!("{setting}: {}\n", json!(values)),
@@ -128,8 +144,8 @@ impl ConfigFile {
     }
 }
 
-fn layer(text: &str) -> Result<Layer> {
-    Ok(Layer::from_yaml(CONFIG.as_ref(), text.as_bytes())?)
+fn layer(text: &str) -> Result<Settings> {
+    Ok(Settings::from_yaml(CONFIG.as_ref(), text.as_bytes())?)
 }
 
 /// Keeps other commands from changing the files, until the result is dropped.

@@ -26,7 +26,7 @@ use self::systemd::{AGENT, SYNC, UnitState, systemctl};
 use crate::admin::status::RedirectState;
 use crate::agent::runtime::runtime;
 use crate::config::redirect::Clients;
-use crate::config::{Config, HostPort, Setting};
+use crate::config::{Config, HostPort};
 use crate::engine::Source;
 use crate::engine::policy::REDIRECT_HOLD_DOWN;
 use crate::gossip::crypto::Keyring;
@@ -113,7 +113,7 @@ impl RedirectOptions {
                 anyhow!("{error:#}. The alternative is --no-redirect, and then `prismesh kubeconfig point`")
             })?,
         };
-        file.set(Setting::Redirect, reason.is_none().then_some(endpoint));
+        file.set("redirect", reason.is_none().then_some(endpoint));
         Ok(reason.map(|reason| format!("{endpoint} is not redirected: {reason}")))
     }
 }
@@ -184,15 +184,11 @@ impl Enable {
             ),
         };
         let mut file = ConfigFile::read(CONFIG)?;
-        let had_pods = file
-            .block
-            .iter()
-            .any(|block| block.get(Setting::RedirectPods).is_some());
+        let had_pods = file.block.iter().any(|block| block.redirect_pods.is_some());
         if had_pods && !self.redirect.pods {
             print_error("warning: pods will no longer be redirected; give --pods to keep that");
         }
-        let has_written_keyring =
-            (file.block.take()).is_some_and(|block| block.get(Setting::Keyring).is_some());
+        let has_written_keyring = (file.block.take()).is_some_and(|block| block.keyring.is_some());
         let note = self.redirect.apply(&node, &api.ca, &api.server, &mut file);
         if let Some(note) = note.await? {
             print_error(&note);
@@ -220,13 +216,13 @@ impl Enable {
         let keyring = shared.keyring(node.sealing_key()?.as_ref())?;
         check_keys_are_kept(by_hand.as_ref(), &shared)?;
         file.follow(&shared, node.apiserver)?;
-        file.set(Setting::Apiservers, node.apiserver);
+        file.set("apiservers", node.apiserver);
         if self.redirect.pods {
             let address = shared.cluster_ip.context("the ClusterIP is unknown")?;
-            file.set(Setting::RedirectPods, [address]);
+            file.set("redirect-pods", [address]);
         }
         let ca = (!node.has_joined()).then_some(&api.ca[..]);
-        file.set(Setting::Ca, ca.map(|_| CA));
+        file.set("ca", ca.map(|_| CA));
         let config = file.config().await?;
         ensure!(
             keyring.is_full() || !config.is_core(),

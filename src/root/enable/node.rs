@@ -14,7 +14,7 @@ use super::api::{Api, Refusal, host_of, pod_file};
 use super::files::{self, CONFIG, ConfigFile};
 use super::secret::{SealingKey, Shared};
 use crate::admin::Status;
-use crate::config::{HostPort, Layer, Setting, Sources};
+use crate::config::{HostPort, Settings, Sources};
 use crate::gossip::crypto::Keyring;
 use crate::probe::Trust;
 use crate::report::admin::AdminClient;
@@ -137,7 +137,7 @@ impl Node {
     pub(super) fn shared(&self, secret: &Value) -> Result<Option<Shared>> {
         let mut shared = Shared::parse(secret)?;
         if let (Some(shared), Some(key)) = (&mut shared, self.sealing_key()?) {
-            let cluster = ConfigFile::read(CONFIG)?.value(Setting::Cluster);
+            let cluster = ConfigFile::read(CONFIG)?.value("cluster");
             shared.repair(
                 &key,
                 cluster.zip(files::keyring()?.filter(Keyring::is_full)),
@@ -154,10 +154,16 @@ impl Node {
         let keyring = keyring
             .filter(Keyring::is_full)
             .unwrap_or_else(Keyring::random);
-        let cluster = file.value(Setting::Cluster);
+        let cluster = file.value("cluster");
         let mut shared = Shared::new(cluster.as_deref(), &keyring, &key)?;
         let seed = |gossip: SocketAddr| SocketAddr::new(apiserver.ip(), gossip.port());
-        (shared.seeds).extend(Setting::GossipListen.default_addresses().map(seed));
+        (shared.seeds).extend(
+            Settings::fixed_defaults()
+                .values("gossip-listen")
+                .iter()
+                .flat_map(|text| text.parse())
+                .map(seed),
+        );
         Ok(shared)
     }
 
@@ -274,7 +280,7 @@ fn trust(ca: &[u8], endpoint: &HostPort) -> Result<Trust> {
 
 /// The status of this node's agent.
 pub(super) async fn agent_status() -> Result<Status> {
-    let sources = Sources::from_process(Some(CONFIG.into()), Layer::default());
+    let sources = Sources::from_process(Some(CONFIG.into()), Settings::default());
     Ok(AdminClient::new(sources).status().await?.parsed)
 }
 

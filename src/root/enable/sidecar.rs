@@ -24,7 +24,6 @@ use super::files::{CONFIG, ConfigFile};
 use super::node::Node;
 use super::{RedirectOptions, sync};
 use crate::agent::runtime::runtime;
-use crate::config::Setting;
 use crate::report::output::{Failure, print_error};
 use crate::root::redirect::{load, unload};
 use crate::world::real::Place;
@@ -91,16 +90,12 @@ impl Sidecar {
 
     async fn write_files(&self, node: &Node) -> Result<Infallible> {
         let mut file = ConfigFile::read(&self.settings)?;
-        file.set(Setting::Apiservers, self.apiserver);
+        file.set("apiservers", self.apiserver);
         let cluster_ip = node.api()?.server;
-        file.set(
-            Setting::RedirectPods,
-            self.redirect.pods.then_some(cluster_ip),
-        );
+        file.set("redirect-pods", self.redirect.pods.then_some(cluster_ip));
         // A sidecar that restarts keeps its pod's redirect, because the load balancer may be down now.
-        let known =
-            (file.value(Setting::Redirect)).or(ConfigFile::read(CONFIG)?.value(Setting::Redirect));
-        file.set(Setting::Redirect, &known);
+        let known = (file.value("redirect")).or(ConfigFile::read(CONFIG)?.value("redirect"));
+        file.set("redirect", &known);
         while self.sealing_key.as_ref().is_some_and(|key| !key.exists()) {
             sleep(POLL_INTERVAL).await;
         }

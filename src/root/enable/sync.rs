@@ -20,7 +20,6 @@ use super::files::{self, CA, CONFIG, Change, ConfigFile, KEYRING};
 use super::node::{Node, Stored, agent_status, live_core_members};
 use super::secret::{MAX_SEEDS, Shared};
 use crate::admin::Status;
-use crate::config::Setting;
 use crate::report::output::print_error;
 use crate::root::kubeconfig::APISERVER_MANIFEST;
 use crate::support::text::list;
@@ -191,8 +190,8 @@ pub(super) async fn follow(
     file.follow(&shared, node.apiserver)?;
     // The copy of the CA served until the node joined. kubeadm's file follows a rotation of the CA.
     let ca = files::read(CA)?.filter(|_| !node.has_joined());
-    if ca.is_none() && file.block.iter().any(|b| b.text(Setting::Ca) == Some(CA)) {
-        file.set(Setting::Ca, None::<&str>);
+    if ca.is_none() && file.block.iter().any(|b| b.ca.as_deref() == Some(CA)) {
+        file.set("ca", None::<&str>);
     }
     file.config().await?;
     for change in Change::all(&file, Some(&keyring), ca.as_deref())? {

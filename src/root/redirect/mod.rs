@@ -14,9 +14,8 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::runtime::runtime;
-use crate::config::flags::Settings;
 use crate::config::redirect::{Clients, Redirect};
-use crate::config::{Config, Host, HostPort};
+use crate::config::{Config, ConfigOptions, Host, HostPort};
 use crate::engine::policy::MAX_CONNECTIONS_PER_POD;
 use crate::report::output::{Failure, print};
 use crate::report::user::{check_is_dedicated, service_user};
@@ -44,7 +43,7 @@ pub(crate) enum RedirectCommand {
         user: Option<u32>,
 
         #[command(flatten)]
-        settings: Box<Settings>,
+        settings: Box<ConfigOptions>,
     },
     /// Remove the rules. Stop the agent first, or its redirected connections break.
     Unload,
