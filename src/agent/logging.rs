@@ -125,10 +125,10 @@ impl io::Write for Line {
     }
 }
 
-/// Limits the libraries for gossip and HTTP/2, which log every failed round and every frame, to
+/// Limits the libraries for gossip, HTTP/2 and DNS, which log every failed round and every frame, to
 /// errors unless the filter names them.
 fn with_quiet_libraries(filter: &str) -> String {
-    const LIBRARIES: [&str; 2] = ["chitchat", "h2"];
+    const LIBRARIES: [&str; 3] = ["chitchat", "h2", "hickory"];
     let unnamed = LIBRARIES
         .into_iter()
         .filter(|library| !filter.contains(library));

@@ -1,16 +1,16 @@
 //! The parser for resolv.conf(5). It follows glibc.
 //!
-//! The `resolv-conf` crate cannot replace this parser: the crate rejects a whole line for one byte
-//! that is not UTF-8, even in a comment, and a name server whose interface is called `br-lan`.
+//! hickory's parser drops a whole line for one byte that is not UTF-8, even in a comment, and loses
+//! the interface of a link-local name server.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
-use hickory_proto::rr::Name;
+use hickory_resolver::net::NetError;
+use hickory_resolver::proto::rr::Name;
+use nix::net::if_::if_nametoindex;
 use tokio::time::Instant;
 
-use super::error::{InvalidName, QueryError};
 use crate::support::mutex::Mutex;
 use crate::world::Family;
 
@@ -31,7 +31,6 @@ pub(super) struct Conf {
     ndots: usize,
     /// Use TCP only.
     pub(super) use_vc: bool,
-    pub(super) edns0: bool,
     /// Do not ask for IPv6 addresses.
     pub(super) no_aaaa: bool,
 }
@@ -71,11 +70,12 @@ impl Server {
     }
 
     /// Fails if the interface of a link-local address does not exist.
-    pub(super) fn address(&self) -> Result<SocketAddr, QueryError> {
+    pub(super) fn address(&self) -> Result<SocketAddr, NetError> {
         let (IpAddr::V6(ip), Some(scope)) = (self.ip, &self.scope) else {
             return Ok(SocketAddr::new(self.ip, self.port));
         };
-        let index = scope.parse().or_else(|_| index_of(scope))?;
+        let index = scope.parse().or_else(|_| if_nametoindex(scope.as_str()));
+        let index = index.map_err(|error| format!("interface {scope}: {error}"))?;
         Ok(SocketAddrV6::new(ip, self.port, 0, index).into())
     }
 
@@ -101,16 +101,6 @@ impl std::fmt::Display for Server {
     }
 }
 
-fn index_of(interface: &str) -> Result<u32, QueryError> {
-    let any = rustix::net::socket(
-        rustix::net::AddressFamily::INET,
-        rustix::net::SocketType::DGRAM,
-        None,
-    );
-    rustix::net::netdevice::name_to_index(any.map_err(io::Error::from)?, interface)
-        .map_err(|error| QueryError::NoInterface(interface.to_owned(), error))
-}
-
 impl Conf {
     /// Parses the file. `own_domain` is the domain of this machine's name, which is the default
     /// search domain.
@@ -120,7 +110,6 @@ impl Conf {
             domains: Vec::new(),
             ndots: 1,
             use_vc: false,
-            edns0: false,
             no_aaaa: false,
         };
         let mut domains = None;
@@ -165,7 +154,6 @@ impl Conf {
                     .map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS));
             }
             ("use-vc", _) => self.use_vc = true,
-            ("edns0", _) => self.edns0 = true,
             ("no-aaaa", _) => self.no_aaaa = true,
             // Timeouts and attempts are constants of this resolver, each question has its own
             // socket, and `rotate` would only spread load.
@@ -174,7 +162,7 @@ impl Conf {
     }
 
     /// The names to ask for, in the order of preference.
-    pub(super) fn candidates(&self, name: &str) -> Result<Vec<Name>, InvalidName> {
+    pub(super) fn candidates(&self, name: &str) -> Result<Vec<Name>, NetError> {
         let as_it_is = absolute(name)?;
         if name.ends_with('.') {
             return Ok(vec![as_it_is]);
@@ -199,8 +187,9 @@ impl Conf {
 }
 
 /// Parses a name as fully qualified.
-fn absolute(name: &str) -> Result<Name, InvalidName> {
-    let mut parsed = Name::from_str_relaxed(name)?;
+fn absolute(name: &str) -> Result<Name, NetError> {
+    let mut parsed =
+        Name::from_str_relaxed(name).map_err(|error| format!("not a name: {error}"))?;
     parsed.set_fqdn(true);
     Ok(parsed)
 }
@@ -280,7 +269,7 @@ mod tests {
     fn known_options_are_parsed_and_others_are_ignored() {
         let read =
             conf(b"options edns0 trust-ad no-such:1\noptions use-vc no-aaaa ndots:99 timeout:x\n");
-        assert!(read.use_vc && read.edns0 && read.no_aaaa);
+        assert!(read.use_vc && read.no_aaaa);
         assert_eq!(read.ndots, MAX_NDOTS);
         assert_eq!(conf(b"options ndots:x ndots: rotate").ndots, 1);
     }

@@ -1,9 +1,8 @@
-//! Caches of /etc/hosts and /etc/resolv.conf. One thread at a time reads a file. If the read hangs,
-//! as on a mount whose server is gone, look-ups continue after [`READ_TIMEOUT`] with the content
-//! that was read last.
+//! Reads /etc/hosts and /etc/resolv.conf. One thread at a time reads a file. If the read hangs, as
+//! on a mount whose server is gone, look-ups continue with the content that was read last.
 
 use std::collections::BTreeMap;
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
@@ -23,144 +22,84 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// names that were asked for are cached.
 const MAX_HOSTS_BYTES: u64 = 256 << 20;
 const MAX_LINE_BYTES: u64 = 64 << 10;
-const MAX_CACHED_NAMES: usize = 1024;
 const MAX_RESOLV_CONF_BYTES: u64 = 64 << 10;
 
-/// Identifies a version of a file's content.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileVersion {
-    device: u64,
-    inode: u64,
-    length: u64,
-    modified: (i64, i64),
-    changed: (i64, i64),
-}
+/// Device, inode, length and the time of the last change.
+type Version = (u64, u64, u64, (i64, i64));
 
-impl From<&Metadata> for FileVersion {
-    fn from(metadata: &Metadata) -> FileVersion {
-        FileVersion {
-            device: metadata.dev(),
-            inode: metadata.ino(),
-            length: metadata.len(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
-        }
-    }
-}
-
-/// A file, and what was parsed from it.
-struct CachedFile<T> {
+/// A file, and what was parsed from it for each key.
+pub(super) struct CachedFile<T> {
     path: PathBuf,
-    cached: Arc<Mutex<T>>,
-    /// Locked by the thread that reads the file. Holds the last problem that was logged, so that
-    /// each problem is logged once.
+    cached: Mutex<BTreeMap<String, (Version, T)>>,
+    /// Locked by the thread that reads the file. Holds the last problem, which is logged only once.
     reading: Arc<tokio::sync::Mutex<Option<String>>>,
 }
 
-impl<T: Default + Send + 'static> CachedFile<T> {
-    fn new(path: PathBuf) -> CachedFile<T> {
-        CachedFile {
+impl<T: Clone + Send + 'static> CachedFile<T> {
+    pub(super) fn new(path: PathBuf) -> Arc<CachedFile<T>> {
+        Arc::new(CachedFile {
             path,
-            cached: Arc::default(),
+            cached: Mutex::default(),
             reading: Arc::default(),
-        }
+        })
     }
 
-    /// Opens the file and runs `read` on a thread of its own. Waits for the thread up to
-    /// [`READ_TIMEOUT`]. `read` must not hold the cache's lock while it reads.
-    async fn refresh(
-        &self,
-        read: impl FnOnce(File, FileVersion, &Mutex<T>) -> io::Result<()> + Send + 'static,
-    ) {
-        let (path, cached, reading) =
-            (self.path.clone(), self.cached.clone(), self.reading.clone());
-        let refreshed = async move {
-            let mut last_problem = reading.lock_owned().await;
+    /// The result of `parse`, which runs only if the file has changed since the last call with this
+    /// key. [`None`] if the file is missing or was never read.
+    async fn get(
+        self: &Arc<Self>,
+        key: &str,
+        parse: impl FnOnce(File) -> io::Result<T> + Send + 'static,
+    ) -> Option<T> {
+        let refresh = async {
+            let mut last_problem = self.reading.clone().lock_owned().await;
+            let (file, key) = (self.clone(), key.to_owned());
             #[expect(
                 clippy::disallowed_methods,
                 reason = "the real seam: blocking work belongs on a thread of its own"
             )]
             let thread = tokio::task::spawn_blocking(move || {
-                let read = open_regular(&path, 0).and_then(|file| {
-                    let version = FileVersion::from(&file.metadata()?);
-                    read(file, version, &cached)
-                });
-                let problem = match read {
-                    // A missing file is an empty one. After any other error the cached content
-                    // stays.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                        *cached.lock() = T::default();
-                        None
-                    }
-                    read => read.err().map(|error| error.to_string()),
-                };
+                let problem = file.read(key, parse).err().map(|error| error.to_string());
                 if problem.is_some() && problem != *last_problem {
-                    tracing::warn!(path = %path.display(), problem, "cannot read the file; the content that was read before stays in use");
+                    tracing::warn!(path = %file.path.display(), problem, "cannot read the file; the content that was read before stays in use");
                 }
                 *last_problem = problem;
             });
             thread.await
         };
-        if timeout(READ_TIMEOUT, refreshed).await.is_err() {
+        if timeout(READ_TIMEOUT, refresh).await.is_err() {
             tracing::debug!(path = %self.path.display(), "reading the file takes too long");
         }
-    }
-}
-
-/// /etc/hosts.
-pub(super) struct Hosts(CachedFile<Addresses>);
-
-/// The addresses of the names that were asked for.
-#[derive(Default)]
-struct Addresses {
-    version: Option<FileVersion>,
-    by_name: BTreeMap<String, Vec<IpAddr>>,
-}
-
-impl Hosts {
-    pub(super) fn new(path: PathBuf) -> Hosts {
-        Hosts(CachedFile::new(path))
+        self.cached.lock().get(key).map(|(_, value)| value.clone())
     }
 
-    /// The addresses of a name in both families, in the order of the file.
-    pub(super) async fn lookup(&self, name: &str) -> Vec<IpAddr> {
-        let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let key = name.clone();
-        self.0
-            .refresh(move |file, version, cached| cache_name(&key, file, version, cached))
-            .await;
-        self.0
-            .cached
-            .lock()
-            .by_name
-            .get(&name)
-            .cloned()
-            .unwrap_or_default()
-    }
-}
-
-/// Searches the file for a name, unless the result is cached and the file has not changed.
-fn cache_name(
-    name: &str,
-    file: File,
-    version: FileVersion,
-    cached: &Mutex<Addresses>,
-) -> io::Result<()> {
-    let is_cached =
-        |cached: &Addresses| cached.version == Some(version) && cached.by_name.contains_key(name);
-    if is_cached(&cached.lock()) {
-        return Ok(());
-    }
-    let addresses = find_addresses(name.as_bytes(), BufReader::new(file))?;
-    let mut cached = cached.lock();
-    if cached.version != Some(version) || cached.by_name.len() >= MAX_CACHED_NAMES {
-        *cached = Addresses {
-            version: Some(version),
-            by_name: BTreeMap::new(),
+    fn read(&self, key: String, parse: impl FnOnce(File) -> io::Result<T>) -> io::Result<()> {
+        let file = match open_regular(&self.path, 0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.cached.lock().clear();
+                return Ok(());
+            }
+            file => file?,
         };
+        let metadata = file.metadata()?;
+        let changed = (metadata.ctime(), metadata.ctime_nsec());
+        let version = (metadata.dev(), metadata.ino(), metadata.len(), changed);
+        let last = self.cached.lock().get(&key).map(|(last, _)| *last);
+        if last != Some(version) {
+            let value = parse(file)?;
+            self.cached.lock().insert(key, (version, value));
+        }
+        Ok(())
     }
-    cached.by_name.insert(name.to_owned(), addresses);
-    Ok(())
+}
+
+/// The addresses of a name in both families, in the order of the hosts file.
+pub(super) async fn read_hosts(hosts: &Arc<CachedFile<Vec<IpAddr>>>, name: &str) -> Vec<IpAddr> {
+    let wanted = name.trim_end_matches('.').to_owned();
+    let found = hosts.get(name, move |file| {
+        find_addresses(wanted.as_bytes(), BufReader::new(file))
+    });
+    found.await.unwrap_or_default()
 }
 
 /// The addresses of one name in a hosts file. Invalid lines are skipped.
@@ -199,57 +138,18 @@ fn address_for(name: &[u8], line: &[u8]) -> Option<IpAddr> {
     std::str::from_utf8(address).ok()?.parse().ok()
 }
 
-pub(super) struct ResolvConf {
-    file: CachedFile<Option<(FileVersion, Arc<Conf>)>>,
-    port: u16,
-}
-
-impl ResolvConf {
-    /// `port` is the port of the name servers.
-    pub(super) fn new(path: PathBuf, port: u16) -> ResolvConf {
-        ResolvConf {
-            file: CachedFile::new(path),
-            port,
-        }
+/// The content of resolv.conf, or the defaults if the file is missing. `port` is the port of the
+/// name servers.
+pub(super) async fn read_conf(resolv_conf: &Arc<CachedFile<Arc<Conf>>>, port: u16) -> Arc<Conf> {
+    let conf = resolv_conf.get("", move |file| {
+        let mut text = Vec::new();
+        file.take(MAX_RESOLV_CONF_BYTES).read_to_end(&mut text)?;
+        Ok(Arc::new(Conf::parse(&text, own_domain().as_deref(), port)))
+    });
+    match conf.await {
+        Some(conf) => conf,
+        None => Arc::new(Conf::parse(b"", own_domain().as_deref(), port)),
     }
-
-    /// The current configuration. If the file is missing, the defaults apply; if the file cannot be
-    /// read, the previous content applies.
-    pub(super) async fn current(&self) -> Arc<Conf> {
-        let port = self.port;
-        self.file
-            .refresh(move |file, version, cached| read_conf(file, version, port, cached))
-            .await;
-        let read = self
-            .file
-            .cached
-            .lock()
-            .as_ref()
-            .map(|(_, conf)| conf.clone());
-        read.unwrap_or_else(|| Arc::new(Conf::parse(b"", own_domain().as_deref(), port)))
-    }
-}
-
-fn read_conf(
-    file: File,
-    version: FileVersion,
-    port: u16,
-    cached: &Mutex<Option<(FileVersion, Arc<Conf>)>>,
-) -> io::Result<()> {
-    if cached
-        .lock()
-        .as_ref()
-        .is_some_and(|(last, _)| *last == version)
-    {
-        return Ok(());
-    }
-    let mut text = Vec::new();
-    file.take(MAX_RESOLV_CONF_BYTES).read_to_end(&mut text)?;
-    *cached.lock() = Some((
-        version,
-        Arc::new(Conf::parse(&text, own_domain().as_deref(), port)),
-    ));
-    Ok(())
 }
 
 /// The domain in this machine's name.
@@ -290,23 +190,17 @@ mod tests {
         let (release, hangs) = std::sync::mpsc::channel::<()>();
         let on_disk = tempfile::NamedTempFile::new().unwrap();
         let file = CachedFile::new(on_disk.path().to_owned());
-        *file.cached.lock() = 1;
+        assert_eq!(file.get("", |_| Ok(1)).await, Some(1));
+        std::fs::write(&on_disk, "changed").unwrap();
         let started = tokio::time::Instant::now();
-        file.refresh(move |_, _, cached| {
+        let hanging = file.get("", move |_| {
             let _ = hangs.recv();
-            *cached.lock() = 2;
-            Ok(())
-        })
-        .await;
-        assert_eq!(*file.cached.lock(), 1, "the cached content");
-        file.refresh(|_, _, _| panic!("a second thread")).await;
+            Ok(2)
+        });
+        assert_eq!(hanging.await, Some(1), "the cached content");
+        assert_eq!(file.get("", |_| Ok(3)).await, Some(1), "no second thread");
         assert!(started.elapsed() < lab::time::allowed(3 * READ_TIMEOUT));
         drop(release);
-        file.refresh(|_, _, cached| {
-            *cached.lock() += 10;
-            Ok(())
-        })
-        .await;
-        assert_eq!(*file.cached.lock(), 12, "the first read has completed");
+        assert_eq!(file.get("", |_| Ok(4)).await, Some(2), "the read has ended");
     }
 }

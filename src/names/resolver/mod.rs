@@ -9,9 +9,9 @@
 //!   ([`search`]).
 //! - The resolver asks the next name server when the previous server fails, or has not answered for
 //!   300 ms ([`servers`]).
-//! - The resolver sends the messages itself ([`exchange`]) and uses hickory-proto only to encode
-//!   and decode them, because the address of a name server may have a scope (`fe80::1%eth0`), and
-//!   so that a closed port is noticed at once.
+//!
+//! hickory-resolver answers each question, for one server and one family, over our [`transport`].
+//! `docs/design/decisions/0007-dns-resolver.md` lists the cases that the library alone would fail.
 //!
 //! Both files are checked for changes at each look-up ([`files`]): a DHCP client may rewrite
 //! resolv.conf at any time, and an administrator may move a load balancer by editing /etc/hosts.
@@ -24,28 +24,26 @@ use std::time::Duration;
 use crate::world::{BoxFuture, Family, Lookup, LookupCallback, ResolveError, Resolver};
 
 mod conf;
-mod error;
-mod exchange;
 mod files;
 mod search;
 mod servers;
 #[cfg(test)]
 mod tests;
+mod transport;
 
-use files::{Hosts, ResolvConf};
+use conf::Conf;
+use files::CachedFile;
+use search::MAX_TTL;
 
 const DNS_PORT: u16 = 53;
-/// Some load balancers answer with a TTL of 0. This limits the number of look-ups.
-const MIN_TTL: Duration = Duration::from_secs(5);
-/// Limits how long a changed address can go unnoticed.
-const MAX_TTL: Duration = Duration::from_secs(300);
 /// Look-ups in the hosts file cost little, and the file may change at any time.
 const HOSTS_TTL: Duration = Duration::from_secs(10);
 
 /// Resolves names as configured on this machine.
 pub struct SystemResolver {
-    hosts: Hosts,
-    resolv_conf: ResolvConf,
+    hosts: Arc<CachedFile<Vec<IpAddr>>>,
+    resolv_conf: Arc<CachedFile<Arc<Conf>>>,
+    port: u16,
 }
 
 impl Default for SystemResolver {
@@ -57,46 +55,38 @@ impl Default for SystemResolver {
 impl SystemResolver {
     pub fn with_files(hosts: PathBuf, resolv_conf: PathBuf) -> SystemResolver {
         SystemResolver {
-            hosts: Hosts::new(hosts),
-            resolv_conf: ResolvConf::new(resolv_conf, DNS_PORT),
+            hosts: CachedFile::new(hosts),
+            resolv_conf: CachedFile::new(resolv_conf),
+            port: DNS_PORT,
         }
     }
 
     async fn resolve(&self, name: &str, found: LookupCallback<'_>) -> Result<(), ResolveError> {
-        let report_all = |addrs: &[IpAddr], ttl, complete| {
+        let mut local = files::read_hosts(&self.hosts, name).await;
+        let mut ttl = HOSTS_TTL;
+        if local.is_empty() && is_localhost(name) {
+            local = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+            ttl = MAX_TTL;
+        }
+        if !local.is_empty() {
             for family in Family::ALL {
-                let addrs = addrs
-                    .iter()
-                    .copied()
-                    .filter(|ip| Family::of(*ip) == family)
-                    .collect();
-                found(
-                    family,
-                    Ok(Lookup {
-                        addrs,
-                        ttl,
-                        complete,
-                    }),
-                );
+                let mut addrs = local.clone();
+                addrs.retain(|ip| Family::of(*ip) == family);
+                let lookup = Lookup {
+                    addrs,
+                    ttl,
+                    complete: true,
+                };
+                found(family, Ok(lookup));
             }
-            Ok(())
-        };
-        let in_hosts = self.hosts.lookup(name).await;
-        if !in_hosts.is_empty() {
-            return report_all(&in_hosts, HOSTS_TTL, true);
+            return Ok(());
         }
-        if is_localhost(name) {
-            return report_all(
-                &[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
-                MAX_TTL,
-                true,
-            );
-        }
-        let conf = self.resolv_conf.current().await;
+
+        let conf = files::read_conf(&self.resolv_conf, self.port).await;
         let candidates = conf
             .candidates(name)
             .map_err(|error| ResolveError::Other(Arc::new(error)))?;
-        search::search(conf, candidates, found).await
+        search::search(&conf, &candidates, found).await
     }
 }
 

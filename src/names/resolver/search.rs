@@ -10,21 +10,22 @@
 //!   [`OTHER_FAMILY_TIMEOUT`] or [`IPV4_TIMEOUT`];
 //! - that has not been answered within [`CANDIDATE_TIMEOUT`].
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::rr::Name;
-use tokio::task::JoinSet;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use hickory_resolver::net::NetError;
+use hickory_resolver::proto::rr::Name;
 use tokio::time::{Instant, sleep_until};
 
 use super::conf::Conf;
-use super::error::ServerErrors;
-use super::exchange::DnsAnswer;
-use super::servers::query_servers;
-use super::{MAX_TTL, MIN_TTL};
+use super::servers::{Answer, query_servers};
 use crate::world::{Family, Lookup, LookupCallback, ResolveError};
 
+/// Some load balancers answer with a TTL of 0. This limits the number of look-ups.
+pub(super) const MIN_TTL: Duration = Duration::from_secs(5);
+/// Limits how long a changed address can go unnoticed.
+pub(super) const MAX_TTL: Duration = Duration::from_secs(300);
 /// The next candidate starts after this time, even if the previous candidate has not been answered.
 const NEXT_CANDIDATE_DELAY: Duration = Duration::from_secs(1);
 /// A name that does not exist in one family does not exist at all (RFC 8020). The answer for IPv6
@@ -41,212 +42,121 @@ const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// None of the names has an address. Nothing was reported.
 pub(super) async fn search(
-    conf: Arc<Conf>,
-    names: Vec<Name>,
+    conf: &Conf,
+    names: &[Name],
     found: LookupCallback<'_>,
 ) -> Result<(), ResolveError> {
-    let (candidates, in_flight, reported) = (Vec::new(), JoinSet::new(), BTreeSet::new());
-    Search {
-        started: Instant::now(),
-        conf,
-        names,
-        candidates,
-        in_flight,
-        chosen: None,
-        reported,
+    let mut in_flight = FuturesUnordered::new();
+    let mut candidates: Vec<Candidate> = Vec::new();
+    let mut next_at = Instant::now();
+    let chosen = loop {
+        let now = Instant::now();
+        let first = candidates
+            .iter()
+            .position(|one| one.has_address() || one.skip_at > now);
+        let skip_at = match first {
+            Some(first) if candidates[first].has_address() => break first,
+            Some(first) => Some(candidates[first].skip_at),
+            None => None,
+        };
+        let next = candidates.len();
+        let needs_next = next < names.len() && !candidates.iter().any(Candidate::has_address);
+        if let Some(last) = candidates.last() {
+            next_at = next_at.min(last.skip_at);
+        }
+        tokio::select! {
+            biased;
+            Some((index, family, answer)) = in_flight.next() => {
+                Candidate::record(&mut candidates[index], family, answer);
+            }
+            () = sleep_until(next_at), if needs_next => {
+                for family in Family::ALL {
+                    let answer = query_servers(conf, &names[next], family);
+                    in_flight.push(async move { (next, family, answer.await) });
+                }
+                candidates.push(Candidate {
+                    answers: Vec::new(),
+                    skip_at: Instant::now() + CANDIDATE_TIMEOUT,
+                });
+                next_at = Instant::now() + NEXT_CANDIDATE_DELAY;
+            }
+            () = sleep_until(skip_at.unwrap_or(now)), if skip_at.is_some() => {}
+            else => return Err(failure(candidates)),
+        }
+    };
+
+    // The choice is final, so that both families come from the same candidate.
+    let answers = candidates.swap_remove(chosen).answers;
+    let mut is_complete = answers.len() == Family::ALL.len();
+    for (family, answer) in answers {
+        found(family, lookup(answer));
     }
-    .run(found)
-    .await
-}
-
-struct Search {
-    started: Instant,
-    conf: Arc<Conf>,
-    names: Vec<Name>,
-    /// The names that were started, in order.
-    candidates: Vec<SearchName>,
-    in_flight: JoinSet<(usize, Family, Result<DnsAnswer, ServerErrors>)>,
-    /// The candidate whose answers are reported.
-    chosen: Option<usize>,
-    reported: BTreeSet<Family>,
-}
-
-struct SearchName {
-    started: Instant,
-    answers: [Option<Result<DnsAnswer, ServerErrors>>; 2],
-    /// When the search stops waiting for an address. An NXDOMAIN in one family brings this time
-    /// forward.
-    give_up_at: Instant,
-}
-
-impl SearchName {
-    fn is_settled(&self) -> bool {
-        self.answers.iter().all(Option::is_some)
+    while !is_complete && let Some((index, family, answer)) = in_flight.next().await {
+        if index == chosen {
+            found(family, lookup(answer));
+            is_complete = true;
+        }
     }
+    Ok(())
+}
 
+struct Candidate {
+    answers: Vec<(Family, Answer)>,
+    /// When later candidates stop waiting for an address of this candidate.
+    skip_at: Instant,
+}
+
+impl Candidate {
     fn has_address(&self) -> bool {
         self.answers
             .iter()
-            .flatten()
-            .any(|answer| matches!(answer, Ok(DnsAnswer::Addresses(..))))
+            .any(|(_, answer)| matches!(answer, Answer::Addresses(..)))
     }
 
-    /// When the search may skip the candidate; [`None`] if the candidate has an address.
-    fn skip_at(&self) -> Option<Instant> {
-        (!self.has_address()).then(|| {
-            if self.is_settled() {
-                self.started
-            } else {
-                self.give_up_at
-            }
-        })
+    fn record(&mut self, family: Family, answer: Answer) {
+        let wait_for_other = match (&answer, family) {
+            _ if !self.answers.is_empty() => Duration::ZERO,
+            (Answer::NoName, Family::V4) => OTHER_FAMILY_TIMEOUT,
+            (Answer::NoName, Family::V6) => IPV4_TIMEOUT,
+            _ => CANDIDATE_TIMEOUT,
+        };
+        self.skip_at = self.skip_at.min(Instant::now() + wait_for_other);
+        self.answers.push((family, answer));
     }
 }
 
-impl Search {
-    async fn run(&mut self, found: LookupCallback<'_>) -> Result<(), ResolveError> {
-        loop {
-            let now = Instant::now();
-            while self.next_due().is_some_and(|due| due <= now) {
-                self.start_next();
-            }
-            // The choice is final, so that both families come from the same candidate.
-            self.chosen = self.chosen.or_else(|| self.choose(now));
-            if let Some(chosen) = self.chosen.map(|chosen| &self.candidates[chosen]) {
-                report_new(chosen, &mut self.reported, found);
-                if chosen.is_settled() {
-                    return Ok(());
-                }
-            }
-            if self.next_due().is_none()
-                && self
-                    .candidates
-                    .iter()
-                    .all(|candidate| candidate.is_settled() && !candidate.has_address())
-            {
-                return Err(self.failure());
-            }
-            let skips = self
-                .candidates
-                .iter()
-                .filter_map(SearchName::skip_at)
-                .filter(|at| *at > now);
-            let wake = skips.chain(self.next_due()).min();
-            tokio::select! {
-                Some(done) = self.in_flight.join_next() => match done {
-                    Ok((candidate, family, answer)) => self.record_answer(candidate, family, answer),
-                    // The candidate remains without an answer.
-                    Err(error) => tracing::debug!(%error, "the task that resolves a name panicked"),
-                },
-                () = sleep_until(wake.unwrap_or(now)), if wake.is_some() => {}
-            }
-        }
-    }
-
-    /// The first candidate that cannot be skipped, if it has an address.
-    fn choose(&self, now: Instant) -> Option<usize> {
-        let can_skip = |candidate: &SearchName| candidate.skip_at().is_some_and(|at| at <= now);
-        let first = self
-            .candidates
-            .iter()
-            .position(|candidate| !can_skip(candidate))?;
-        self.candidates[first].has_address().then_some(first)
-    }
-
-    /// When the next candidate starts; [`None`] if no further candidate is needed.
-    fn next_due(&self) -> Option<Instant> {
-        if self.candidates.len() >= self.names.len() {
-            return None;
-        }
-        let Some(last) = self.candidates.last() else {
-            return Some(self.started);
-        };
-        Some(last.skip_at()?.min(last.started + NEXT_CANDIDATE_DELAY))
-    }
-
-    fn start_next(&mut self) {
-        let index = self.candidates.len();
-        let started = Instant::now();
-        let mut candidate = SearchName {
-            started,
-            answers: [None, None],
-            give_up_at: started + CANDIDATE_TIMEOUT,
-        };
-        for family in Family::ALL {
-            if family == Family::V6 && self.conf.no_aaaa {
-                candidate.answers[family as usize] = Some(Ok(DnsAnswer::NoData));
-                continue;
-            }
-            let (conf, name) = (self.conf.clone(), self.names[index].clone());
-            self.in_flight
-                .spawn(async move { (index, family, query_servers(conf, name, family).await) });
-        }
-        self.candidates.push(candidate);
-    }
-
-    fn record_answer(
-        &mut self,
-        index: usize,
-        family: Family,
-        answer: Result<DnsAnswer, ServerErrors>,
-    ) {
-        let candidate = &mut self.candidates[index];
-        if matches!(answer, Ok(DnsAnswer::NoName)) {
-            let timeout = if family == Family::V4 {
-                OTHER_FAMILY_TIMEOUT
-            } else {
-                IPV4_TIMEOUT
-            };
-            let final_at = Instant::now() + timeout;
-            candidate.give_up_at = candidate.give_up_at.min(final_at);
-        }
-        candidate.answers[family as usize] = Some(answer);
-    }
-
-    fn failure(&self) -> ResolveError {
-        let mut answers = self
-            .candidates
-            .iter()
-            .flat_map(|candidate| candidate.answers.iter().flatten());
-        let errors: Vec<_> = answers
-            .clone()
-            .filter_map(|answer| answer.clone().err())
-            .flat_map(|errors| errors.0)
-            .collect();
-        if !errors.is_empty() {
-            return ServerErrors(errors).into();
-        }
-        let exists = answers.any(|answer| matches!(answer, Ok(DnsAnswer::NoData)));
-        if exists {
-            ResolveError::NoAddress
-        } else {
-            ResolveError::NoSuchName
-        }
-    }
+fn lookup(answer: Answer) -> Result<Lookup, ResolveError> {
+    let (addrs, ttl) = match answer {
+        Answer::Addresses(addrs, ttl) => (addrs, ttl.clamp(MIN_TTL, MAX_TTL)),
+        Answer::NoData | Answer::NoName => (Vec::new(), MAX_TTL),
+        Answer::Failed(errors) => return Err(server_errors(errors)),
+    };
+    Ok(Lookup {
+        addrs,
+        ttl,
+        complete: false,
+    })
 }
 
-/// Reports the answers of the chosen candidate that were not reported yet.
-fn report_new(chosen: &SearchName, reported: &mut BTreeSet<Family>, found: LookupCallback<'_>) {
-    for family in Family::ALL {
-        let Some(answer) = &chosen.answers[family as usize] else {
-            continue;
-        };
-        if !reported.insert(family) {
-            continue;
+/// Why no candidate has an address.
+fn failure(candidates: Vec<Candidate>) -> ResolveError {
+    let (mut errors, mut denial) = (Vec::new(), ResolveError::NoSuchName);
+    for (_, answer) in candidates.into_iter().flat_map(|one| one.answers) {
+        match answer {
+            Answer::Failed(more) => errors.extend(more),
+            Answer::NoData => denial = ResolveError::NoAddress,
+            Answer::NoName | Answer::Addresses(..) => {}
         }
-        let lookup = match answer {
-            Ok(DnsAnswer::Addresses(addrs, ttl)) => Ok(Lookup {
-                addrs: addrs.clone(),
-                ttl: (*ttl).clamp(MIN_TTL, MAX_TTL),
-                complete: false,
-            }),
-            Ok(DnsAnswer::NoData | DnsAnswer::NoName) => Ok(Lookup {
-                addrs: Vec::new(),
-                ttl: MAX_TTL,
-                complete: false,
-            }),
-            Err(errors) => Err(errors.clone().into()),
-        };
-        found(family, lookup);
     }
+    if errors.is_empty() {
+        return denial;
+    }
+    server_errors(errors)
+}
+
+fn server_errors(mut errors: Vec<String>) -> ResolveError {
+    // A server usually fails in the same way for each family and search domain.
+    errors.sort();
+    errors.dedup();
+    ResolveError::Other(Arc::new(NetError::from(errors.join("; "))))
 }

@@ -10,16 +10,19 @@
 //!   [`PREFERENCE_TIMEOUT`] ([`PREFERENCE_TIMEOUT_WITH_ADDRESS`] if the answer has an address).
 //! - For a minute after that, answers of the silent servers are not awaited.
 
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use hickory_proto::rr::Name;
-use tokio::task::JoinSet;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use hickory_resolver::Resolver;
+use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::{DnsError, NetError};
+use hickory_resolver::proto::rr::{Name, RecordType};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::conf::Conf;
-use super::error::{QueryError, ServerErrors};
-use super::exchange::{DnsAnswer, query_server};
+use super::conf::{Conf, Server};
+use super::transport::{QUERY_TIMEOUT, Transport};
 use crate::world::Family;
 
 /// After this time without an answer the next server is asked as well. Cached answers arrive
@@ -30,173 +33,134 @@ const PREFERENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shorter wait that applies once another server has returned an address: the preferred server
 /// is then probably down.
 const PREFERENCE_TIMEOUT_WITH_ADDRESS: Duration = Duration::from_millis(600);
-/// Time limit for the whole question.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The question to one server.
-#[derive(Debug)]
-enum QueryState {
-    /// Since when the answer is awaited.
-    Pending(Instant),
-    Done(Result<DnsAnswer, Arc<QueryError>>),
+#[derive(Clone, Debug)]
+pub(super) enum Answer {
+    /// The addresses of the name, and their TTL.
+    Addresses(Vec<IpAddr>, Duration),
+    /// The name exists without an address of this family.
+    NoData,
+    /// The name does not exist in any family.
+    NoName,
+    /// The address of each name server that was asked, with its error.
+    Failed(Vec<String>),
 }
 
 /// Asks the name servers for the addresses of a name in one family.
-pub(super) async fn query_servers(
-    conf: Arc<Conf>,
-    name: Name,
-    family: Family,
-) -> Result<DnsAnswer, ServerErrors> {
-    let mut race = ServerRace {
-        conf,
-        name,
-        family,
-        queries: Vec::new(),
-        in_flight: JoinSet::new(),
-    };
-    match timeout(QUERY_TIMEOUT, race.run()).await {
-        Ok(answer) => answer,
-        Err(_) => Err(race.failures()),
+pub(super) async fn query_servers(conf: &Conf, name: &Name, family: Family) -> Answer {
+    if family == Family::V6 && conf.no_aaaa {
+        return Answer::NoData;
     }
-}
-
-struct ServerRace {
-    conf: Arc<Conf>,
-    name: Name,
-    family: Family,
-    queries: Vec<QueryState>,
-    in_flight: JoinSet<(usize, Result<DnsAnswer, QueryError>)>,
-}
-
-impl ServerRace {
-    async fn run(&mut self) -> Result<DnsAnswer, ServerErrors> {
-        self.ask_next();
-        loop {
-            self.mark_unresponsive();
-            if let Some(answer) = self.answer() {
-                return answer;
-            }
-            let wake = self.wake();
-            tokio::select! {
-                Some(done) = self.in_flight.join_next() => match done {
-                    Ok((server, answer)) => {
-                        let failed = answer.is_err();
-                        // An error is a response too: waiting for a server that fails fast costs
-                        // nothing.
-                        self.conf.servers[server].record_response(self.family, true);
-                        self.queries[server] = QueryState::Done(answer.map_err(Arc::new));
-                        if failed {
-                            self.ask_next();
-                        }
-                    }
-                    // The question remains without an answer.
-                    Err(error) => tracing::debug!(%error, "the task that asks a name server panicked"),
-                },
-                () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {
-                    if self.next_due().is_some_and(|due| due <= Instant::now()) {
-                        self.ask_next();
+    let mut in_flight = FuturesUnordered::new();
+    // For each server that was asked: since when its answer is awaited.
+    let mut awaited: Vec<Option<Instant>> = Vec::new();
+    let mut best: Option<(usize, Answer)> = None;
+    let mut errors = Vec::new();
+    let mut next_at = Instant::now();
+    loop {
+        // With an answer, wait only for the servers that are preferred to its sender.
+        let mut accept_at = None;
+        if let Some((sender, answer)) = &best {
+            let Some(since) = awaited[..*sender].iter().flatten().max() else {
+                return answer.clone();
+            };
+            accept_at = Some(match answer {
+                Answer::Addresses(..) => *since + PREFERENCE_TIMEOUT_WITH_ADDRESS,
+                _ => *since + PREFERENCE_TIMEOUT,
+            });
+        }
+        let next = awaited.len();
+        tokio::select! {
+            biased;
+            Some((index, result)) = in_flight.next() => {
+                let server: &Server = &conf.servers[index];
+                awaited[index] = None;
+                server.record_response(family, !matches!(result, Err(NetError::Timeout)));
+                match result {
+                    Ok(_) if best.as_ref().is_some_and(|(sender, _)| *sender < index) => {}
+                    Ok(answer) => best = Some((index, answer)),
+                    Err(error) => {
+                        errors.push(format!("{server}: {error}"));
+                        next_at = Instant::now();
                     }
                 }
             }
-        }
-    }
-
-    /// Asks the next server, if there is one. If that server was silent lately, the server after it
-    /// is asked at once too.
-    fn ask_next(&mut self) {
-        let index = self.queries.len();
-        if index >= self.conf.servers.len() {
-            return;
-        }
-        let (conf, name, family) = (self.conf.clone(), self.name.clone(), self.family);
-        self.in_flight.spawn(async move {
-            (
-                index,
-                query_server(&conf.servers[index], &conf, &name, family).await,
-            )
-        });
-        self.queries.push(QueryState::Pending(Instant::now()));
-        if self.conf.servers[index].is_unresponsive(self.family) {
-            self.ask_next();
-        }
-    }
-
-    /// Whether the answer of this server is no longer awaited.
-    fn is_late(&self, server: usize, since: Instant) -> bool {
-        let has_address =
-            |query: &QueryState| matches!(query, QueryState::Done(Ok(DnsAnswer::Addresses(..))));
-        let any_address = self.queries.iter().any(has_address);
-        let wait = if any_address {
-            PREFERENCE_TIMEOUT_WITH_ADDRESS
-        } else {
-            PREFERENCE_TIMEOUT
-        };
-        self.conf.servers[server].is_unresponsive(self.family) || since.elapsed() >= wait
-    }
-
-    fn mark_unresponsive(&self) {
-        for (query, server) in self.queries.iter().zip(&self.conf.servers) {
-            let is_silent = matches!(query, QueryState::Pending(since) if since.elapsed() >= PREFERENCE_TIMEOUT);
-            if is_silent && !server.is_unresponsive(self.family) {
-                server.record_response(self.family, false);
+            () = sleep_until(next_at), if best.is_none() && next < conf.servers.len() => {
+                let server = &conf.servers[next];
+                in_flight.push(async move { (next, query_server(conf, server, name, family).await) });
+                if server.is_unresponsive(family) {
+                    awaited.push(None);
+                } else {
+                    awaited.push(Some(Instant::now()));
+                    next_at = Instant::now() + NEXT_SERVER_DELAY;
+                }
             }
-        }
-    }
-
-    /// When the next server is asked if the current ones do not answer.
-    fn next_due(&self) -> Option<Instant> {
-        match self.queries.last() {
-            Some(QueryState::Pending(since)) if self.queries.len() < self.conf.servers.len() => {
-                Some(*since + NEXT_SERVER_DELAY)
+            () = sleep_until(accept_at.unwrap_or(next_at)), if accept_at.is_some() => {
+                for (since, server) in awaited.iter_mut().zip(&conf.servers) {
+                    if since.take().is_some_and(|since| since.elapsed() >= PREFERENCE_TIMEOUT) {
+                        server.record_response(family, false);
+                    }
+                }
             }
-            _ => None,
+            else => return Answer::Failed(errors),
         }
     }
+}
 
-    fn wake(&self) -> Option<Instant> {
-        let timeouts = self.queries.iter().flat_map(|query| match query {
-            QueryState::Pending(since) => vec![
-                *since + PREFERENCE_TIMEOUT_WITH_ADDRESS,
-                *since + PREFERENCE_TIMEOUT,
-            ],
-            QueryState::Done(_) => Vec::new(),
-        });
-        self.next_due()
-            .into_iter()
-            .chain(timeouts.filter(|at| *at > Instant::now()))
-            .min()
-    }
+/// Asks through a resolver that knows only this server: hickory takes a SERVFAIL as final, even if
+/// it has other servers.
+async fn query_server(
+    conf: &Conf,
+    server: &Server,
+    name: &Name,
+    family: Family,
+) -> Result<Answer, NetError> {
+    let transport = Transport {
+        server: server.address()?,
+        tcp_only: conf.use_vc,
+        runtime: TokioRuntimeProvider::default(),
+    };
+    let servers = vec![NameServerConfig::udp(transport.server.ip())];
+    let config = ResolverConfig::from_parts(None, Vec::new(), servers);
+    let mut builder = Resolver::builder_with_config(config, transport);
+    let options = builder.options_mut();
+    options.use_hosts_file = ResolveHosts::Never;
+    options.cache_size = 0;
+    options.attempts = 0;
+    options.timeout = QUERY_TIMEOUT;
+    options.preserve_intermediates = false;
+    // Old servers reject EDNS, and the addresses of a control plane need no large datagram.
+    options.edns0 = false;
+    let resolver = builder.build()?;
 
-    /// The answer, as soon as it is certain which server's answer counts.
-    fn answer(&self) -> Option<Result<DnsAnswer, ServerErrors>> {
-        for (server, query) in self.queries.iter().enumerate() {
-            match query {
-                QueryState::Done(Ok(answer)) => return Some(Ok(answer.clone())),
-                QueryState::Done(Err(_)) => {}
-                QueryState::Pending(since) if self.is_late(server, *since) => {}
-                QueryState::Pending(_) => return None,
-            }
+    let kind = match family {
+        Family::V4 => RecordType::A,
+        Family::V6 => RecordType::AAAA,
+    };
+    let lookup = timeout(QUERY_TIMEOUT, resolver.lookup(name.clone(), kind)).await;
+    let lookup = match lookup.unwrap_or(Err(NetError::Timeout)) {
+        Ok(lookup) => lookup,
+        Err(error) if error.is_nx_domain() => return Ok(Answer::NoName),
+        Err(error) if error.is_no_records_found() => return Ok(Answer::NoData),
+        Err(NetError::Dns(DnsError::ResponseCode(code))) => {
+            return Err(format!("answers {code}").into());
         }
-        let all_asked = self.queries.len() == self.conf.servers.len();
-        let all_failed = self
-            .queries
-            .iter()
-            .all(|query| matches!(query, QueryState::Done(Err(_))));
-        (all_asked && all_failed).then(|| Err(self.failures()))
+        Err(error) => return Err(error),
+    };
+    let (mut addrs, mut ttl) = (Vec::new(), u32::MAX);
+    for record in lookup.answers() {
+        // Some name servers block a name by returning an address that cannot be dialled.
+        if let Some(ip) = record.data.ip_addr()
+            && Family::of(ip) == family
+            && !ip.is_unspecified()
+            && !ip.is_multicast()
+        {
+            addrs.push(ip);
+            ttl = ttl.min(record.ttl);
+        }
     }
-
-    fn failures(&self) -> ServerErrors {
-        let errors = self.queries.iter().map(|query| match query {
-            QueryState::Done(Err(error)) => error.clone(),
-            _ => Arc::new(QueryError::NoAnswer),
-        });
-        ServerErrors(
-            self.conf
-                .servers
-                .iter()
-                .map(ToString::to_string)
-                .zip(errors)
-                .collect(),
-        )
+    if addrs.is_empty() {
+        return Ok(Answer::NoData);
     }
+    Ok(Answer::Addresses(addrs, Duration::from_secs(ttl.into())))
 }

@@ -1,12 +1,13 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
-use hickory_proto::op::{Message, ResponseCode};
-use hickory_proto::rr::rdata::CNAME;
-use hickory_proto::rr::{Name, RData, Record, RecordType};
+use hickory_resolver::proto::op::{Message, ResponseCode};
+use hickory_resolver::proto::rr::rdata::CNAME;
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep};
 
+use super::search::MIN_TTL;
 use super::*;
 
 /// A directory with a hosts file and a resolv.conf, whose name server does not answer.
@@ -31,8 +32,8 @@ impl Files {
     fn resolver(&self, port: u16) -> SystemResolver {
         let file = |name| self.directory.path().join(name);
         SystemResolver {
-            hosts: Hosts::new(file("hosts")),
-            resolv_conf: ResolvConf::new(file("resolv.conf"), port),
+            port,
+            ..SystemResolver::with_files(file("hosts"), file("resolv.conf"))
         }
     }
 }
@@ -369,7 +370,7 @@ async fn if_only_ipv6_denies_a_name_the_search_waits_for_ipv4() {
 
 /// Some old servers answer a question with EDNS by a header alone.
 #[tokio::test]
-async fn a_server_that_does_not_know_edns_is_asked_again_without_it() {
+async fn a_server_that_does_not_know_edns_is_asked_without_it() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let port = socket.local_addr().unwrap().port();
     tokio::spawn(async move {
