@@ -74,17 +74,13 @@ pub(crate) fn milliseconds(time: Option<f64>) -> String {
     optional(time.map(explain::milliseconds))
 }
 
-/// Parses one or more numbers, each with the unit `s`, `m` or `h`.
+/// Parses a duration of whole seconds, such as `90s` or `1h30m`.
 pub(crate) fn seconds(text: &str) -> Result<u32, &'static str> {
-    let add = |sum: u32, part: &str| {
-        let units = [('s', 1), ('m', 60), ('h', 3_600)];
-        let (_, factor) = units.into_iter().find(|(unit, _)| part.ends_with(*unit))?;
-        let number: u32 = part[..part.len() - 1].parse().ok()?;
-        sum.checked_add(number.checked_mul(factor)?)
-    };
-    (text.split_inclusive(['s', 'm', 'h']).try_fold(0, add))
-        .filter(|_| !text.is_empty())
-        .ok_or("write whole numbers with the units h, m and s, such as 1h30m")
+    match humantime::parse_duration(text) {
+        Ok(duration) if duration.subsec_nanos() > 0 => Err("write whole seconds"),
+        Ok(duration) => u32::try_from(duration.as_secs()).or(Err("the duration is too long")),
+        Err(_) => Err("write numbers with the units h, m and s, such as 1h30m"),
+    }
 }
 
 #[cfg(test)]

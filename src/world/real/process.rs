@@ -1,8 +1,7 @@
 //! The resources that this process uses, as the kernel counts them.
 
-use std::fs;
-
-use rustix::param::{clock_ticks_per_second, page_size};
+use procfs::process::Process;
+use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use rustix::process::{Resource, getrlimit};
 
 /// What `/proc` says of this process.
@@ -27,38 +26,26 @@ impl ProcessStats {
             reason = "the real seam: blocking work belongs on a thread of its own"
         )]
         let stats = tokio::task::spawn_blocking(ProcessStats::read_blocking).await;
-        stats.ok()?
+        stats.ok()?.ok()
     }
 
-    fn read_blocking() -> Option<ProcessStats> {
-        let stat = fs::read_to_string("/proc/self/stat").ok()?;
-        // The fields are numbered as in proc_pid_stat(5). Field 2 is the program's name in
-        // parentheses, which may itself contain spaces and parentheses.
-        let (_, fields) = stat.rsplit_once(')')?;
-        let field = |number: usize| {
-            fields
-                .split_whitespace()
-                .nth(number - 3)?
-                .parse::<u64>()
-                .ok()
-        };
-        let ticks = |number| Some(field(number)? as f64 / clock_ticks_per_second() as f64);
-        let system = fs::read_to_string("/proc/stat").ok()?;
-        let boot = system
-            .lines()
-            .find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok())?;
-        Some(ProcessStats {
-            cpu_seconds: ticks(14)? + ticks(15)?,
-            resident_bytes: field(24)? * page_size() as u64,
-            open_fds: fs::read_dir("/proc/self/fd").ok()?.count() as u64,
+    fn read_blocking() -> ProcResult<ProcessStats> {
+        let process = Process::myself()?;
+        let stat = process.stat()?;
+        let ticks = ticks_per_second() as f64;
+        Ok(ProcessStats {
+            cpu_seconds: (stat.utime + stat.stime) as f64 / ticks,
+            resident_bytes: stat.rss * page_size(),
+            open_fds: process.fd_count()? as u64,
             max_fds: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
-            start_time_seconds: boot as f64 + ticks(22)?,
+            start_time_seconds: boot_time_secs()? as f64 + stat.starttime as f64 / ticks,
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::time::SystemTime;
 
     use super::*;

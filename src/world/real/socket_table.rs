@@ -1,9 +1,10 @@
 //! The sockets of this machine and the processes that hold them. All calls block.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
-use std::{fmt, fs, io};
+use std::net::SocketAddr;
+use std::{fmt, io};
+
+use procfs::process::{FDTarget, Process, all_processes};
 
 use super::netlink::{self, attributes, family, octets};
 use crate::support::text::printable;
@@ -49,7 +50,7 @@ pub(super) fn udp_sockets_at(addr: SocketAddr) -> usize {
     sockets_at(Protocol::Udp, addr).len()
 }
 
-fn sockets_at(protocol: Protocol, addr: SocketAddr) -> BTreeMap<PathBuf, u32> {
+fn sockets_at(protocol: Protocol, addr: SocketAddr) -> BTreeMap<u64, u32> {
     sockets(protocol, |local, _| {
         covers(local, addr) || covers(addr, local)
     })
@@ -107,79 +108,61 @@ fn ask_for_peer_user(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32
 }
 
 fn peer_user_in_table(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
-    let key = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
     let found = sockets(Protocol::Tcp, |local, remote| {
-        [local, remote].map(key) == [peer, own].map(key)
+        local == canonical(peer) && remote == canonical(own)
     });
     found.into_values().max()
 }
 
-/// The sockets for which `is_wanted(local, remote)` is true, as `socket:[INODE]`. The links in
-/// `/proc/PID/fd` have that form. Each socket comes with its owner.
+/// The inode and the owner of each socket for which `is_wanted(local, remote)` is true.
 fn sockets(
     protocol: Protocol,
     is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool,
-) -> BTreeMap<PathBuf, u32> {
-    let tables = if protocol == Protocol::Tcp {
-        ["tcp", "tcp6"]
-    } else {
-        ["udp", "udp6"]
+) -> BTreeMap<u64, u32> {
+    let Ok(own) = Process::myself() else {
+        return BTreeMap::new();
     };
-    let text = tables
-        .map(|table| fs::read_to_string(format!("/proc/self/net/{table}")).unwrap_or_default())
-        .concat();
-    let wanted = |line: &str| {
-        let [_, local, remote, _, _, _, _, user, _, inode, ..] =
-            line.split_whitespace().collect::<Vec<_>>()[..]
-        else {
-            return None;
-        };
+    // A table that cannot be read counts as empty: the kernel may have no IPv6.
+    let rows: Vec<_> = match protocol {
+        Protocol::Tcp => (own.tcp().into_iter().chain(own.tcp6()).flatten())
+            .map(|row| (row.local_address, row.remote_address, row.inode, row.uid))
+            .collect(),
+        Protocol::Udp => (own.udp().into_iter().chain(own.udp6()).flatten())
+            .map(|row| (row.local_address, row.remote_address, row.inode, row.uid))
+            .collect(),
+    };
+    let mut found = BTreeMap::new();
+    for (local, remote, inode, user) in rows {
         // A connection that is not accepted yet, or that its process has closed, has the inode 0.
-        (inode != "0" && is_wanted(address(local)?, address(remote)?))
-            .then_some((format!("socket:[{inode}]").into(), user.parse().ok()?))
-    };
-    text.lines().filter_map(wanted).collect()
+        if inode != 0 && is_wanted(canonical(local), canonical(remote)) {
+            found.insert(inode, user);
+        }
+    }
+    found
 }
 
-/// The kernel prints an address as 32-bit words in the byte order of the machine.
-fn address(text: &str) -> Option<SocketAddr> {
-    let (ip, port) = text.split_once(':')?;
-    let words = (0..ip.len()).step_by(8).map(|at| {
-        Some(
-            u32::from_str_radix(ip.get(at..at + 8)?, 16)
-                .ok()?
-                .to_ne_bytes(),
-        )
-    });
-    let ip = match words.collect::<Option<Vec<_>>>()?[..] {
-        [word] => IpAddr::from(word),
-        ref words => IpAddr::from(<[u8; 16]>::try_from(words.concat()).ok()?),
-    };
-    Some(SocketAddr::new(
-        ip.to_canonical(),
-        u16::from_str_radix(port, 16).ok()?,
-    ))
+fn canonical(addr: SocketAddr) -> SocketAddr {
+    SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-fn holders(sockets: &BTreeMap<PathBuf, u32>) -> BTreeSet<Holder> {
-    let holder = |process: fs::DirEntry| {
-        let pid = process.file_name().to_str()?.parse().ok()?;
-        let mut descriptors = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        let user = *descriptors
-            .find_map(|descriptor| sockets.get(&fs::read_link(descriptor.path()).ok()?))?;
-        let name = printable(
-            fs::read_to_string(process.path().join("comm"))
-                .ok()?
-                .trim_end(),
-        );
-        Some(Holder { name, pid, user })
-    };
-    fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(holder)
+fn holders(sockets: &BTreeMap<u64, u32>) -> BTreeSet<Holder> {
+    let processes = all_processes().into_iter().flatten();
+    processes
+        .filter_map(|process| holder(&process.ok()?, sockets))
         .collect()
+}
+
+fn holder(process: &Process, sockets: &BTreeMap<u64, u32>) -> Option<Holder> {
+    for descriptor in process.fd().ok()?.flatten() {
+        if let FDTarget::Socket(inode) = descriptor.target
+            && let Some(&user) = sockets.get(&inode)
+        {
+            let name = printable(&process.stat().ok()?.comm);
+            let pid = process.pid.unsigned_abs();
+            return Some(Holder { name, pid, user });
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Durations as text: `250ms`, `10s`, `1.5m`, `2h`. A bare number is milliseconds.
+//! Durations as text: `250ms`, `10s`, `1.5m`, `1h30m`. A bare number is milliseconds.
 
 use std::fmt;
 
@@ -24,31 +24,17 @@ impl fmt::Display for Span {
 }
 
 pub fn parse(text: &str) -> Result<Ms, String> {
-    let wrong = || format!("{text:?} is no span of time; write 250ms, 10s, 1.5m or 2h");
-    let digits = text
-        .find(|sign: char| !sign.is_ascii_digit() && sign != '.')
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit.trim() {
-        "" => "ms",
-        "min" => "m",
-        unit => unit,
-    };
-    let (_, ms) = UNITS
-        .iter()
-        .find(|(known, _)| *known == unit)
-        .ok_or_else(wrong)?;
-    let number: f64 = number.parse().map_err(|_| wrong())?;
-    let span = (number * *ms as f64).round();
-    if !(0.0..1e15).contains(&span) {
-        return Err(wrong());
+    if let Ok(ms) = text.parse() {
+        return Ok(ms);
     }
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "looked at above"
-    )]
-    Ok(span as Ms)
+    if let Ok(span) = humantime::parse_duration(text)
+        && let Ok(ms) = Ms::try_from(span.as_millis())
+    {
+        return Ok(ms);
+    }
+    Err(format!(
+        "{text:?} is no span of time; write 250ms, 10s, 1.5m or 1h30m"
+    ))
 }
 
 struct Reader;
@@ -118,6 +104,7 @@ mod tests {
             ("250ms", 250, "250ms"),
             ("10s", 10_000, "10s"),
             ("1.5m", 90_000, "90s"),
+            ("1h30m", 5_400_000, "90m"),
             ("2h", 7_200_000, "2h"),
             ("7", 7, "7ms"),
             ("0s", 0, "0s"),
