@@ -58,7 +58,7 @@ pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
-use crate::support::metrics::{Format, Metrics};
+use crate::support::metrics::{self, Metrics};
 use cluster::ClusterView;
 use connections::{Connections, Permit};
 use quota::Quota;
@@ -343,8 +343,7 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     let answer = match path {
         "/healthz" => Ok(check(server.healthy().await)),
         "/readyz" => Ok(check(backend.ready())),
-        "/metrics" => (backend.metrics().await)
-            .map(|metrics| scrape(&metrics, Format::requested(request.headers()))),
+        "/metrics" => backend.metrics().await.map(scrape),
         "/status" => backend.status().await.map(|status| json(&status)),
         "/cluster.json" => backend.cluster().await.map(|view| json(&view)),
         _ => Ok(file.map_or_else(|| text(StatusCode::OK, HELP), page_file)),
@@ -380,12 +379,11 @@ fn check(result: Result<(), Unavailable>) -> Answer {
     }
 }
 
-fn scrape(metrics: &Metrics, format: Format) -> Answer {
-    respond(
-        StatusCode::OK,
-        format.content_type(),
-        metrics.encode(format),
-    )
+fn scrape(metrics: Metrics) -> Answer {
+    match metrics.into_text() {
+        Ok(page) => respond(StatusCode::OK, metrics::CONTENT_TYPE, page),
+        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+    }
 }
 
 fn json(content: &impl Serialize) -> Answer {

@@ -2,17 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use crate::engine::event::{ProbeOutcome, UnverifiedReason};
 use crate::engine::{Endpoint, Explanation};
-use crate::support::metrics::Histogram;
 use crate::support::mutex::Mutex;
-
-/// Upper bounds of the buckets for the duration of dials, in seconds.
-const DIAL_DURATIONS: [f64; 14] = [
-    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
-];
 
 /// All values of [`probe_outcome`].
 const PROBE_OUTCOMES: [&str; 18] = [
@@ -39,38 +32,18 @@ const PROBE_OUTCOMES: [&str; 18] = [
 /// Counts since the agent's start.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
-    pub(super) engine_events: AtomicU64,
     pub(super) probe_panics: AtomicU64,
-    upstreams: Mutex<BTreeMap<Endpoint, UpstreamCounters>>,
-}
-
-/// The counts of one endpoint.
-#[derive(Clone, Debug)]
-pub(super) struct UpstreamCounters {
-    /// Finished probes by outcome, also the outcomes that did not occur.
-    pub(super) probes: BTreeMap<&'static str, u64>,
-    /// The durations of the dials that connected, in seconds.
-    pub(super) dial_durations: Histogram,
-}
-
-impl Default for UpstreamCounters {
-    fn default() -> UpstreamCounters {
-        let probes = PROBE_OUTCOMES.map(|outcome| (outcome, 0)).into();
-        UpstreamCounters {
-            probes,
-            dial_durations: Histogram::new(&DIAL_DURATIONS),
-        }
-    }
+    /// Finished probes by endpoint and outcome.
+    probes: Mutex<BTreeMap<Endpoint, BTreeMap<&'static str, u64>>>,
 }
 
 impl Counters {
     pub(super) fn count_probe(&self, endpoint: Endpoint, outcome: &ProbeOutcome) {
         *self
-            .upstreams
+            .probes
             .lock()
             .entry(endpoint)
             .or_default()
-            .probes
             .entry(probe_outcome(outcome))
             .or_default() += 1;
     }
@@ -83,33 +56,22 @@ impl Counters {
         }
     }
 
-    /// Counts a dial of a client's connection that connected.
-    pub(super) fn count_dial(&self, endpoint: Endpoint, duration: Duration) {
-        self.upstreams
-            .lock()
-            .entry(endpoint)
-            .or_default()
-            .dial_durations
-            .observe(duration.as_secs_f64());
-    }
-
     /// Drops the counts of all endpoints except the `known` ones.
     pub(super) fn retain(&self, known: &[Explanation]) {
-        self.upstreams
+        self.probes
             .lock()
             .retain(|endpoint, _| known.iter().any(|known| known.endpoint == *endpoint));
     }
 
     pub(super) fn forget(&self, endpoint: Endpoint) {
-        self.upstreams.lock().remove(&endpoint);
+        self.probes.lock().remove(&endpoint);
     }
 
-    pub(super) fn upstream(&self, endpoint: Endpoint) -> UpstreamCounters {
-        self.upstreams
-            .lock()
-            .get(&endpoint)
-            .cloned()
-            .unwrap_or_default()
+    /// The finished probes of an endpoint by outcome, also the outcomes that did not occur.
+    pub(super) fn probes(&self, endpoint: Endpoint) -> BTreeMap<&'static str, u64> {
+        let mut all = BTreeMap::from(PROBE_OUTCOMES.map(|outcome| (outcome, 0)));
+        all.extend(self.probes.lock().get(&endpoint).into_iter().flatten());
+        all
     }
 }
 

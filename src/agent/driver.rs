@@ -2,7 +2,6 @@
 //! its effects.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use super::timeline::Timeline;
 use crate::config::Config;
 use crate::engine::event::{
     Configured, HealthState, LocalHealth, Notice, ProbeOutcome, ProbeRequest, ProbeResult,
-    Reverification, UpstreamEvent,
+    Reverification,
 };
 use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -115,12 +114,7 @@ impl Driver {
                     Event::ProbeFinished(result)
                 }
                 Some(event) = self.inputs.gossip_events.recv() => event,
-                Some(event) = self.inputs.proxy_events.recv() => {
-                    if let Event::Traffic { endpoint, event: UpstreamEvent::Connected(duration) } = event {
-                        self.counters.count_dial(endpoint, duration);
-                    }
-                    event
-                }
+                Some(event) = self.inputs.proxy_events.recv() => event,
                 Ok(()) = self.inputs.resolved.changed() => {
                     self.configure_endpoints();
                     continue;
@@ -295,7 +289,6 @@ impl Driver {
     }
 
     fn step(&mut self, event: Event) {
-        self.counters.engine_events.fetch_add(1, Ordering::Relaxed);
         if let Event::ClusterSize(size) = event {
             self.timeline.lock().set_size(self.world.clock.now(), size);
         }

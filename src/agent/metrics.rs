@@ -44,11 +44,7 @@ impl AdminBackend {
         add_upstream_gauges(&mut metrics, &engine.endpoints, &proxy, &expiry);
         add_upstream_counters(&mut metrics, &engine.endpoints, &proxy, &self.counters);
         if self.config.load().gossip.is_some() {
-            gossip::add_metrics(
-                &mut metrics,
-                self.gossip.get(),
-                self.world.wall.unix_millis(),
-            );
+            gossip::add_metrics(&mut metrics, self.gossip.get());
         }
         if let Some(process) = process {
             add_process(&mut metrics, &process);
@@ -64,11 +60,11 @@ impl AdminBackend {
             "prismesh_build_info",
             "Always 1; the label is the agent's version",
             ["version"],
-            [(version, 1.0)],
+            [(version, 1_u64)],
         );
         metrics.gauge(
             "prismesh_ready",
-            "1 if an endpoint is ready or draining, else 0",
+            "1 if an endpoint is ready or draining",
             self.ready().is_ok(),
         );
         let help = "Nodes in the cluster, this one included, as far as this node knows";
@@ -83,10 +79,9 @@ impl AdminBackend {
             engine.without_room as u64,
         );
         let conditions = self.conditions.lock();
-        let help = "1 if no CA is in force, so that apiservers cannot be verified, else 0";
+        let help = "1 if no CA is in force, so that apiservers cannot be verified";
         metrics.gauge("prismesh_ca_missing", help, !conditions.ca.in_force);
-        let help =
-            "1 if the file of a CA that is configured, or was in force, cannot be read, else 0";
+        let help = "1 if the file of a CA that is configured, or was in force, cannot be read";
         metrics.gauge(
             "prismesh_ca_unreadable",
             help,
@@ -102,14 +97,14 @@ impl AdminBackend {
         metrics.add(
             Kind::Gauge,
             "prismesh_waiting",
-            "1 for each thing that the agent waits for while it serves, else 0",
+            "1 for each thing that the agent waits for while it serves",
             ["for"],
             waiting,
         );
         metrics.add(
             Kind::Gauge,
             "prismesh_redirect_active",
-            "1 if connections to the address go to the agent, else 0. An address of this node has no series",
+            "1 if connections to the address go to the agent. An address of this node has no series",
             ["address", "clients"],
             (conditions.redirects.iter())
                 .filter(|one| one.state != RedirectState::Local)
@@ -120,7 +115,7 @@ impl AdminBackend {
         );
         metrics.gauge(
             "prismesh_configuration_rejected",
-            "1 if the configuration or a file that it names is wrong, and the last good configuration is in force, else 0",
+            "1 if the agent has rejected its configuration or a file that it names",
             conditions.reload_error.is_some(),
         );
         let help = "Reloads of the configuration that failed";
@@ -136,33 +131,15 @@ impl AdminBackend {
             help,
             unresolved.names.len() as u64,
         );
-        metrics.counter(
-            "prismesh_name_lookup_failures_total",
-            "Failed look-ups, one for each address family",
-            unresolved.failures,
-        );
     }
 
     fn add_faults(&self, metrics: &mut Metrics, proxy: &ProxyStats) {
-        let help = "1 if the last write of a file in the state directory failed, else 0";
+        let help = "1 if the last write of a file in the state directory failed";
         metrics.gauge(
             "prismesh_state_write_failing",
             help,
             self.store.is_failing(),
         );
-        metrics.counter(
-            "prismesh_state_write_failures_total",
-            "Failed writes to the state directory",
-            self.store.failures(),
-        );
-        let events = self.counters.engine_events.load(Ordering::Relaxed);
-        metrics.counter(
-            "prismesh_engine_events_total",
-            "Events that the policy engine has handled",
-            events,
-        );
-        let help = "Events of the proxy that were dropped because the policy engine was busy";
-        metrics.counter("prismesh_events_dropped_total", help, proxy.events_dropped);
         metrics.counter(
             "prismesh_panics_total",
             "Panics of the agent's tasks",
@@ -235,16 +212,10 @@ fn add_upstream_gauges(
         ["endpoint", "source", "state"],
         states,
     );
-    let best = upstreams
-        .iter()
-        .map(|upstream| (labels(upstream), upstream.best));
-    let help =
-        "1 for each endpoint of the best-ranked group, which gets the new connections, else 0";
-    metrics.add(Kind::Gauge, "prismesh_upstream_best", help, LABELS, best);
     let drained = upstreams
         .iter()
         .map(|upstream| (labels(upstream), upstream.drained));
-    let help = "1 while an administrator has drained the endpoint's node, else 0";
+    let help = "1 while an administrator has drained the endpoint's node";
     metrics.add(
         Kind::Gauge,
         "prismesh_upstream_drained",
@@ -261,17 +232,6 @@ fn add_upstream_gauges(
         "Established connections of this node",
         LABELS,
         open,
-    );
-    let all = upstreams
-        .iter()
-        .filter_map(|upstream| Some((labels(upstream), u64::from(upstream.cluster_connections?))));
-    let help = "Established connections of all nodes, as they report them";
-    metrics.add(
-        Kind::Gauge,
-        "prismesh_upstream_cluster_connections",
-        help,
-        LABELS,
-        all,
     );
     let round_trips = upstreams
         .iter()
@@ -320,34 +280,7 @@ fn add_upstream_counters(
         ["endpoint", "source", "outcome"],
         dials,
     );
-    let failures = series_of(upstreams, |one| {
-        [
-            ("timed_out", counts(one).no_first_byte),
-            ("closed", counts(one).closed_early),
-        ]
-    });
-    let help = "Connection attempts that connected and got no answer";
-    metrics.add(
-        Kind::Counter,
-        "prismesh_upstream_first_byte_failures_total",
-        help,
-        ["endpoint", "source", "reason"],
-        failures,
-    );
-    let durations = upstreams
-        .iter()
-        .map(|one| (labels(one), counters.upstream(one.endpoint).dial_durations));
-    let help = "Round trip of the connection attempts for clients that connected";
-    metrics.add(
-        Kind::Histogram,
-        "prismesh_upstream_dial_duration_seconds",
-        help,
-        LABELS,
-        durations,
-    );
-    let probes = series_of(upstreams, |upstream| {
-        counters.upstream(upstream.endpoint).probes
-    });
+    let probes = series_of(upstreams, |upstream| counters.probes(upstream.endpoint));
     metrics.add(
         Kind::Counter,
         "prismesh_upstream_probes_total",
@@ -472,7 +405,7 @@ pub(super) mod tests {
     use crate::config::{Config, Settings, Sources};
     use crate::engine::Source;
     use crate::gossip::Keyring;
-    use crate::support::metrics::{Family, Format};
+    use crate::support::metrics::Family;
     use crate::world::testing::Unused;
     use crate::world::{BoxFuture, Clock, DatagramSocket, Listener, Received, Stream, World};
 
@@ -590,8 +523,16 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn the_page_explains_the_values_of_each_label_that_an_agent_exports() {
-        // Their values are addresses, sources and versions, or depend on the configuration.
-        const OTHERS: [&str; 5] = ["address", "clients", "endpoint", "source", "version"];
+        // Their values explain themselves, or depend on the configuration.
+        const OTHERS: [&str; 7] = [
+            "address",
+            "clients",
+            "direction",
+            "endpoint",
+            "source",
+            "task",
+            "version",
+        ];
         for Family {
             name,
             labels,
@@ -612,9 +553,11 @@ pub(super) mod tests {
                     panic!("docs/reference/METRICS.md has no section \"`{label}` of `{name}`\", with {exported:?}");
                 });
                 let section = section.split("\n#").next().unwrap_or_default();
+                // Values stand in backticks before the colon of a list item.
                 let explained = section
                     .lines()
-                    .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
+                    .filter_map(|line| line.strip_prefix("- ")?.split(':').next())
+                    .flat_map(|values| values.split('`').skip(1).step_by(2))
                     .collect();
                 assert_eq!(
                     exported, explained,
@@ -643,7 +586,7 @@ pub(super) mod tests {
             .lock()
             .waiting
             .insert(WaitingFor::NodeName, "a test".to_owned());
-        let text = scrape(&agent).await.encode(Format::Classic);
+        let text = scrape(&agent).await.into_text().unwrap();
         for line in [
             concat!(
                 "prismesh_build_info{version=\"",
@@ -662,7 +605,6 @@ pub(super) mod tests {
             "prismesh_client_rejections_total{reason=\"queue_full\"} 0",
             "prismesh_gossip_dropped_total{reason=\"forged\"} 0",
             "prismesh_gossip_members 1",
-            "prismesh_gossip_last_received_timestamp_seconds 0",
         ] {
             assert!(
                 text.lines().any(|found| found == line),
@@ -699,7 +641,6 @@ pub(super) mod tests {
             ..ProxyStats::default()
         };
         let counters = Counters::default();
-        counters.count_dial(endpoint, Duration::from_millis(2));
         let mut metrics = Metrics::default();
         let upstreams = [upstream];
         add_upstream_gauges(
@@ -709,19 +650,16 @@ pub(super) mod tests {
             &[(endpoint, 1_900_000_000)].into(),
         );
         add_upstream_counters(&mut metrics, &upstreams, &proxy, &counters);
-        let text = metrics.encode(Format::Classic);
+        let text = metrics.into_text().unwrap();
         for (metric, labels, value) in [
             ("connections", "", "0"),
             ("dials_total", ",outcome=\"connected\"", "7"),
             ("dials_total", ",outcome=\"refused\"", "0"),
-            ("dial_duration_seconds_bucket", ",le=\"0.001\"", "0"),
-            ("dial_duration_seconds_bucket", ",le=\"0.0025\"", "1"),
-            ("dial_duration_seconds_count", "", "1"),
             ("bytes_total", ",direction=\"to_client\"", "12"),
             ("round_trip_seconds", "", "0.0004"),
             ("state", ",state=\"draining\"", "1"),
             ("state", ",state=\"ready\"", "0"),
-            ("certificate_expiry_timestamp_seconds", "", "1900000000"),
+            ("certificate_expiry_timestamp_seconds", "", "1900000000.0"),
         ] {
             let line = format!(
                 "prismesh_upstream_{metric}{{endpoint=\"10.0.0.1:6443\",source=\"static\"{labels}}} {value}"
@@ -731,9 +669,5 @@ pub(super) mod tests {
                 "{line} is missing in\n{text}"
             );
         }
-        assert!(
-            !text.contains("prismesh_upstream_cluster_connections{"),
-            "gossip is off:\n{text}"
-        );
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -25,7 +24,6 @@ pub(super) struct RetryingStore {
     store: Arc<dyn Store>,
     /// Files whose last write failed.
     failed: Mutex<BTreeMap<PathBuf, FailedWrite>>,
-    failures: AtomicU64,
     /// Notified by each failure.
     failure: Notify,
     /// Held during each write, so that a repeated write cannot replace newer content.
@@ -43,7 +41,6 @@ impl RetryingStore {
         RetryingStore {
             store,
             failed: Mutex::default(),
-            failures: AtomicU64::new(0),
             failure: Notify::new(),
             writing: tokio::sync::Mutex::default(),
             task: Supervised::new("state"),
@@ -83,11 +80,6 @@ impl RetryingStore {
         }
     }
 
-    /// The number of failed writes so far.
-    pub(super) fn failures(&self) -> u64 {
-        self.failures.load(Ordering::Relaxed)
-    }
-
     /// Whether the last write of any file failed.
     pub(super) fn is_failing(&self) -> bool {
         !self.failed.lock().is_empty()
@@ -121,7 +113,6 @@ impl RetryingStore {
                         content: content.to_owned(),
                     },
                 );
-                self.failures.fetch_add(1, Ordering::Relaxed);
                 self.failure.notify_one();
             }
         }
@@ -181,7 +172,7 @@ impl Drop for PendingWrite<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicBool;
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
     use super::*;
 
@@ -189,6 +180,7 @@ mod tests {
     #[derive(Default)]
     struct Disk {
         full: AtomicBool,
+        failures: AtomicU64,
         files: Mutex<BTreeMap<PathBuf, Vec<u8>>>,
     }
 
@@ -201,6 +193,7 @@ mod tests {
         fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
             Box::pin(async move {
                 if self.full.load(Ordering::SeqCst) {
+                    self.failures.fetch_add(1, Ordering::SeqCst);
                     return Err(io::ErrorKind::StorageFull.into());
                 }
                 self.files.lock().insert(path.to_owned(), bytes.to_owned());
@@ -218,14 +211,17 @@ mod tests {
         disk.full.store(true, Ordering::SeqCst);
         store.write(peers, b"old").await.unwrap_err();
         store.write(generation, b"7").await.unwrap_err();
-        assert_eq!((store.failures(), store.notes().len()), (2, 2));
+        assert_eq!(
+            (disk.failures.load(Ordering::SeqCst), store.notes().len()),
+            (2, 2)
+        );
         assert!(
             store.notes()[1].contains("/state/peers"),
             "{:?}",
             store.notes()
         );
         sleep(3 * RETRY_INTERVAL).await;
-        assert!(store.is_failing() && store.failures() > 2);
+        assert!(store.is_failing() && disk.failures.load(Ordering::SeqCst) > 2);
         disk.full.store(false, Ordering::SeqCst);
         store.write(peers, b"new").await.unwrap();
         assert!(store.is_failing(), "the other file is not written yet");

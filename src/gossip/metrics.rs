@@ -4,9 +4,8 @@ use super::exchange::workers_with_full_keyring;
 use super::{DropReason, Gossip};
 use crate::support::metrics::{Kind, Metrics};
 
-/// Adds the metrics of gossip, with their initial values if it has not started yet. `now` is in
-/// milliseconds since 1970.
-pub(crate) fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>, now: u64) {
+/// Adds the metrics of gossip, with their initial values if it has not started yet.
+pub(crate) fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>) {
     let (stats, members) = gossip
         .map(|gossip| (gossip.stats(), gossip.members()))
         .unwrap_or_default();
@@ -42,28 +41,16 @@ pub(crate) fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>, now: u
         ["reason"],
         dropped,
     );
-    let age = members
-        .iter()
-        .filter_map(|member| member.last_heard_s)
-        .min_by(f64::total_cmp);
-    let help =
-        "When this node last received gossip from another node, in seconds since 1970; 0: never";
-    let received = age.map_or(0.0, |age| (now as f64 / 1e3 - age).round());
-    metrics.gauge(
-        "prismesh_gossip_last_received_timestamp_seconds",
-        help,
-        received,
-    );
     let conflict = stats.name_conflict.get() > 0;
     metrics.gauge(
         "prismesh_gossip_name_conflict",
-        "1 if another machine uses this node's name, else 0",
+        "1 if another machine uses this node's name",
         conflict,
     );
     let isolated = stats.isolated.get() > 0;
     metrics.gauge(
         "prismesh_gossip_isolated",
-        "1 if no core member gives this node full answers, else 0",
+        "1 if no core member gives this node full answers",
         isolated,
     );
     let holders = gossip

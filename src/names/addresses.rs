@@ -110,8 +110,8 @@ impl NameState {
     }
 
     /// Ends the look-up and schedules the next one. Families without an answer have failed with
-    /// `reason`. Returns the number of failed families.
-    pub(super) fn end_lookup(&mut self, name: &str, reason: &ResolveError) -> u64 {
+    /// `reason`.
+    pub(super) fn end_lookup(&mut self, name: &str, reason: &ResolveError) {
         self.lookup = None;
         // Two empty answers count as a failure, so that the operator is told and the name is
         // retried soon.
@@ -126,7 +126,7 @@ impl NameState {
                 .for_each(|family| family.answer = Some(Err(ResolveError::NoAddress)));
         }
         let (mut failed, mut recovered) = (Vec::new(), Vec::new());
-        let (mut failures, mut ttl, mut retry) = (0, None, None);
+        let (mut ttl, mut retry) = (None, None);
         for (family, addresses) in Family::ALL.iter().zip(&mut self.families) {
             match addresses
                 .answer
@@ -139,7 +139,6 @@ impl NameState {
                     recovered.extend(addresses.failure.take().map(|_| family.as_str()));
                 }
                 Err(reason) => {
-                    failures += 1;
                     let before = addresses.failure.as_ref().map_or(0, |(_, times)| *times);
                     if before == 0 {
                         failed.push((family.as_str(), reason.to_string()));
@@ -173,7 +172,6 @@ impl NameState {
             None => MAX_RETRY_DELAY,
         };
         self.due = Some(Instant::now() + retry.unwrap_or(max).min(max));
-        failures
     }
 
     /// All addresses: IPv4 first, each family sorted.

@@ -45,8 +45,6 @@ type Earlier = Arc<OnceLock<BTreeMap<String, Vec<SocketAddr>>>>;
 pub(crate) struct Unresolved {
     /// The names whose last look-up failed in an address family, and why.
     pub names: BTreeMap<String, String>,
-    /// Failed look-ups since the start, one for each address family.
-    pub failures: u64,
 }
 
 /// Keeps hosts resolved until this value is dropped.
@@ -235,9 +233,7 @@ impl Refresher {
         let Some(state) = self.current(&name, lookup) else {
             return;
         };
-        let failures = state.end_lookup(&name, &outcome.err().unwrap_or(ResolveError::NoAnswer));
-        self.unresolved
-            .send_modify(|unresolved| unresolved.failures += failures);
+        state.end_lookup(&name, &outcome.err().unwrap_or(ResolveError::NoAnswer));
         self.publish();
     }
 

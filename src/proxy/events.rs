@@ -3,7 +3,7 @@
 //!
 //! | event | sent | while the channel is full |
 //! |---|---|---|
-//! | an observation of an upstream | at once | dropped and counted: later connections observe the same |
+//! | an observation of an upstream | at once | dropped: later connections observe the same |
 //! | how many clients wait, or are connected to each upstream | after a change | a task waits, and then sends the newest numbers |
 //!
 //! The last numbers must not be lost. Otherwise the engine would believe that clients wait, or that
@@ -28,13 +28,7 @@ const CONNECTIONS_DELAY: Duration = Duration::from_secs(1);
 impl ProxyState {
     /// Reports an observation of an upstream. Never waits.
     pub(super) fn report(&self, endpoint: Endpoint, event: UpstreamEvent) {
-        if self
-            .events
-            .try_send(Event::Traffic { endpoint, event })
-            .is_err()
-        {
-            self.stats.count(|counts| counts.events_dropped += 1);
-        }
+        let _ = self.events.try_send(Event::Traffic { endpoint, event });
     }
 
     /// Starts the tasks that report the numbers of clients. They end with the proxy, or with the

@@ -406,9 +406,6 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let (buffer, shared) = (&self.context.buffer, self.shared);
         // Without a complete ClientHello, the close is no evidence against the upstream.
         if buffer.is_exactly_one_hello() {
-            shared.count_upstream(attempt.candidate.endpoint, |counts| {
-                counts.closed_early += 1;
-            });
             shared.report(
                 attempt.candidate.endpoint,
                 UpstreamEvent::ClosedEarly {
@@ -459,9 +456,6 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
                 continue;
             };
             attempt.is_late = true;
-            shared.count_upstream(attempt.candidate.endpoint, |counts| {
-                counts.no_first_byte += 1;
-            });
             let hello_bytes = self.context.buffer.hello_bytes();
             let event = UpstreamEvent::NoFirstByte {
                 deadline: shared.clock.moment(deadline),
@@ -496,15 +490,12 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         all_are_late && may_replay && !self.wants_connection
     }
 
-    /// Returns false if the budget is empty. The race then asks again later, but the metric counts
-    /// only the first refusal.
+    /// Returns false if the budget is empty. The race then asks again later.
     fn take_from_budget(&mut self) -> bool {
         let is_granted = self.shared.replay_budget.try_take();
         self.context.replays += u32::from(is_granted);
-        let is_first_refusal = !is_granted && self.next_budget_check.is_none();
         self.shared.stats.count(|counts| {
             counts.replays += u64::from(is_granted);
-            counts.replays_limited += u64::from(is_first_refusal);
         });
         self.next_budget_check = (!is_granted).then(|| Instant::now() + policy::REPLAY_RETRY_DELAY);
         is_granted

@@ -70,16 +70,12 @@ pub(crate) struct ProxyStats {
     pub clients_waiting: u32,
     /// ClientHellos that were replayed because an upstream was silent.
     pub replays: u64,
-    /// Replays that the replay budget did not allow.
-    pub replays_limited: u64,
     /// Connections that came back to this agent.
     pub looped_connections: u64,
     pub rejections: BTreeMap<RejectReason, u64>,
     pub accept_errors: u64,
     /// Panics of tasks that accept or serve clients.
     pub panics: u64,
-    /// Events that were dropped because the engine was busy.
-    pub events_dropped: u64,
 }
 
 impl ProxyStats {
@@ -113,12 +109,6 @@ impl ProxyStats {
         );
         let help = "ClientHellos that were sent to one more apiserver because the first one did not answer in time";
         metrics.counter("prismesh_client_hello_replays_total", help, self.replays);
-        let help = "ClientHellos that were not sent to one more apiserver because the limit of such replays was reached";
-        metrics.counter(
-            "prismesh_client_hello_replays_limited_total",
-            help,
-            self.replays_limited,
-        );
         let help = "Connections that came back to this agent through one of its endpoints";
         metrics.counter(
             "prismesh_looped_connections_total",
@@ -139,10 +129,6 @@ pub(crate) struct UpstreamCounts {
     pub dials: BTreeMap<DialOutcome, u64>,
     /// Established connections now.
     pub open: u32,
-    /// Connections without an answer within the first-byte timeout.
-    pub no_first_byte: u64,
-    /// Connections that the upstream closed or reset before its first byte.
-    pub closed_early: u64,
     /// Bytes from clients, including those of open connections.
     pub to_upstream: u64,
     /// Bytes to clients, including those of open connections.

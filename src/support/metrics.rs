@@ -1,13 +1,17 @@
-//! The metrics of one scrape, and the two text formats in which they are served.
+//! The metrics of one scrape, which `prometheus-client` encodes as OpenMetrics.
 //!
-//! Prometheus asks for OpenMetrics; other scrapers expect the classic text format. Both are written
-//! here because no library writes both. Each metric is added with its full name, so that a search
-//! for a name finds the code that counts.
+//! Each metric is added with its full name, so that a search for a name finds the code that counts.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
-use hyper::HeaderMap;
-use hyper::header::{ACCEPT, HeaderValue};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, text};
+pub(crate) use prometheus_client::metrics::MetricType as Kind;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+
+pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Declares an enum whose variants are the values of one label. `ALL` lists them, so that each has
 /// a series from the start.
@@ -44,6 +48,7 @@ pub(crate) struct Metrics {
 pub(crate) struct Family {
     /// The full name. The name of a counter ends with `_total`.
     pub name: &'static str,
+    /// A counter or a gauge.
     pub kind: Kind,
     /// The metric's meaning, in one line.
     pub help: &'static str,
@@ -53,111 +58,27 @@ pub(crate) struct Family {
     pub series: Vec<(Vec<String>, Value)>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// Grows until the agent restarts.
-    Counter,
-    Gauge,
-    /// Counts observations by size.
-    Histogram,
-}
-
-impl Kind {
-    /// The type as both formats write it.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Value {
-    /// The value of a counter or a gauge.
-    Number(f64),
-    Histogram(Histogram),
+    Integer(u64),
+    Float(f64),
 }
 
 impl From<f64> for Value {
     fn from(number: f64) -> Value {
-        Value::Number(number)
+        Value::Float(number)
     }
 }
 
 impl From<u64> for Value {
     fn from(number: u64) -> Value {
-        Value::Number(number as f64)
+        Value::Integer(number)
     }
 }
 
 impl From<bool> for Value {
     fn from(condition: bool) -> Value {
-        Value::Number(condition.into())
-    }
-}
-
-impl From<Histogram> for Value {
-    fn from(histogram: Histogram) -> Value {
-        Value::Histogram(histogram)
-    }
-}
-
-/// Observations, counted in buckets.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Histogram {
-    /// The inclusive upper bounds of the buckets, ascending. One more bucket has no upper bound.
-    bounds: &'static [f64],
-    counts: Vec<u64>,
-    sum: f64,
-}
-
-impl Histogram {
-    /// A histogram without observations. `bounds` are the inclusive upper bounds of its buckets,
-    /// ascending.
-    pub(crate) fn new(bounds: &'static [f64]) -> Histogram {
-        Histogram {
-            bounds,
-            counts: vec![0; bounds.len() + 1],
-            sum: 0.0,
-        }
-    }
-
-    pub(crate) fn observe(&mut self, value: f64) {
-        self.counts[self.bounds.partition_point(|bound| *bound < value)] += 1;
-        self.sum += value;
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Format {
-    /// OpenMetrics 1.0.0.
-    OpenMetrics,
-    /// Prometheus' classic text format 0.0.4.
-    Classic,
-}
-
-impl Format {
-    /// OpenMetrics if the request's `Accept` header names it, else the classic format.
-    pub(crate) fn requested(headers: &HeaderMap) -> Format {
-        let names_open_metrics = |value: &HeaderValue| {
-            value
-                .to_str()
-                .is_ok_and(|value| value.contains("application/openmetrics-text"))
-        };
-        if headers.get_all(ACCEPT).iter().any(names_open_metrics) {
-            Format::OpenMetrics
-        } else {
-            Format::Classic
-        }
-    }
-
-    pub(crate) fn content_type(self) -> &'static str {
-        match self {
-            Format::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
-            Format::Classic => "text/plain; version=0.0.4; charset=utf-8",
-        }
+        Value::Integer(condition.into())
     }
 }
 
@@ -204,78 +125,32 @@ impl Metrics {
         });
     }
 
-    pub(crate) fn encode(&self, format: Format) -> String {
-        let mut text = String::new();
-        for family in &self.families {
-            // Writing to a string does not fail.
-            let _ = family.write(&mut text, format);
-        }
-        if format == Format::OpenMetrics {
-            text.push_str("# EOF\n");
-        }
-        text
+    pub(crate) fn into_text(self) -> Result<String, fmt::Error> {
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(self));
+        let mut page = String::new();
+        text::encode(&mut page, &registry)?;
+        Ok(page)
     }
 }
 
-impl Family {
-    fn write(&self, text: &mut String, format: Format) -> fmt::Result {
-        // In OpenMetrics the name of a counter's family lacks the suffix of its series.
-        let name = match format {
-            Format::OpenMetrics => self.name.strip_suffix("_total").unwrap_or(self.name),
-            Format::Classic => self.name,
-        };
-        writeln!(text, "# HELP {name} {}", self.help)?;
-        writeln!(text, "# TYPE {name} {}", self.kind.as_str())?;
-        for (values, value) in &self.series {
-            let labels: Vec<(&str, &str)> = self
-                .labels
-                .iter()
-                .copied()
-                .zip(values.iter().map(String::as_str))
-                .collect();
-            match value {
-                Value::Number(number) => write_sample(text, self.name, &labels, *number)?,
-                Value::Histogram(histogram) => self.write_histogram(text, &labels, histogram)?,
+impl Collector for Metrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for family in &self.families {
+            // The library appends this suffix to each series of a counter.
+            let name = family.name.trim_end_matches("_total");
+            let mut encoder = encoder.encode_descriptor(name, family.help, None, family.kind)?;
+            for (values, value) in &family.series {
+                let labels: Vec<_> = family.labels.iter().copied().zip(values).collect();
+                let series = encoder.encode_family(&labels)?;
+                match (family.kind, *value) {
+                    (Kind::Counter, Value::Integer(n)) => ConstCounter::new(n).encode(series)?,
+                    (Kind::Counter, Value::Float(n)) => ConstCounter::new(n).encode(series)?,
+                    (_, Value::Integer(n)) => ConstGauge::new(n).encode(series)?,
+                    (_, Value::Float(n)) => ConstGauge::new(n).encode(series)?,
+                }
             }
         }
         Ok(())
     }
-
-    fn write_histogram(
-        &self,
-        text: &mut String,
-        labels: &[(&str, &str)],
-        histogram: &Histogram,
-    ) -> fmt::Result {
-        let mut total = 0;
-        for (number, count) in histogram.counts.iter().enumerate() {
-            total += count;
-            let bound = histogram
-                .bounds
-                .get(number)
-                .map_or_else(|| "+Inf".to_owned(), |bound| format!("{bound:?}"));
-            let labels = [labels, &[("le", bound.as_str())]].concat();
-            write_sample(
-                text,
-                &format!("{}_bucket", self.name),
-                &labels,
-                total as f64,
-            )?;
-        }
-        write_sample(text, &format!("{}_sum", self.name), labels, histogram.sum)?;
-        write_sample(text, &format!("{}_count", self.name), labels, total as f64)
-    }
-}
-
-fn write_sample(text: &mut String, name: &str, labels: &[(&str, &str)], value: f64) -> fmt::Result {
-    text.push_str(name);
-    for (number, (label, value)) in labels.iter().enumerate() {
-        // `Debug` escapes quotes, backslashes and line breaks as both formats require.
-        write!(
-            text,
-            "{}{label}={value:?}",
-            if number == 0 { '{' } else { ',' }
-        )?;
-    }
-    writeln!(text, "{} {value}", if labels.is_empty() { "" } else { "}" })
 }

@@ -11,7 +11,7 @@ use super::status::{PeerStatus, UpstreamStatus};
 use super::*;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
 use crate::engine::{Endpoint, NodeId, Source};
-use crate::support::metrics::{Histogram, Kind};
+use crate::support::metrics::Kind;
 use crate::world::testing::{Plain, compute_for};
 
 mod clients;
@@ -188,17 +188,6 @@ fn some_metrics() -> Metrics {
         ["endpoint", "outcome"],
         dials,
     );
-    let mut durations = Histogram::new(&[0.5, 1.0]);
-    for seconds in [0.25, 0.5, 0.75, 4.0] {
-        durations.observe(seconds);
-    }
-    metrics.add(
-        Kind::Histogram,
-        "prismesh_dial_duration_seconds",
-        "Durations",
-        ["source"],
-        [(["static".to_owned()], durations)],
-    );
     metrics
 }
 
@@ -364,40 +353,17 @@ const SERIES: &str = r#"prismesh_dials_total{endpoint="10.0.0.1:6443",outcome="c
 prismesh_dials_total{endpoint="\"\\\n",outcome="refused"} 1
 "#;
 
-const DURATIONS: &str = r#"# HELP prismesh_dial_duration_seconds Durations
-# TYPE prismesh_dial_duration_seconds histogram
-prismesh_dial_duration_seconds_bucket{source="static",le="0.5"} 2
-prismesh_dial_duration_seconds_bucket{source="static",le="1.0"} 3
-prismesh_dial_duration_seconds_bucket{source="static",le="+Inf"} 4
-prismesh_dial_duration_seconds_sum{source="static"} 5.5
-prismesh_dial_duration_seconds_count{source="static"} 4
-"#;
-
 #[tokio::test(crate = "lab::virtual_time")]
-async fn metrics_are_openmetrics_if_the_request_accepts_it_else_classic_text() {
+async fn metrics_are_openmetrics() {
     let ready = "# HELP prismesh_ready Whether it is ready\n# TYPE prismesh_ready gauge\nprismesh_ready 1\n";
-    let request = |accept: &str| {
-        format!("GET /metrics HTTP/1.1\r\nHost: localhost\r\n{accept}Connection: close\r\n\r\n")
-    };
-    for accept in ["", "Accept: text/plain;version=0.0.4;q=0.5,*/*;q=0.1\r\n"] {
-        let answer = ask(HEALTHY, &request(accept)).await;
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        assert!(
-            head.contains("content-type: text/plain; version=0.0.4; charset=utf-8"),
-            "{head}"
-        );
-        let dials = "# HELP prismesh_dials_total Dials\n# TYPE prismesh_dials_total counter\n";
-        assert_eq!(body, format!("{ready}{dials}{SERIES}{DURATIONS}"));
-    }
-    let prometheus = "Accept: application/openmetrics-text;version=1.0.0;q=0.6,text/plain;version=0.0.4;q=0.5\r\n";
-    let answer = ask(HEALTHY, &request(prometheus)).await;
+    let answer = ask(HEALTHY, "GET /metrics HTTP/1.0\r\n\r\n").await;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     assert!(
         head.contains("content-type: application/openmetrics-text; version=1.0.0; charset=utf-8"),
         "{head}"
     );
     let dials = "# HELP prismesh_dials Dials\n# TYPE prismesh_dials counter\n";
-    assert_eq!(body, format!("{ready}{dials}{SERIES}{DURATIONS}# EOF\n"));
+    assert_eq!(body, format!("{ready}{dials}{SERIES}# EOF\n"));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

@@ -263,7 +263,6 @@ async fn the_addresses_of_a_family_do_not_wait_for_the_other_family() {
         problem,
         "IPv6: scripted (1 times in a row, 0 addresses kept)"
     );
-    assert_eq!(names.unresolved.borrow().failures, 1);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

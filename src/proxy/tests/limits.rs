@@ -163,10 +163,7 @@ async fn a_panic_is_counted_and_affects_only_its_own_client() {
 async fn a_busy_engine_delays_no_client() {
     let mut fixture = Fixture::with_limits(&[(1, Refuses), (2, Answers)], 100, 1);
     assert_eq!(fixture.served_client().await.1, 2);
-    assert_eq!(
-        (fixture.proxy.stats().events_dropped, fixture.events().len()),
-        (2, 1)
-    );
+    assert_eq!(fixture.events().len(), 1, "the channel holds one event");
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

@@ -89,7 +89,13 @@ async fn replays_end_when_the_replay_budget_is_empty() {
         "nine connections add less than one token"
     );
     assert_eq!(
-        counts.replays_limited, 8,
+        fixture
+            .net
+            .dialled_ports()
+            .iter()
+            .filter(|port| **port == 3)
+            .count(),
+        1,
         "one of the nine clients had its second replay"
     );
 }
@@ -320,6 +326,6 @@ async fn moving_on_from_a_useless_answer_does_not_use_the_budget() {
             assert_eq!(fixture.served_client().await.1, 4, "{play:?}");
         }
         let counts = fixture.proxy.stats();
-        assert_eq!((counts.replays, counts.replays_limited), (0, 0), "{play:?}");
+        assert_eq!(counts.replays, 0, "{play:?}");
     }
 }

@@ -423,7 +423,6 @@ async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Resul
             failing == 1.0
         })
         .await?;
-    ensure!(agent.metric("prismesh_state_write_failures_total").await? >= 1.0);
     let notes = agent.notes().await;
     ensure!(
         notes.contains(&state.display().to_string()) && notes.contains("Permission denied"),
