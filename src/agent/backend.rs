@@ -60,6 +60,7 @@ pub(super) struct Conditions {
     /// What the agent waits for, each with a sentence for the operator.
     pub(super) waiting: BTreeMap<WaitingFor, String>,
     pub(super) redirects: Vec<RedirectStatus>,
+    pub(super) root_problems: Vec<String>,
 }
 
 impl Conditions {
@@ -75,18 +76,27 @@ impl Conditions {
             reload_error: None,
             waiting: BTreeMap::new(),
             redirects: Vec::new(),
+            root_problems: Vec::new(),
         }
     }
 
-    /// A sentence for a rejected configuration, for each thing that the agent waits for, and for
-    /// each redirect that fails.
+    /// A sentence for a rejected configuration, for each thing that the agent waits for, for each
+    /// problem of the root service, and for each redirect that fails.
     pub(super) fn notes(&self) -> Vec<String> {
         let rejected = self.reload_error.iter().map(|error| {
             format!("the configuration was rejected, and the last good configuration is in force, except for a valid new CA: {error}")
         });
         let redirects = self.redirects.iter().filter_map(RedirectStatus::note);
         let waiting = self.waiting.values().cloned();
-        rejected.chain(waiting).chain(redirects).collect()
+        let root = self
+            .root_problems
+            .iter()
+            .map(|problem| format!("the root service reports: {problem}"));
+        rejected
+            .chain(waiting)
+            .chain(root)
+            .chain(redirects)
+            .collect()
     }
 }
 

@@ -118,6 +118,11 @@ impl AdminBackend {
             "1 if the agent has rejected its configuration or a file that it names",
             conditions.reload_error.is_some(),
         );
+        metrics.gauge(
+            "prismesh_root_service_problems",
+            "Problems that the root service reports",
+            conditions.root_problems.len() as u64,
+        );
         let help = "Reloads of the configuration that failed";
         metrics.counter(
             "prismesh_reload_failures_total",

@@ -46,6 +46,7 @@ mod own_listeners;
 pub(crate) mod policy_engine;
 pub(crate) mod process;
 mod retrying_store;
+mod root_problems;
 pub(crate) mod runtime;
 pub(crate) mod secrets;
 pub(crate) mod service_manager;

@@ -142,6 +142,7 @@ pub async fn run(
     }
     let ca = CaStatus::of(&prober.trust());
     report_start(&agent, &start, ca).await;
+    super::root_problems::refresh(&agent.backend).await;
     service_manager::ready();
     let process = Process {
         agent: &agent,
@@ -390,6 +391,7 @@ impl Process<'_> {
                 state.fingerprint = self.reload(&mut state, &files, changed).await;
             }
             self.start_late(&mut state).await;
+            super::root_problems::refresh(&self.agent.backend).await;
             self.report(&mut state, false);
             if requested {
                 service_manager::ready();

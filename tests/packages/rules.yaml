@@ -19,6 +19,7 @@ tests:
       - {series: 'prismesh_redirect_active{clients="host"}', values: 1+0x30}
       - {series: 'prismesh_redirect_active{clients="pods"}', values: 0+0x30}
       - {series: 'prismesh_configuration_rejected', values: 1+0x30}
+      - {series: 'prismesh_root_service_problems', values: 1+0x30}
       - {series: 'prismesh_state_write_failing', values: 1+0x30}
       - {series: 'prismesh_names_unresolved', values: 1+0x30}
       - {series: 'prismesh_gossip_name_conflict', values: 1+0x30}
@@ -45,6 +46,7 @@ tests:
           - {labels: '{alertname="PrismeshWaiting"}', value: 1}
           - {labels: '{alertname="PrismeshRedirectInactive"}', value: 1}
           - {labels: '{alertname="PrismeshReloadFailed"}', value: 1}
+          - {labels: '{alertname="PrismeshRootServiceProblem"}', value: 1}
           - {labels: '{alertname="PrismeshStateNotWritable"}', value: 1}
           - {labels: '{alertname="PrismeshNameUnresolved"}', value: 1}
           - {labels: '{alertname="PrismeshNameConflict"}', value: 1}
@@ -71,6 +73,7 @@ tests:
       - {series: 'prismesh_waiting', values: 0+0x30}
       - {series: 'prismesh_redirect_active', values: 0 1 1 0 0 1+0x30}
       - {series: 'prismesh_configuration_rejected', values: 0+0x30}
+      - {series: 'prismesh_root_service_problems', values: 0+0x30}
       - {series: 'prismesh_state_write_failing', values: 0+0x30}
       - {series: 'prismesh_names_unresolved', values: 0+0x30}
       - {series: 'prismesh_gossip_name_conflict', values: 0+0x30}

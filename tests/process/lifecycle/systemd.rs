@@ -62,6 +62,37 @@ async fn a_notification_is_repeated_if_the_socket_was_full() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_problems_of_the_root_service_are_shown_while_they_last() -> Result<()> {
+    const GAUGE: &str = "prismesh_root_service_problems ";
+    let env = TestEnv::new().await?;
+    let problems = env.write("problems", "no rules\n\nno \u{1b}[2Jkeys\n")?;
+    let config = env.write("agent.yaml", "max-connections: 100\n")?;
+    let systemd = ServiceManager::new(env.agent().endpoint(11).flag("--config", config))?;
+    let mut agent = systemd.agent.start().await?;
+    let status = "STATUS=the root service reports: no rules";
+    while !systemd.receive().await?.starts_with(status) {}
+    agent.check_note("reports: no \u{fffd}[2Jkeys").await?;
+    ensure!(agent.metric(GAUGE).await? == 2.0);
+
+    std::fs::remove_file(&problems)?;
+    agent
+        .wait_for_metric(GAUGE, secs(15), |count| count == 0.0)
+        .await?;
+    std::fs::write(&problems, "x".repeat(1 << 20))?;
+    agent.reload("configuration reloaded").await?;
+    agent.wait_for_note("which the agent cannot read").await?;
+    agent.stop().await?;
+
+    // A file of this name beside any other configuration is not the root service's.
+    let config = env.write("config.yaml", "max-connections: 100\n")?;
+    let systemd = ServiceManager::new(env.agent().endpoint(11).flag("--config", config))?;
+    let agent = systemd.agent.start().await?;
+    ensure!(systemd.receive().await? == "READY=1");
+    ensure!(agent.metric(GAUGE).await? == 0.0);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_suspended_agent_sends_no_watchdog_notification() -> Result<()> {
     let env = TestEnv::new().await?;
     let systemd = ServiceManager::with_watchdog(env.agent(), millis(400))?;

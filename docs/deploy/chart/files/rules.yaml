@@ -87,14 +87,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A configured redirect is not active, so its clients are not protected
-          description: "`prismesh status` says why. If heartbeats do not arrive, run `prismesh redirect load` there, and check the route and the firewall."
+          description: "`prismesh status` says why. If heartbeats do not arrive, check the root service, the route and the firewall."
       - alert: PrismeshReloadFailed
         expr: prismesh_configuration_rejected == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The configuration was rejected, and the last good one is in force
+          summary: The agent has rejected its configuration or a file that it names
           description: "`prismesh status` names the file and the line."
+      - alert: PrismeshRootServiceProblem
+        expr: prismesh_root_service_problems > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The root service reports a problem, such as a wrong configuration file
+          description: "`prismesh status` names the problem."
       - alert: PrismeshStateNotWritable
         expr: prismesh_state_write_failing == 1
         for: 1m
