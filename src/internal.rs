@@ -7,7 +7,7 @@ pub mod agent {
     pub use crate::proxy::handover::Handover;
 
     pub mod policy_engine {
-        pub use crate::agent::policy_engine::{EventLogEntry, PolicyEngine, RecordingEngine};
+        pub use crate::agent::policy_engine::PolicyEngine;
     }
 
     pub mod process {

@@ -133,19 +133,6 @@ fn a_run_that_exceeds_its_timeout_has_failed() {
 }
 
 #[test]
-fn a_recorded_event_log_can_be_replayed() {
-    let dir = with_plan("");
-    simulate_in(&dir, "run apiserver-crashes --smallest --record .", 0);
-    simulate_in(&dir, "replay cp-1.jsonl", 0);
-    write(
-        &dir,
-        "changed.jsonl",
-        &read(&dir, "cp-1.jsonl").replace("\"state\":\"ready\"", "\"state\":\"draining\""),
-    );
-    simulate_in(&dir, "replay changed.jsonl", 1);
-}
-
-#[test]
 fn a_node_can_be_explained_at_any_time() {
     assert_contains(
         &simulate("explain no-faults --smallest --node worker-1 --at 20s", 0),

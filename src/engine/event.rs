@@ -15,7 +15,7 @@ use super::selection::Score;
 use super::{Endpoint, EndpointTag, HealthReason, Moment, NodeId, RemovalReason, Routing, Source};
 
 /// One thing that happened.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// The deadline that [`Engine::next_deadline`](super::Engine::next_deadline) gave has come.
     Wake,
@@ -109,7 +109,7 @@ pub struct Configured {
 }
 
 /// A verified endpoint as the peer cache stores it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CachedEndpoint {
     pub endpoint: Endpoint,
     /// The node whose record named the endpoint.
@@ -120,7 +120,7 @@ pub struct CachedEndpoint {
 }
 
 /// The parts of a core member's record that the engine needs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
     /// The node that signed the record.
     pub node: NodeId,
@@ -188,7 +188,7 @@ impl ApiserverState {
 }
 
 /// What one node observes of one endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
     pub endpoint: EndpointTag,
     /// The round trip from the node's own samples; [`None`] before there are any.
@@ -199,7 +199,7 @@ pub struct Observation {
     pub connections: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeResult {
     /// The `id` of the [`ProbeRequest`].
     pub id: u64,
@@ -217,12 +217,11 @@ pub struct ProbeResult {
     pub hello_bytes: u32,
     pub outcome: ProbeOutcome,
     /// The answer names a failed check of etcd, and the apiserver is not shutting down.
-    #[serde(default)]
     pub has_lost_etcd: bool,
 }
 
 /// How a probe ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeOutcome {
     /// An HTTP answer to `GET /readyz` from a server with a valid certificate.
     Status {
@@ -264,7 +263,7 @@ pub enum ProbeOutcome {
 }
 
 /// Why a certificate could be neither verified nor rejected.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UnverifiedReason {
     /// This build does not support the signature algorithm of this name.
     Algorithm(String),
@@ -273,7 +272,7 @@ pub enum UnverifiedReason {
 }
 
 /// How a new CA judges the last certificate of an endpoint.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reverification {
     /// The CA signed the certificate, which covers the expected name.
     Verified,
@@ -285,7 +284,7 @@ pub enum Reverification {
 }
 
 /// What the proxy observed about an upstream.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UpstreamEvent {
     /// A dial connected, with this round trip.
     Connected(Duration),
@@ -339,7 +338,7 @@ pub enum UpstreamEvent {
 }
 
 /// One thing that the driver must do.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Send a probe and return its result as [`Event::ProbeFinished`].
     Probe(ProbeRequest),
@@ -364,7 +363,7 @@ pub enum Effect {
 }
 
 /// What this node tells the cluster about the health of apiservers.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalHealth {
     /// The state of this node's own apiserver; [`None`] on workers, and before the first probe.
     pub apiserver: Option<ApiserverState>,
@@ -373,7 +372,7 @@ pub struct LocalHealth {
 }
 
 /// A change that is logged once.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     EndpointAdded {
         endpoint: Endpoint,

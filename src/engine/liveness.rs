@@ -13,8 +13,6 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::policy::{
     DIAL_TIMEOUT_ROUND_TRIPS, LIVENESS_DIAL_DELAY, LIVENESS_DIAL_INTERVAL, MAX_ROUND_TRIP,
     MIN_ATTEMPT_DELAY_ROUND_TRIPS, MIN_WINDOW_PROBES, SILENCE_TIMEOUT,
@@ -23,7 +21,7 @@ use super::policy::{
 use super::time::Moment;
 
 /// The silence of one endpoint's connections, as the proxy reports it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silence {
     /// The beginning of the longest silence.
     pub since: Moment,

@@ -4,8 +4,8 @@
 //! It is a pure state machine. The driver passes in what happened ([`Event`]) and when
 //! ([`Moment`]), and carries out the [`Effect`]s that the engine returns. The engine has no clock,
 //! no sockets, no tasks and no source of randomness: jitter is a hash of a seed, and maps iterate
-//! in the order of their keys. The same events therefore always give the same effects. A log of a
-//! production agent can be replayed as a test, and simulations test the policy that ships.
+//! in the order of their keys. The same events therefore always give the same effects. A seed
+//! repeats a simulation, and simulations test the policy that ships.
 //!
 //! The alternative is to spread the policy over the tasks that probe, dial and gossip. These would
 //! have different views of the same endpoint, and only running them would show what the policy is.
@@ -25,7 +25,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 
 mod cluster;
 pub(crate) mod endpoint;
@@ -57,7 +56,7 @@ use known_endpoint::{KnownEndpoint, Life};
 use rules::{LeftOut, Moves, OwnListeners, Published};
 
 /// What the engine needs to know about its own node.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub struct EngineSettings {
     pub name: String,
     /// The addresses at which other nodes reach this node's apiserver; empty on workers.
@@ -67,7 +66,6 @@ pub struct EngineSettings {
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
     /// Periodic probes are sent at its beats.
-    #[serde(default)]
     pub(crate) beat: Beat,
 }
 
@@ -215,10 +213,6 @@ impl Engine {
             ])
             .flatten()
             .min()
-    }
-
-    pub fn settings(&self) -> &EngineSettings {
-        &self.settings
     }
 
     pub fn routing(&self) -> &Routing {

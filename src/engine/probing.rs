@@ -6,8 +6,6 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::policy::{
     FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_PROBES_PER_SECOND,
     MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL, MIN_PROMPTED_PROBE_GAP, PROBE_JITTER,
@@ -16,7 +14,7 @@ use super::policy::{
 use super::{Beat, Endpoint, Moment, hash, share};
 
 /// A probe to send.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeRequest {
     /// Identifies the probe in its [`ProbeResult`](super::event::ProbeResult).
     pub id: u64,
@@ -31,7 +29,7 @@ pub struct ProbeRequest {
 }
 
 /// Timeouts for the phases of a probe. A later answer does not count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProbeLimits {
     /// From the first SYN to the established connection.
     pub dial: Duration,

@@ -4,12 +4,10 @@
 //! sentences. A `String` in them is the error text of the kernel or the TLS library, which the
 //! engine never reads.
 
-use serde::{Deserialize, Serialize};
-
 use super::event::{ProbeOutcome, UnverifiedReason, UpstreamEvent};
 
 /// The main evidence for the health state of an endpoint.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HealthReason {
     NotProbed,
     Probe(ProbeOutcome),
@@ -34,7 +32,7 @@ pub enum HealthReason {
 }
 
 /// Why an endpoint is removed. `docs/design/ARCHITECTURE.md` has the rules, under "Known endpoints".
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemovalReason {
     /// The configuration no longer names the endpoint.
     Unconfigured,

@@ -5,12 +5,10 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::{Endpoint, Moment};
 
 /// Reset the selected connections to an endpoint, as far as the condition holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResetOrder {
     pub endpoint: Endpoint,
     pub reason: ResetReason,
@@ -21,7 +19,7 @@ pub struct ResetOrder {
 }
 
 /// Which of an endpoint's connections an order concerns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetScope {
     All,
     /// Connections whose ClientHello offered `h2`.
@@ -34,7 +32,7 @@ pub enum ResetScope {
 }
 
 /// What must still be true when the turn of a connection comes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetCondition {
     Always,
     /// No connection to the endpoint has received anything since this moment. Otherwise the
@@ -55,7 +53,7 @@ pub enum ResetCondition {
 }
 
 /// What the proxy has made of a [`ResetOrder`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResetResult {
     pub endpoint: Endpoint,
     pub reason: ResetReason,
@@ -66,8 +64,7 @@ pub struct ResetResult {
 }
 
 /// Why the proxy resets an established connection. There are no other reasons.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ResetReason {
     /// The upstream no longer acks anything.
     Silent,

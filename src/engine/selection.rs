@@ -7,20 +7,18 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::endpoint::{Endpoint, HealthState, NodeId, Source};
 use super::policy;
 
 /// The ranked upstreams. The proxy reads this for each new connection.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Routing {
     /// The best first. Upstreams of the same group are adjacent.
     pub upstreams: Vec<Upstream>,
 }
 
 /// An endpoint as the proxy uses it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Upstream {
     pub endpoint: Endpoint,
     pub state: HealthState,
@@ -148,7 +146,7 @@ impl Upstream {
 /// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
 /// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
 /// | `distance` | near endpoints | Requests take less time. Unmeasured endpoints come last. |
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Score {
     pub(super) state: HealthState,
     pub(super) is_readiness_unknown: bool,
@@ -160,7 +158,7 @@ pub struct Score {
 }
 
 /// How an endpoint fails new connections, if it does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FailureMode {
     /// The last probe was answered, and no traffic has failed since.
     Responds,
@@ -170,13 +168,13 @@ pub(crate) enum FailureMode {
     Silent,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Locality {
     Local,
     Remote,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Path {
     Direct,
     LoadBalancer,
@@ -198,7 +196,7 @@ impl Path {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Distance {
     /// In the latency band.
     Near,

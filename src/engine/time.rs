@@ -4,15 +4,11 @@
 use std::ops::{Add, AddAssign, Sub};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 /// A point in time: nanoseconds since the agent's start.
 ///
-/// Unlike [`std::time::Instant`], it can be written to a log and created by a test. It lasts for
+/// Unlike [`std::time::Instant`], it can be created by a test. It lasts for
 /// 584 years. Arithmetic saturates.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(u64);
 
 impl Moment {
@@ -61,7 +57,7 @@ impl AddAssign<Duration> for Moment {
 ///
 /// Waking up costs more CPU than most of the work, so all periodic work waits for a beat, and shares
 /// the wake-up. Each node has a random phase. Timeouts never wait for a beat.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Beat(pub(crate) Moment);
 
 impl Beat {

@@ -84,7 +84,6 @@ const RESERVED: [Reserved; 7] = [
         except: &[
             "simulations/src/sim/judge/mutators/",
             "simulations/src/sim/play/node/",
-            "simulations/src/sim/cli/replay.rs",
         ],
         advice: "a simulation makes no decisions for the agent; only a mutator may change what the engine receives or returns",
     },

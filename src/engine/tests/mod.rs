@@ -18,6 +18,7 @@ use super::liveness::Silence;
 use super::{Beat, Engine, EngineSettings, Explanation, Moment, policy};
 
 mod capacity;
+mod determinism;
 mod failing_elsewhere;
 mod faults;
 mod health;
@@ -34,7 +35,6 @@ mod reachability;
 mod recovery;
 mod redirect;
 mod removal;
-mod replay;
 mod resets;
 mod stability;
 mod traffic;

@@ -117,7 +117,7 @@ impl Node {
             self.moved.push((self.harness.now, order.endpoint));
             self.connect(order.endpoint, 0);
             let drawn = crate::engine::hash(&[
-                self.harness.engine.settings().seed,
+                self.harness.engine.settings.seed,
                 self.harness.now.as_nanos(),
             ]);
             let next = self.harness.engine.routing().order(|below| drawn % below)[0].endpoint;

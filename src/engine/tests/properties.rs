@@ -471,12 +471,6 @@ proptest! {
     }
 
     #[test]
-    fn every_event_survives_serialisation(event in gossip(u32::MAX)) {
-        let written = serde_json::to_string(&event).unwrap();
-        prop_assert_eq!(serde_json::from_str::<Event>(&written).unwrap(), event);
-    }
-
-    #[test]
     fn a_ready_endpoint_is_found_after_any_sequence_of_events(seed in any::<u64>(), steps in vec(a_step(200), 1..60)) {
         let mut checker = Checker::new(seed);
         for step in steps {

@@ -146,6 +146,29 @@ fn a_reset_follows_each_failed_probe_and_spares_active_connections() {
     );
 }
 
+/// An apiserver is too slow for probes and therefore `down`, but open connections still receive
+/// data. Then it hangs. These connections have received data since the first failed probe, so only
+/// a reset for a later failed probe can reach them.
+#[test]
+fn connections_that_fall_silent_while_down_are_reset() {
+    let mut harness = Harness::with_connections(2, 1);
+    harness.set_server(apiserver(1), Server::Slow(secs(60)));
+    harness.run_for(secs(5));
+    assert_eq!(harness.state(apiserver(1)), HealthState::Down);
+
+    let hung = harness.now;
+    harness.set_server(apiserver(1), Server::Hung);
+    harness.run_for(policy::HUNG_RESET_DELAY + secs(2));
+    let (when, silent_since) = harness
+        .resets(apiserver(1), hung)
+        .into_iter()
+        .find(|(_, silent_since)| *silent_since >= hung)
+        .expect("connections that are silent since the hang are reset");
+    let failed = harness.probes(apiserver(1), hung);
+    assert!(failed.iter().any(|(sent, _)| *sent == silent_since));
+    assert!(when.since(silent_since) >= policy::HUNG_RESET_DELAY);
+}
+
 #[test]
 fn a_pause_of_less_than_4_s_resets_nothing() {
     for pause in [ms(600), secs(3), ms(3900)] {

@@ -8,9 +8,9 @@ use std::time::SystemTime;
 use lab::client::Client;
 use lab::status::{Status, admin_page};
 use lab::watcher::Watcher;
-use prismesh::internal::agent::policy_engine::{EventLogEntry, PolicyEngine, RecordingEngine};
+use prismesh::internal::agent::policy_engine::PolicyEngine;
 use prismesh::internal::engine::event::{HealthState, Notice};
-use prismesh::internal::engine::{Effect, Endpoint};
+use prismesh::internal::engine::{Effect, Endpoint, Engine, Event, Moment};
 use prismesh::internal::world::WallClock;
 use prismesh::internal::world::real::SystemClock;
 use serde_json::Value;
@@ -49,6 +49,29 @@ impl WallClock for ShiftedClock {
     }
 }
 
+/// An engine whose notices the test can read.
+struct ObservedEngine {
+    engine: Engine,
+    notices: Arc<Mutex<Vec<Notice>>>,
+}
+
+impl PolicyEngine for ObservedEngine {
+    fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
+        let effects = self.engine.handle(now, event);
+        let mut notices = self.notices.lock().unwrap_or_else(PoisonError::into_inner);
+        for effect in &effects {
+            if let Effect::Notice(notice) = effect {
+                notices.push(notice.clone());
+            }
+        }
+        effects
+    }
+
+    fn inner(&self) -> &Engine {
+        &self.engine
+    }
+}
+
 /// An agent with a [`ShiftedClock`], and the notices of its engine.
 struct ShiftedAgent {
     agent: InProcessAgent,
@@ -65,19 +88,10 @@ impl ShiftedAgent {
         let notices = Arc::<Mutex<Vec<Notice>>>::default();
         let recorded = notices.clone();
         let wrap_engine = |engine| -> Box<dyn PolicyEngine> {
-            Box::new(RecordingEngine::new(engine, move |entry| {
-                let EventLogEntry::Step { effects, .. } = entry else {
-                    return;
-                };
-                let new = effects.iter().filter_map(|effect| match effect {
-                    Effect::Notice(notice) => Some(notice.clone()),
-                    _ => None,
-                });
-                recorded
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .extend(new);
-            }))
+            Box::new(ObservedEngine {
+                engine,
+                notices: recorded,
+            })
         };
         let sources = write_config(env, host, settings)?;
         let keep = |world, sockets| (world, sockets);

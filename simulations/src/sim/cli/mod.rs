@@ -20,7 +20,6 @@ mod explain;
 mod jobs;
 mod list;
 mod mutators;
-mod replay;
 mod run;
 mod selection;
 mod shrink;
@@ -40,8 +39,6 @@ pub enum SimulatorCommand {
     Shrink(shrink::ShrinkArgs),
     /// Show `prismesh explain` for one node at one time of a run.
     Explain(explain::ExplainArgs),
-    /// Check that the engine still makes the decisions of a recorded event log.
-    Replay(replay::ReplayArgs),
     /// List the mutators (deliberate defects of agents), or check that the invariants detect them.
     Mutators(mutators::MutatorsArgs),
 }
@@ -57,7 +54,6 @@ impl SimulatorCommand {
             Self::Sweep(args) => args.execute(),
             Self::Shrink(args) => args.execute(),
             Self::Explain(args) => args.execute(),
-            Self::Replay(args) => args.execute(),
             Self::Mutators(args) => args.execute(),
         };
         match passed {

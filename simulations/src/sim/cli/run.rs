@@ -34,9 +34,6 @@ pub struct RunArgs {
     /// Show the agents' logs that match this `tracing` filter.
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
-    /// Write each node's event log to this directory, for `replay`.
-    #[arg(long, value_name = "DIR")]
-    record: Option<PathBuf>,
     /// What forwards the clients' traffic. With anything but prismesh, violations do not fail the
     /// run.
     #[arg(long = "forwarder", value_name = "FORWARDER", value_enum, default_value_t = Forwarder::Prismesh)]
@@ -57,10 +54,6 @@ impl RunArgs {
     pub(super) fn execute(&self) -> anyhow::Result<bool> {
         if self.child {
             process::exit_with_stdin();
-        }
-        if let Some(dir) = &self.record {
-            std::fs::create_dir_all(dir)
-                .with_context(|| format!("cannot create {}", dir.display()))?;
         }
         if let Some(seconds) = self.timeout {
             // A thread of its own, because an agent in an endless loop blocks the simulation's
@@ -89,10 +82,8 @@ impl RunArgs {
     fn play(&self) -> anyhow::Result<Outcome> {
         let (scenario, plan) = self.selection.select()?;
         let (job, begun) = (self.job(), Instant::now());
-        let (log, record) = (self.log.clone(), self.record.clone());
         let options = RunOptions {
-            log,
-            record,
+            log: self.log.clone(),
             mutation: self.selection.mutator,
             by: self.by,
             query: None,

@@ -17,7 +17,7 @@ use super::state::{Ms, RunId};
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hash: Sha256,
-    scratch: Vec<u8>,
+    scratch: String,
     pub(crate) steps: u64,
     /// The time of the last engine event, and the number of events at that time.
     pub(crate) at_once: (Ms, u64),
@@ -34,8 +34,7 @@ impl Trace {
         self.number(now);
         self.number(run);
         self.scratch.clear();
-        let written = serde_json::to_writer(&mut self.scratch, &(event, effects));
-        debug_assert!(written.is_ok(), "events and effects are plain data");
+        let _ = write!(self.scratch, "{event:?}{effects:?}");
         self.hash.update(&self.scratch);
     }
 

@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::node::mutation::Mutation;
-use super::node::recorder::Recorder;
 use super::node::{BaseConfig, SimNode};
 use super::options::{Forwarder, RunOptions};
 use super::single_thread::SingleThread;
@@ -79,17 +78,12 @@ impl LiveCluster {
         sim.core().socket_defect = options.mutation.and_then(Mutation::socket_defect);
         let disks: Vec<Disk> = names.iter().map(|_| Disk::default()).collect();
         let keyring = Keyring::random();
-        let recorder = options
-            .record
-            .clone()
-            .map(|dir| Recorder::new(dir, names.clone()));
         let nodes = disks.iter().enumerate().map(|(machine, disk)| {
             let node = SimNode {
                 sim: sim.clone(),
                 machine,
                 disk: disk.clone(),
                 mutation: options.mutation,
-                record: recorder.clone(),
                 running: None,
                 later_build: false,
                 cluster_keyring: keyring.clone(),

@@ -1,7 +1,5 @@
 //! How a plan is run.
 
-use std::path::PathBuf;
-
 use super::node::mutation::Mutation;
 use crate::sim::model::state::Ms;
 
@@ -9,8 +7,6 @@ use crate::sim::model::state::Ms;
 pub(crate) struct RunOptions {
     /// A deliberate defect of all agents.
     pub(crate) mutation: Option<&'static Mutation>,
-    /// Directory for the agents' event logs, one file per node.
-    pub(crate) record: Option<PathBuf>,
     /// `tracing` filter of the agents' logs, for standard error.
     pub(crate) log: Option<String>,
     pub(crate) by: Forwarder,

@@ -25,13 +25,11 @@ use gossip_mutation::{MutatedNetwork, MutatedNode};
 use later_build::LaterBuild;
 use mutation::Mutation;
 use observer::ObservedEngine;
-use recorder::Recorder;
 
 pub(crate) mod gossip_mutation;
 mod later_build;
 pub(crate) mod mutation;
 mod observer;
-pub(crate) mod recorder;
 
 const CONFIG: &str = "/etc/prismesh/config.yaml";
 const KEYRING: &str = "/etc/prismesh/keyring";
@@ -45,7 +43,6 @@ pub(crate) struct SimNode {
     pub(crate) machine: MachineId,
     pub(crate) disk: Disk,
     pub(crate) mutation: Option<&'static Mutation>,
-    pub(crate) record: Option<Recorder>,
     pub(crate) running: Option<RunningAgent>,
     /// The installed build is a later one.
     pub(crate) later_build: bool,
@@ -340,13 +337,11 @@ impl SimNode {
             .unwrap_or(DEFAULT_MAX_CONNECTIONS);
         let mutator = self.mutation.and_then(Mutation::mutator);
         let (sim, machine) = (self.sim.clone(), self.machine);
-        let record = self.record.as_ref().map(|record| record.of(machine));
         let advertised: BTreeSet<SocketAddr> = config.apiservers.iter().copied().collect();
         let allows = config.allow_cidrs.clone();
         // No agent here can read the records of a later build.
         let gossips = config.gossip.is_some() && !self.later_build;
         let agent = Agent::start(config, &world, sockets, max_connections, move |engine| {
-            let record = record.map(|record| record.begin(engine.settings()));
             Box::new(ObservedEngine {
                 engine,
                 sim,
@@ -354,7 +349,6 @@ impl SimNode {
                 run,
                 mutator,
                 interval: Duration::ZERO,
-                record,
             })
         })?;
         if let Some(handover) = handover {

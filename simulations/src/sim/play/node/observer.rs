@@ -9,7 +9,6 @@ use prismesh::internal::engine::event::{Effect, Event, Notice};
 use prismesh::internal::engine::{Engine, Moment};
 
 use super::mutation::Mutator;
-use super::recorder::StepWriter;
 use crate::sim::model::log::{GossipInput, HealthChange};
 use crate::sim::model::state::{MachineId, RunId};
 use crate::sim::model::world::Sim;
@@ -24,16 +23,11 @@ pub(crate) struct ObservedEngine {
     pub(crate) run: RunId,
     pub(crate) mutator: Option<Box<dyn Mutator>>,
     pub(crate) interval: Duration,
-    /// Writes the event log, if one was requested.
-    pub(crate) record: Option<StepWriter>,
 }
 
 impl ObservedEngine {
     fn step(&mut self, now: Moment, event: &Event) -> Vec<Effect> {
         let mut effects = self.engine.handle(now, event.clone());
-        if let Some(record) = &self.record {
-            record(now, event, &effects);
-        }
         let interval = self.engine.probe_interval();
         let mut core = self.sim.core();
         let at = core.now;
