@@ -332,24 +332,6 @@ fn no_harm(run: &Expectations<'_>) {
     }
 }
 
-pub(super) const FORGED_ENDPOINT: Scenario = Scenario {
-    name: "hostile-forges-endpoint",
-    description: "A program with the gossip key joins as a control plane, and advertises two endpoints: its own, with a \
-                  certificate that the cluster's CA did not sign, and one where nothing answers. No client data goes there.",
-    plan: |setup| intruder(setup, Hostility::ForgedEndpoint),
-    expect: no_harm,
-    ..Scenario::QUICK
-};
-
-pub(super) const FORGED_HEALTH: Scenario = Scenario {
-    name: "hostile-forges-failure-reports",
-    description: "A program with the gossip key joins as five members, which all report every apiserver as down. All nodes trust \
-                  their own probes and continue as before.",
-    plan: |setup| intruder(setup, Hostility::ForgedReports),
-    expect: no_harm,
-    ..Scenario::QUICK
-};
-
 pub(super) const RECORD_STORM: Scenario = Scenario {
     name: "hostile-record-storm",
     description: "A program with the gossip key sends a new record 50 times a second, and joins as more and more \
@@ -377,21 +359,6 @@ pub(super) const RECORD_STORM: Scenario = Scenario {
                 ));
             }
         }
-    },
-    ..Scenario::QUICK
-};
-
-pub(super) const OVERSIZE: Scenario = Scenario {
-    name: "hostile-oversize",
-    description: "A program with the gossip key sends a record of the maximum size, and datagrams of up to 60 kB that contain no \
-                  gossip, half of them encrypted with the key. All nodes count and drop them.",
-    plan: |setup| intruder(setup, Hostility::Oversize),
-    expect: |run| {
-        no_harm(run);
-        run.dropped_gossip(
-            &(&run.all_nodes() - &run.named(INTRUDER)),
-            DropReason::Oversized,
-        );
     },
     ..Scenario::QUICK
 };

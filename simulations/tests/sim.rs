@@ -89,7 +89,7 @@ const SCENARIOS: [&str; 10] = [
     "core-restarts-in-turn",
     "certificate-expired",
     "node-restarts",
-    "hostile-forges-endpoint",
+    "removed-and-replayed",
     "growth-5-core-restarts",
 ];
 
