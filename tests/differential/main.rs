@@ -21,6 +21,7 @@ use futures_util::future::try_join_all;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::Target;
 use lab::kubernetes::{self, create_widget, keep_changing_widget};
+use lab::needs::{Need, skip};
 use lab::{netns, print, span};
 use tokio::time::Instant;
 
@@ -81,26 +82,19 @@ fn clients_survive_with_prismesh_what_they_survive_without() -> Result<()> {
     let options = Options::try_parse_from(line.split_whitespace())?;
     let runtime = tokio::runtime::Runtime::new()?;
     let kubernetes = if options.lab_only {
-        Err(anyhow!("--lab-only"))
+        None
     } else {
-        runtime.block_on(kubernetes::build())
+        let built = runtime.block_on(kubernetes::build());
+        built
+            .map_err(|error| skip(&anyhow!("no real API servers: {error:#}")))
+            .ok()
     };
-    let run = |packet_loss| {
-        let kubernetes = kubernetes.inspect_err(|reason| {
-            print(&format!(
-                "SKIPPED: trials with real API servers. {reason:#}"
-            ));
-        });
-        runtime.block_on(run(&options, packet_loss, kubernetes.ok()))
-    };
-    match netns::check_available() {
-        Ok(()) => netns::run_long_test_inside(|| run(true)),
-        Err(reason) if netns::is_demanded() => Err(reason),
-        Err(reason) => {
-            print(&format!("SKIPPED: faults that drop packets. {reason:#}"));
-            run(false)
-        }
+    let run = |packet_loss| runtime.block_on(run(&options, packet_loss, kubernetes));
+    if Need::Namespaces.is_missing() {
+        // Only the faults that drop packets are left out.
+        return run(false);
     }
+    netns::run_long_test_inside(|| run(true))
 }
 
 /// Hands out the trials of the run.

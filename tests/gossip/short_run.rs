@@ -19,7 +19,6 @@ const REPORT_INTERVAL: f64 = 4.0;
 const MIN_REPORT_INTERVAL: f64 = 3.2;
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn all_figures_are_measured_and_an_idle_worker_meets_its_goal() -> anyhow::Result<()> {
     run_test_inside(measure_and_check)
 }

@@ -198,7 +198,7 @@ mod tests {
         let user = Some(rustix::process::geteuid().as_raw());
         let ipv6 = [("[::1]:0", "::1"), ("[::]:0", "127.0.0.1")]
             .into_iter()
-            .filter(|_| cfg!(has_ipv6));
+            .filter(|_| !lab::needs::Need::Ipv6.is_missing());
         for (bound, dialled) in ipv6.chain([("127.0.0.1:0", "127.0.0.1")]) {
             let listener = TcpListener::bind(bound).unwrap();
             let client =

@@ -8,6 +8,7 @@
 //! | clients that measure | [`client`], [`load`], [`watcher`], [`leaders`] |
 //! | a restart of an agent with a handover | [`service_manager`] |
 //! | lost or delayed packets | [`network`], inside a [`netns`] |
+//! | a test that not every machine can run | [`needs`] |
 //! | real API servers | [`kubernetes`] |
 //! | a test that takes the same course in each run | [`virtual_time`], [`seed`] |
 //!
@@ -25,6 +26,7 @@ pub mod kubernetes;
 pub mod leaders;
 pub mod load;
 mod load_balancer;
+pub mod needs;
 pub mod netns;
 pub mod network;
 mod own_process;

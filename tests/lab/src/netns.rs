@@ -4,21 +4,17 @@
 //! whole lab inside. No rule is ever set outside, and only the lab sees what it mounts over /etc.
 
 use std::ffi::{OsStr, OsString};
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::network::Direction;
-use crate::network::blackhole::{PREPARE, filter};
+use crate::needs::Need;
+use crate::network::blackhole::PREPARE;
 use crate::own_process;
 use crate::process::output;
 
-/// With the value 1, a program fails if it cannot have a namespace, instead of leaving out what
-/// needs one.
-const DEMAND: &str = "PRISMESH_DEMAND_NETNS";
 /// Set inside such a namespace. For tests its value is a file to which the test writes its name
 /// when it starts.
 const INSIDE: &str = "PRISMESH_INSIDE_NETNS";
@@ -29,7 +25,7 @@ pub fn run_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<Exi
     if is_inside() {
         return prepare().map(|()| None);
     }
-    check_available()?;
+    Need::Namespaces.check()?;
     let status = unshare(std::env::current_exe()?)
         .args(args)
         .env(INSIDE, "")
@@ -44,8 +40,9 @@ pub fn run_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<Exi
 }
 
 /// Runs the current test again in a namespace. Calls `body` there, and fails outside if it fails.
+/// Skips the test on a machine without namespaces.
 pub fn run_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    run_test(unshare, Stdio::piped, body)
+    run_test(Need::Namespaces, unshare, Stdio::piped, body)
 }
 
 /// As [`run_test_inside`], for a test that needs several users. Only root can run it.
@@ -55,19 +52,23 @@ pub fn run_root_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
         command.args(["--net", "--mount", "--"]).arg(program);
         command
     };
-    run_test(keeping_users, Stdio::piped, body)
+    run_test(Need::RootNamespaces, keeping_users, Stdio::piped, body)
 }
 
 /// As [`run_test_inside`], for a test whose output is shown while it runs.
 pub fn run_long_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    run_test(unshare, Stdio::inherit, body)
+    run_test(Need::Namespaces, unshare, Stdio::inherit, body)
 }
 
 fn run_test(
+    need: Need,
     unshare: fn(PathBuf) -> Command,
     output: fn() -> Stdio,
     body: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
+    if !is_inside() && need.is_missing() {
+        return Ok(());
+    }
     own_process::run_test(INSIDE, unshare, output, || {
         prepare()?;
         body()
@@ -76,23 +77,6 @@ fn run_test(
 
 pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
-}
-
-/// Whether a program must fail if it cannot have a namespace.
-pub fn is_demanded() -> bool {
-    std::env::var_os(DEMAND).is_some_and(|value| value == "1")
-}
-
-/// Tries everything that dropping packets needs, in a namespace that is removed at once.
-pub fn check_available() -> Result<()> {
-    let script = format!(
-        "{} && {}",
-        PREPARE.join(" && "),
-        filter(Ipv4Addr::LOCALHOST.into(), Direction::To, 1)
-    );
-    output(unshare("sh").args(["-c", &script]))
-        .map(drop)
-        .context("this machine does not allow network namespaces")
 }
 
 fn unshare(program: impl AsRef<OsStr>) -> Command {

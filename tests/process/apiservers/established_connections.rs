@@ -132,7 +132,6 @@ async fn an_upload_that_is_not_read_for_17_s_arrives_completely() -> Result<()> 
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;
@@ -189,7 +188,6 @@ fn a_gap_of_the_whole_network_for_30_s_resets_no_connection() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
@@ -218,7 +216,6 @@ fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;

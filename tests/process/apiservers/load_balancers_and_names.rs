@@ -170,7 +170,6 @@ fn a_late_read_upload_arrives_behind_a_load_balancer_or_name() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()> {
     with_both(async |access| {
         let setup = Setup::start_with_endpoints(access, |_| (), &[13]).await?;
@@ -206,7 +205,6 @@ fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn only_connections_to_the_unreachable_address_of_a_name_are_reset() -> Result<()> {
     in_namespace(async {
         let setup = Setup::start_ready(Access::Name, |_| ()).await?;

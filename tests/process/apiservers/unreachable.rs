@@ -16,13 +16,11 @@ fn with_routing_rules(body: impl Future<Output = Result<()>>) -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_endpoint_without_a_route_is_down_and_explain_names_the_errno() -> Result<()> {
     with_routing_rules(one_unreachable())
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn without_any_route_no_endpoint_is_down() -> Result<()> {
     with_routing_rules(all_unreachable())
 }

@@ -151,7 +151,7 @@ async fn point_and_restore_keep_owner_mode_and_later_changes() -> Result<()> {
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     let backup = format!("{path}.before-prismesh");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o640))?;
-    if cfg!(has_root) {
+    if !Need::Root.is_missing() {
         chown(&path, Some(4711), Some(4712))?;
     }
     let access = |path: &str| {

@@ -53,7 +53,6 @@ async fn kubelet(env: &TestEnv, file: &str, variables: &[(&str, &str)]) -> Resul
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn on_a_new_node_the_commands_suggest_enable() -> Result<()> {
     in_namespace(async {
         for directory in ["/var/lib", "/etc"] {
@@ -70,7 +69,6 @@ fn on_a_new_node_the_commands_suggest_enable() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
@@ -104,7 +102,6 @@ fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
@@ -127,7 +124,6 @@ fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn another_process_with_the_admin_port_and_its_own_files_is_no_input() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
@@ -145,7 +141,6 @@ fn another_process_with_the_admin_port_and_its_own_files_is_no_input() -> Result
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
@@ -173,7 +168,6 @@ fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn files_that_the_sandbox_of_the_unit_hides_are_found() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;

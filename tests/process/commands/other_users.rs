@@ -79,8 +79,10 @@ fn link_as_other(target: impl AsRef<Path>, link: &Path) -> Result<String> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn another_user_on_the_admin_port_is_not_believed() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let cluster = GossipCluster::start().await?;
     let (env, status) = (&cluster.env, cluster.worker.status().await?);
     let node = env.agent().node("restarting", 50);
@@ -115,8 +117,10 @@ async fn another_user_on_the_admin_port_is_not_believed() -> Result<()> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn the_user_of_pods_is_believed_only_where_the_agent_is_a_pod() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (admin, state) = (env.subnet.addr(50, 7446), env.path("state"));
     let _posts = impostor(admin, POD, &agent.status().await?)?;
@@ -219,8 +223,10 @@ async fn no_answer_of_the_agent_controls_the_terminal() -> Result<()> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn no_command_follows_a_link_of_another_user() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (home, _) = home(&env)?;
     let (of_root, original) = kubeconfig(&env, "admin.conf", &env.ca.cert_file())?;
@@ -253,8 +259,10 @@ async fn no_command_follows_a_link_of_another_user() -> Result<()> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_user_who_swaps_a_link_gets_and_changes_no_file_of_root() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (home, path) = home(&env)?;
     let secret = fs::read_to_string(&path)? + "# secret\n";
@@ -289,8 +297,10 @@ async fn a_user_who_swaps_a_link_gets_and_changes_no_file_of_root() -> Result<()
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_backup_of_another_user_is_not_restored() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], true, "now uses")?;
@@ -306,8 +316,10 @@ async fn a_backup_of_another_user_is_not_restored() -> Result<()> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn the_files_that_a_kubeconfig_names_are_read_as_its_owner() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (_, path) = home(&env)?;
     fs::set_permissions(env.ca.cert_file(), fs::Permissions::from_mode(0o600))?;
@@ -319,8 +331,10 @@ async fn the_files_that_a_kubeconfig_names_are_read_as_its_owner() -> Result<()>
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_kubeconfig_cannot_name_a_file_through_the_working_directory_of_root() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (_, path) = home(&env)?;
     let (ca, inside) = (env.ca.cert_file(), env.path("closed/open"));
@@ -346,8 +360,10 @@ async fn a_kubeconfig_cannot_name_a_file_through_the_working_directory_of_root()
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_replaced_file_keeps_its_acl_and_label_and_inherits_no_acl() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     const ACL: &str = "system.posix_acl_access";
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     // The kernel's format of u::rw, u:USER:r, g::-, m::r, o::-.
@@ -406,8 +422,10 @@ async fn a_replaced_file_keeps_its_acl_and_label_and_inherits_no_acl() -> Result
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn without_root_doctor_skips_what_it_cannot_test() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let (cluster, shared) = (GossipCluster::start().await?, SharedDir::create()?);
     let env = &cluster.env;
     fs::set_permissions(env.dir(), fs::Permissions::from_mode(0o755))?;

@@ -57,7 +57,6 @@ fn a_killed_apiserver_fails_no_request() {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_unreachable_apiserver_fails_no_request() {
     check_guarantee_in_namespace(async |checks| {
         let mut cluster = LoadedCluster::start().await?;

@@ -62,8 +62,10 @@ fn count_threads(pid: u32) -> Result<usize> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_fuse), ignore = "needs root and FUSE")]
 async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Result<()> {
+    if Need::Fuse.is_missing() {
+        return Ok(());
+    }
     let env = TestEnv::new().await?;
     let _dir = HangingDir::mount(&env.path("mount"))?;
     let path = |name: &str| env.path(name);
@@ -127,8 +129,10 @@ async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Res
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_fuse), ignore = "needs root and FUSE")]
 async fn an_agent_waits_for_files_that_hang_at_its_start() -> Result<()> {
+    if Need::Fuse.is_missing() {
+        return Ok(());
+    }
     let env = TestEnv::new().await?;
     let _dir = HangingDir::mount(&env.path("mount"))?;
     let _apiserver = env.start_apiserver(11).await?;

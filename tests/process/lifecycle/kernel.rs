@@ -13,8 +13,10 @@ use crate::support::*;
 const LOCAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 
 #[tokio::test]
-#[cfg_attr(not(has_ipv6), ignore = "needs IPv6")]
 async fn a_wildcard_socket_is_dual_stack_and_reports_no_mapped_address() {
+    if Need::Ipv6.is_missing() {
+        return;
+    }
     let dual = RealDatagram
         .bind((Ipv6Addr::UNSPECIFIED, 0).into())
         .await
@@ -40,8 +42,10 @@ async fn a_wildcard_socket_is_dual_stack_and_reports_no_mapped_address() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_ipv6), ignore = "needs IPv6")]
 async fn an_answer_is_sent_from_the_address_that_was_asked() {
+    if Need::Ipv6.is_missing() {
+        return;
+    }
     let asker = RealDatagram.bind(LOCAL.into()).await.expect("binds");
     for any in [
         IpAddr::from(Ipv4Addr::UNSPECIFIED),
@@ -78,8 +82,10 @@ async fn an_answer_is_sent_from_the_address_that_was_asked() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_ipv6), ignore = "needs IPv6")]
 async fn both_families_can_listen_at_the_same_port() {
+    if Need::Ipv6.is_missing() {
+        return;
+    }
     // IPv4 first, because other tests occupy many of its ports.
     let v4 = RealListener::bind((Ipv4Addr::UNSPECIFIED, 0).into()).expect("binds");
     let port = v4.local_addr().expect("bound").port();
@@ -87,7 +93,6 @@ async fn both_families_can_listen_at_the_same_port() {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn with_a_full_disk_the_old_content_remains() -> Result<()> {
     in_namespace(async {
         netns::run("mount -t tmpfs -o size=64k none /mnt")?;

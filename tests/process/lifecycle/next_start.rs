@@ -320,7 +320,6 @@ async fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_address_that_the_machine_has_lost_is_waited_for() -> Result<()> {
     in_namespace(async {
         let setup = Setup::start(no_settings).await?;
@@ -339,7 +338,6 @@ fn an_address_that_the_machine_has_lost_is_waited_for() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn the_last_addresses_of_a_name_are_used_until_it_resolves_again() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;

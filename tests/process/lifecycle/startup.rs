@@ -10,7 +10,6 @@ use super::admin_port;
 use crate::support::*;
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn listen_addresses_that_appear_later_are_used() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;
@@ -154,8 +153,10 @@ fn rename_host(agent: &Agent, name: &str) -> Result<()> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_hostname_that_is_set_before_the_configuration_file_appears_is_used() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let env = TestEnv::new().await?;
     let file = env.path("later.yaml");
     let agent = env
@@ -175,8 +176,10 @@ async fn a_hostname_that_is_set_before_the_configuration_file_appears_is_used() 
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_new_hostname_does_not_repeat_the_error_of_a_failed_reload() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let env = TestEnv::new().await?;
     env.create_keyring()?;
     let agent = env
@@ -213,8 +216,10 @@ async fn sigterm_is_handled_during_the_wait_for_the_configuration_file() -> Resu
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn gossip_waits_while_the_hostname_is_a_placeholder() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
     env.create_keyring()?;

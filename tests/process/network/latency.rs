@@ -139,10 +139,6 @@ fn a_round_trip_that_grows_to_400_ms_resets_nothing_and_is_avoided() -> Result<(
 }
 
 #[test]
-#[cfg_attr(
-    not(all(has_namespaces, has_tun)),
-    ignore = "needs network namespaces and TUN devices"
-)]
 fn round_trips_that_all_grow_to_400_ms_reset_and_fail_nothing() -> Result<()> {
     growing_round_trip(&[FIRST, SECOND])
 }

@@ -119,7 +119,6 @@ fn one_server(more: &str) -> String {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn the_second_name_server_is_asked_if_the_first_refuses() -> Result<()> {
     with_dns(async |setup| {
         setup.etc.write("resolv.conf", two_servers(""))?;
@@ -148,7 +147,6 @@ fn the_second_name_server_is_asked_if_the_first_refuses() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn the_second_name_server_is_asked_if_the_first_is_silent() -> Result<()> {
     with_dns(async |setup| {
         let _silent = serve(FIRST, |_| Reply::Silence).await?;
@@ -176,7 +174,6 @@ fn the_second_name_server_is_asked_if_the_first_is_silent() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn unanswered_aaaa_queries_do_not_delay_ipv4() -> Result<()> {
     with_dns(async |setup| {
         let ipv4 = healthy(setup.reply(60));
@@ -208,7 +205,6 @@ fn unanswered_aaaa_queries_do_not_delay_ipv4() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn unanswered_a_queries_do_not_delay_ipv6() -> Result<()> {
     with_dns(async |setup| {
         let ipv6: IpAddr = IPV6.parse()?;
@@ -229,7 +225,6 @@ fn unanswered_a_queries_do_not_delay_ipv6() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_family_that_fails_keeps_its_last_addresses() -> Result<()> {
     with_dns(async |setup| {
         let (ipv4, ipv6): (IpAddr, IpAddr) = (setup.ipv4(), IPV6.parse()?);
@@ -264,7 +259,6 @@ fn a_family_that_fails_keeps_its_last_addresses() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn answers_that_rotate_through_subsets_keep_all_endpoints() -> Result<()> {
     with_dns(async |setup| {
         let all: Vec<IpAddr> = (11..=14).map(|host| setup.env.subnet.ip(host)).collect();
@@ -298,7 +292,6 @@ fn answers_that_rotate_through_subsets_keep_all_endpoints() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn invalid_utf_8_in_hosts_and_resolv_conf_is_tolerated() -> Result<()> {
     with_dns(async |setup| {
         let ipv4 = setup.ipv4().to_string();
@@ -325,7 +318,6 @@ fn invalid_utf_8_in_hosts_and_resolv_conf_is_tolerated() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_huge_hosts_file_is_read_completely_with_little_memory() -> Result<()> {
     with_dns(async |setup| {
         setup.etc.write("resolv.conf", "")?;
@@ -345,7 +337,6 @@ fn a_huge_hosts_file_is_read_completely_with_little_memory() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_answer_with_a_missing_additional_record_is_used() -> Result<()> {
     with_dns(async |setup| {
         let addresses = vec![setup.ipv4()];
@@ -359,7 +350,6 @@ fn an_answer_with_a_missing_additional_record_is_used() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_truncated_answer_is_used_if_tcp_is_refused() -> Result<()> {
     with_dns(async |setup| {
         for protocols in [Protocols::Both, Protocols::Udp] {
@@ -389,7 +379,6 @@ fn a_truncated_answer_is_used_if_tcp_is_refused() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_link_local_name_server_is_asked_over_its_interface() -> Result<()> {
     with_dns(async |setup| {
         run("ip link add br-lan.7 type veth peer name far")?;
@@ -415,7 +404,6 @@ fn a_link_local_name_server_is_asked_over_its_interface() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn without_name_servers_in_resolv_conf_localhost_is_asked() -> Result<()> {
     with_dns(async |setup| {
         let _server = serve("127.0.0.1:53", healthy(setup.reply(60))).await?;
@@ -441,7 +429,6 @@ fn without_name_servers_in_resolv_conf_localhost_is_asked() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn resolv_conf_is_parsed_like_glibc_does() -> Result<()> {
     with_dns(async |setup| {
         let _server = serve(FIRST, healthy(setup.reply(60))).await?;
@@ -488,7 +475,6 @@ fn resolv_conf_is_parsed_like_glibc_does() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn search_domains_are_tried_like_glibc_does() -> Result<()> {
     with_dns(async |setup| {
         let (ipv4, wrong) = (setup.ipv4(), setup.env.subnet.ip(19));
@@ -532,7 +518,6 @@ fn search_domains_are_tried_like_glibc_does() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
     with_dns(async |setup| {
         let env = &setup.env;
@@ -573,7 +558,6 @@ fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_name_that_leads_to_a_foreign_server_gets_no_client_after_a_probe() -> Result<()> {
     with_dns(async |setup| {
         let env = &setup.env;

@@ -197,11 +197,13 @@ impl Node {
 }
 
 fn in_namespace_as_root(body: impl Future<Output = Result<()>>) -> Result<()> {
+    if Need::Nftables.is_missing() {
+        return Ok(());
+    }
     netns::run_root_test_inside(|| tokio::runtime::Runtime::new()?.block_on(body))
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
@@ -259,7 +261,6 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn clients_of_a_full_agent_go_to_the_load_balancer() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
@@ -362,13 +363,11 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn a_pod_uses_the_agent_unless_a_limit_or_a_filter_is_in_the_way() -> Result<()> {
     in_namespace_as_root(check_pods(CLUSTER_IP))
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn simultaneous_connections_of_a_pod_all_go_to_the_agent() -> Result<()> {
     const THREADS: usize = 2;
     in_namespace_as_root(async {
@@ -394,13 +393,11 @@ fn simultaneous_connections_of_a_pod_all_go_to_the_agent() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn pods_are_redirected_with_ipv6_too() -> Result<()> {
     in_namespace_as_root(check_pods("[fd00:96::1]:443"))
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
@@ -441,7 +438,6 @@ fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", "0.0.0.0:6443").await?;
@@ -477,7 +473,6 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
@@ -507,7 +502,6 @@ fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect-pods", CLUSTER_IP).await?;
@@ -532,7 +526,6 @@ fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect", LOAD_BALANCER).await?;
@@ -566,7 +559,6 @@ fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn doctor_warns_that_ebpf_leaves_pods_uncovered() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
@@ -577,7 +569,6 @@ fn doctor_warns_that_ebpf_leaves_pods_uncovered() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn pods_leave_a_quarter_of_the_connections_to_kubelet() -> Result<()> {
     const POD_LISTENER: &str = "169.254.74.45:7445";
     in_namespace_as_root(async {
@@ -599,7 +590,6 @@ fn pods_leave_a_quarter_of_the_connections_to_kubelet() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn a_reload_can_turn_the_redirect_on() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect", LOAD_BALANCER).await?;
@@ -647,19 +637,16 @@ async fn check_saved_ruleset(load_balancer: &str, cluster_ip: &str) -> Result<()
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn a_saved_ruleset_loads_and_redirects_only_to_a_working_agent() -> Result<()> {
     in_namespace_as_root(check_saved_ruleset(LOAD_BALANCER, CLUSTER_IP))
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn a_saved_ruleset_loads_with_ipv6_too() -> Result<()> {
     in_namespace_as_root(check_saved_ruleset("[fd00:96::1]:6443", "[fd00:96::2]:443"))
 }
 
 #[test]
-#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn the_older_connection_of_a_pod_behind_a_bridge_is_reset() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect-pods", LOAD_BALANCER).await?;

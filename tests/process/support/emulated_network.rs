@@ -27,6 +27,9 @@ pub(crate) fn with_distant_apiservers(
     hosts: &[u8],
     body: impl AsyncFnOnce(DistantApiservers) -> Result<()>,
 ) -> Result<()> {
+    if Need::Tun.is_missing() {
+        return Ok(());
+    }
     in_namespace(async {
         let network = Network::new(hosts)?;
         let mut setup = DistantApiservers {

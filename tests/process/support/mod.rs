@@ -17,6 +17,7 @@ pub(crate) use std::time::Duration;
 pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use lab::agent::{Agent, AgentBuilder};
 pub(crate) use lab::ca::Ca;
+pub(crate) use lab::needs::Need;
 pub(crate) use lab::process::Process;
 pub(crate) use lab::time::{
     START_TIMEOUT, TIMEOUT, allowed, is_strict, millis, secs, wait_until, was_in_time,

@@ -271,8 +271,10 @@ fn with_own_etc(env: &TestEnv, agent: AgentBuilder) -> Result<(AgentBuilder, Pat
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() -> Result<()> {
+    if Need::Namespaces.is_missing() {
+        return Ok(());
+    }
     let setup = Setup::start().await?;
     let env = &setup.env;
     let (agent, ca) = with_own_etc(env, setup.agent())?;
@@ -323,8 +325,10 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 async fn a_default_ca_that_appears_is_used_although_another_file_is_invalid() -> Result<()> {
+    if Need::Namespaces.is_missing() {
+        return Ok(());
+    }
     let setup = Setup::start().await?;
     let (env, file) = (&setup.env, setup.env.path("agent.yaml"));
     write_allowed_networks(&file, &[])?;

@@ -115,8 +115,10 @@ fn access(path: &Path) -> Result<Access> {
 }
 
 #[test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 fn changing_a_keyring_as_root_keeps_its_owner_and_mode() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     for (number, expected) in [
         (USER, USER, 0o600),
@@ -171,8 +173,10 @@ fn changing_a_keyring_as_root_keeps_its_owner_and_mode() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 fn a_keyring_that_others_own_or_can_open_is_rejected() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     let state = shared.path("no-state-yet");
     let cases = [
@@ -208,8 +212,10 @@ fn a_keyring_that_others_own_or_can_open_is_rejected() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 fn only_links_of_root_and_of_the_agents_user_lead_to_a_keyring() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     let state = shared.path("no-state-yet");
     let target = shared.create_keyring("target", (ROOT, USER, 0o440))?;
@@ -236,8 +242,10 @@ fn only_links_of_root_and_of_the_agents_user_lead_to_a_keyring() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     let state = shared.path("no-state-yet");
     // A Secret volume with fsGroup: a tmpfs of root, writable for all and sticky. `defaultMode`
@@ -278,8 +286,10 @@ fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<(
 }
 
 #[test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 fn a_state_directory_that_others_can_write_is_rejected() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     let keyring = shared.create_keyring("keyring", (ROOT, USER, 0o640))?;
     let cases = [
@@ -319,8 +329,10 @@ fn a_state_directory_that_others_can_write_is_rejected() -> Result<()> {
 
 /// `sudo prismesh config check` reports what the service would report.
 #[test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 fn root_checks_a_configuration_as_the_owner_of_the_state_directory() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     let state = shared.path("state");
     fs::create_dir(&state)?;
@@ -365,8 +377,10 @@ fn root_checks_a_configuration_as_the_owner_of_the_state_directory() -> Result<(
 
 /// The link was created while other users could write the directory.
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     let env = TestEnv::new().await?;
     let (state, target) = (shared.path("state"), shared.path("target"));
@@ -395,8 +409,10 @@ async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Resu
 }
 
 #[tokio::test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
@@ -442,8 +458,10 @@ async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Resul
 
 /// With `umask 077` for the file and `umask 022` for the directory.
 #[test]
-#[cfg_attr(not(has_root), ignore = "needs root")]
 fn a_new_keyring_is_private_in_a_directory_that_all_can_enter() -> Result<()> {
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     let shared = SharedDir::create()?;
     let path = shared.path("etc/prismesh/keyring");
     let output = shared.run_as(ROOT, &["key", "generate", &path.display().to_string()])?;
