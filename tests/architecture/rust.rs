@@ -16,7 +16,6 @@ pub(crate) static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(|| {
         "tests/lab",
         "tests/process",
         "tests/differential",
-        "tests/gossip",
     ];
     folders
         .into_iter()
