@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 use simulations::bench;
 use simulations::cluster::{self, observer};
 use simulations::demo;
+use simulations::gossip;
 use simulations::sim;
 
 /// Demonstrations and simulations of prismesh.
@@ -21,6 +22,8 @@ enum Tool {
     Demo(demo::Options),
     /// Compare failover, cost and latency with those of KubePrism, HAProxy and nginx.
     Bench(bench::Options),
+    /// Measure the cost and the speed of gossip with real agents.
+    Gossip(gossip::Options),
     /// Run a test on real Kubernetes, with machines in namespaces. Needs root and Go.
     Cluster(cluster::Options),
     /// Measures one fault for a script of `cluster`.
@@ -37,6 +40,7 @@ fn main() -> ExitCode {
         Tool::Simulated(command) => command.main(),
         Tool::Demo(options) => demo::main(&options),
         Tool::Bench(options) => bench::main(&options),
+        Tool::Gossip(options) => gossip::main(&options),
         Tool::Cluster(options) => cluster::main(&options),
         Tool::Observe(options) => observe(options),
     }

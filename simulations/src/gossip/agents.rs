@@ -11,19 +11,28 @@ use lab::agent::Agent;
 use lab::cluster::{Cluster, ClusterConfig, FIRST_APISERVER_HOST, FIRST_NODE_HOST, MAX_NODES};
 use lab::fault::{Fault, Target};
 use lab::procfs::cpu;
-use lab::stats::mean;
+use lab::stats::{mean, quantile};
 use lab::status::{Status, admin_page};
 use lab::time::{POLL_INTERVAL, wait_until};
 use prismesh::internal::gossip::Keyring;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::figures::{CORE_USAGE, Figure, Measurements, Plausibility, WORKER_USAGE};
+use super::idle;
 use super::light_workers::LightWorkers;
-use super::{
-    NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT,
-    idle, median_and_slowest, millis, sample,
-};
+use super::options::Options;
 
+/// Agents that are started at a time. With more, those that already run would answer too late.
+const NODES_PER_BATCH: usize = 10;
+/// Workers that are polled, besides all core members, to find out when all nodes have received a
+/// change.
+pub(crate) const NODES_PER_SAMPLE: usize = 20;
+/// New nodes that are measured for each kind of seed.
+const NEW_NODES: usize = 5;
+/// Limit for everything that the measurement waits for.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Used where a single node is polled.
+const PRECISE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of agents without gossip. An idle agent uses little CPU, so the mean of several is taken.
 const AGENTS_WITHOUT_GOSSIP: u8 = 4;
 /// The first host of the subnet after those of the cluster's nodes.
@@ -478,5 +487,36 @@ async fn wait_for_one(
             Instant::now() < deadline,
             "{agent} does not show it after {WAIT_TIMEOUT:?}: {status:?}"
         );
+    }
+}
+
+/// At most `max` of these items, evenly spread.
+fn sample<T: Copy>(items: &[T], max: usize) -> Vec<T> {
+    let step = items.len().div_ceil(max.max(1)).max(1);
+    items.iter().copied().step_by(step).collect()
+}
+
+/// The median and the maximum, in milliseconds.
+fn median_and_slowest(mut times: Vec<Duration>) -> [f64; 2] {
+    times.sort_unstable();
+    [0.5, 1.0].map(|share| millis(quantile(&times, share).unwrap_or_default()))
+}
+
+fn millis(time: Duration) -> f64 {
+    time.as_secs_f64() * 1_000.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_is_evenly_spread_and_not_too_large() {
+        let all: Vec<u32> = (0..197).collect();
+        let sampled = sample(&all, NODES_PER_SAMPLE);
+        let spread = sampled.contains(&0) && sampled.iter().any(|item| *item > 180);
+        assert!(sampled.len() <= NODES_PER_SAMPLE && spread, "{sampled:?}");
+        assert_eq!(sample(&all[..3], NODES_PER_SAMPLE), [0, 1, 2]);
+        assert_eq!(sample(&all[..0], NODES_PER_SAMPLE), [0_u32; 0]);
     }
 }

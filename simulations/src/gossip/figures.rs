@@ -1,6 +1,6 @@
 //! The measured figures, their goals, and the report.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use serde::Serialize;
@@ -124,7 +124,6 @@ pub(crate) struct Results {
     pub(crate) conditions: Conditions,
     pub(crate) prismesh: Measurements,
     pub(crate) plausibility: Plausibility,
-    pub(crate) serf: Option<(Measurements, Plausibility)>,
 }
 
 #[derive(Debug, Serialize)]
@@ -134,17 +133,13 @@ struct Row {
     unit: &'static str,
     /// The highest value that meets the goal.
     goal: Option<f64>,
-    prismesh: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    serf: Option<f64>,
+    prismesh: f64,
 }
 
 #[derive(Serialize)]
 struct Json<'a> {
     conditions: &'a Conditions,
     prismesh_check: Plausibility,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    serf_check: Option<Plausibility>,
     figures: Vec<Row>,
 }
 
@@ -153,7 +148,6 @@ impl Results {
         serde_json::to_vec_pretty(&Json {
             conditions: &self.conditions,
             prismesh_check: self.plausibility,
-            serf_check: self.serf.as_ref().map(|(_, plausibility)| *plausibility),
             figures: self.rows(),
         })
     }
@@ -166,73 +160,43 @@ impl Results {
             .max()
             .unwrap_or_default();
         let mut text = String::new();
-        let serf = if self.serf.is_some() {
-            format!(" {:>7}", "serf")
-        } else {
-            String::new()
-        };
         let _ = writeln!(
             text,
-            "{:width$} {:11} {:>6} {:>8}{serf}",
+            "{:width$} {:11} {:>6} {:>8}",
             "figure", "unit", "goal", "prismesh"
         );
-        let _ = writeln!(text, "{}", "-".repeat(width + 28 + serf.len()));
+        let _ = writeln!(text, "{}", "-".repeat(width + 28));
         for row in &rows {
-            let serf = if self.serf.is_some() {
-                format!(" {:>7}", number(row.serf))
-            } else {
-                String::new()
-            };
             let Row { what, unit, .. } = row;
-            let missed = if row
-                .prismesh
-                .zip(row.goal)
-                .is_some_and(|(value, goal)| value > goal)
-            {
+            let missed = if row.goal.is_some_and(|goal| row.prismesh > goal) {
                 " missed"
             } else {
                 ""
             };
-            let (goal, prismesh) = (number(row.goal), number(row.prismesh));
+            let (goal, prismesh) = (number(row.goal), number(Some(row.prismesh)));
             let _ = writeln!(
                 text,
-                "{what:width$} {unit:11} {goal:>6} {prismesh:>8}{serf}{missed}"
+                "{what:width$} {unit:11} {goal:>6} {prismesh:>8}{missed}"
             );
         }
         let _ = writeln!(text, "\n{}", self.conditions.describe());
-        let _ = writeln!(text, "prismesh: {}", self.plausibility.describe());
-        if let Some((_, plausibility)) = &self.serf {
-            let _ = writeln!(text, "serf: {}", plausibility.describe());
-        }
+        let _ = writeln!(text, "{}", self.plausibility.describe());
         text
     }
 
     fn rows(&self) -> Vec<Row> {
-        let row = |figure: Figure| {
+        let mut rows = Vec::new();
+        for (&figure, &prismesh) in &self.prismesh {
             let (what, unit) = figure.describe();
-            let serf = self
-                .serf
-                .as_ref()
-                .and_then(|(serf, _)| serf.get(&figure).copied());
-            let prismesh = self.prismesh.get(&figure).copied();
-            Row {
+            rows.push(Row {
                 figure,
                 what,
                 unit,
                 goal: self.goal(figure),
                 prismesh,
-                serf,
-            }
-        };
-        let of_serf = self.serf.iter().flat_map(|(serf, _)| serf.keys());
-        self.prismesh
-            .keys()
-            .chain(of_serf)
-            .copied()
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .map(row)
-            .collect()
+            });
+        }
+        rows
     }
 
     /// The goal for a cluster of this size; [`None`] if the figure has none.

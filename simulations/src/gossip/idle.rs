@@ -14,8 +14,6 @@ use super::figures::Plausibility;
 pub(crate) struct Idle {
     /// For each process the CPU in percent of a core, and PSS and RSS in MB.
     usage: Vec<[f64; 3]>,
-    /// IP packets per second that the namespace sent.
-    pub(crate) packets: f64,
     pub(crate) plausibility: Plausibility,
 }
 
@@ -70,7 +68,6 @@ pub(crate) async fn measure(pids: &[u32], duration: Duration) -> Result<Idle> {
             .zip(cores)
             .map(usage)
             .collect::<Result<_>>()?,
-        packets: rate(|network| network.packets),
         plausibility,
     })
 }

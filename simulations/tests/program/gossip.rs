@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use lab::netns::run_test_inside;
+use lab::needs::Need;
 use serde_json::Value;
 
-use crate::{Options, run};
+use crate::support::{read, simulate, simulate_in};
 
 /// All figures but the two that need light workers.
 const FIGURES: usize = 21;
@@ -20,15 +20,12 @@ const MIN_REPORT_INTERVAL: f64 = 3.2;
 
 #[test]
 fn all_figures_are_measured_and_an_idle_worker_meets_its_goal() -> anyhow::Result<()> {
-    run_test_inside(measure_and_check)
-}
-
-fn measure_and_check() -> anyhow::Result<()> {
-    let report = run(&Options::from_line("--nodes 5 --settle 4s --for 5s")?)?;
-    let (text, result) = (
-        report.table(),
-        serde_json::from_slice::<Value>(&report.json()?)?,
-    );
+    if Need::Namespaces.is_missing() {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let text = simulate_in(&dir, "gossip --nodes 5 --settle 4s --for 5s --json out", 0);
+    let result: Value = serde_json::from_str(&read(&dir, "out"))?;
     let rows = result["figures"].as_array().expect("figures");
     let measured: BTreeMap<&str, f64> = rows
         .iter()
@@ -69,12 +66,12 @@ fn measure_and_check() -> anyhow::Result<()> {
 
 #[test]
 fn impossible_measurements_are_rejected_with_the_reason() {
-    for (args, reason) in [
-        ("--nodes 3 --core 3", "there is no worker"),
-        ("--nodes 5 --for 2h", "idle agents are measured for"),
-        ("--nodes 250 --core 3", "250 is not in"),
+    for (args, code, reason) in [
+        ("--nodes 3 --core 3", 1, "there is no worker"),
+        ("--nodes 5 --for 2h", 1, "idle agents are measured for"),
+        ("--nodes 250 --core 3", 2, "250 is not in"),
     ] {
-        let text = Options::from_line(args).unwrap_err().to_string();
+        let text = simulate(&format!("gossip {args}"), code);
         assert!(text.contains(reason), "{args:?}: {text}");
     }
 }

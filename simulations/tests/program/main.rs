@@ -1,9 +1,11 @@
 //! The simulator as a program: one process per run.
 
-use std::process::Command;
+mod gossip;
+mod support;
 
 use serde_json::{Value, json};
-use tempfile::TempDir;
+
+use support::{read, simulate, simulate_in, with_plan, write};
 
 /// Fifty nodes for some seconds, so that differences between two runs would show.
 const FIFTY: &str = "
@@ -19,41 +21,6 @@ steps:
     apiserver: {of: cp-1, mode: refusing}
 lasts: 9s
 ";
-
-/// Runs the simulator in `dir` with these words as arguments, checks its exit code, and returns
-/// what it printed.
-#[track_caller]
-fn simulate_in(dir: &TempDir, arguments: &str, code: i32) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_simulations"));
-    let output = command
-        .current_dir(dir)
-        .args(arguments.split_whitespace())
-        .output()
-        .expect("it starts");
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{arguments}: {printed}");
-    printed
-}
-
-#[track_caller]
-fn simulate(arguments: &str, code: i32) -> String {
-    simulate_in(&with_plan(""), arguments, code)
-}
-
-/// A directory that contains `plan.yaml`.
-fn with_plan(plan: &str) -> TempDir {
-    let dir = tempfile::tempdir().expect("a directory");
-    write(&dir, "plan.yaml", plan);
-    dir
-}
-
-fn write(dir: &TempDir, name: &str, text: &str) {
-    std::fs::write(dir.path().join(name), text).expect("written");
-}
-
-fn read(dir: &TempDir, name: &str) -> String {
-    std::fs::read_to_string(dir.path().join(name)).expect("a file")
-}
 
 #[track_caller]
 fn assert_contains(text: &str, parts: &[&str]) {
