@@ -1,5 +1,4 @@
-//! The engine's interface as plain data: events go in, effects come out. Both can be written to a
-//! log and replayed.
+//! The engine's interface as plain data: events go in, effects come out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

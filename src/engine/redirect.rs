@@ -1,7 +1,7 @@
 //! Decides when a redirect gets a heartbeat, and when the redirect rests.
 //!
-//! This state machine stands beside [`Engine`](super::Engine): no other decision depends on it, so
-//! its inputs need not be recorded. `src/agent/heartbeat.rs` drives it.
+//! This state machine stands beside [`Engine`](super::Engine): no other decision depends on it.
+//! `src/agent/heartbeat.rs` drives it.
 
 use serde::{Deserialize, Serialize};
 

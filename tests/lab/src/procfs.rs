@@ -29,9 +29,7 @@ pub struct Memory {
 pub struct Traffic {
     /// UDP datagrams before fragmentation.
     pub udp_datagrams: u64,
-    /// IP packets of all protocols.
-    pub packets: u64,
-    /// Bytes of these packets, IP headers included.
+    /// Bytes of the IP packets of all protocols, IP headers included.
     pub bytes: u64,
 }
 
@@ -106,7 +104,6 @@ pub fn network() -> Result<Traffic> {
     let headers = lo.sent_packets * ETHERNET_HEADER_BYTES;
     Ok(Traffic {
         udp_datagrams: procfs::net::snmp()?.udp_out_datagrams,
-        packets: lo.sent_packets,
         bytes: lo.sent_bytes.saturating_sub(headers),
     })
 }
