@@ -309,6 +309,17 @@ impl Agent {
         .await
     }
 
+    /// Whether the agent answers, and no note contains this text.
+    pub async fn has_no_note(&self, text: &str) -> bool {
+        let notes = self.notes().await;
+        notes.starts_with('[') && !notes.contains(text)
+    }
+
+    /// Whether the agent answers, and does not know this endpoint.
+    pub async fn does_not_know(&self, endpoint: SocketAddr) -> bool {
+        matches!(self.upstream(endpoint).await, Ok(None))
+    }
+
     /// An endpoint in `/status`.
     pub async fn upstream(&self, endpoint: SocketAddr) -> Result<Option<Value>> {
         let (status, endpoint) = (self.status().await?, endpoint.to_string());
@@ -321,7 +332,8 @@ impl Agent {
             .cloned())
     }
 
-    /// The health state of an endpoint; empty if the agent does not know the endpoint.
+    /// The health state of an endpoint; empty if the agent does not know the endpoint, or does not
+    /// answer.
     pub async fn state(&self, endpoint: SocketAddr) -> String {
         let upstream = self.upstream(endpoint).await.ok().flatten();
         upstream
@@ -464,6 +476,9 @@ impl Agent {
         } else {
             &["down"]
         };
+        // If the wording of the log changed, the checks below would find nothing and pass.
+        self.wait_for_log(&["state changed", "to=\"ready\""], TIMEOUT)
+            .await?;
         for state in states {
             self.check_logged(0, &["state changed", &format!("to=\"{state}\"")])?;
         }

@@ -221,7 +221,9 @@ impl Process {
 
     /// The whole standard error, with that of earlier processes of the same name.
     pub fn stderr(&self) -> String {
-        std::fs::read_to_string(&self.stderr).unwrap_or_default()
+        // An empty text in place of an error would pass each check that something was not logged.
+        let bytes = std::fs::read(&self.stderr).expect("the log of a process is readable");
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// The end of the standard output, followed by the end of the standard error.

@@ -81,7 +81,11 @@ async fn all_unreachable() -> Result<()> {
     sleep(secs(5)).await;
     for host in [11, 12] {
         ensure!(
-            agent.state(env.endpoint(host)).await != "down",
+            agent
+                .upstream(env.endpoint(host))
+                .await?
+                .context("the endpoint")?["state"]
+                != "down",
             "{host} is down:\n{}",
             agent.log()
         );

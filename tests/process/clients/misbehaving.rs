@@ -27,9 +27,8 @@ async fn check_unharmed(env: &TestEnv, agent: &Agent) -> Result<()> {
 async fn a_silent_client_is_closed_after_10_s_and_reaches_no_apiserver() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let dials = agent
-        .metric("prismesh_upstream_dials_total")
-        .await
-        .unwrap_or(0.0);
+        .metric_with("prismesh_upstream_dials_total", "")
+        .await?;
     let begin = Instant::now();
     for mut client in connect_many(agent.proxy, CLIENTS, b"").await? {
         let end = timeout(
@@ -47,13 +46,15 @@ async fn a_silent_client_is_closed_after_10_s_and_reaches_no_apiserver() -> Resu
     );
     ensure!(
         agent
-            .metric("prismesh_upstream_dials_total")
-            .await
-            .unwrap_or(0.0)
+            .metric_with("prismesh_upstream_dials_total", "")
+            .await?
             == dials,
         "an apiserver was dialled"
     );
-    check_unharmed(&env, &agent).await
+    check_unharmed(&env, &agent).await?;
+    // The metric does count the dials of ordinary clients.
+    ensure!(agent.metric("prismesh_upstream_dials_total").await? > dials);
+    Ok(())
 }
 
 #[tokio::test]

@@ -310,7 +310,6 @@ async fn overload(env: &TestEnv, agent: Agent) -> Result<()> {
 async fn accepted_clients(agent: &Agent) -> Result<f64> {
     Ok(agent.metric("prismesh_client_connections ").await?
         + agent
-            .metric("prismesh_client_rejections_total")
-            .await
-            .unwrap_or(0.0))
+            .metric_with("prismesh_client_rejections_total", "")
+            .await?)
 }

@@ -197,7 +197,7 @@ async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()>
     ensure!(succeeded && text.contains("second is removed"), "{text}");
     for agent in agents {
         let gone = async || {
-            !has_peer(agent, "second").await && agent.state(env.endpoint(12)).await.is_empty()
+            !has_peer(agent, "second").await && agent.does_not_know(env.endpoint(12)).await
         };
         agent
             .wait_until("the node and its endpoint are gone", TIMEOUT, gone)

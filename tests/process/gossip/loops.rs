@@ -14,9 +14,8 @@ async fn count_dials(agents: &[&Agent]) -> Result<f64> {
     let mut dials = 0.0;
     for agent in agents {
         dials += agent
-            .metric("prismesh_upstream_dials_total")
-            .await
-            .unwrap_or(0.0);
+            .metric_with("prismesh_upstream_dials_total", "")
+            .await?;
     }
     Ok(dials)
 }
@@ -51,11 +50,9 @@ async fn check_ignored(agent: &Agent, own: SocketAddr, source: &str) -> Result<(
     );
     agent.check_logged(1, &["WARN", "left out", &own.to_string(), source])?;
     let dials = agent
-        .metric(&format!(
-            "prismesh_upstream_dials_total{{endpoint=\"{own}\""
-        ))
-        .await;
-    ensure!(dials.is_err(), "it was dialled");
+        .metric_with("prismesh_upstream_dials_total", &format!("\"{own}\""))
+        .await?;
+    ensure!(dials == 0.0, "it was dialled");
     Ok(())
 }
 

@@ -223,7 +223,10 @@ fn hundreds_of_ipv6_addresses_stay_within_the_limits_for_all() -> Result<()> {
         .await?;
         let (members, sizes) = (
             first.metric("prismesh_gossip_members").await?,
-            [size(first).await, size(worker).await],
+            [
+                first.metric("prismesh_cluster_size").await?,
+                worker.metric("prismesh_cluster_size").await?,
+            ],
         );
         let sample = sample(&reader).await?;
         let local = sample.iter().filter(|sampled| is_local(sampled)).count();

@@ -165,7 +165,7 @@ async fn another_keyring_applies_without_a_reset() -> Result<()> {
         .await?;
     sleep(secs(2)).await;
     ensure!(
-        setup.agent.state(endpoint).await.is_empty(),
+        setup.agent.does_not_know(endpoint).await,
         "it has learned an endpoint without the key"
     );
     let both = std::fs::read_to_string(&keyring)? + &std::fs::read_to_string(&other)?;
@@ -215,7 +215,7 @@ async fn an_invalid_file_changes_nothing_and_is_reported_and_counted() -> Result
         );
         setup.agent.check_ready(setup.env.endpoint(11)).await?;
         ensure!(
-            setup.agent.state(setup.env.endpoint(12)).await.is_empty(),
+            setup.agent.does_not_know(setup.env.endpoint(12)).await,
             "the new endpoint is used: {config}"
         );
     }

@@ -32,7 +32,7 @@ fn listen_addresses_that_appear_later_are_used() -> Result<()> {
             run(&format!("ip addr add {ip}/{prefix} dev lo"))?;
             // An IPv6 address may still be tentative when the command returns.
             wait_until("the address is usable", TIMEOUT, async || {
-                !agent.notes().await.contains("listen address")
+                agent.has_no_note("listen address").await
             })
             .await?;
             env.check_serves(&agent).await?;
@@ -64,7 +64,7 @@ async fn only_gossip_waits_for_a_missing_keyring() -> Result<()> {
     env.create_keyring()?;
     agent.wait_for_log(&["gossip started"], TIMEOUT).await?;
     wait_until("nothing is waited for", TIMEOUT, async || {
-        !agent.notes().await.contains("waits")
+        agent.has_no_note("waits").await
     })
     .await?;
     agent
@@ -132,7 +132,7 @@ async fn probe_credentials_that_appear_later_are_used() -> Result<()> {
         .await?;
     agent.check_logged(1, &["WARN", "without credentials"])?;
     std::fs::write(&token, "a.token\n")?;
-    let no_note = async || !agent.notes().await.contains("credentials");
+    let no_note = async || agent.has_no_note("credentials").await;
     wait_until("the credentials are used", TIMEOUT, no_note).await?;
     env.check_serves(&agent).await
 }
@@ -251,7 +251,7 @@ async fn gossip_waits_while_the_hostname_is_a_placeholder() -> Result<()> {
         );
         agent
             .wait_until("the note is gone", TIMEOUT, async || {
-                !agent.notes().await.contains("name")
+                agent.has_no_note("name").await
             })
             .await?;
         env.check_serves(&agent).await?;

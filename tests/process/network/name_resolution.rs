@@ -549,7 +549,7 @@ fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
         removed.resume()?;
         reset.with_context(|| agent.log())?;
         print_measurement(&format!("reset after {:.1?}", begin.elapsed()));
-        let is_gone = async || agent.state(env.endpoint(12)).await.is_empty();
+        let is_gone = async || agent.does_not_know(env.endpoint(12)).await;
         agent
             .wait_until("the endpoint is removed", TIMEOUT, is_gone)
             .await?;

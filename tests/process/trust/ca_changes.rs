@@ -165,7 +165,11 @@ async fn removing_a_ca_resets_connections_to_its_endpoints_only() -> Result<()> 
     setup.apiservers[0].resume()?;
     waited.with_context(|| agent.log())?;
     ensure!(
-        agent.state(setup.env.endpoint(11)).await != "ready",
+        agent
+            .upstream(setup.env.endpoint(11))
+            .await?
+            .context("the endpoint")?["state"]
+            != "ready",
         "{}",
         agent.log()
     );
@@ -382,7 +386,7 @@ async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     let outside = env.endpoint(12);
     write_allowed_networks(&file, &[format!("{}/32", env.subnet.ip(77))])?;
     agent.reload(RELOADED).await?;
-    let is_removed = async || agent.state(outside).await.is_empty();
+    let is_removed = async || agent.does_not_know(outside).await;
     wait_until("the endpoint is removed", RESET_TIMEOUT, is_removed).await?;
     let all_reset = async || watches_of(&watchers, "api-12").into_iter().all(was_reset);
     wait_until("its connections are reset", RESET_TIMEOUT, all_reset).await?;
@@ -417,7 +421,7 @@ async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     let agent = builder.start_ready(&[11]).await?;
     for _ in 0..20 {
         ensure!(
-            agent.state(outside).await.is_empty(),
+            agent.does_not_know(outside).await,
             "an endpoint from the cache is not allowed:\n{}",
             agent.log()
         );

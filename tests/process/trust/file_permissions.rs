@@ -451,8 +451,11 @@ async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Resul
             failing == 0.0
         })
         .await?;
-    let notes = agent.notes().await;
-    ensure!(!notes.contains(&state.display().to_string()), "{notes}");
+    ensure!(
+        agent.has_no_note(&state.display().to_string()).await,
+        "{}",
+        agent.notes().await
+    );
     agent.check_no_panic().await
 }
 
