@@ -8,12 +8,35 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio_util::sync::CancellationToken;
 
-use super::{MAX_CONNECTIONS, Rejections};
 use crate::support::mutex::Mutex;
+
+/// Maximum number of connections. A further connection evicts an old connection.
+pub(super) const MAX_CONNECTIONS: usize = 64;
+
+/// Connections and requests that the admin port has rejected since the agent's start.
+#[derive(Debug, Default)]
+pub(crate) struct Rejections {
+    pub(super) evicted: AtomicU64,
+    pub(super) limited: AtomicU64,
+    pub(super) wrong_host: AtomicU64,
+    pub(super) signed_item: AtomicU64,
+}
+
+impl Rejections {
+    pub(crate) fn counts(&self) -> [(&'static str, u64); 4] {
+        [
+            ("evicted", &self.evicted),
+            ("limited", &self.limited),
+            ("wrong_host", &self.wrong_host),
+            ("signed_item", &self.signed_item),
+        ]
+        .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Connections {

@@ -11,7 +11,7 @@ use hyper::Request;
 use hyper::header::HOST;
 use hyper::http::uri::Authority;
 
-use super::Backend;
+use super::backend::Backend;
 
 /// Whether each name in the request's line and in its `Host` headers names this agent: an address
 /// of this machine, `localhost` or the node's name. `listener` is where the admin port listens.

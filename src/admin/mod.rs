@@ -6,7 +6,7 @@
 //! | `/readyz` | whether an apiserver answers. For people and alerts: a restart of the agent does not help here |
 //! | `/metrics` | metrics for Prometheus |
 //! | `/status` | JSON, for the command line |
-//! | `/cluster.json` | the [`ClusterView`], on a core member |
+//! | `/cluster.json` | the [`cluster::ClusterView`], on a core member |
 //! | `/cluster` | a page that shows the same. Its files are in `src/admin/page` |
 //! | `POST /forget`, `POST /drain` | take the signed removal or drain of a node. No other request changes anything |
 //!
@@ -22,22 +22,18 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::ready;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::header::{
-    ALLOW, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS,
-};
+use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::Serialize;
 use tokio::sync::Mutex;
@@ -47,26 +43,27 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::support::budget::Budget;
 use crate::support::supervise::Supervised;
 use crate::world::real::{answer_at_once, socket_of};
-use crate::world::{BoxFuture, Listener, Stream};
+use crate::world::{Listener, Stream};
 
+mod backend;
 pub(crate) mod cluster;
 mod connections;
 mod host;
 mod quota;
+mod server;
 mod signed_item;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
 use crate::support::metrics::{self, Metrics};
-use cluster::ClusterView;
+pub(crate) use backend::{Backend, PostError, Unavailable};
+pub(crate) use connections::Rejections;
 use connections::{Connections, Permit};
 use quota::Quota;
-pub(crate) use signed_item::PostError;
+use server::{Answer, Server, method_not_allowed, respond, text};
 pub(crate) use status::{PeerStatus, Status};
 
-/// Maximum number of connections. A further connection evicts an old connection.
-const MAX_CONNECTIONS: usize = 64;
 /// The quota is renewed after this time, and so is the result for liveness checks beyond the quota.
 const QUOTA_INTERVAL: Duration = Duration::from_millis(100);
 /// A connection beyond the quota has this long from its handshake to send its request. The flood
@@ -83,90 +80,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_HEAD: usize = 16 << 10;
 /// Maximum lifetime of a connection.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
-/// Time limit for a health check. An agent that needs longer counts as hung.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff after a failed accept, so that a lack of file descriptors does not cause a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Why a request is answered with 503. The message is the body.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum Unavailable {
-    #[error("the engine's driver has ended")]
-    DriverEnded,
-    #[error("the engine's driver does not answer")]
-    DriverStuck,
-    #[error("an accept loop does not answer")]
-    AcceptLoopStuck,
-    #[error("the agent did not respond within {} s", HEALTH_TIMEOUT.as_secs())]
-    HealthTimedOut,
-    #[error("no upstream answers")]
-    NoUpstream,
-    #[error("gossip does not run on this node")]
-    NoGossip,
-    /// With the names of the core members.
-    #[error("a worker does not know all nodes; ask a control-plane node [{}]", .0.join(", "))]
-    NotCore(Vec<String>),
-}
-
-/// What the admin port serves. The agent implements this trait.
-pub(crate) trait Backend: Send + Sync {
-    /// Checks that the agent's main loops respond.
-    fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
-
-    /// Whether an apiserver answers.
-    fn ready(&self) -> Result<(), Unavailable>;
-
-    /// The answer to `/status`.
-    fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>>;
-
-    /// The answer to `/cluster.json`.
-    fn cluster(&self) -> BoxFuture<'_, Result<ClusterView, Unavailable>>;
-
-    /// The answer to `/metrics`.
-    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>>;
-
-    /// Takes a signed removal. Returns what was done, as a sentence.
-    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, PostError>>;
-
-    /// Takes a signed drain. Returns what was done, as a sentence.
-    fn drain(&self, drain: &[u8]) -> Result<String, PostError>;
-
-    fn node_name(&self) -> String;
-
-    /// Whether this machine has the address now.
-    fn has_address(&self, ip: IpAddr) -> bool;
-}
-
-/// Connections and requests that the admin port has rejected since the agent's start.
-#[derive(Debug, Default)]
-pub(crate) struct Rejections {
-    evicted: AtomicU64,
-    limited: AtomicU64,
-    wrong_host: AtomicU64,
-    signed_item: AtomicU64,
-}
-
-impl Rejections {
-    pub(crate) fn counts(&self) -> [(&'static str, u64); 4] {
-        [
-            ("evicted", &self.evicted),
-            ("limited", &self.limited),
-            ("wrong_host", &self.wrong_host),
-            ("signed_item", &self.signed_item),
-        ]
-        .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
-    }
-}
-
-/// What all connections share.
-struct Server {
-    backend: Arc<dyn Backend>,
-    address: SocketAddr,
-    rejections: Arc<Rejections>,
-    budget: Budget,
-    /// Expensive requests wait for the budget one after another.
-    queue: Mutex<()>,
-}
 
 /// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted.
 /// Open connections end with the task. The server restarts after a panic.
@@ -272,35 +187,8 @@ async fn serve_request(
         .await
 }
 
-type Answer = Response<Full<Bytes>>;
-
-impl Server {
-    async fn healthy(&self) -> Result<(), Unavailable> {
-        let answer = timeout(HEALTH_TIMEOUT, self.backend.healthy()).await;
-        answer.unwrap_or(Err(Unavailable::HealthTimedOut))
-    }
-
-    /// Waits until the budget allows an expensive answer.
-    async fn wait_for_turn(&self) {
-        let _first = self.queue.lock().await;
-        self.budget.pause().await;
-    }
-
-    /// The answer to a request whose `Host` does not name this agent; [`None`] for an acceptable
-    /// `Host`.
-    fn check_host(&self, request: &Request<Incoming>) -> Option<Answer> {
-        if host::names_this_agent(request, self.address, &*self.backend) {
-            return None;
-        }
-        self.rejections.wrong_host.fetch_add(1, Ordering::Relaxed);
-        Some(text(StatusCode::MISDIRECTED_REQUEST, WRONG_HOST))
-    }
-}
-
 const HELP: &str = "prismesh: /healthz (the agent works), /readyz (an apiserver answers), /metrics (Prometheus), \
     /status (JSON), /cluster (a page), /cluster.json; POST /forget and /drain take signed items\n";
-
-const WRONG_HOST: &str = "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
 
 /// The path, the content type and the content.
 type PageFile = (&'static str, &'static str, &'static str);
@@ -363,14 +251,6 @@ fn page_file(&(_, content_type, content): &PageFile) -> Answer {
     answer
 }
 
-fn method_not_allowed(allowed: &'static str) -> Answer {
-    let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, format!("only {allowed}\n"));
-    answer
-        .headers_mut()
-        .insert(ALLOW, HeaderValue::from_static(allowed));
-    answer
-}
-
 /// The answer to a check: 200, or 503 with the reason.
 fn check(result: Result<(), Unavailable>) -> Answer {
     match result {
@@ -394,17 +274,4 @@ fn json(content: &impl Serialize) -> Answer {
             format!("cannot encode the answer: {error}\n"),
         ),
     }
-}
-
-fn text(status: StatusCode, body: impl Into<Bytes>) -> Answer {
-    respond(status, "text/plain; charset=utf-8", body)
-}
-
-fn respond(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
-    let mut answer = Response::new(Full::new(body.into()));
-    *answer.status_mut() = status;
-    answer
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    answer
 }

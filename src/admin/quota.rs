@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::MAX_CONNECTIONS;
+use super::connections::MAX_CONNECTIONS;
 
 /// The quota of one [`QUOTA_INTERVAL`](super::QUOTA_INTERVAL).
 #[derive(Default)]

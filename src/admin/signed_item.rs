@@ -14,21 +14,13 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Method, Request, StatusCode};
 use tokio::time::timeout;
 
-use super::{Answer, Server, method_not_allowed, text};
+use super::backend::PostError;
+use super::server::{Answer, Server, method_not_allowed, text};
 
 /// Maximum size of the body in bytes. An item has at most a quarter of this.
 const MAX_BODY: usize = 4 << 10;
 /// Time limit for the body to arrive, and again for the item to be processed.
 const TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Why an item was not accepted. The text is the answer to the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PostError {
-    /// The item is invalid, for example because its signature does not verify.
-    Rejected(String),
-    /// Gossip cannot take the item now. The client may try again.
-    Unavailable(String),
-}
 
 pub(super) async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     if request.method() != Method::POST {

@@ -14,22 +14,22 @@ use tokio::time::timeout;
 
 use super::ca::CaStatus;
 use super::cache::PeerCache;
+use super::cluster_view;
 use super::counters::Counters;
 use super::driver::{Command, EngineStatus};
 use super::retrying_store::RetryingStore;
 use super::timeline::Timeline;
-use super::{WaitingFor, cluster_view};
 use crate::admin::cluster::ClusterView;
 use crate::admin::status::{DrainStatus, PeerStatus, RedirectStatus, Status, UpstreamStatus};
 use crate::admin::{self, PostError, Unavailable};
 use crate::agent::log;
 use crate::config::{Config, Listen};
-use crate::engine::event::HealthState;
+use crate::engine::event::{HealthState, Role};
 use crate::engine::{Explanation, Moment, Routing};
 use crate::gossip::{AcceptedRemoval, Gossip, KnownDrain, MemberStatus, SubmitError};
 use crate::names::Unresolved;
 use crate::proxy::Proxy;
-use crate::support::metrics::Metrics;
+use crate::support::metrics::{Metrics, label_values};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{self, Supervised};
 use crate::world::real::ProcessStats;
@@ -47,6 +47,19 @@ pub(super) struct Addresses {
     pub(super) proxy: Vec<SocketAddr>,
     pub(super) admin: SocketAddr,
     pub(super) gossip: Option<SocketAddr>,
+}
+
+label_values! {
+    /// Something that an agent can serve without, and waits for.
+    pub(super) enum WaitingFor {
+        Address = "address",
+        AdminPort = "admin_port",
+        GossipPort = "gossip_port",
+        Keyring = "keyring",
+        NodeName = "node_name",
+        ProbeCredentials = "probe_credentials",
+        ProxyPort = "proxy_port",
+    }
 }
 
 /// Problems that [`process`](super::process) has found in the agent's files, and the states of
@@ -235,7 +248,7 @@ impl admin::Backend for AdminBackend {
             notes.extend(self.notes());
             Ok(Status {
                 node: config.node.clone(),
-                role: super::role(&config),
+                role: role(&config),
                 core: config.is_core(),
                 cluster: config.cluster.clone(),
                 cluster_size: engine.cluster_size,
@@ -360,6 +373,14 @@ impl From<SubmitError> for PostError {
             SubmitError::NotRunning => PostError::Unavailable(error.to_string()),
             _ => PostError::Rejected(error.to_string()),
         }
+    }
+}
+
+pub(super) fn role(config: &Config) -> Role {
+    if config.apiservers.is_empty() {
+        Role::Worker
+    } else {
+        Role::ControlPlane
     }
 }
 

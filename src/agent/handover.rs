@@ -31,8 +31,7 @@ use tracing::error;
 
 use crate::agent::service_manager::{self, MAX_DESCRIPTORS, StoredSocket};
 use crate::engine::event::Configured;
-use crate::proxy::forward::DirectionEnd;
-use crate::proxy::handover::{Connection, Handover, Route, Side};
+use crate::proxy::handover::{Connection, DirectionEnd, Handover, Route, Side};
 use crate::world::real::{socket_of, stream_of};
 
 /// Changes only if an earlier release would misread the state. That release ignores new fields.

@@ -17,14 +17,13 @@ use tracing::{error, info};
 
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
-use crate::engine::event::{AgentState, LocalHealth, Reverification, Role};
+use crate::engine::event::{AgentState, LocalHealth, Reverification};
 use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing, policy};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, LocalState};
 use crate::names::Names;
 use crate::proxy::Proxy;
 use crate::proxy::handover::{Connection, Handover};
-use crate::support::metrics::label_values;
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{Ended, Essential, Supervised};
 use crate::world::address::POD_LISTENERS;
@@ -57,7 +56,7 @@ mod state_files;
 mod tests;
 mod timeline;
 
-use backend::{Addresses, AdminBackend, Conditions};
+use backend::{Addresses, AdminBackend, Conditions, WaitingFor, role};
 pub use ca::CaStatus;
 pub(crate) use ca::copy_path as ca_copy_path;
 use cache::PeerCache;
@@ -96,19 +95,6 @@ pub struct Sockets {
     pub admin: Option<Box<dyn Listener>>,
     /// The socket and the keys of gossip; [`None`] when gossip is off, or cannot start yet.
     pub gossip: Option<(Box<dyn DatagramSocket>, Keyring)>,
-}
-
-label_values! {
-    /// Something that an agent can serve without, and waits for.
-    enum WaitingFor {
-        Address = "address",
-        AdminPort = "admin_port",
-        GossipPort = "gossip_port",
-        Keyring = "keyring",
-        NodeName = "node_name",
-        ProbeCredentials = "probe_credentials",
-        ProxyPort = "proxy_port",
-    }
 }
 
 impl Agent {
@@ -433,14 +419,6 @@ fn serve_admin(listener: Box<dyn Listener>, backend: &Arc<AdminBackend>) -> Abor
         rejections,
         task,
     ))
-}
-
-fn role(config: &Config) -> Role {
-    if config.apiservers.is_empty() {
-        Role::Worker
-    } else {
-        Role::ControlPlane
-    }
 }
 
 /// The settings of this node's engine. The seed differs at each start.

@@ -1,9 +1,8 @@
 //! `prismesh completions`: a completion script for a shell.
 
-use clap::{Args, CommandFactory};
+use clap::Args;
 use clap_complete::Shell;
 
-use super::Cli;
 use crate::report::output::{Failure, print};
 
 #[derive(Debug, Args)]
@@ -13,9 +12,9 @@ pub(super) struct Completions {
 }
 
 impl Completions {
-    pub(super) fn execute(self) -> Result<(), Failure> {
+    pub(super) fn execute(self, mut command: clap::Command) -> Result<(), Failure> {
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut Cli::command(), "prismesh", &mut script);
+        clap_complete::generate(self.shell, &mut command, "prismesh", &mut script);
         print(&String::from_utf8_lossy(&script))
     }
 }

@@ -4,10 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use clap::CommandFactory as _;
 use clap_mangen::roff::{Roff, bold, roman};
 
-use super::Cli;
 use crate::config::Setting;
 
 /// The sections that all commands share, and then the examples. Each line `.\" for` names the pages
@@ -15,8 +13,8 @@ use crate::config::Setting;
 const COMMANDS: &str = include_str!("../../docs/deploy/man/commands.roff");
 const CONFIG: &str = include_str!("../../docs/deploy/man/config.roff");
 
-pub(super) fn write(directory: &Path) -> anyhow::Result<()> {
-    clap_mangen::generate_to(Cli::command(), directory)?;
+pub(super) fn write(command: clap::Command, directory: &Path) -> anyhow::Result<()> {
+    clap_mangen::generate_to(command, directory)?;
     let mut parts = COMMANDS.split(".\\\" for ");
     let shared = parts.next().unwrap_or_default();
     for (pages, examples) in parts.filter_map(|part| part.split_once('\n')) {

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 mod completions;
 mod man;
@@ -147,13 +147,13 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Redirect(redirect) => redirect.execute(),
         CliCommand::Manifest(manifest) => manifest.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),
-        CliCommand::Man { directory } => Ok(man::write(&directory)?),
+        CliCommand::Man { directory } => Ok(man::write(Cli::command(), &directory)?),
         CliCommand::Drain(drain) => drain.execute(),
         CliCommand::Undrain(target) => target.undrain(),
         CliCommand::Forget(forget) => forget.execute(),
         CliCommand::Key(key) => key.execute(),
         CliCommand::Config(ConfigCommand::Check(check)) => config_check::check(*check),
-        CliCommand::Completions(completions) => completions.execute(),
+        CliCommand::Completions(completions) => completions.execute(Cli::command()),
     }
 }
 

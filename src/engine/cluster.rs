@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::event::{ApiserverState, MemberRecord};
+use super::jitter::{hash, share};
 use super::policy::{CONFIRMING_NODES, SIZE_WINDOW};
-use super::{Endpoint, EndpointTag, Moment, NodeId, hash, share};
+use super::{Endpoint, EndpointTag, Moment, NodeId};
 
 #[derive(Debug)]
 pub(super) struct Cluster {

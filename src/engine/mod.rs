@@ -30,8 +30,10 @@ mod cluster;
 pub(crate) mod endpoint;
 pub(crate) mod event;
 pub(crate) mod explain;
+mod jitter;
 mod known_endpoint;
 pub(crate) mod liveness;
+mod outcome;
 pub(crate) mod policy;
 mod probing;
 mod reason;
@@ -311,19 +313,4 @@ impl Engine {
             "every change of a health state was logged"
         );
     }
-}
-
-/// Mixes several numbers into one (the finaliser of `splitmix64`, by Steele, Lea and Flood, 2014).
-fn hash(parts: &[u64]) -> u64 {
-    parts.iter().fold(0x9e37_79b9_7f4a_7c15, |state, part| {
-        let mut mixed = (state ^ part).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    })
-}
-
-/// Maps a hash to a number from 0 (inclusive) to 1 (exclusive).
-fn share(hash: u64) -> f64 {
-    (hash >> 11) as f64 / (1_u64 << 53) as f64
 }

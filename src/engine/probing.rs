@@ -6,12 +6,13 @@
 
 use std::time::Duration;
 
+use super::jitter::{hash, share};
 use super::policy::{
     FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_PROBES_PER_SECOND,
     MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL, MIN_PROMPTED_PROBE_GAP, PROBE_JITTER,
     PROBE_LOST_AFTER,
 };
-use super::{Beat, Endpoint, Moment, hash, share};
+use super::{Beat, Endpoint, Moment};
 
 /// A probe to send.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! sentences. A `String` in them is the error text of the kernel or the TLS library, which the
 //! engine never reads.
 
-use super::event::{ProbeOutcome, UnverifiedReason, UpstreamEvent};
+use super::outcome::{ProbeOutcome, UnverifiedReason, UpstreamEvent};
 
 /// The main evidence for the health state of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,10 +8,9 @@
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error, SignatureScheme};
 use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
-
-use super::verify::parse;
 
 /// The sizes of RSA keys that can be verified.
 const SUPPORTED_RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
@@ -226,4 +225,8 @@ fn algorithm_name(id: &str) -> String {
         .iter()
         .find(|(known, _)| *known == id)
         .map_or_else(|| format!("algorithm {id}"), |(_, name)| (*name).to_owned())
+}
+
+pub(super) fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Option<X509Certificate<'c>> {
+    Some(X509Certificate::from_der(certificate).ok()?.1)
 }

@@ -16,10 +16,10 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::http::{Http, Response};
+use super::outcome;
 use super::timeout::within;
 use super::trust::Trust;
 use super::verify::ObservedCertificate;
-use super::{Measurements, outcome};
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeOutcome, ProbeRequest};
 use crate::engine::liveness::{AckState, Unacknowledged};
@@ -61,6 +61,14 @@ async fn timed_connect(net: &dyn Net, to: Endpoint) -> io::Result<(Box<dyn Strea
     let stream = net.connect(to.addr()).await?;
     let rtt = stream.round_trip().unwrap_or_else(|| begun.elapsed());
     Ok((stream, rtt))
+}
+
+/// What one probe measures beside its outcome.
+#[derive(Default)]
+pub(super) struct Measurements {
+    pub(super) rtt: Option<Duration>,
+    pub(super) handshake: Option<Duration>,
+    pub(super) hello_bytes: u32,
 }
 
 /// A connection that can send `GET /readyz` repeatedly.

@@ -16,7 +16,8 @@ use tokio_util::task::AbortOnDropHandle;
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
 use super::Trust;
-use super::verify::{ChainStatus, parse};
+use super::algorithms::parse;
+use super::verify::ChainStatus;
 use crate::engine::event::ProbeOutcome;
 use crate::world::Net;
 

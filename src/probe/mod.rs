@@ -22,10 +22,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::engine::Endpoint;
-use crate::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult};
+use crate::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult, Reverification};
 use crate::engine::policy;
 use crate::support::mutex::Mutex;
 use crate::world::{BoxFuture, Clock, Net, Prober};
@@ -42,12 +43,13 @@ mod timeout;
 mod trust;
 mod verify;
 
-use connection::Connection;
+use connection::{Connection, Measurements};
 pub(crate) use inspection::Inspection;
-use presented::PresentedCertificate;
+use presented::{PresentedCertificate, fetch_certificate};
 use timeout::within;
 pub use trust::{PreviousCa, Trust};
 pub(crate) use trust::{TrustError, with_identity};
+use verify::{ChainStatus, ObservedCertificate};
 
 /// A connection that was idle for this long is closed: its endpoint is no longer probed. The engine
 /// asks to keep a connection only if the probe interval is at most half of this time.
@@ -70,14 +72,6 @@ struct State {
     certificates: BTreeMap<Endpoint, PresentedCertificate>,
 }
 
-/// What one probe measures beside its outcome.
-#[derive(Default)]
-struct Measurements {
-    rtt: Option<Duration>,
-    handshake: Option<Duration>,
-    hello_bytes: u32,
-}
-
 impl TlsProber {
     pub fn new(net: Arc<dyn Net>, clock: Clock, trust: Trust) -> TlsProber {
         let state = State {
@@ -95,6 +89,57 @@ impl TlsProber {
     /// The trust that new probes use.
     pub fn trust(&self) -> Arc<Trust> {
         self.state.lock().trust.clone()
+    }
+
+    /// Replaces the trust. New probes use it at once. Closes the kept connections, because they
+    /// were verified with the old trust. Then verifies the certificate that each endpoint presented
+    /// last. Returns [`None`] if the new trust accepts the same certificates.
+    ///
+    /// Certificates are verified without I/O. Only endpoints whose certificate is now rejected are
+    /// dialled, for at most
+    /// [`policy::REJECTED_CERTIFICATE_GRACE`]: a server may have loaded a new certificate, which existing connections do not
+    /// show.
+    pub async fn replace(&self, trust: Trust) -> Option<BTreeMap<Endpoint, Reverification>> {
+        let trust = Arc::new(trust);
+        let (before, idle) = {
+            let mut state = self.state.lock();
+            (
+                std::mem::replace(&mut state.trust, trust.clone()),
+                std::mem::take(&mut state.idle),
+            )
+        };
+        drop(idle);
+        if trust.is_equivalent_to(&before) {
+            return None;
+        }
+        let certificates = self.state.lock().certificates.clone();
+        let mut fetches = JoinSet::new();
+        for (endpoint, certificate) in certificates {
+            if matches!(certificate.reverify(&trust), Reverification::Rejected(_)) {
+                fetches.spawn(fetch_certificate(
+                    self.net.clone(),
+                    endpoint,
+                    certificate.server_name,
+                    trust.clone(),
+                ));
+            }
+        }
+        while let Some(fetched) = fetches.join_next().await {
+            if let Ok((endpoint, Some(certificate))) = fetched {
+                self.state
+                    .lock()
+                    .certificates
+                    .entry(endpoint)
+                    .and_modify(|known| *known = certificate);
+            }
+        }
+        let certificates = self.state.lock().certificates.clone();
+        Some(
+            certificates
+                .into_iter()
+                .map(|(endpoint, certificate)| (endpoint, certificate.reverify(&trust)))
+                .collect(),
+        )
     }
 
     async fn run(&self, request: ProbeRequest) -> ProbeResult {
@@ -190,6 +235,38 @@ impl TlsProber {
         if Arc::ptr_eq(&state.trust, trust) {
             state.idle.insert(endpoint, connection);
         }
+    }
+
+    /// Adjusts the outcome of a probe if the trust has changed while the probe was running.
+    fn reverify(
+        &self,
+        outcome: ProbeOutcome,
+        request: &ProbeRequest,
+        trust_of_probe: &Arc<Trust>,
+        observed: &ObservedCertificate,
+    ) -> ProbeOutcome {
+        let trust = self.state.lock().trust.clone();
+        let ProbeOutcome::Status { code, .. } = outcome else {
+            return outcome;
+        };
+        if Arc::ptr_eq(&trust, trust_of_probe) {
+            return outcome;
+        }
+        match trust.verify(&observed.chain, request.server_name.as_deref()) {
+            Ok(ChainStatus::Trusted { expired }) => ProbeOutcome::Status { code, expired },
+            Ok(ChainStatus::Unverified(reason)) => ProbeOutcome::Unverified { code, reason },
+            Err(rejected) => rejected,
+        }
+    }
+
+    fn record_certificate(&self, request: &ProbeRequest, observed: &ObservedCertificate) {
+        let certificate = PresentedCertificate::new(observed, request.server_name.clone());
+        let now = certificate.presented_at;
+        let mut state = self.state.lock();
+        state.certificates.retain(|_, known| {
+            now.saturating_duration_since(known.presented_at) < CERTIFICATE_LIFETIME
+        });
+        state.certificates.insert(request.endpoint, certificate);
     }
 }
 

@@ -16,9 +16,9 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
+use x509_parser::prelude::ASN1Time;
 
-use super::algorithms;
+use super::algorithms::{self, parse};
 use crate::engine::event::UnverifiedReason;
 use crate::support::mutex::Mutex;
 
@@ -391,8 +391,4 @@ fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
         not_before: validity.not_before.timestamp(),
         not_after: validity.not_after.timestamp(),
     })
-}
-
-pub(super) fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Option<X509Certificate<'c>> {
-    Some(X509Certificate::from_der(certificate).ok()?.1)
 }

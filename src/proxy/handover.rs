@@ -5,7 +5,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::forward::DirectionEnd;
 use crate::engine::Endpoint;
 use crate::engine::event::Configured;
 use crate::world::Stream;
@@ -34,6 +33,17 @@ pub(crate) struct Side {
     /// Bytes that were read from this socket, and not written to the other socket.
     pub(crate) unsent: Vec<u8>,
     pub(crate) end: Option<DirectionEnd>,
+}
+
+/// How one direction of a connection has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DirectionEnd {
+    /// The source's end of stream was forwarded.
+    Complete,
+    ReadFailed,
+    WriteFailed {
+        is_broken_pipe: bool,
+    },
 }
 
 /// What the rules for resets need to know about an established connection.

@@ -34,16 +34,16 @@ use tokio_util::task::TaskTracker;
 use self::accept::HealthPing;
 use self::clients::Clients;
 use self::handover::Connection;
-use self::loop_guard::LoopGuard;
 use self::replay_budget::ReplayBudget;
+use self::state::ProxyState;
 pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
 use self::stats::{RejectReason, Stats};
 use self::wait_queue::WaitQueue;
-use crate::engine::event::{ResetOrder, UpstreamEvent};
+use crate::engine::event::ResetOrder;
 use crate::engine::{Endpoint, Event, Routing, policy};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{Ended, Essential, Supervised};
-use crate::world::{Clock, Listener, Net, World};
+use crate::world::{Listener, World};
 
 mod accept;
 mod attempt;
@@ -60,6 +60,7 @@ mod replay_budget;
 mod replay_buffer;
 mod reset;
 mod session;
+mod state;
 mod stats;
 #[cfg(test)]
 mod testing;
@@ -80,21 +81,6 @@ pub(crate) struct Proxy {
     closing: CancellationToken,
     ended: Ended,
     watch_task: Arc<Supervised>,
-}
-
-/// What the tasks of all connections share.
-struct ProxyState {
-    net: Arc<dyn Net>,
-    clock: Clock,
-    routing: watch::Receiver<Arc<Routing>>,
-    events: mpsc::Sender<Event>,
-    stats: Stats,
-    wait_queue: Arc<WaitQueue>,
-    replay_budget: ReplayBudget,
-    clients: Arc<Clients>,
-    loop_guard: Arc<LoopGuard>,
-    /// Filled by [`Proxy::pause`].
-    paused: Mutex<Vec<Connection>>,
 }
 
 impl Proxy {
@@ -272,42 +258,5 @@ impl Proxy {
             upstream.to_client = totals.to_client;
         }
         counts
-    }
-}
-
-impl ProxyState {
-    /// Whether trust in an endpoint was withdrawn and the routing has not named the endpoint since.
-    /// A race that began before the withdrawal may still be won by that endpoint.
-    fn is_distrusted(&self, endpoint: Endpoint) -> bool {
-        let is_routed = self.routing.borrow().state(endpoint).is_some();
-        self.clients.is_distrusted(endpoint, is_routed)
-    }
-
-    /// Counts a finished dial, and passes `event` to the engine.
-    fn dial_finished(
-        &self,
-        endpoint: Endpoint,
-        outcome: DialOutcome,
-        event: Option<UpstreamEvent>,
-    ) {
-        self.count_upstream(endpoint, |counts| {
-            *counts.dials.entry(outcome).or_default() += 1;
-        });
-        if let Some(event) = event {
-            self.report(endpoint, event);
-        }
-    }
-
-    /// Changes the counts of one upstream. If there are counts of too many upstreams, the counts of
-    /// upstreams without connections are dropped.
-    fn count_upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) {
-        if self.stats.count_upstream(endpoint, change) {
-            self.clients.drop_idle_totals(|_| true);
-            self.stats.count(|counts| {
-                counts
-                    .upstreams
-                    .retain(|known, _| *known == endpoint || self.clients.has_connections(*known));
-            });
-        }
     }
 }

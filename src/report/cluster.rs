@@ -10,9 +10,8 @@ use crate::admin::cluster::{Apiserver, ClusterView, Finding, Nodes};
 use crate::engine::event::HealthState;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
-use crate::report::status::state;
-use crate::report::table::seconds;
 use crate::report::table::{duration, table};
+use crate::report::table::{seconds, state};
 
 /// A terminal of 24 lines also has room for the next prompt.
 const MAX_LINES: usize = 23;

@@ -5,7 +5,8 @@ use clap::Args;
 use crate::admin::Status;
 use crate::report::admin::{StatusOptions, parse};
 use crate::report::output::{Failure, Text, Tone, print_json};
-use crate::report::status::{named, no_endpoint, sources, state};
+use crate::report::status::{named, no_endpoint, sources};
+use crate::report::table::state;
 
 #[derive(Debug, Args)]
 pub(crate) struct Explain {

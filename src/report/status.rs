@@ -12,7 +12,7 @@ use crate::engine::Source;
 use crate::engine::event::HealthState;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
-use crate::report::table::{duration, milliseconds, optional, table};
+use crate::report::table::{duration, milliseconds, optional, state, table};
 use crate::support::text::list;
 use crate::support::text::takes_escapes;
 
@@ -147,15 +147,6 @@ fn text(status: &admin::Status) -> Text {
         _ => table(heading, &rows),
     });
     text
-}
-
-pub(crate) fn state(state: HealthState) -> Span {
-    let tone = match state {
-        HealthState::Ready => Tone::Good,
-        HealthState::Down => Tone::Bad,
-        _ => Tone::Warning,
-    };
-    tone.paint(state.as_str())
 }
 
 pub(crate) fn sources(upstream: &UpstreamStatus) -> String {

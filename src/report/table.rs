@@ -1,8 +1,9 @@
 //! Aligned columns that fit the width of a terminal, and the formats of their cells.
 
+use crate::engine::event::HealthState;
 use crate::engine::explain;
 pub(crate) use crate::engine::explain::duration;
-use crate::report::output::{Span, Text, WIDTH};
+use crate::report::output::{Span, Text, Tone, WIDTH};
 
 /// A cell without a value.
 pub(crate) const NONE: &str = "-";
@@ -63,6 +64,15 @@ pub(crate) fn table<const COLUMNS: usize>(
         }
     }
     text
+}
+
+pub(crate) fn state(state: HealthState) -> Span {
+    let tone = match state {
+        HealthState::Ready => Tone::Good,
+        HealthState::Down => Tone::Bad,
+        _ => Tone::Warning,
+    };
+    tone.paint(state.as_str())
 }
 
 /// A cell with an optional value.

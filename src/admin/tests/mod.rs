@@ -1,17 +1,21 @@
 //! The admin port over streams in memory, in virtual time.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 
+use super::backend::HEALTH_TIMEOUT;
+use super::cluster::ClusterView;
+use super::connections::MAX_CONNECTIONS;
 use super::status::{PeerStatus, UpstreamStatus};
 use super::*;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
 use crate::engine::{Endpoint, NodeId, Source};
 use crate::support::metrics::Kind;
+use crate::world::BoxFuture;
 use crate::world::testing::{Plain, compute_for};
 
 mod clients;

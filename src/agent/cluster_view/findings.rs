@@ -4,11 +4,18 @@
 //! is a *note*, so that it does not keep `--wait` from ending.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use super::{Column, ColumnKind, HealthState, Survey, SurveyedNode, is_deleted, sentence};
+use super::column::{Column, ColumnKind, sentence};
 use crate::admin::cluster::{Finding, Nodes};
 use crate::admin::status::{RedirectState, why_inactive};
+use crate::engine::event::HealthState;
 use crate::engine::policy::MAX_OBSERVATIONS;
+use crate::gossip::{Survey, SurveyedNode};
+
+/// Gossip cannot tell a deleted worker from an isolated worker. After this time, for which
+/// Kubernetes too tolerates an unreachable node, the worker counts as deleted.
+const AWAY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Why nodes are in a group. The findings have this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -195,6 +202,10 @@ impl<'a> Findings<'a> {
         };
         Some(text)
     }
+}
+
+pub(super) fn is_deleted(node: &SurveyedNode<'_>) -> bool {
+    !node.is_core && node.away >= Some(AWAY_TIMEOUT)
 }
 
 fn count(nodes: usize) -> String {

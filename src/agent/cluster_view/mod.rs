@@ -3,15 +3,16 @@
 //! The state of an apiserver comes from the probes alone, so no worker can change it. What other
 //! nodes find appears beside it, and [`findings`] judges both. The time is linear in the number of nodes.
 
+mod column;
 mod findings;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use self::findings::Findings;
+use self::column::{Column, ColumnKind, sentence};
+use self::findings::{Findings, is_deleted};
 use super::timeline::Timeline;
 use crate::admin::cluster::{Apiserver, Change, ClusterView, Nodes, Opinion, OpinionKind};
 use crate::engine::event::HealthState;
@@ -21,38 +22,6 @@ use crate::gossip::{Survey, SurveyedNode};
 /// Up to so many nodes each have an opinion of their own. Of more nodes, so many different
 /// opinions are kept.
 const MAX_OPINIONS: usize = 12;
-/// Gossip cannot tell a deleted worker from an isolated worker. After this time, for which
-/// Kubernetes too tolerates an unreachable node, the worker counts as deleted.
-const AWAY_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// An apiserver with all its addresses, or the load balancer.
-struct Column<'a> {
-    name: String,
-    kind: ColumnKind,
-    /// Not empty.
-    endpoints: Vec<Endpoint>,
-    /// The address with the best state; [`None`] if this node uses none of the addresses.
-    best: Option<&'a Explanation>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ColumnKind {
-    /// A core member announces the apiserver, so all nodes should know it.
-    Announced,
-    /// Other nodes need not know the apiserver.
-    Unannounced,
-    LoadBalancer,
-}
-
-impl Column<'_> {
-    fn is_load_balancer(&self) -> bool {
-        self.kind == ColumnKind::LoadBalancer
-    }
-
-    fn state(&self) -> HealthState {
-        self.best.map_or(HealthState::Unverified, |best| best.state)
-    }
-}
 
 pub(super) fn build(
     survey: &Survey<'_>,
@@ -109,10 +78,6 @@ pub(super) fn build(
         ..ClusterView::default()
     };
     view.judged()
-}
-
-fn is_deleted(node: &SurveyedNode<'_>) -> bool {
-    !node.is_core && node.away >= Some(AWAY_TIMEOUT)
 }
 
 /// Each address is in one column.
@@ -247,11 +212,4 @@ fn changes(apiservers: &[Apiserver], timeline: &Timeline, now: Moment) -> Vec<Ch
         apiserver,
     };
     all.into_iter().map(change).collect()
-}
-
-fn sentence(name: &str, state: HealthState, reason: impl std::fmt::Display) -> String {
-    match state {
-        HealthState::Ready => format!("{name} is ready"),
-        _ => format!("{name} is {}: {reason}", state.as_str()),
-    }
 }

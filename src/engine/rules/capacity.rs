@@ -6,26 +6,11 @@
 
 use std::cmp::Reverse;
 
+use super::state::LeftOut;
 use crate::engine::event::{HealthState, Notice};
 use crate::engine::known_endpoint::KnownEndpoint;
 use crate::engine::policy::{MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER, UNNAMED_ENDPOINT_TIMEOUT};
 use crate::engine::{Endpoint, Engine, NodeId, RemovalReason, Source};
-
-/// Endpoints that are not known although a record names them, each with the node of that record.
-#[derive(Debug, Default)]
-pub(crate) struct LeftOut {
-    /// These found no room. They may displace endpoints that fail.
-    waiting: Vec<(NodeId, Endpoint)>,
-    /// These have failed, and return only to a free place.
-    evicted: Vec<(NodeId, Endpoint)>,
-}
-
-impl LeftOut {
-    pub(super) fn forget(&mut self, node: NodeId) {
-        self.waiting.retain(|(other, _)| *other != node);
-        self.evicted.retain(|(other, _)| *other != node);
-    }
-}
 
 impl Engine {
     /// The number of endpoints that records name, and that have found no room yet.

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use crate::engine::event::{Notice, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent};
+use crate::engine::jitter::{hash, share};
 use crate::engine::known_endpoint::{
     DialError, Failure, Fault, LastAnswer, ProbeAssessment, Readiness,
 };
@@ -18,7 +19,7 @@ use crate::engine::policy::{
     MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
 };
 use crate::engine::probing::interval_for_rate;
-use crate::engine::{Endpoint, Engine, HealthReason, hash, share};
+use crate::engine::{Endpoint, Engine, HealthReason};
 
 impl Engine {
     pub(crate) fn handle_probe_result(&mut self, probe: &ProbeResult) {

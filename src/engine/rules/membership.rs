@@ -9,12 +9,13 @@ use std::time::Duration;
 use crate::engine::event::{
     ApiserverState, CachedEndpoint, Configured, HealthState, MemberRecord, Notice, Role,
 };
+use crate::engine::jitter::{hash, share};
 use crate::engine::known_endpoint::{ClaimCheck, Dropped, KnownEndpoint, Life};
 use crate::engine::policy::{
     ETCD_CHECK_TIMEOUT, MAX_ENDPOINTS_PER_MEMBER, MAX_RECOVERY_SPREAD, MIN_PROBE_INTERVAL,
 };
 use crate::engine::{
-    Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source, hash, share,
+    Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source,
 };
 
 impl Engine {

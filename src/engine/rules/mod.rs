@@ -13,10 +13,8 @@ mod own_listeners;
 mod publishing;
 mod reconcile;
 mod resets;
+mod state;
 mod termination;
 mod trust;
 
-pub(super) use capacity::LeftOut;
-pub(super) use moves::Moves;
-pub(super) use own_listeners::OwnListeners;
-pub(super) use publishing::Published;
+pub(super) use state::{LeftOut, Moves, OwnListeners, Published};

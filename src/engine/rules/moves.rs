@@ -6,12 +6,13 @@
 //!
 //! No move depends on a number that another node reports, because workers can forge those.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::state::Move;
 use crate::engine::event::{
     HealthState, Notice, ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope,
 };
+use crate::engine::jitter::{hash, share};
 use crate::engine::known_endpoint::KnownEndpoint;
 use crate::engine::policy::{
     DRAINING_NODES_PER_SECOND, MIN_GROUP_CHANGE, MOVE_CLIENT_PAUSE, MOVE_INTERVAL,
@@ -20,70 +21,7 @@ use crate::engine::policy::{
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::selection::FailureMode;
-use crate::engine::{Effect, Endpoint, Engine, HealthReason, Moment, NodeId, hash, share};
-
-#[derive(Debug, Default)]
-pub(crate) struct Moves {
-    /// The nodes that an administrator has drained.
-    pub(crate) drained: BTreeSet<NodeId>,
-    /// The setting `rebalance`.
-    pub(crate) is_rebalancing: bool,
-    /// The operator has chosen to take clients off the load balancer, at the price of one reset.
-    pub(crate) has_redirect: bool,
-    group: BestGroup,
-    running: BTreeMap<Endpoint, Move>,
-}
-
-/// The move of the connections to one endpoint.
-#[derive(Debug)]
-struct Move {
-    reason: ResetReason,
-    /// Connections that were established later stay.
-    older_than: Moment,
-    /// The connections that still have to move, as far as the engine knows.
-    left: u32,
-    /// When the next connection is due. Its [`MOVE_TIMEOUT`] begins then.
-    turn: Moment,
-    /// The time between two turns.
-    gap: Duration,
-    next_order: Moment,
-}
-
-/// The best group without its brief changes.
-#[derive(Debug, Default)]
-struct BestGroup {
-    /// The group in the routing, and since when it is that.
-    current: Vec<Endpoint>,
-    current_since: Moment,
-    /// When `current` was last empty.
-    filled: Moment,
-    members: Vec<Endpoint>,
-    changed: Moment,
-    /// When the newest member joined.
-    gained: Moment,
-    /// The members that have no connection from before `gained` any more.
-    rebalanced: BTreeSet<Endpoint>,
-    /// These endpoints count as `rebalanced` after changes in the first [`REBALANCE_DELAY`].
-    spared: BTreeSet<Endpoint>,
-}
-
-impl Moves {
-    /// Keeps connections to these endpoints in place while the first group forms. Its members are
-    /// new only to this agent, and not to the clients that the previous agent has handed over.
-    pub(super) fn spare(&mut self, endpoints: BTreeSet<Endpoint>) {
-        self.group.spared = endpoints;
-    }
-
-    pub(crate) fn next_deadline(&self) -> Option<Moment> {
-        self.running.values().map(|one| one.next_order).min()
-    }
-
-    /// This node's connections to an endpoint that have no move ahead.
-    pub(in crate::engine) fn staying(&self, known: &KnownEndpoint) -> u32 {
-        let leaving = self.running.get(&known.endpoint).map_or(0, |one| one.left);
-        known.connections.saturating_sub(leaving)
-    }
-}
+use crate::engine::{Effect, Endpoint, Engine, HealthReason, Moment};
 
 impl Engine {
     /// Whether an administrator has drained the endpoint's node.

@@ -10,26 +10,10 @@
 //! address that this machine has lost, such as a virtual IP that has moved to another node, can be
 //! an endpoint again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use crate::engine::event::{Configured, Notice};
+use crate::engine::event::Notice;
 use crate::engine::{Endpoint, Engine, RemovalReason, Source};
-
-#[derive(Debug, Default)]
-pub(crate) struct OwnListeners {
-    addresses: BTreeSet<Endpoint>,
-    /// Own listeners that were named as endpoints, with the source that named each of them last.
-    ignored: BTreeMap<Endpoint, Source>,
-}
-
-impl OwnListeners {
-    /// Forgets the ignored listeners that the configuration named, and no longer names.
-    pub(super) fn retain_configured(&mut self, all: &[Configured]) {
-        self.ignored.retain(|endpoint, source| {
-            !source.is_configured() || all.iter().any(|one| one.endpoint == *endpoint)
-        });
-    }
-}
 
 impl Engine {
     /// Whether an endpoint that `source` names is an own listener, and must be ignored.

@@ -10,32 +10,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::state::CacheContent;
 use crate::engine::event::{CachedEndpoint, HealthState, LocalHealth, Observation};
 use crate::engine::known_endpoint::{Dropped, KnownEndpoint};
 use crate::engine::policy::{MAX_OBSERVATIONS, MIN_APISERVER_CHANGE_INTERVAL, PUBLISH_INTERVAL};
-use crate::engine::{Effect, Endpoint, Engine, Moment, NodeId};
+use crate::engine::{Effect, Engine};
 
 /// The peer cache is written at least this often, so that the ages in it are approximately right.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 /// A round trip has changed considerably if it differs by more than this factor.
 const CHANGE_FACTOR: f64 = 1.5;
-
-/// What was published and saved last.
-#[derive(Debug, Default)]
-pub(crate) struct Published {
-    health: LocalHealth,
-    /// From when a changed state of this node's own apiserver may be published.
-    apiserver_due: Moment,
-    /// From when changed round trips and numbers of connections may be published.
-    numbers_due: Moment,
-    /// When the change is due that is being held back, if there is one.
-    pub(crate) next_due: Option<Moment>,
-    cache: Option<(Moment, CacheContent)>,
-}
-
-/// The part of the peer cache that is written at once when it changes: endpoints with their nodes,
-/// and the cluster's size.
-type CacheContent = (BTreeSet<(Endpoint, Option<NodeId>)>, u32);
 
 impl Engine {
     pub(super) fn publish_health(&mut self) {

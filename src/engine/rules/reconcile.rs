@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::engine::event::{HealthState, Notice, ProbeRequest};
+use crate::engine::jitter::{hash, share};
 use crate::engine::known_endpoint::{KnownEndpoint, Life};
 use crate::engine::policy::{
     CLIENT_WAIT_TIMEOUT, CONFIRM_DELAY, LOAD_BALANCER_START_DELAY, MAX_KEPT_PROBE_INTERVAL,
@@ -12,7 +13,7 @@ use crate::engine::policy::{
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::selection::rank;
-use crate::engine::{Effect, Endpoint, Engine, Moment, Routing, hash, share};
+use crate::engine::{Effect, Endpoint, Engine, Moment, Routing};
 
 impl Engine {
     pub(crate) fn reconcile(&mut self, is_routine: bool) {

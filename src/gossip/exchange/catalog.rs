@@ -24,6 +24,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Duration, Instant};
 
 use super::drains::Drains;
+use super::merged::Merged;
 use crate::engine::endpoint::NodeId;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::gossip::wire::{
@@ -40,44 +41,6 @@ const VIEW_LIFETIME_SLACK: Duration = Duration::from_secs(6);
 const MIN_VIEW_LIFETIME: Duration = Duration::from_secs(14);
 /// A core member puts one view into its Updates for a second. The rest is for delays.
 const FRESH_VIEW_AGE: Duration = Duration::from_secs(3);
-
-/// The result of merging an item.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Merged {
-    /// The given node's record is new.
-    Record(NodeId),
-    /// This core member's view is new, and replaces `before`.
-    View {
-        author: NodeId,
-        before: Option<View>,
-    },
-    /// The removal or the tombstone of this node is new. `dropped` is the name in the record that it
-    /// has ended, if one was held.
-    Removal {
-        node: NodeId,
-        dropped: Option<String>,
-    },
-    /// The drain of this node is new. `is_countdown`: only its seconds are fewer, and not 0.
-    Drain {
-        node: NodeId,
-        is_countdown: bool,
-    },
-    Unchanged,
-    /// The held item is newer: it is returned, for the sender.
-    Outdated(Vec<u8>),
-    /// Another record with this node's name. `is_ahead`: it is not older than the record that this
-    /// node has signed last.
-    OwnRecord {
-        record: Record,
-        is_ahead: bool,
-    },
-    /// The removal of this node itself, up to this generation.
-    OwnRemoval(u64),
-    /// The tombstone of this generation of this node itself.
-    OwnTombstone(u64),
-    /// The maximum number of items is held.
-    Full,
-}
 
 struct StoredView {
     view: View,

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::catalog::Merged;
+use super::merged::Merged;
 use crate::engine::NodeId;
 use crate::gossip::crypto::KeyId;
 use crate::gossip::wire::{Drain, SignedItem};

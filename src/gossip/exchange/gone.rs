@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Endpoint, Exchange, HealthState, NodeId, Record};
+use super::{Catalog, HealthState, LocalNode, NodeId, Record};
 use crate::engine::policy::{GONE_TIMEOUT, MAX_SILENT_MEMBERS, MIN_MEMBER_SILENCE};
 use crate::gossip::wire::TOMBSTONE_VERSION;
 
@@ -52,69 +52,50 @@ impl Silences {
     pub(super) fn end(&mut self, node: NodeId) {
         self.silent.remove(&node);
     }
-}
 
-/// Updates the silences, and returns the tombstones that this core member has to sign.
-pub(super) fn due_tombstones(exchange: &mut Exchange, now: Instant) -> Vec<Record> {
-    let mut elapsed = now.saturating_duration_since(exchange.silences.checked);
-    if elapsed < CHECK_INTERVAL {
-        return Vec::new();
+    pub(super) fn is_check_due(&self, now: Instant) -> bool {
+        now >= self.checked + CHECK_INTERVAL
     }
-    let mut observations = exchange.me.state.health.observations.iter();
-    if !observations.any(|seen| seen.state == HealthState::Ready) {
-        elapsed = Duration::ZERO;
-    }
-    let (mut silent, mut candidates) = (BTreeMap::new(), Vec::new());
-    let records = exchange.catalog.other_records();
-    for (node, record) in records.filter(|(node, _)| !answers(exchange, now, *node)) {
-        let before = exchange.silences.silent.get(&node);
-        let silence = before.map_or(Duration::ZERO, |before| before.saturating_add(elapsed));
-        silent.insert(node, silence);
-        if silence >= MIN_MEMBER_SILENCE {
-            candidates.push((silence, record));
+
+    /// Updates the silences, and returns the tombstones that this core member has to sign.
+    pub(super) fn due_tombstones(
+        &mut self,
+        now: Instant,
+        me: &LocalNode,
+        catalog: &Catalog,
+        silent_members: &[(NodeId, &Record)],
+    ) -> Vec<Record> {
+        let mut elapsed = now.saturating_duration_since(self.checked);
+        let mut observations = me.state.health.observations.iter();
+        if !observations.any(|seen| seen.state == HealthState::Ready) {
+            elapsed = Duration::ZERO;
         }
+        let (mut silent, mut candidates) = (BTreeMap::new(), Vec::new());
+        for &(node, record) in silent_members {
+            let before = self.silent.get(&node);
+            let silence = before.map_or(Duration::ZERO, |before| before.saturating_add(elapsed));
+            silent.insert(node, silence);
+            if silence >= MIN_MEMBER_SILENCE {
+                candidates.push((silence, record));
+            }
+        }
+        *self = Silences::new(now, silent);
+        // The longest silence goes first. A member that refutes its tombstone thus goes last.
+        candidates.sort_by_key(|(silence, record)| (Reverse(*silence), record.generation));
+        let overdue = candidates.partition_point(|(silence, _)| *silence >= GONE_TIMEOUT);
+        let gone = overdue.max(candidates.len().saturating_sub(MAX_SILENT_MEMBERS));
+        let held = catalog.tombstones();
+        let tombstone = |(_, record): (_, &Record)| Record {
+            version: held
+                .first()
+                .map_or(TOMBSTONE_VERSION, |newest| newest.version.saturating_add(1)),
+            apiserver: None,
+            endpoints: Vec::new(),
+            ..record.clone()
+        };
+        let due = candidates
+            .into_iter()
+            .take(gone.min(MAX_TOMBSTONES_PER_CHECK));
+        due.map(tombstone).collect()
     }
-    exchange.silences = Silences::new(now, silent);
-    // The longest silence goes first. A member that refutes its tombstone thus goes last.
-    candidates.sort_by_key(|(silence, record)| (Reverse(*silence), record.generation));
-    let overdue = candidates.partition_point(|(silence, _)| *silence >= GONE_TIMEOUT);
-    let gone = overdue.max(candidates.len().saturating_sub(MAX_SILENT_MEMBERS));
-    let held = exchange.catalog.tombstones();
-    let tombstone = |(_, record): (_, &Record)| Record {
-        version: held
-            .first()
-            .map_or(TOMBSTONE_VERSION, |newest| newest.version.saturating_add(1)),
-        apiserver: None,
-        endpoints: Vec::new(),
-        ..record.clone()
-    };
-    let due = candidates
-        .into_iter()
-        .take(gone.min(MAX_TOMBSTONES_PER_CHECK));
-    due.map(tombstone).collect()
-}
-
-/// Whether a core member has a record, and its agent or its apiserver answers. On a core member,
-/// the observations of the other live members count too. An endpoint that a live member names too
-/// does not count: a new node may have got the address.
-pub(super) fn answers(exchange: &Exchange, now: Instant, node: NodeId) -> bool {
-    let Exchange { me, catalog, .. } = exchange;
-    let is_answering = |endpoint: &&Endpoint| {
-        let tag = endpoint.tag();
-        let of_others = exchange.core.observations().map(|(_, seen)| seen);
-        of_others.chain(&me.state.health.observations).any(|seen| {
-            seen.endpoint == tag
-                && !matches!(seen.state, HealthState::Unverified | HealthState::Down)
-        })
-    };
-    let is_taken = |endpoint: &Endpoint| {
-        me.state.endpoints.contains(&endpoint.addr())
-            || catalog.other_records().any(|(other, record)| {
-                record.endpoints.contains(endpoint) && exchange.is_live(now, other)
-            })
-    };
-    catalog.record(node).is_some_and(|record| {
-        let mut answering = record.endpoints.iter().filter(is_answering);
-        exchange.is_live(now, node) || answering.any(|endpoint| !is_taken(endpoint))
-    })
 }

@@ -23,7 +23,9 @@ mod core_table;
 mod drains;
 mod gone;
 mod limiter;
+mod local_node;
 mod members;
+mod merged;
 mod name_watch;
 mod outbox;
 mod pushes;
@@ -40,25 +42,26 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 use tracing::{error, info};
 
-use self::catalog::{Catalog, Merged};
+use self::catalog::Catalog;
 pub(crate) use self::core_table::CoreMember;
 use self::core_table::CoreTable;
 use self::gone::Silences;
+pub(crate) use self::local_node::{ExchangeConfig, LocalNode};
 pub(crate) use self::members::{members, workers_with_full_keyring};
+use self::merged::Merged;
 use self::name_watch::{NameStep, NameWatch};
 use self::outbox::Outbox;
 use self::pushes::{Audience, Pushes, ViewChange};
 use self::reporter::{DueReport, Reporter};
-use self::responder::{ReportClass, Responder};
-use self::summary::Summarizer;
+use self::responder::Responder;
+use self::summary::{Summarizer, Tables};
 pub(crate) use self::survey::{Survey, SurveyedNode};
-use self::worker_table::WorkerTable;
+use self::worker_table::{ReportClass, WorkerTable};
 use super::crypto::{DatagramCipher, DatagramKind, Keyring, MAX_PLAINTEXT, OpenedDatagram};
 use super::wire::{
     AgentInfo, Code, Item, ItemError, MAX_PRIORS, Record, Report, RoundTrip, SignedItem, UNSET,
@@ -84,36 +87,6 @@ const REMOVED: &str = "this node was removed from the cluster by an administrato
 
 /// A sealed datagram and its destination.
 type Transmit = (SocketAddr, Vec<u8>);
-
-/// The part of [`Settings`](super::Settings) that the protocol needs.
-pub(crate) struct ExchangeConfig {
-    pub(crate) cluster: String,
-    pub(crate) name: String,
-    pub(crate) core: bool,
-    pub(crate) names_per_address: usize,
-    pub(crate) allow_reports: Vec<IpNet>,
-}
-
-/// This node. Only the [`Exchange`] changes it; other code gets a shared reference.
-pub(crate) struct LocalNode {
-    config: ExchangeConfig,
-    node: NodeId,
-    pub(crate) state: LocalState,
-    /// [`None`] if no redirect is configured.
-    pub(crate) redirect: Option<RedirectState>,
-    /// 0 while this node does not announce itself.
-    pub(crate) generation: u64,
-    /// Other nodes know this node by this generation, or have removed it up to this generation. The
-    /// next generation must be higher.
-    pub(crate) generation_floor: u64,
-    /// An administrator has removed this node while it ran. It stays away until its process is
-    /// restarted.
-    pub(crate) is_removed: bool,
-    /// The advertised gossip address.
-    pub(crate) addr: Option<SocketAddr>,
-    /// A gossip address of the other family, for workers that have only that family.
-    second_addr: Option<SocketAddr>,
-}
 
 pub(crate) struct Exchange {
     me: LocalNode,
@@ -655,13 +628,38 @@ impl Exchange {
             .chain(self.me.is_removed.then(|| REMOVED.to_owned()))
     }
 
+    /// Whether a core member has a record, and its agent or its apiserver answers. On a core member,
+    /// the observations of the other live members count too. An endpoint that a live member names too
+    /// does not count: a new node may have got the address.
+    fn answers(&self, now: Instant, node: NodeId) -> bool {
+        let Exchange { me, catalog, .. } = self;
+        let is_answering = |endpoint: &&Endpoint| {
+            let tag = endpoint.tag();
+            let of_others = self.core.observations().map(|(_, seen)| seen);
+            of_others.chain(&me.state.health.observations).any(|seen| {
+                seen.endpoint == tag
+                    && !matches!(seen.state, HealthState::Unverified | HealthState::Down)
+            })
+        };
+        let is_taken = |endpoint: &Endpoint| {
+            me.state.endpoints.contains(&endpoint.addr())
+                || catalog.other_records().any(|(other, record)| {
+                    record.endpoints.contains(endpoint) && self.is_live(now, other)
+                })
+        };
+        catalog.record(node).is_some_and(|record| {
+            let mut answering = record.endpoints.iter().filter(is_answering);
+            self.is_live(now, node) || answering.any(|endpoint| !is_taken(endpoint))
+        })
+    }
+
     /// Rejects the tombstone of a member that answers this node, and passes it on to that member.
     fn rejects_tombstone(&mut self, now: Instant, new: &SignedItem) -> bool {
         let is_wrong = new.item.as_tombstone().is_some_and(|tombstone| {
             let node = new.item.node();
             node != self.me.node
                 && !self.catalog.is_obsolete(node, tombstone.generation)
-                && gone::answers(self, now, node)
+                && self.answers(now, node)
         });
         if is_wrong {
             self.reporter.enclose(new.item.node(), &new.bytes);
@@ -673,8 +671,7 @@ impl Exchange {
     fn make_room(&mut self, now: Instant, new: &SignedItem) {
         let mut older = self.catalog.displaceable_by(new).into_iter();
         let is_own_record = |node| node == self.me.node && self.catalog.own().is_some();
-        if let Some(node) =
-            older.find(|node| !is_own_record(*node) && !gone::answers(self, now, *node))
+        if let Some(node) = older.find(|node| !is_own_record(*node) && !self.answers(now, *node))
             && self.catalog.displace(node, &new.item)
         {
             self.outbox.put(Event::RecordExpired(node));
@@ -682,7 +679,18 @@ impl Exchange {
     }
 
     fn sign_tombstones(&mut self, now: Instant) {
-        for tombstone in gone::due_tombstones(self, now) {
+        if !self.silences.is_check_due(now) {
+            return;
+        }
+        let silent: Vec<_> = self
+            .catalog
+            .other_records()
+            .filter(|(node, _)| !self.answers(now, *node))
+            .collect();
+        let due = self
+            .silences
+            .due_tombstones(now, &self.me, &self.catalog, &silent);
+        for tombstone in due {
             let signed =
                 Item::Record(tombstone).sign(self.catalog.keyring(), &self.me.config.cluster);
             if let Some(signed) = signed
@@ -777,7 +785,9 @@ impl Exchange {
                 return Ok(None);
             }
             if report.info.is_some() || self.workers.sample_is_due(now, from, report.node) {
-                let priors = summary::priors_for(self, from).into_iter().take(MAX_PRIORS);
+                let priors = summary::priors_for(&self.tables(), from)
+                    .into_iter()
+                    .take(MAX_PRIORS);
                 update.priors = priors
                     .map(|(endpoint, rtt)| RoundTrip::new(endpoint, rtt))
                     .collect();
@@ -1204,9 +1214,18 @@ impl Exchange {
         }
     }
 
+    fn tables(&self) -> Tables<'_> {
+        Tables {
+            me: &self.me,
+            catalog: &self.catalog,
+            core: &self.core,
+            workers: &self.workers,
+        }
+    }
+
     fn summarize(&mut self, now: Instant) {
         let summary = if self.me.config.core {
-            summary::of_reports(self)
+            summary::of_reports(&self.tables())
         } else {
             self.summarizer.of_views(self.catalog.valid_views(now))
         };
@@ -1219,7 +1238,7 @@ impl Exchange {
         self.save_due = self.save_due.min(now + SAVE_DELAY);
         // Workers probe an endpoint that begins to fail. An endpoint that this node does not know
         // may be invented.
-        let known = summary::known_endpoints(self);
+        let known = summary::known_endpoints(&self.tables());
         let begun = summary
             .failing_in_view
             .difference(&before.failing_in_view)

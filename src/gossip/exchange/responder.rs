@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::limiter::{REPORT_LIMIT, RateLimiter, STRICT_LIMIT};
 use super::summary::same_network;
-use super::{DropReason, LocalNode, WorkerTable};
+use super::{DropReason, LocalNode, ReportClass, WorkerTable};
 use crate::gossip::crypto::{Cookie, Cookies};
 use crate::gossip::wire::{MAX_SAMPLE, Report};
 
@@ -37,37 +37,6 @@ const SETTLED: Duration = Duration::from_secs(600);
 const MAX_SAMPLE_PER_NETWORK: usize = 2;
 /// Maximum number of Reports whose copies are recognised.
 const MAX_RECENT: usize = 3_584;
-
-/// All classes but `Unproven` have a valid cookie.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReportClass {
-    /// The source address may be forged.
-    Unproven,
-    /// Not newer than the last Report from this address.
-    Replayed,
-    /// Much older than the last Report from this address, which had this generation. The sender
-    /// runs from a snapshot, or an attacker replays the Report to direct its answer at a victim.
-    Behind(u64),
-    /// The sender has this node's name.
-    OwnName,
-    /// The sender only searches for core members, so it gets an answer but no entry in the worker
-    /// table. This is the case if the sender is a core member, or if this node is a worker.
-    Untracked,
-    /// From a worker that may not enter the table, or for which the table has no room.
-    Refused(DropReason),
-    /// The newest Report of a worker. `namesake` is another address that keeps reporting under the
-    /// worker's name.
-    Fresh { namesake: Option<SocketAddr> },
-}
-
-impl ReportClass {
-    pub(super) fn gets_full_answer(self) -> bool {
-        !matches!(
-            self,
-            ReportClass::Unproven | ReportClass::Replayed | ReportClass::Behind(_)
-        )
-    }
-}
 
 pub(super) struct Responder {
     cookies: Cookies,

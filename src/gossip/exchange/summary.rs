@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::worker_table::Observed;
-use super::{CoreTable, Exchange, Keyring, LocalNode};
+use super::{Catalog, CoreTable, Keyring, LocalNode, WorkerTable};
 use crate::engine::endpoint::EndpointTag;
 use crate::engine::event::{HealthState, Observation};
 use crate::engine::policy;
@@ -208,12 +208,20 @@ impl Summarizer {
     }
 }
 
+/// What a core member computes its summary from.
+pub(super) struct Tables<'a> {
+    pub(super) me: &'a LocalNode,
+    pub(super) catalog: &'a Catalog,
+    pub(super) core: &'a CoreTable,
+    pub(super) workers: &'a WorkerTable,
+}
+
 /// The summary of a core member.
-pub(super) fn of_reports(exchange: &Exchange) -> ClusterSummary {
-    let Exchange {
+pub(super) fn of_reports(tables: &Tables<'_>) -> ClusterSummary {
+    let Tables {
         me, core, workers, ..
-    } = exchange;
-    let known = known_endpoints(exchange);
+    } = tables;
+    let known = known_endpoints(tables);
     let filter = || EndpointFilter::new(&known, MAX_VIEW_ENDPOINTS);
     let own_ip = me
         .addr
@@ -235,28 +243,28 @@ pub(super) fn of_reports(exchange: &Exchange) -> ClusterSummary {
         failing_in_view: find_failing(all(), filter()),
         priors: me
             .addr
-            .map(|addr| priors_for(exchange, addr))
+            .map(|addr| priors_for(tables, addr))
             .unwrap_or_default(),
     }
 }
 
 /// Round trips of other nodes, for a node at this address.
-pub(super) fn priors_for(exchange: &Exchange, addr: SocketAddr) -> BTreeMap<EndpointTag, Duration> {
-    let observed = exchange
+pub(super) fn priors_for(tables: &Tables<'_>, addr: SocketAddr) -> BTreeMap<EndpointTag, Duration> {
+    let observed = tables
         .workers
         .observations_near(addr.ip(), 2 * MAX_NODES_PER_PRIOR)
-        .chain(exchange.core.observations())
+        .chain(tables.core.observations())
         // An Update has room for few round trips, and none is wasted on an endpoint that is down.
         .filter(|(_, seen)| seen.state != HealthState::Down);
     priors(
         observed,
         addr.ip(),
-        EndpointFilter::new(&known_endpoints(exchange), MAX_PRIORS),
+        EndpointFilter::new(&known_endpoints(tables), MAX_PRIORS),
     )
 }
 
 /// The endpoints that this node observes itself, or that a record names.
-pub(super) fn known_endpoints(Exchange { me, catalog, .. }: &Exchange) -> BTreeSet<EndpointTag> {
+pub(super) fn known_endpoints(Tables { me, catalog, .. }: &Tables<'_>) -> BTreeSet<EndpointTag> {
     let records = catalog
         .other_records()
         .map(|(_, record)| record)

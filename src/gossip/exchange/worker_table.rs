@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{DropReason, NodeId, ReportClass};
+use super::{DropReason, NodeId};
 use crate::engine::event::Observation;
 use crate::engine::policy;
 use crate::engine::redirect::RedirectState;
@@ -43,6 +43,37 @@ const DEPARTED_LIFETIME: Duration = Duration::from_secs(3_600);
 
 /// An observation, and the address of the node that made it.
 pub(super) type Observed<'a> = (IpAddr, &'a Observation);
+
+/// All classes but `Unproven` have a valid cookie.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReportClass {
+    /// The source address may be forged.
+    Unproven,
+    /// Not newer than the last Report from this address.
+    Replayed,
+    /// Much older than the last Report from this address, which had this generation. The sender
+    /// runs from a snapshot, or an attacker replays the Report to direct its answer at a victim.
+    Behind(u64),
+    /// The sender has this node's name.
+    OwnName,
+    /// The sender only searches for core members, so it gets an answer but no entry in the worker
+    /// table. This is the case if the sender is a core member, or if this node is a worker.
+    Untracked,
+    /// From a worker that may not enter the table, or for which the table has no room.
+    Refused(DropReason),
+    /// The newest Report of a worker. `namesake` is another address that keeps reporting under the
+    /// worker's name.
+    Fresh { namesake: Option<SocketAddr> },
+}
+
+impl ReportClass {
+    pub(super) fn gets_full_answer(self) -> bool {
+        !matches!(
+            self,
+            ReportClass::Unproven | ReportClass::Replayed | ReportClass::Behind(_)
+        )
+    }
+}
 
 /// A worker, as its last Report describes it.
 #[derive(Clone, Debug)]

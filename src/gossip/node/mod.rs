@@ -10,7 +10,6 @@
 mod address;
 mod core_link;
 mod generation;
-mod isolation;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -25,10 +24,9 @@ use tracing::{info, warn};
 use self::address::{AddressWatch, Hints};
 use self::core_link::CoreLink;
 use self::generation::Generations;
-pub(super) use self::isolation::Isolated;
-use self::isolation::{Connectivity, ISOLATION_DELAY, Isolation, IsolationEvent};
 use super::core::Output;
 use super::crypto::{DatagramKind, MAX_DATAGRAM};
+use super::isolation::{Connectivity, ISOLATION_DELAY, Isolated, Isolation, IsolationEvent};
 use super::{DropReason, GossipState, INTERVAL, Settings, TaskSignal};
 use crate::engine::{Event, NodeId};
 use crate::support::supervise::catch_panic;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::codes::{EncodedObservation, RoundTrip};
-use super::{codec, is_name};
+use super::{ItemTag, codec, is_name};
 use crate::engine::endpoint::NodeId;
 use crate::engine::event::Observation;
 use crate::engine::policy;
@@ -28,15 +28,6 @@ pub const MAX_SAMPLE: usize = 16;
 pub(crate) const MAX_PRIORS: usize = 8;
 /// Maximum number of key ids of a node.
 const MAX_KEY_IDS: usize = 8;
-
-/// Identifies a signed item and its content.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ItemTag {
-    /// A hash of the item's kind and node.
-    pub subject: [u8; 4],
-    /// A hash of the item's bytes.
-    pub content: [u8; 4],
-}
 
 /// What a node sends to each core member every few seconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -13,12 +13,12 @@ pub(crate) use self::codes::RoundTrip;
 pub(crate) use self::codes::{Code, endpoint_tag, low_bits, tag_bytes};
 pub use self::core_message::CoreMessage;
 pub use self::message::{AgentInfo, MAX_SAMPLE, Report, Update};
-pub(crate) use self::message::{Echo, ItemTag, MAX_PRIORS, MAX_TAGS};
+pub(crate) use self::message::{Echo, MAX_PRIORS, MAX_TAGS};
 pub use self::signed_item::{
     Drain, FORMAT, Item, ItemError, Record, Removal, SignedItem, View, decode_item,
 };
 pub(crate) use self::signed_item::{
-    MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, TOMBSTONE_VERSION, is_name,
+    ItemTag, MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, TOMBSTONE_VERSION, is_name,
 };
 use super::codec;
 pub use super::crypto::{Cookie, UNSET};

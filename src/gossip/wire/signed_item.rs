@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::codes::{RoundTrip, TagBytes};
-use super::message::ItemTag;
 use super::{codec, codes};
 use crate::engine::endpoint::{Endpoint, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, Role};
@@ -120,6 +119,15 @@ pub enum Item {
     Removal(Removal),
     /// Of an administrator about a node, and signed again by core members as its time passes.
     Drain(Drain),
+}
+
+/// Identifies a signed item and its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ItemTag {
+    /// A hash of the item's kind and node.
+    pub subject: [u8; 4],
+    /// A hash of the item's bytes.
+    pub content: [u8; 4],
 }
 
 /// An item with its signature.

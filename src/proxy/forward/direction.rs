@@ -5,11 +5,11 @@ use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use serde::{Deserialize, Serialize};
 use tokio::io::ReadBuf;
 use tokio::task::coop::poll_proceed;
 
 use super::pipes::{Pipe, PipePool};
+use crate::proxy::handover::DirectionEnd;
 use crate::world::Stream;
 use crate::world::real::socket_of;
 
@@ -19,16 +19,6 @@ pub(super) const CHUNK: usize = 16 * 1024;
 const SPLICE_THRESHOLD: usize = 256 * 1024;
 /// A read of fewer bytes is cheaper to copy than to splice.
 const SMALL_READ: usize = 4 * 1024;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum DirectionEnd {
-    /// The source's end of stream was forwarded.
-    Complete,
-    ReadFailed,
-    WriteFailed {
-        is_broken_pipe: bool,
-    },
-}
 
 /// The two streams of a direction, and the callbacks that count its bytes.
 pub(super) struct Ends<'a> {

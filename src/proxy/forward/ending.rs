@@ -15,12 +15,28 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::direction::DirectionEnd::{Complete, ReadFailed, WriteFailed};
-use super::direction::{Direction, DirectionEnd};
-use super::{ConnectionStats, ForwardResult};
+use super::ConnectionStats;
+use super::direction::Direction;
 use crate::engine::liveness::{AckState, RemoteEnd};
 use crate::engine::policy::{GONE_CLIENT_TIMEOUT, MAX_END_CHECK_INTERVAL, MIN_END_CHECK_INTERVAL};
+use crate::proxy::handover::DirectionEnd::{self, Complete, ReadFailed, WriteFailed};
 use crate::world::Stream;
+
+/// How [`forward`](super::forward) ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForwardResult {
+    /// Both ends closed in order.
+    Closed,
+    /// The client reset its connection or vanished.
+    ClientFailed,
+    /// The upstream reset its connection or vanished.
+    UpstreamFailed,
+    /// The client had gone, and the upstream did not accept the client's last bytes for
+    /// [`GONE_CLIENT_TIMEOUT`].
+    Abandoned,
+    /// [`ConnectionStats::request_reset`] was called. Both ends were reset.
+    Reset,
+}
 
 /// How the directions to the upstream and to the client have ended, if they have.
 type DirectionEnds = (Option<DirectionEnd>, Option<DirectionEnd>);

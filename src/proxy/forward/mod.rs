@@ -25,11 +25,11 @@ use std::sync::Arc;
 use std::task::Poll;
 
 pub use self::connection_stats::ConnectionStats;
-pub(crate) use self::direction::DirectionEnd;
 use self::direction::{Direction, Ends};
 use self::ending::Ending;
+pub use self::ending::ForwardResult;
 pub(crate) use self::pipes::{PIPES, PipePool, PipeStats};
-use super::handover::Side;
+use super::handover::{DirectionEnd, Side};
 use crate::world::Stream;
 
 mod connection_stats;
@@ -38,22 +38,6 @@ mod ending;
 mod pipes;
 #[cfg(test)]
 mod tests;
-
-/// How [`forward`] ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ForwardResult {
-    /// Both ends closed in order.
-    Closed,
-    /// The client reset its connection or vanished.
-    ClientFailed,
-    /// The upstream reset its connection or vanished.
-    UpstreamFailed,
-    /// The client had gone, and the upstream did not accept the client's last bytes for
-    /// [`GONE_CLIENT_TIMEOUT`](crate::engine::policy::GONE_CLIENT_TIMEOUT).
-    Abandoned,
-    /// [`ConnectionStats::request_reset`] was called. Both ends were reset.
-    Reset,
-}
 
 /// Copies bytes in both directions until both ends have closed, one has failed, or
 /// [`ConnectionStats::request_reset`] was called. Counts the bytes in `stats`, and carries out the

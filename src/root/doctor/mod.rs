@@ -10,12 +10,10 @@
 use clap::Args;
 use nix::unistd::geteuid;
 
-use self::diagnosis::{Diagnosis, Problem, skipped};
-use crate::admin::{PeerStatus, Status};
+use self::diagnosis::Diagnosis;
+use self::facts::Facts;
 use crate::agent::runtime::runtime;
-use crate::config::{Config, ConfigOptions, Sources};
-use crate::gossip::Keyring;
-use crate::probe::Trust;
+use crate::config::{ConfigOptions, Sources};
 use crate::report::admin::AdminClient;
 use crate::report::output::{Failure, print_json};
 use crate::report::user::{Setup, agent_users, service_user};
@@ -25,6 +23,7 @@ mod apiservers;
 mod clients;
 mod configuration;
 mod diagnosis;
+mod facts;
 mod gossip;
 mod redirect;
 mod service;
@@ -45,45 +44,6 @@ pub(crate) struct Doctor {
 
     #[command(flatten)]
     settings: ConfigOptions,
-}
-
-/// What the checks have found out so far.
-#[derive(Default)]
-struct Facts {
-    /// The agent is not expected to run.
-    is_before_start: bool,
-    setup: Setup,
-    /// The users whose sockets may be those of the agent.
-    agent_users: [u32; 3],
-    config: Option<Config>,
-    keyring: Option<Keyring>,
-    trust: Option<Trust>,
-    status: Option<Status>,
-    /// All other nodes that are live.
-    peers: Vec<PeerStatus>,
-}
-
-impl Facts {
-    fn config(&self) -> Result<&Config, Problem> {
-        self.skip_for_daemon_set()?;
-        self.config
-            .as_ref()
-            .ok_or_else(|| skipped("needs a valid configuration"))
-    }
-
-    /// On its node, the files of a DaemonSet's agent are not available.
-    fn skip_for_daemon_set(&self) -> Result<(), Problem> {
-        match self.setup {
-            Setup::DaemonSet(_) => Err(skipped("the agent runs as a DaemonSet")),
-            _ => Ok(()),
-        }
-    }
-
-    fn status(&self) -> Result<&Status, Problem> {
-        self.status
-            .as_ref()
-            .ok_or_else(|| skipped("needs a running agent"))
-    }
 }
 
 impl Doctor {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _};
+use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::place::{Place, link_owners};
+use super::place::{Place, link_owners, not_regular, read};
 use crate::support::mutex::Mutex;
 use crate::world::{Access, BoxFuture, Store};
 
@@ -147,25 +147,6 @@ fn access(path: &Path, meta: &fs::Metadata) -> io::Result<Access> {
         mode: meta.mode() & MODE,
         link_owners: link_owners(path)?,
     })
-}
-
-pub(super) fn read(file: &File, max_bytes: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let beyond = u64::try_from(max_bytes)
-        .unwrap_or(u64::MAX)
-        .saturating_add(1);
-    file.take(beyond).read_to_end(&mut bytes)?;
-    if bytes.len() > max_bytes {
-        return Err(io::Error::new(
-            io::ErrorKind::FileTooLarge,
-            format!("more than {max_bytes} bytes"),
-        ));
-    }
-    Ok(bytes)
-}
-
-pub(super) fn not_regular() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")
 }
 
 #[cfg(test)]

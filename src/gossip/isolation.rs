@@ -87,7 +87,7 @@ pub(super) enum Cause {
 
 #[derive(Debug, thiserror::Error)]
 #[error("no core member answers this node: {cause}{}", list(asked))]
-pub(in crate::gossip) struct Isolated {
+pub(super) struct Isolated {
     cause: Cause,
     asked: Vec<SocketAddr>,
 }

@@ -1,0 +1,70 @@
+//! What the admin port asks of the agent, and how that can fail.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::cluster::ClusterView;
+use super::status::Status;
+use crate::support::metrics::Metrics;
+use crate::world::BoxFuture;
+
+/// Time limit for a health check. An agent that needs longer counts as hung.
+pub(super) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the admin port serves. The agent implements this trait.
+pub(crate) trait Backend: Send + Sync {
+    /// Checks that the agent's main loops respond.
+    fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
+
+    /// Whether an apiserver answers.
+    fn ready(&self) -> Result<(), Unavailable>;
+
+    /// The answer to `/status`.
+    fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>>;
+
+    /// The answer to `/cluster.json`.
+    fn cluster(&self) -> BoxFuture<'_, Result<ClusterView, Unavailable>>;
+
+    /// The answer to `/metrics`.
+    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>>;
+
+    /// Takes a signed removal. Returns what was done, as a sentence.
+    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, PostError>>;
+
+    /// Takes a signed drain. Returns what was done, as a sentence.
+    fn drain(&self, drain: &[u8]) -> Result<String, PostError>;
+
+    fn node_name(&self) -> String;
+
+    /// Whether this machine has the address now.
+    fn has_address(&self, ip: IpAddr) -> bool;
+}
+
+/// Why a request is answered with 503. The message is the body.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Unavailable {
+    #[error("the engine's driver has ended")]
+    DriverEnded,
+    #[error("the engine's driver does not answer")]
+    DriverStuck,
+    #[error("an accept loop does not answer")]
+    AcceptLoopStuck,
+    #[error("the agent did not respond within {} s", HEALTH_TIMEOUT.as_secs())]
+    HealthTimedOut,
+    #[error("no upstream answers")]
+    NoUpstream,
+    #[error("gossip does not run on this node")]
+    NoGossip,
+    /// With the names of the core members.
+    #[error("a worker does not know all nodes; ask a control-plane node [{}]", .0.join(", "))]
+    NotCore(Vec<String>),
+}
+
+/// Why an item was not accepted. The text is the answer to the client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PostError {
+    /// The item is invalid, for example because its signature does not verify.
+    Rejected(String),
+    /// Gossip cannot take the item now. The client may try again.
+    Unavailable(String),
+}

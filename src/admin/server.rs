@@ -1,0 +1,80 @@
+//! The state and the answers that the handlers of all paths share.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::{Request, Response, StatusCode};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use super::backend::{Backend, HEALTH_TIMEOUT, Unavailable};
+use super::connections::Rejections;
+use super::host;
+use crate::support::budget::Budget;
+
+const WRONG_HOST: &str = "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
+
+pub(super) type Answer = Response<Full<Bytes>>;
+
+/// What all connections share.
+pub(super) struct Server {
+    pub(super) backend: Arc<dyn Backend>,
+    pub(super) address: SocketAddr,
+    pub(super) rejections: Arc<Rejections>,
+    pub(super) budget: Budget,
+    /// Expensive requests wait for the budget one after another.
+    pub(super) queue: Mutex<()>,
+}
+
+impl Server {
+    pub(super) async fn healthy(&self) -> Result<(), Unavailable> {
+        let answer = timeout(HEALTH_TIMEOUT, self.backend.healthy()).await;
+        answer.unwrap_or(Err(Unavailable::HealthTimedOut))
+    }
+
+    /// Waits until the budget allows an expensive answer.
+    pub(super) async fn wait_for_turn(&self) {
+        let _first = self.queue.lock().await;
+        self.budget.pause().await;
+    }
+
+    /// The answer to a request whose `Host` does not name this agent; [`None`] for an acceptable
+    /// `Host`.
+    pub(super) fn check_host(&self, request: &Request<Incoming>) -> Option<Answer> {
+        if host::names_this_agent(request, self.address, &*self.backend) {
+            return None;
+        }
+        self.rejections.wrong_host.fetch_add(1, Ordering::Relaxed);
+        Some(text(StatusCode::MISDIRECTED_REQUEST, WRONG_HOST))
+    }
+}
+
+pub(super) fn method_not_allowed(allowed: &'static str) -> Answer {
+    let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, format!("only {allowed}\n"));
+    answer
+        .headers_mut()
+        .insert(ALLOW, HeaderValue::from_static(allowed));
+    answer
+}
+
+pub(super) fn text(status: StatusCode, body: impl Into<Bytes>) -> Answer {
+    respond(status, "text/plain; charset=utf-8", body)
+}
+
+pub(super) fn respond(
+    status: StatusCode,
+    content_type: &'static str,
+    body: impl Into<Bytes>,
+) -> Answer {
+    let mut answer = Response::new(Full::new(body.into()));
+    *answer.status_mut() = status;
+    answer
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    answer
+}

@@ -1,0 +1,40 @@
+//! The apiservers about which the nodes have opinions.
+
+use crate::engine::event::HealthState;
+use crate::engine::{Endpoint, Explanation};
+
+/// An apiserver with all its addresses, or the load balancer.
+pub(super) struct Column<'a> {
+    pub(super) name: String,
+    pub(super) kind: ColumnKind,
+    /// Not empty.
+    pub(super) endpoints: Vec<Endpoint>,
+    /// The address with the best state; [`None`] if this node uses none of the addresses.
+    pub(super) best: Option<&'a Explanation>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ColumnKind {
+    /// A core member announces the apiserver, so all nodes should know it.
+    Announced,
+    /// Other nodes need not know the apiserver.
+    Unannounced,
+    LoadBalancer,
+}
+
+impl Column<'_> {
+    pub(super) fn is_load_balancer(&self) -> bool {
+        self.kind == ColumnKind::LoadBalancer
+    }
+
+    pub(super) fn state(&self) -> HealthState {
+        self.best.map_or(HealthState::Unverified, |best| best.state)
+    }
+}
+
+pub(super) fn sentence(name: &str, state: HealthState, reason: impl std::fmt::Display) -> String {
+    match state {
+        HealthState::Ready => format!("{name} is ready"),
+        _ => format!("{name} is {}: {reason}", state.as_str()),
+    }
+}

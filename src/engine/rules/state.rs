@@ -1,0 +1,120 @@
+//! What the rules remember between two events. The engine owns these values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::engine::event::{Configured, LocalHealth, ResetReason};
+use crate::engine::known_endpoint::KnownEndpoint;
+use crate::engine::{Endpoint, Moment, NodeId, Source};
+
+/// Endpoints that are not known although a record names them, each with the node of that record.
+#[derive(Debug, Default)]
+pub(crate) struct LeftOut {
+    /// These found no room. They may displace endpoints that fail.
+    pub(super) waiting: Vec<(NodeId, Endpoint)>,
+    /// These have failed, and return only to a free place.
+    pub(super) evicted: Vec<(NodeId, Endpoint)>,
+}
+
+impl LeftOut {
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.waiting.retain(|(other, _)| *other != node);
+        self.evicted.retain(|(other, _)| *other != node);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Moves {
+    /// The nodes that an administrator has drained.
+    pub(crate) drained: BTreeSet<NodeId>,
+    /// The setting `rebalance`.
+    pub(crate) is_rebalancing: bool,
+    /// The operator has chosen to take clients off the load balancer, at the price of one reset.
+    pub(crate) has_redirect: bool,
+    pub(super) group: BestGroup,
+    pub(super) running: BTreeMap<Endpoint, Move>,
+}
+
+impl Moves {
+    /// Keeps connections to these endpoints in place while the first group forms. Its members are
+    /// new only to this agent, and not to the clients that the previous agent has handed over.
+    pub(super) fn spare(&mut self, endpoints: BTreeSet<Endpoint>) {
+        self.group.spared = endpoints;
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
+        self.running.values().map(|one| one.next_order).min()
+    }
+
+    /// This node's connections to an endpoint that have no move ahead.
+    pub(in crate::engine) fn staying(&self, known: &KnownEndpoint) -> u32 {
+        let leaving = self.running.get(&known.endpoint).map_or(0, |one| one.left);
+        known.connections.saturating_sub(leaving)
+    }
+}
+
+/// The move of the connections to one endpoint.
+#[derive(Debug)]
+pub(super) struct Move {
+    pub(super) reason: ResetReason,
+    /// Connections that were established later stay.
+    pub(super) older_than: Moment,
+    /// The connections that still have to move, as far as the engine knows.
+    pub(super) left: u32,
+    /// When the next connection is due. Its `MOVE_TIMEOUT` begins then.
+    pub(super) turn: Moment,
+    /// The time between two turns.
+    pub(super) gap: Duration,
+    pub(super) next_order: Moment,
+}
+
+/// The best group without its brief changes.
+#[derive(Debug, Default)]
+pub(super) struct BestGroup {
+    /// The group in the routing, and since when it is that.
+    pub(super) current: Vec<Endpoint>,
+    pub(super) current_since: Moment,
+    /// When `current` was last empty.
+    pub(super) filled: Moment,
+    pub(super) members: Vec<Endpoint>,
+    pub(super) changed: Moment,
+    /// When the newest member joined.
+    pub(super) gained: Moment,
+    /// The members that have no connection from before `gained` any more.
+    pub(super) rebalanced: BTreeSet<Endpoint>,
+    /// These endpoints count as `rebalanced` after changes in the first `REBALANCE_DELAY`.
+    pub(super) spared: BTreeSet<Endpoint>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct OwnListeners {
+    pub(super) addresses: BTreeSet<Endpoint>,
+    /// Own listeners that were named as endpoints, with the source that named each of them last.
+    pub(super) ignored: BTreeMap<Endpoint, Source>,
+}
+
+impl OwnListeners {
+    /// Forgets the ignored listeners that the configuration named, and no longer names.
+    pub(super) fn retain_configured(&mut self, all: &[Configured]) {
+        self.ignored.retain(|endpoint, source| {
+            !source.is_configured() || all.iter().any(|one| one.endpoint == *endpoint)
+        });
+    }
+}
+
+/// What was published and saved last.
+#[derive(Debug, Default)]
+pub(crate) struct Published {
+    pub(super) health: LocalHealth,
+    /// From when a changed state of this node's own apiserver may be published.
+    pub(super) apiserver_due: Moment,
+    /// From when changed round trips and numbers of connections may be published.
+    pub(super) numbers_due: Moment,
+    /// When the change is due that is being held back, if there is one.
+    pub(crate) next_due: Option<Moment>,
+    pub(super) cache: Option<(Moment, CacheContent)>,
+}
+
+/// The part of the peer cache that is written at once when it changes: endpoints with their nodes,
+/// and the cluster's size.
+pub(super) type CacheContent = (BTreeSet<(Endpoint, Option<NodeId>)>, u32);

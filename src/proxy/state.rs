@@ -1,0 +1,72 @@
+//! The state of the proxy.
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+
+use super::clients::Clients;
+use super::handover::Connection;
+use super::loop_guard::LoopGuard;
+use super::replay_budget::ReplayBudget;
+use super::stats::{DialOutcome, Stats, UpstreamCounts};
+use super::wait_queue::WaitQueue;
+use crate::engine::event::UpstreamEvent;
+use crate::engine::{Endpoint, Event, Routing};
+use crate::support::mutex::Mutex;
+use crate::world::{Clock, Net};
+
+/// What the tasks of all connections share.
+pub(super) struct ProxyState {
+    pub(super) net: Arc<dyn Net>,
+    pub(super) clock: Clock,
+    pub(super) routing: watch::Receiver<Arc<Routing>>,
+    pub(super) events: mpsc::Sender<Event>,
+    pub(super) stats: Stats,
+    pub(super) wait_queue: Arc<WaitQueue>,
+    pub(super) replay_budget: ReplayBudget,
+    pub(super) clients: Arc<Clients>,
+    pub(super) loop_guard: Arc<LoopGuard>,
+    /// Filled by [`Proxy::pause`](super::Proxy::pause).
+    pub(super) paused: Mutex<Vec<Connection>>,
+}
+
+impl ProxyState {
+    /// Whether trust in an endpoint was withdrawn and the routing has not named the endpoint since.
+    /// A race that began before the withdrawal may still be won by that endpoint.
+    pub(super) fn is_distrusted(&self, endpoint: Endpoint) -> bool {
+        let is_routed = self.routing.borrow().state(endpoint).is_some();
+        self.clients.is_distrusted(endpoint, is_routed)
+    }
+
+    /// Counts a finished dial, and passes `event` to the engine.
+    pub(super) fn dial_finished(
+        &self,
+        endpoint: Endpoint,
+        outcome: DialOutcome,
+        event: Option<UpstreamEvent>,
+    ) {
+        self.count_upstream(endpoint, |counts| {
+            *counts.dials.entry(outcome).or_default() += 1;
+        });
+        if let Some(event) = event {
+            self.report(endpoint, event);
+        }
+    }
+
+    /// Changes the counts of one upstream. If there are counts of too many upstreams, the counts of
+    /// upstreams without connections are dropped.
+    pub(super) fn count_upstream(
+        &self,
+        endpoint: Endpoint,
+        change: impl FnOnce(&mut UpstreamCounts),
+    ) {
+        if self.stats.count_upstream(endpoint, change) {
+            self.clients.drop_idle_totals(|_| true);
+            self.stats.count(|counts| {
+                counts
+                    .upstreams
+                    .retain(|known, _| *known == endpoint || self.clients.has_connections(*known));
+            });
+        }
+    }
+}
