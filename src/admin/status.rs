@@ -156,7 +156,7 @@ pub(crate) fn why_inactive(state: RedirectState) -> Option<&'static str> {
         RedirectState::Local => "this node has that address itself",
         RedirectState::NoApiserver => "no apiserver answers the agent directly",
         RedirectState::NoHeartbeat => {
-            "heartbeats do not arrive. Run `prismesh redirect load`, and check the route and the firewall"
+            "heartbeats do not arrive. Check the root service (prismesh-root), the route and the firewall"
         }
         RedirectState::NoListener => "the agent has no listener for it",
         RedirectState::NoRoom => {

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -38,8 +37,6 @@ use crate::world::{BoxFuture, Datagram as _, Listener, Net, Store as _, Stream};
 
 /// A heartbeat that arrives at all does so at once.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
-/// A change of this file in the unit's runtime directory makes systemd run the loader.
-const LOADER_TRIGGER: &str = "load-redirect";
 /// This file in the state directory is not empty from the start of an agent to its orderly end.
 const RUNNING_FILE: &str = "running";
 
@@ -108,7 +105,6 @@ impl Heartbeat {
                         .or_insert(Schedule::new(load_balancer, has_crashed));
                 }
                 self.state.lock().redirected = redirects.iter().map(|one| one.address).collect();
-                trigger_loader();
             }
             let beats = all
                 .iter_mut()
@@ -164,10 +160,6 @@ impl Heartbeat {
             let sent = timeout(ARRIVAL_TIMEOUT, self.send(redirect.heartbeat_address())).await;
             let has_arrived = matches!(sent, Ok(Ok(())));
             schedule.handle_heartbeat(now, has_arrived);
-            // The loader cannot make a route.
-            if !has_arrived && real::has_route(redirect.address) {
-                trigger_loader();
-            }
         }
         let status = RedirectStatus {
             address: redirect.address,
@@ -269,13 +261,4 @@ fn overall_state(config: &Config, statuses: &[RedirectStatus]) -> Option<Redirec
     states
         .chain(is_unresolved.then_some(RedirectState::Starting))
         .min_by_key(|state| state.is_as_intended())
-}
-
-/// Asks systemd for a run of the loader, which reads nothing that the agent can write.
-fn trigger_loader() {
-    if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
-        let file = Path::new(&directory).join(LOADER_TRIGGER);
-        // A failure shows as missing heartbeats.
-        tokio::spawn(async move { real::Files.write(&file, &[]).await });
-    }
 }

@@ -1,5 +1,4 @@
-//! The command line, one file for each subcommand. The files parse options and print; the work is
-//! done elsewhere in the library.
+//! The command line: arguments and dispatch. The work is done in `agent`, `report` and `root`.
 //!
 //! Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration, in which case
 //! nothing was started.
@@ -12,13 +11,13 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 mod completions;
 mod man;
-mod manifest;
 
 use crate::agent::start;
 use crate::config::ConfigOptions;
 use crate::report::output::{self, Failure};
 use crate::report::{explain, peers, status};
-use crate::root::{bundle, config_check, doctor, drain, enable, forget, key, kubeconfig, redirect};
+use crate::root::enrolment::{disable, enable};
+use crate::root::{bundle, config_check, doctor, drain, forget, keys, kubeconfig, service};
 
 /// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.
 #[derive(Debug, Parser)]
@@ -41,10 +40,11 @@ enum CliCommand {
     /// Finds all settings, gets the keyring through the Kubernetes API, starts the agent, redirects
     /// the load balancer's address to the agent, and tests that with a request. If the test fails,
     /// all changes are undone. No file of Kubernetes changes. Can be repeated: the last line begins
-    /// with `changed:` or `unchanged:`.
+    /// with `changed:` or `unchanged:`. Without the package, also installs this program, its units
+    /// and its user.
     Enable(enable::Enable),
     /// Undo `enable` on this node.
-    Disable(enable::Disable),
+    Disable(disable::Disable),
     /// Run the agent of this node.
     Run(Box<ConfigOptions>),
     /// Show this node's agent and the endpoints that it knows, best first.
@@ -68,12 +68,6 @@ enum CliCommand {
     /// Point kubelet and kube-proxy at the agent, or back.
     #[command(subcommand)]
     Kubeconfig(kubeconfig::Kubeconfig),
-    /// Load or remove the rules that lead connections to the agent.
-    #[command(subcommand)]
-    Redirect(redirect::RedirectCommand),
-    /// Print a file for deploying or monitoring prismesh.
-    #[command(subcommand)]
-    Manifest(manifest::Manifest),
     /// Collect what a bug report needs in one file, without secrets.
     Bundle(Box<bundle::Bundle>),
     /// Move the connections of all nodes off an apiserver, for example before an upgrade.
@@ -89,12 +83,13 @@ enum CliCommand {
     Forget(forget::Forget),
     /// Make, show and rotate the keys of gossip.
     #[command(subcommand)]
-    Key(key::Key),
-    /// Keep the keyring and the seeds of an enabled node current. The package runs this command.
-    Sync,
-    /// Do the work of `enable` and `sync` in a pod of the Helm chart.
-    #[command(hide = true)]
-    Sidecar(enable::Sidecar),
+    Key(keys::Key),
+    /// Run the root service, which writes the agent's files and loads the rules of the redirect.
+    ///
+    /// The unit prismesh-root and the Helm chart run this command. It makes
+    /// /var/lib/prismesh-root/agent.yaml from /etc/prismesh/config.yaml, the choices of `enable` and
+    /// the cluster's Secret. While one of these is wrong, the agent keeps its last valid files.
+    RootService(service::Service),
     /// Inspect the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -135,8 +130,7 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
     match command {
         CliCommand::Enable(enable) => enable.execute(),
         CliCommand::Disable(disable) => disable.execute(),
-        CliCommand::Sync => enable::sync(),
-        CliCommand::Sidecar(sidecar) => sidecar.execute(),
+        CliCommand::RootService(service) => service.execute(),
         CliCommand::Run(options) => start::run(options.sources())
             .map_err(|logged| Failure::Reported(Failure::from(logged).exit_code())),
         CliCommand::Status(status) => status.execute(),
@@ -144,8 +138,6 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Explain(explain) => explain.execute(),
         CliCommand::Doctor(doctor) => doctor.execute(),
         CliCommand::Kubeconfig(kubeconfig) => kubeconfig.execute(),
-        CliCommand::Redirect(redirect) => redirect.execute(),
-        CliCommand::Manifest(manifest) => manifest.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),
         CliCommand::Man { directory } => Ok(man::write(Cli::command(), &directory)?),
         CliCommand::Drain(drain) => drain.execute(),

@@ -4,6 +4,7 @@
 //! bad certificate would trust no apiserver. Skipped certificates are returned, so that the caller
 //! can log them.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::{Error, PemObject};
@@ -111,6 +112,16 @@ fn describe(error: &Error) -> String {
         }
         other => other.to_string(),
     }
+}
+
+/// Encodes certificates that are given as DER.
+pub(crate) fn to_pem(certificates: impl IntoIterator<Item: AsRef<[u8]>>) -> String {
+    let mut pem = String::new();
+    for der in certificates {
+        let text = BASE64_STANDARD.encode(der);
+        pem += &format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
+    }
+    pem
 }
 
 #[cfg(test)]

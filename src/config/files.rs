@@ -14,7 +14,7 @@ use super::types::{Config, ProbeCredentials};
 use crate::world::Store;
 
 /// Where kubeadm stores the cluster's CA. This file is used if it exists and no CA is configured.
-pub(super) const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
+pub(crate) const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
 
 /// Maximum size of the configuration file and of each file that it names, in bytes.
 pub(crate) const MAX_FILE_BYTES: usize = 1024 * 1024;

@@ -1,4 +1,4 @@
-//! Where redirected connections go. The agent and the loader of the rules must agree on this.
+//! Where redirected connections go. The agent and the root service must agree on this.
 
 use std::net::SocketAddr;
 

@@ -5,6 +5,7 @@
 //! source overrides cannot cause an error.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::LazyLock;
 
 use clap::{Arg, ArgAction, Args, Command};
@@ -172,6 +173,12 @@ impl Settings {
             log_level: Some("info".into()),
             ..Settings::default()
         }
+    }
+
+    /// The addresses among the fixed defaults of the setting with this key.
+    pub(crate) fn default_addresses(key: &str) -> Vec<SocketAddr> {
+        let values = Settings::fixed_defaults().values(key);
+        values.iter().flat_map(|value| value.parse()).collect()
     }
 
     /// These settings with `higher` on top. A list is replaced as a whole.

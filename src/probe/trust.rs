@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderValue;
 use rustls::client::{ClientConfig, Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
@@ -215,11 +213,7 @@ impl Trust {
         let CaState::Loaded(ca) = &self.ca else {
             return None;
         };
-        let block = |der| {
-            let text = STANDARD.encode(der);
-            format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
-        };
-        Some(ca.certificates.iter().map(block).collect())
+        Some(crate::config::to_pem(&ca.certificates))
     }
 
     /// Why the CA that is or was configured could not be read. A CA that was loaded before stays in

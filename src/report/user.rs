@@ -15,11 +15,11 @@ use crate::world::{Store as _, real};
 
 /// The account that the packages create.
 const ACCOUNT: &str = "prismesh";
-/// The user of the image and of the static pod. Many other images have this user too.
+/// The user of the image. Many other images have this user too.
 const IMAGE_USER: u32 = 65_532;
 /// The default of the chart's value `user`.
 const DAEMON_SET_USER: u32 = 60_745;
-/// The chart's volume on the node. The sidecar gives it a group with the number of the agent's user.
+/// The chart's volume on the node. The root service gives it a group with the number of the agent's user.
 const CHART_VOLUME: &str = "/var/lib/prismesh-chart";
 
 /// The advice for [`Setup::Missing`].

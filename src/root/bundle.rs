@@ -10,7 +10,7 @@ use clap::Args;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::{doctor, kubeconfig};
+use super::{doctor, kubeconfig, redirect};
 use crate::agent::runtime::runtime;
 use crate::config::{ConfigOptions, Sources};
 use crate::report::admin::AdminClient;
@@ -85,7 +85,12 @@ async fn collect(sources: Sources) -> String {
                 .map(|status| format!("{:#}", status.json)),
         ),
         ("metrics", agent.metrics().await),
-        ("log", journal().await),
+        ("rules", redirect::describe().map_err(Failure::from)),
+        ("log", journal("--unit=prismesh.service").await),
+        (
+            "log of the root service",
+            journal("--unit=prismesh-root.service").await,
+        ),
     ];
     let secrets = secrets(&sources).await;
     let section = |(name, content): (&str, Result<String, Failure>)| {
@@ -102,9 +107,9 @@ async fn collect(sources: Sources) -> String {
     sections.map(section).concat()
 }
 
-async fn journal() -> Result<String, Failure> {
+async fn journal(filter: &str) -> Result<String, Failure> {
     let arguments = [
-        "--unit=prismesh.service",
+        filter,
         "--lines=2000",
         "--output=short-iso-precise",
         "--no-pager",

@@ -4,17 +4,22 @@
 use std::sync::Arc;
 
 use clap::Args;
+use nix::unistd::geteuid;
 use serde_json::{Value, json};
 
 use crate::agent::process::StartError;
 use crate::agent::runtime::runtime;
 use crate::agent::secrets::Secrets;
-use crate::config::{Config, ConfigOptions, Settings};
+use crate::config::{
+    AGENT_FILE, Config, ConfigOptions, MAX_FILE_BYTES, OPERATOR_FILE, Settings, Snapshot, Sources,
+};
 use crate::probe::PreviousCa;
 use crate::report::output::{Failure, print, print_error, print_json};
 use crate::report::user::service_user;
+use crate::root::service::desired::{desired, found_settings};
+use crate::root::service::pass;
 use crate::root::user::AssumedUser;
-use crate::world::real;
+use crate::world::{Store as _, real};
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
@@ -27,8 +32,13 @@ pub(crate) struct Check {
 }
 
 pub(crate) fn check(Check { json, settings }: Check) -> Result<(), Failure> {
-    let sources = settings.sources();
+    let is_default_file = settings.config.is_none();
+    let mut sources = settings.sources();
     let runtime = runtime()?;
+    let files = Snapshot::new(Arc::new(real::Files));
+    if geteuid().is_root() && sources.file.is_some() {
+        runtime.block_on(read_as_root_service(&mut sources, is_default_file, &files))?;
+    }
     let user = AssumedUser::assume(runtime.block_on(service_user(&sources)).unwrap_or(0))?;
     if let Some(user) = &user {
         print_error(&format!(
@@ -36,7 +46,7 @@ pub(crate) fn check(Check { json, settings }: Check) -> Result<(), Failure> {
             user.name
         ));
     }
-    let loaded = runtime.block_on(Config::load(&sources, &real::Files))?;
+    let loaded = runtime.block_on(Config::load(&sources, &files))?;
     // `run` waits for a missing file; here it is an error.
     if let Some(missing) = loaded.missing.first() {
         return Err(missing.error.clone().into());
@@ -64,6 +74,33 @@ pub(crate) fn check(Check { json, settings }: Check) -> Result<(), Failure> {
         return print_json(&settings_as_json(&loaded.effective));
     }
     print(&loaded.effective.to_commented_yaml())
+}
+
+/// Adds the settings that the root service has found. By default the operator's file is checked, and
+/// not the agent's file, which is always valid.
+async fn read_as_root_service(
+    sources: &mut Sources,
+    is_default_file: bool,
+    files: &Snapshot,
+) -> anyhow::Result<()> {
+    let membership = pass::membership()?;
+    if let Some(membership) = &membership {
+        sources.found = found_settings(membership);
+    }
+    if !is_default_file || sources.file != Some(AGENT_FILE.into()) {
+        return Ok(());
+    }
+    let user = service_user(sources).await.unwrap_or(0);
+    if let Some(problem) = desired(pass::observe(membership, user).await).problem {
+        return Err(problem);
+    }
+    // The snapshot keeps the file, which the agent's user need not be able to read.
+    let exists = files
+        .read(OPERATOR_FILE.as_ref(), MAX_FILE_BYTES)
+        .await
+        .is_ok();
+    sources.file = exists.then(|| OPERATOR_FILE.into());
+    Ok(())
 }
 
 fn settings_as_json(settings: &Settings) -> Value {

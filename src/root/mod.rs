@@ -1,15 +1,22 @@
 //! All code that has credentials or capabilities. Only `cli` imports this module.
+//!
+//! One process runs as root all the time: the root [`service`]. Everything else here is a command
+//! that an operator runs, or a part that the service and the commands share. None of it trusts the
+//! agent, and the agent needs none of it to keep serving.
 
 pub(crate) mod bundle;
-pub(crate) mod clients;
+mod clients;
 pub(crate) mod config_check;
 pub(crate) mod doctor;
 pub(crate) mod drain;
-pub(crate) mod enable;
+pub(crate) mod enrolment;
 pub(crate) mod forget;
-pub(crate) mod key;
+pub(crate) mod keys;
 pub(crate) mod kubeconfig;
-pub(crate) mod redirect;
-pub(crate) mod resolve;
-pub(crate) mod signing;
+mod kubernetes;
+mod redirect;
+mod resolve;
+pub(crate) mod service;
+mod signing;
+mod state;
 mod user;

@@ -13,7 +13,7 @@ use crate::gossip::crypto::Keyring;
 use crate::gossip::wire::{ItemError, SignedItem};
 use crate::report::admin::AgentOptions;
 use crate::report::output::Failure;
-use crate::root::key::read_keyring;
+use crate::root::keys::read_keyring;
 use crate::world::real;
 
 #[derive(Debug, Args)]

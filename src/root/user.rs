@@ -1,9 +1,48 @@
-//! How root acts as another user, so that a check finds what that user would find.
+//! Root, the agent's account, and how root acts as another user.
 
-use anyhow::Context as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
 use nix::unistd::{Gid, Uid, getegid, geteuid, setegid, seteuid, setgroups};
 
-use crate::report::user::entries;
+use crate::report::user::{entries, service_account};
+use crate::world::{Store as _, real};
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Account {
+    pub(super) user: u32,
+    pub(super) group: u32,
+}
+
+impl Account {
+    /// The account that the package or `enable` has created.
+    pub(super) fn of_agent() -> Result<Account> {
+        let (user, group) = service_account()?;
+        Ok(Account { user, group })
+    }
+}
+
+pub(super) fn check_is_root() -> Result<()> {
+    ensure!(geteuid().is_root(), "run this command as root");
+    Ok(())
+}
+
+/// Fails if another user can change this file, its directory, or a link on the way to them.
+pub(super) async fn check_only_root_can_write(file: &Path) -> Result<()> {
+    const WRITABLE_BY_OTHERS: u32 = 0o022;
+    for path in file.ancestors().take(2) {
+        let access = real::Files.access(path).await;
+        let path = path.display();
+        let access = access.with_context(|| format!("cannot examine {path}"))?;
+        ensure!(
+            access.owner == 0
+                && access.mode & WRITABLE_BY_OTHERS == 0
+                && access.link_owners.iter().all(|owner| *owner == 0),
+            "a user other than root can change {path}; run `chown root {path}; chmod go-w {path}`"
+        );
+    }
+    Ok(())
+}
 
 /// The whole process acts as this user until the value is dropped.
 pub(crate) struct AssumedUser {
@@ -13,7 +52,7 @@ pub(crate) struct AssumedUser {
 
 impl AssumedUser {
     /// [`None`] if this process is not root, or if `user` is root.
-    pub(crate) fn assume(user: u32) -> anyhow::Result<Option<AssumedUser>> {
+    pub(crate) fn assume(user: u32) -> Result<Option<AssumedUser>> {
         if !geteuid().is_root() || user == 0 {
             return Ok(None);
         }

@@ -34,7 +34,7 @@ pub(crate) fn covers(bound: SocketAddr, addr: SocketAddr) -> bool {
     bound.port() == addr.port() && (bound_ip == ip || is_wildcard)
 }
 
-/// Where the agent listens for redirected connections of pods. The loader of the redirect makes
+/// Where the agent listens for redirected connections of pods. The root service makes
 /// these addresses local; no interface has them.
 pub(crate) const POD_LISTENERS: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(169, 254, 74, 45)), 7445),

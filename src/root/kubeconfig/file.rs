@@ -192,7 +192,7 @@ impl KubeconfigFile {
         let is_daemon_set = || {
             let mut holders = listeners_at(agent.admin).into_iter();
             holders.any(|holder| {
-                let sign = format!("/proc/{}/root/etc/prismesh-chart/..data", holder.pid);
+                let sign = format!("/proc/{}/root/etc/prismesh/..data", holder.pid);
                 Path::new(&sign).exists()
             })
         };

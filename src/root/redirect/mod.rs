@@ -1,77 +1,32 @@
-//! `prismesh redirect`: the loader of the rules that lead connections to the agent.
+//! The nftables rules that lead connections to the agent.
 //!
-//! The loader needs `CAP_NET_ADMIN`, and the agent has no capability. The loader therefore takes
-//! nothing from the agent: addresses and ports come from a configuration that only root can write.
+//! Loading them needs `CAP_NET_ADMIN`, and the agent has no capability. Nothing here comes from the
+//! agent: addresses and ports are those of a configuration that only root can write.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use clap::Subcommand;
-use nix::unistd::geteuid;
+use anyhow::{Context as _, Result, ensure};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::runtime::runtime;
-use crate::config::redirect::{Clients, Redirect};
-use crate::config::{Config, ConfigOptions, Host, HostPort};
+use crate::config::redirect::Redirect;
+use crate::config::{Config, Host, HostPort};
 use crate::engine::policy::MAX_CONNECTIONS_PER_POD;
-use crate::report::output::{Failure, print};
-use crate::report::user::{check_is_dedicated, service_user};
+use crate::names::Resolved;
+use crate::report::user::check_is_dedicated;
 use crate::root::resolve::resolve;
-use crate::world::address::POD_LISTENERS;
+use crate::world::address::{POD_LISTENERS, pod_listener};
+use crate::world::real;
 use crate::world::real::netlink;
-use crate::world::real::socket_table::peer_user;
-use crate::world::{Store as _, real};
+use crate::world::real::socket_table::{Protocol, holders_of, peer_user};
 
 mod nftables;
+pub(super) mod options;
 mod rules;
 
 /// An agent that works accepts a connection within milliseconds.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum RedirectCommand {
-    /// Install the nftables rules for the settings `redirect` and `redirect-pods`.
-    ///
-    /// The rules do nothing until the agent sends heartbeats. Needs CAP_NET_ADMIN and Linux 5.4. Can
-    /// be repeated. The packages run this command when the agent asks for it.
-    Load {
-        /// The numeric user of the agent [default: the owner of the state directory]
-        #[arg(long, value_name = "UID")]
-        user: Option<u32>,
-
-        #[command(flatten)]
-        settings: Box<ConfigOptions>,
-    },
-    /// Remove the rules. Stop the agent first, or its redirected connections break.
-    Unload,
-}
-
-impl RedirectCommand {
-    pub(crate) fn execute(self) -> Result<(), Failure> {
-        let RedirectCommand::Load { user, settings } = self else {
-            return print(match unload()? {
-                true => "The rules are removed.\n",
-                false => "No rules were loaded.\n",
-            });
-        };
-        let sources = settings.sources();
-        runtime()?.block_on(async {
-            if let Some(file) = &sources.file {
-                check_only_root_can_write(file).await?;
-            }
-            let config = Config::parse(&sources.merge(&real::Files).await?.0, &sources)?;
-            let user = user.or(service_user(&sources).await);
-            let user = user.context("the agent's user is unknown; give --user")?;
-            print(match load(&config, user).await? {
-                true => "The rules have changed.\n",
-                false => "The rules are up to date.\n",
-            })
-        })
-    }
-}
 
 /// The redirects of a configuration. Fails if the load balancer's name has no address.
 pub(crate) async fn redirects(config: &Config) -> Result<Vec<Redirect>> {
@@ -84,36 +39,59 @@ pub(crate) async fn redirects(config: &Config) -> Result<Vec<Redirect>> {
 }
 
 /// Makes the kernel's rules fit the configuration of an agent that runs as `user`. Returns whether
-/// that changed anything. If the load balancer's name has no address, loads the other rules and fails.
-pub(crate) async fn load(config: &Config, user: u32) -> Result<bool> {
-    if config.has_redirect() {
-        check_is_dedicated(user)?;
+/// that changed anything. `names` has the addresses of the load balancer's name, if any are known.
+pub(crate) fn load(config: &Config, names: &Resolved, user: u32) -> Result<bool> {
+    if !config.has_redirect() {
+        return unload();
     }
-    let resolved = redirects(config).await;
-    let mut redirects = config.redirects(&addresses_in_use(config));
-    redirects.extend(resolved.iter().flatten());
-    redirects.sort();
-    redirects.dedup();
+    check_is_dedicated(user)?;
+    let mut addresses = real::routable(match &config.redirect {
+        Some(HostPort {
+            host: Host::Ip(ip),
+            port,
+        }) => vec![SocketAddr::new(*ip, *port)],
+        Some(name) => names.get(name).cloned().unwrap_or_default(),
+        None => Vec::new(),
+    });
+    let is_unresolved = config.redirect.is_some() && addresses.is_empty();
+    addresses.extend(addresses_in_use(config));
+    let redirects = config.redirects(&addresses);
+
     let pod_limit = config.max_connections.map_or(usize::MAX, |max| max / 8);
     let pod_limit = u32::try_from(pod_limit.clamp(1, MAX_CONNECTIONS_PER_POD))?;
     let mut has_changed = false;
     for listener in POD_LISTENERS {
         let table = rules::table(listener.ip(), &redirects, user, pod_limit);
-        // Without an answer, the table may still be right, and established connections need it.
-        if resolved.is_ok() || !table.is_loaded() {
+        // Without an answer from DNS, the table may still be right, and established connections need it.
+        if !is_unresolved || !table.is_loaded() {
             has_changed |= table.apply().map_err(|error| explain(&error))?;
         }
-        // A route that is no longer needed stays, because established connections may use it.
-        let needs_route =
-            |one: &Redirect| one.clients == Clients::Pods && one.listener == Some(listener);
-        if redirects.iter().any(needs_route) {
-            has_changed |= set_route(listener.ip(), true)?;
-        }
     }
-    resolved.map(|_| has_changed)
+    // A route that is no longer needed stays, because established connections may use it.
+    if let Some(cluster_ip) = config.redirect_pods {
+        has_changed |= set_route(pod_listener(cluster_ip).ip(), true)?;
+    }
+    Ok(has_changed)
 }
 
-/// The addresses that the load balancer's name had at earlier runs, and that still get heartbeats.
+/// Whether an agent may have redirected connections. Heartbeats alone do not show that, because an
+/// agent pauses them and keeps its connections.
+pub(crate) fn is_in_use(config: &Config) -> bool {
+    let mut listeners = config.listen.iter();
+    listeners.any(|listen| holders_of(Protocol::Tcp, listen.addr).is_some())
+        || !elements(rules::ACTIVE).is_empty()
+}
+
+/// The kernel's rules and sets, for a bug report.
+pub(crate) fn describe() -> Result<String> {
+    let mut text = String::new();
+    for listener in POD_LISTENERS {
+        text += &nftables::Table::new(listener.ip()).describe()?;
+    }
+    Ok(text)
+}
+
+/// The addresses that the load balancer's name had earlier, and that still get heartbeats.
 /// They keep their rules, because one DNS answer may have only some of the addresses.
 fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
     let Some(HostPort {
@@ -123,8 +101,8 @@ fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
     else {
         return Vec::new();
     };
-    let active = |family: &SocketAddr| nftables::Table::new(family.ip()).elements(rules::ACTIVE);
-    (POD_LISTENERS.iter().flat_map(active))
+    elements(rules::ACTIVE)
+        .into_iter()
         .filter(|ip| config.redirect_pods.is_none_or(|pods| pods.ip() != *ip))
         .map(|ip| SocketAddr::new(ip, port))
         .collect()
@@ -132,18 +110,26 @@ fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
 
 /// The addresses of the pods that take kube-proxy's path. Only root can read them.
 pub(crate) fn bypassing_pods() -> Vec<IpAddr> {
-    let elements = |family: &SocketAddr| nftables::Table::new(family.ip()).elements(rules::BYPASS);
-    POD_LISTENERS.iter().flat_map(elements).collect()
+    elements(rules::BYPASS)
+}
+
+/// The addresses in a set, of both families.
+fn elements(set: &str) -> Vec<IpAddr> {
+    POD_LISTENERS
+        .map(|listener| nftables::Table::new(listener.ip()).elements(set))
+        .concat()
 }
 
 /// Removes the rules and the routes. Returns whether there were any.
 pub(crate) fn unload() -> Result<bool> {
     let mut has_changed = false;
-    for ip in POD_LISTENERS.map(|listener| listener.ip()) {
-        has_changed |= nftables::Table::new(ip)
-            .apply()
-            .map_err(|error| explain(&error))?;
-        has_changed |= set_route(ip, false)?;
+    for listener in POD_LISTENERS {
+        let empty = nftables::Table::new(listener.ip());
+        // A kernel without nftables has nothing to remove, and that is no error.
+        if empty.is_loaded() {
+            has_changed |= empty.apply().map_err(|error| explain(&error))?;
+        }
+        has_changed |= set_route(listener.ip(), false)?;
     }
     Ok(has_changed)
 }
@@ -174,32 +160,11 @@ fn set_route(ip: IpAddr, is_wanted: bool) -> Result<bool> {
 
 fn explain(error: &std::io::Error) -> anyhow::Error {
     let advice = match error.kind() {
-        std::io::ErrorKind::PermissionDenied => "run this command as root",
+        std::io::ErrorKind::PermissionDenied => "the root service needs CAP_NET_ADMIN",
         _ => {
             "the redirect needs Linux 5.4 with nftables and its modules for nat, ct, fib, reject and \
              connlimit. Without them, use `prismesh kubeconfig point`"
         }
     };
     anyhow::anyhow!("cannot change the nftables rules: {error}; {advice}")
-}
-
-async fn check_only_root_can_write(file: &Path) -> Result<()> {
-    const WRITABLE_BY_OTHERS: u32 = 0o022;
-    let file = std::path::absolute(file)?;
-    for path in file.ancestors().take(2) {
-        // The configuration's own error explains a missing file.
-        let Ok(access) = real::Files.access(path).await else {
-            continue;
-        };
-        let mut owners = access.link_owners.iter().chain([&access.owner]);
-        if access.mode & WRITABLE_BY_OTHERS != 0
-            || owners.any(|owner| ![0, geteuid().as_raw()].contains(owner))
-        {
-            let path = path.display();
-            bail!(
-                "another user can change {path}, and so the rules; run: chown root {path}; chmod go-w {path}"
-            );
-        }
-    }
-    Ok(())
 }

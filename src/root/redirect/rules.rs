@@ -1,5 +1,4 @@
-//! The rules that lead connections to the agent. `docs/design/ARCHITECTURE.md` explains them, and
-//! `nft list table ip prismesh` shows them.
+//! The rules that lead connections to the agent. `nft list table ip prismesh` shows them.
 //!
 //! No rule affects a client unless its destination is in the set [`ACTIVE`], which only the agent's
 //! heartbeats fill.

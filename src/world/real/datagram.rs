@@ -53,7 +53,7 @@ impl Datagram for RealDatagram {
     }
 }
 
-pub(crate) fn has_route(to: SocketAddr) -> bool {
+fn has_route(to: SocketAddr) -> bool {
     RealDatagram.source_address_for(to).is_ok()
 }
 

@@ -11,7 +11,7 @@ mod tcp_info;
 mod wall;
 
 pub use datagram::{RealDatagram, RealDatagramSocket};
-pub(crate) use datagram::{has_route, routable};
+pub(crate) use datagram::{routable};
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{answer_at_once, dial_from, socket_of, stream_of};
 pub(crate) use place::Place;

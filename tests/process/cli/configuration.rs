@@ -400,17 +400,9 @@ fn the_example_configuration_is_valid_with_all_its_optional_lines() {
     let dir = Directory::new();
     dir.write(
         "c.yaml",
-        &out(&dir.run("manifest config"))
+        &include_str!("../../../docs/deploy/config.yaml")
             .replace("\n#a", "\na")
             .replace("\n#l", "\nl"),
     );
     assert!(out(&dir.run("config check --config c.yaml --keyring k")).contains("api.example.com"));
-}
-
-#[test]
-fn the_unit_names_the_path_of_the_program_that_prints_it() {
-    let unit = out(&Directory::new().run("manifest systemd"));
-    let program = fs::canonicalize(env!("CARGO_BIN_EXE_prismesh")).unwrap();
-    assert_eq!(unit.matches(program.to_str().unwrap()).count(), 2, "{unit}");
-    assert!(!unit.contains("/usr/bin/prismesh"), "{unit}");
 }

@@ -15,7 +15,7 @@ use crate::support::*;
 /// Runs an agent with its own `/var/log`, and with a configuration in a volume that kubelet gets from
 /// the API.
 const IN_POD: &str = r#"exec unshare --mount sh -ec 'mount -t tmpfs none /etc; mount -t tmpfs none /var/log
-    mkdir -p /etc/prismesh-chart/..data; exec "$@"' sh "$0" "$@""#;
+    mkdir -p /etc/prismesh/..data; exec "$@"' sh "$0" "$@""#;
 
 async fn start() -> Result<(TestEnv, Vec<Process>, Agent)> {
     for directory in ["/var/lib", "/var/log"] {
@@ -164,24 +164,5 @@ fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
         // An address of loopback never goes to a proxy.
         expect(&agent, &["point", &path], true, "now uses")?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")
-    })
-}
-
-#[test]
-fn files_that_the_sandbox_of_the_unit_hides_are_found() -> Result<()> {
-    in_namespace(async {
-        let env = TestEnv::new().await?;
-        netns::run("mount -t tmpfs none /etc")?;
-        fs::create_dir_all("/etc/systemd/system")?;
-        let unit = fs::canonicalize("docs/deploy/systemd/prismesh.service")?;
-        symlink(unit, "/etc/systemd/system/prismesh.service")?;
-        let agent = env.agent().set_flag("--ca", "/root/ca.crt");
-        let agent = agent.set_flag("--state-dir", "/srv/state");
-        for path in ["/root/ca.crt", "/srv/state"] {
-            expect_check(&checks(&["--pre"], &agent)?, "unit", "warning", path)?;
-        }
-        let drop_in = "[Service]\nProtectHome=read-only\nReadWritePaths=/a -/srv";
-        write("/etc/systemd/system/prismesh.service.d/paths.conf", drop_in)?;
-        expect_check(&checks(&["--pre"], &agent)?, "unit", "success", "")
     })
 }

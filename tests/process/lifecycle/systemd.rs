@@ -225,24 +225,3 @@ async fn a_listen_address_that_cannot_be_bound_leaves_the_inherited_socket() -> 
     }
     Ok(())
 }
-
-/// systemd does not watch the CA while the unit runs.
-#[tokio::test]
-async fn roots_copy_follows_a_ca_that_changes_while_it_is_copied() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let pem = |text| format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
-    let ca = env.write("source.crt", pem("old"))?;
-    env.write("next.crt", pem("new"))?;
-    let unit = run_prismesh(&["manifest", "systemd", "ca-service"])?.1;
-    let unit = unit.replace("\\\n", "").replace("$$", "$");
-    let script = unit.split('\'').find(|part| part.starts_with("cd /run"));
-    let script = script
-        .context("no script")?
-        .replace("/run/prismesh-ca", &env.dir().to_string_lossy());
-    let change = r#"mv() { command mv "$@"; cp next.crt "$0"; }"#;
-    let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", &format!("{change}; {script}")]).arg(ca);
-    ensure!(shell.status()?.success());
-    ensure!(std::fs::read_to_string(env.path("ca.crt"))? == pem("new"));
-    Ok(())
-}

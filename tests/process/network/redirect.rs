@@ -1,4 +1,4 @@
-//! The redirect, with the kernel's rules. The test's namespace is the node. The namespace `servers`
+//! The redirect, with the root service and the kernel's rules. The test's namespace is the node. The namespace `servers`
 //! has a load balancer, which answers every connection with one byte, and `pod` is a pod of the node.
 
 use std::net::{SocketAddr, TcpListener};
@@ -9,6 +9,7 @@ use std::{fs, io, thread};
 
 use lab::netns;
 use lab::process::{command, output};
+use prismesh::internal::config::Setting;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -23,6 +24,9 @@ const LOAD_BALANCER: &str = "192.0.2.10:6443";
 const CLUSTER_IP: &str = "192.0.2.96:443";
 /// The certificates of the lab cover this name.
 const NAME: &str = "kubernetes.default.svc:6443";
+/// The operator's file, below `/etc`.
+const CONFIG: &str = "prismesh/config.yaml";
+const LOADED: &str = "has loaded the rules";
 const NETWORK: &str = "mount -t tmpfs none /run
     for pair in servers:1 pod:2; do
         name=${pair%:*} n=${pair#*:}
@@ -123,6 +127,7 @@ async fn check_is_reset(mut stream: TcpStream) -> Result<()> {
 
 struct Node {
     env: TestEnv,
+    etc: Etc,
     apiserver: Process,
     agent: AgentBuilder,
     /// The server's ends of the direct connections.
@@ -161,7 +166,13 @@ impl Node {
             .after_shell(&as_user)
             .endpoint(11)
             .flag(flag, address);
+        // nft prints the names of protocols if it knows them.
+        let protocols = fs::read("/etc/protocols").unwrap_or_default();
+        let etc = Etc::mount(env.dir())?;
+        etc.write("protocols", protocols)?;
+        shell("mount -t tmpfs -o mode=755 none /var/lib; mkdir /etc/prismesh")?;
         Ok(Node {
+            etc,
             env,
             apiserver,
             agent,
@@ -175,7 +186,7 @@ impl Node {
         answer: impl Fn(&Question) -> Reply + Send + Sync + 'static,
     ) -> Result<NameServer> {
         self.agent = self.agent.clone().set_flag("--redirect", NAME);
-        Etc::mount(self.env.dir())?.write("resolv.conf", "nameserver 127.0.0.53\n")?;
+        self.etc.write("resolv.conf", "nameserver 127.0.0.53\n")?;
         NameServer::start("127.0.0.53:53".parse()?, Protocols::Both, answer).await
     }
 
@@ -186,13 +197,49 @@ impl Node {
         self.accepted.iter().find(is_peer).context("not accepted")
     }
 
-    fn load(&self, flags: &[&str]) -> Result<String> {
-        let mut load = command(&self.env.prismesh);
-        output(
-            load.args(["redirect", "load"])
-                .args(self.agent.settings())
-                .args(flags),
-        )
+    /// Writes the agent's flags to the operator's file.
+    fn write_config(&self) -> Result<()> {
+        let mut settings = serde_json::json!({});
+        let flags = self.agent.settings();
+        for setting in Setting::all() {
+            let name = format!("--{}", setting.flag);
+            let given = flags.chunks(2).filter(|flag| flag[0] == *name);
+            let values: Vec<_> = given.map(|flag| flag[1].to_string_lossy()).collect();
+            match &values[..] {
+                [] => {}
+                [value] if !setting.is_list => settings[&setting.key] = value.clone().into(),
+                _ => settings[&setting.key] = values.into(),
+            }
+        }
+        self.etc.write(CONFIG, settings.to_string())
+    }
+
+    /// Starts the root service, and waits until its log, whose name is `name`, has this text.
+    async fn start_service(&self, name: &str, user: u32, text: &str) -> Result<Process> {
+        let mut service = command(&self.env.prismesh);
+        service.args(["root-service", "--user", &user.to_string()]);
+        let service = Process::start(name, self.env.dir(), service)?;
+        let has_text = async || service.output().contains(text);
+        wait_until(text, TIMEOUT, has_text)
+            .await
+            .with_context(|| service.output())?;
+        Ok(service)
+    }
+
+    /// Starts the root service with the agent's settings, and waits for the rules.
+    async fn load(&self) -> Result<Process> {
+        self.write_config()?;
+        self.start_service("root", USER, LOADED).await
+    }
+
+    /// An agent that runs from the root service's file, as with the unit.
+    fn agent_of_service(&self) -> AgentBuilder {
+        let agent = self
+            .agent
+            .clone()
+            .without_flag("--redirect")
+            .without_flag("--static-endpoint");
+        agent.flag("--config", "/var/lib/prismesh-root/agent.yaml")
     }
 }
 
@@ -207,11 +254,10 @@ fn in_namespace_as_root(body: impl Future<Output = Result<()>>) -> Result<()> {
 fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
-        let refused = node
-            .load(&["--user", "65532"])
-            .err()
-            .context("no refusal")?;
-        ensure!(format!("{refused:#}").contains("is shared"), "{refused:#}");
+        node.write_config()?;
+        node.start_service("refusing", 65_532, "is shared")
+            .await?
+            .kill();
         let mut agent = node.agent.start_ready(&[11]).await?;
         agent.wait_for_note("heartbeats do not arrive").await?;
         let (path, mut older) = connect(false, LOAD_BALANCER).await?;
@@ -219,7 +265,7 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
 
         // conntrack starts with the rules, and sees a packet of the server first, as on a watch.
         agent.process.suspend()?;
-        ensure!(node.load(&[])?.contains("changed") && node.load(&[])?.contains("up to date"));
+        let service = node.load().await?;
         let mut server = node.server_of(&older)?;
         io::Write::write_all(&mut server, b"e")?;
         timeout(allowed(TIMEOUT), older.read_u8()).await??;
@@ -239,8 +285,11 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         )?;
         agent.wait_for_note("heartbeats do not arrive").await?;
         wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        ensure!(
+            service.output().matches(LOADED).count() == 1,
+            "rules that are up to date were loaded again"
+        );
         shell("nft flush ruleset")?;
-        ensure!(node.load(&[])?.contains("changed"));
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
 
         // The load balancer answers no probe, so its clients do not wait for the hold-down.
@@ -265,7 +314,7 @@ fn clients_of_a_full_agent_go_to_the_load_balancer() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
         node.agent = node.agent.flag("--max-connections", "2");
-        node.load(&[])?;
+        let _service = node.load().await?;
         let agent = node.agent.start_ready(&[11]).await?;
         agent
             .wait_for_log(&["is redirected (host)"], TIMEOUT)
@@ -288,10 +337,10 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
     node.agent = node.agent.flag("--max-connections", "80");
     // conntrack starts with the rules, and so does not know this connection.
     let (_, untracked) = connect(false, cluster_ip).await?;
-    node.load(&[])?;
+    let mut service = node.load().await?;
     let (path, older) = connect(true, cluster_ip).await?;
     ensure!(path == Path::Direct);
-    let agent = node.agent.start_ready(&[11]).await?;
+    let mut agent = node.agent.start_ready(&[11]).await?;
     agent
         .wait_for_log(&["is redirected (pods)"], TIMEOUT)
         .await?;
@@ -351,7 +400,10 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
     })
     .await?;
 
-    ensure!(run_prismesh(&["redirect", "unload"])?.0);
+    // In this order kubelet stops the pod, and the package its units.
+    agent.stop().await?;
+    service.terminate()?;
+    ensure!(service.wait_for_exit(TIMEOUT).await?.success());
     let left = shell("nft list tables; ip route show table local; ip -6 route show table local")?;
     ensure!(
         !["prismesh", "169.254", "fd70"]
@@ -372,7 +424,7 @@ fn simultaneous_connections_of_a_pod_all_go_to_the_agent() -> Result<()> {
     const THREADS: usize = 2;
     in_namespace_as_root(async {
         let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
-        node.load(&[])?;
+        let _service = node.load().await?;
         let _agent = node.agent.start_ready(&[11]).await?;
         let address: SocketAddr = CLUSTER_IP.parse()?;
         let dial = || (0..20).try_for_each(|_| std::net::TcpStream::connect(address).map(drop));
@@ -401,7 +453,7 @@ fn pods_are_redirected_with_ipv6_too() -> Result<()> {
 fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
-        node.load(&[])?;
+        let _service = node.load().await?;
         let start = async |name: &str| node.agent.clone().name(name).start_ready(&[11]).await;
         let mut agent = start("first").await?;
         wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
@@ -450,21 +502,25 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         };
         let _dns = node.redirect_name(answer).await?;
         node.agent = node.agent.flag("--redirect-pods", CLUSTER_IP);
-        let _agent = node.agent.start_ready(&[11]).await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        let mut service = node.load().await?;
         let address = |host| format!("192.0.2.{host}:6443");
         // Two rounds are enough, unless a busy machine lets the redirect expire.
         let mut is_redirected = false;
         for (next, previous) in [(10, 11), (11, 10)].repeat(2) {
             host.store(next, Relaxed);
-            node.load(&[])?;
             wait_for_path(false, &address(next), Path::Agent).await?;
             is_redirected |= connect(false, &address(previous)).await?.0 == Path::Agent;
         }
         ensure!(is_redirected);
 
         host.store(0, Relaxed);
-        shell("nft flush set ip prismesh active")?;
-        ensure!(node.load(&[]).is_err());
+        service.kill();
+        agent.process.suspend()?;
+        // Without the route, the next service has something to load and to log.
+        shell("nft flush set ip prismesh active; ip route del local 169.254.74.45 dev lo")?;
+        let _service = node.start_service("second", USER, LOADED).await?;
+        agent.process.resume()?;
         // The last answer was this address.
         wait_for_path(false, &address(10), Path::Agent)
             .await
@@ -486,7 +542,7 @@ fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
             .flag("--listen", "[::1]:7445");
         let agent = node.agent.start_ready(&[11]).await?;
         agent.wait_for_endpoint(ipv6, TIMEOUT).await?;
-        node.load(&[])?;
+        let _service = node.load().await?;
         agent
             .wait_for_log(&["is redirected (host)"], TIMEOUT)
             .await?;
@@ -494,7 +550,6 @@ fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
         ensure!(!redirects.contains("fd00"), "{redirects}");
 
         shell("ip route add default via fd00:1::2")?;
-        node.load(&[])?;
         wait_for_path(false, &ipv6.to_string(), Path::Agent)
             .await
             .map(drop)
@@ -506,11 +561,7 @@ fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect-pods", CLUSTER_IP).await?;
         let _dns = node.redirect_name(|_| Reply::NxDomain).await?;
-        let error = node.load(&[]).err().context("no error")?;
-        ensure!(
-            format!("{error:#}").contains("cannot be resolved"),
-            "{error:#}"
-        );
+        let _service = node.load().await?;
         let agent = node.agent.start_ready(&[11]).await?;
         agent
             .wait_for_log(&["is redirected (pods)"], TIMEOUT)
@@ -529,7 +580,7 @@ fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
 fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect", LOAD_BALANCER).await?;
-        node.load(&[])?;
+        node.load().await?.kill();
         // The agent would find this test's load balancer down, which speaks no TLS.
         let agent = node.agent.load_balancer(11).start_ready(&[11]).await?;
         // The chart's volume, and what `disable` leaves of the package.
@@ -593,7 +644,7 @@ fn pods_leave_a_quarter_of_the_connections_to_kubelet() -> Result<()> {
 fn a_reload_can_turn_the_redirect_on() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect", LOAD_BALANCER).await?;
-        node.load(&[])?;
+        let _service = node.load().await?;
         // The reload changes no resolved address.
         let settings = format!("load-balancers: [{LOAD_BALANCER}]\n");
         let file = node.env.path("config.yaml");
@@ -614,7 +665,7 @@ async fn check_saved_ruleset(load_balancer: &str, cluster_ip: &str) -> Result<()
         .flag("--redirect-pods", cluster_ip)
         .flag("--listen", "127.0.0.1:7445")
         .flag("--listen", "[::1]:7445");
-    node.load(&[])?;
+    node.load().await?.kill();
     let mut agent = node.agent.start_ready(&[11]).await?;
     wait_for_path(false, load_balancer, Path::Agent).await?;
     wait_for_path(true, cluster_ip, Path::Agent).await?;
@@ -661,7 +712,7 @@ fn the_older_connection_of_a_pod_behind_a_bridge_is_reset() -> Result<()> {
             nft 'table ip kube-proxy {{ chain services {{
                 type nat hook prerouting priority -100; tcp dport 443 dnat to {LOAD_BALANCER}; }}; }}'"
         ))?;
-        node.load(&[])?;
+        let _service = node.load().await?;
         let (path, older) = connect(true, CLUSTER_IP).await?;
         ensure!(path == Path::Direct);
         shell(
@@ -674,5 +725,95 @@ fn the_older_connection_of_a_pod_behind_a_bridge_is_reset() -> Result<()> {
         let ignored = shell("ip netns exec pod nft list ruleset")?;
         ensure!(ignored.contains("packets 0"), "{ignored}");
         wait_for_path(true, CLUSTER_IP, Path::Agent).await.map(drop)
+    })
+}
+
+#[test]
+fn after_a_typo_and_a_reboot_the_redirect_returns_and_status_says_why() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        node.load().await?.kill();
+        node.etc.write(CONFIG, "max-conections: 1\n")?;
+        shell("nft flush ruleset")?;
+
+        let _service = node.start_service("rebooted", USER, LOADED).await?;
+        let agent = node.agent_of_service().start_ready(&[11]).await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        agent.wait_for_note("config.yaml:1").await?;
+        let (is_valid, text) = run_prismesh(&["config", "check"])?;
+        ensure!(!is_valid && text.contains("max-conections"), "{text}");
+        let bundle = run_prismesh(&["bundle", "--output", "-"])?.1;
+        ensure!(
+            bundle.contains("a new connection goes to the agent"),
+            "{bundle}"
+        );
+
+        node.write_config()?;
+        eventually(async || {
+            ensure!(agent.metric("prismesh_root_service_problems").await? == 0.0);
+            Ok(())
+        })
+        .await
+    })
+}
+
+#[test]
+fn an_edit_that_could_break_the_next_start_never_reaches_the_agent() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let once = ["root-service", "--once", "--user", &USER.to_string()];
+        for (edit, reason) in [
+            ("sed -i s/ca.crt/ca.ctr/ config.yaml", "no such file"),
+            (
+                "sed -i 's|/[^\"]*agent-state|/run|' config.yaml",
+                "written by others",
+            ),
+            (
+                "echo >>config.yaml; chmod 666 config.yaml",
+                "other than root",
+            ),
+            ("echo >>config.yaml; chown 1 config.yaml", "other than root"),
+            ("rm config.yaml; mkfifo config.yaml", "cannot read"),
+            ("rm config.yaml", "cluster"),
+        ] {
+            node.write_config()?;
+            ensure!(run_prismesh(&once)?.0);
+            let before = fs::read("/var/lib/prismesh-root/agent.yaml")?;
+            shell(&format!("cd /etc/prismesh; {edit}"))?;
+            let (is_accepted, text) = run_prismesh(&once)?;
+            ensure!(!is_accepted && text.contains(reason), "{edit}: {text}");
+            ensure!(fs::read("/var/lib/prismesh-root/agent.yaml")? == before);
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut service = node.load().await?;
+        let agent = node.agent_of_service().start_ready(&[11]).await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        // A rule that is loaded again gets a new handle.
+        let rules = "nft --handle list chain ip prismesh nat-output";
+        let before = shell(rules)?;
+
+        // An agent without heartbeats still has its connections.
+        agent.process.suspend()?;
+        shell("nft flush set ip prismesh active")?;
+        service.terminate()?;
+        ensure!(service.wait_for_exit(TIMEOUT).await?.success());
+        agent.process.resume()?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+
+        // The service removes this file at the end of its first pass.
+        let problems = std::path::Path::new("/var/lib/prismesh-root/problems");
+        fs::write(problems, "old\n")?;
+        let mut service = node.start_service("second", USER, "").await?;
+        wait_until("a pass", TIMEOUT, async || !problems.exists()).await?;
+        service.kill();
+        ensure!(shell(rules)? == before);
+        Ok(())
     })
 }

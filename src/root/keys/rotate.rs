@@ -3,18 +3,19 @@
 //! The Secret names the new key, and its keyring shows which steps are done. Any control-plane node
 //! can therefore continue a rotation that was interrupted.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
-use super::node::{Node, agent_status};
+use super::readiness::{not_ready, warn_of_absent_nodes};
+use super::store::{self, SecretStore};
 use crate::agent::runtime::runtime;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::report::output::{Failure, Text, print};
-use crate::root::key::{not_ready, warn_of_absent_nodes};
+use crate::root::state::{Enrolment, agent_status};
+use crate::root::user::check_is_root;
 use crate::support::text::list;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,37 +27,24 @@ pub(crate) struct Rotate {
     /// Go on without the nodes that have not followed a step within 30 s
     #[arg(long)]
     force: bool,
-    /// The Secret of the Helm chart, in one of its pods
-    #[arg(long, env = "PRISMESH_SECRET", hide = true)]
-    secret: Option<String>,
-    #[arg(long, env = "PRISMESH_SEALING_KEY", hide = true)]
-    sealing_key: Option<PathBuf>,
 }
 
 impl Rotate {
     pub(crate) fn execute(self) -> Result<(), Failure> {
-        runtime()?.block_on(async {
-            let node = match self.secret.clone() {
-                Some(secret) => Node::pod(secret, self.sealing_key.clone())?,
-                None => {
-                    super::check_is_root().context(
-                        "with the chart, give `kubectl exec` the flag `-c sidecar`; on a machine",
-                    )?;
-                    Node::enabled_machine().await?
-                }
-            };
-            self.rotate(&node).await
-        })
+        check_is_root().context(
+            "with the chart, give `kubectl exec` the flag `-c root-service`; on a machine",
+        )?;
+        let node = Enrolment::read()?.context("this node is not enabled; run `prismesh enable`")?;
+        runtime()?.block_on(self.rotate(&node))
     }
 
-    async fn rotate(&self, node: &Node) -> Result<(), Failure> {
-        let key = node.sealing_key()?;
-        let key = key.context("run this command on a control-plane node")?;
+    async fn rotate(&self, node: &Enrolment) -> Result<(), Failure> {
+        let key = store::sealing_key(node)?.context("run this command on a control-plane node")?;
         let mut own_rotation = None;
         loop {
-            let secret = node.secret(&node.api()?).await?;
-            let mut shared = node
-                .shared(&secret)?
+            let store = SecretStore::open(&node.access).await?;
+            let secret = store.get().await?;
+            let mut shared = store::repaired(&secret, node)?
                 .context("the Secret is missing; run `prismesh enable`")?;
             let keyring = shared.keyring(Some(&key))?;
             let ids = keyring.key_ids();
@@ -83,7 +71,7 @@ impl Rotate {
             shared.rotation = rotation;
             shared.set_keyring(&next, &key)?;
             // After a conflict, the next pass repeats this step.
-            let stored = node.store(&node.api()?, &secret, &shared).await;
+            let stored = store.put(&secret, &shared).await;
             stored.context("run this command again to continue")?;
         }
     }
@@ -106,7 +94,7 @@ impl Rotate {
             // After the time that a working node needs, the message also says what to do.
             let advice = match began.elapsed() > FORCED_WAIT / 2 {
                 true => {
-                    ". See `journalctl -u prismesh-sync` or the sidecar's log there, or use --force"
+                    ". See `journalctl -u prismesh-root` or the pod's log there, or use --force"
                 }
                 false => "",
             };

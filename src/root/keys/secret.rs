@@ -8,75 +8,87 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use hkdf::Hkdf;
-use serde_json::{Value, json};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
 use sha2::Sha256;
 
+use crate::admin::Status;
 use crate::gossip::crypto::{KeyId, Keyring};
 
 /// The name of a cluster whose first node has no setting `cluster`.
 const DEFAULT_CLUSTER: &str = "kubernetes";
 /// More seeds would only repeat what gossip tells.
-pub(super) const MAX_SEEDS: usize = 16;
+pub(crate) const MAX_SEEDS: usize = 16;
 const NONCE_BYTES: usize = 24;
 /// A sealing key of fewer characters could be guessed.
 const MIN_SEALING_KEY_BYTES: usize = 32;
 
 /// The content of the Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Shared {
-    pub(super) cluster: String,
-    pub(super) seeds: BTreeSet<SocketAddr>,
+pub(crate) struct Shared {
+    pub(crate) cluster: String,
+    pub(crate) seeds: BTreeSet<SocketAddr>,
     /// For nodes that have not joined, and cannot read the Service `kubernetes`.
-    pub(super) cluster_ip: Option<SocketAddr>,
+    pub(crate) cluster_ip: Option<SocketAddr>,
     /// The new key of a rotation that is under way.
-    pub(super) rotation: Option<KeyId>,
+    pub(crate) rotation: Option<KeyId>,
     reader: Keyring,
     sealed: Vec<u8>,
 }
 
 impl Shared {
     /// [`None`] if the Secret has no keyring yet.
-    pub(super) fn parse(secret: &Value) -> Result<Option<Shared>> {
-        let bytes = |key: &str| {
-            let value = secret["data"][key].as_str().unwrap_or_default();
-            BASE64_STANDARD.decode(value).unwrap_or_default()
-        };
-        let text = |key: &str| String::from_utf8_lossy(&bytes(key)).into_owned();
-        if bytes("reader-keyring").is_empty() {
+    pub(crate) fn parse(secret: &Secret) -> Result<Option<Shared>> {
+        let reader = bytes(secret, "reader-keyring");
+        if reader.is_empty() {
             return Ok(None);
         }
-        let seeds = text("seeds");
-        let seeds = seeds.split_whitespace().take(MAX_SEEDS).map(str::parse);
+        let mut seeds = BTreeSet::new();
+        for seed in text(secret, "seeds").split_whitespace().take(MAX_SEEDS) {
+            seeds.insert(seed.parse().context("the Secret's seeds are invalid")?);
+        }
         Ok(Some(Shared {
-            cluster: text("cluster"),
-            seeds: (seeds.collect::<Result<_, _>>()).context("the Secret's seeds are invalid")?,
-            cluster_ip: text("cluster-ip").parse().ok(),
-            rotation: text("rotation").parse().ok(),
-            reader: Keyring::parse(&bytes("reader-keyring"))
-                .context("the Secret's reader keyring is invalid")?,
-            sealed: bytes("sealed-keyring"),
+            cluster: text(secret, "cluster"),
+            seeds,
+            cluster_ip: text(secret, "cluster-ip").parse().ok(),
+            rotation: text(secret, "rotation").parse().ok(),
+            reader: Keyring::parse(reader).context("the Secret's reader keyring is invalid")?,
+            sealed: bytes(secret, "sealed-keyring").to_vec(),
         }))
     }
 
-    /// The field `data` of the Secret.
-    pub(super) fn to_data(&self) -> Value {
-        let text = |value: Option<String>| BASE64_STANDARD.encode(value.unwrap_or_default());
+    /// A Secret with this content, and without metadata.
+    pub(crate) fn to_secret(&self) -> Secret {
         let seeds = self.seeds.iter().take(MAX_SEEDS);
-        json!({
-            "cluster": BASE64_STANDARD.encode(&self.cluster),
-            "seeds": text(Some(seeds.map(|seed| format!("{seed}\n")).collect())),
-            "cluster-ip": text(self.cluster_ip.map(|ip| ip.to_string())),
-            "rotation": text(self.rotation.map(|id| id.to_string())),
-            "reader-keyring": BASE64_STANDARD.encode(self.reader.reader_text()),
-            "sealed-keyring": BASE64_STANDARD.encode(&self.sealed),
-        })
+        let seeds: String = seeds.map(|seed| format!("{seed}\n")).collect();
+        let cluster_ip = self.cluster_ip.map(|ip| ip.to_string());
+        let rotation = self.rotation.map(|id| id.to_string());
+        let data = [
+            ("cluster", self.cluster.clone().into()),
+            ("seeds", seeds.into()),
+            ("cluster-ip", cluster_ip.unwrap_or_default().into()),
+            ("rotation", rotation.unwrap_or_default().into()),
+            ("reader-keyring", self.reader.reader_text().into()),
+            ("sealed-keyring", self.sealed.clone()),
+        ];
+        Secret {
+            data: Some(
+                data.map(|(key, value)| (key.to_owned(), ByteString(value)))
+                    .into(),
+            ),
+            ..Secret::default()
+        }
     }
 
-    pub(super) fn new(
+    /// The content of a node's copy.
+    pub(crate) fn to_json(&self) -> Result<Vec<u8>> {
+        Ok(serde_json::to_vec_pretty(&self.to_secret())?)
+    }
+
+    pub(crate) fn new(
         cluster: Option<&str>,
         keyring: &Keyring,
         key: &SealingKey,
@@ -97,7 +109,7 @@ impl Shared {
     ///
     /// # Errors
     /// The node can neither open the full keyring nor has one.
-    pub(super) fn repair(
+    pub(crate) fn repair(
         &mut self,
         key: &SealingKey,
         own: Option<(String, Keyring)>,
@@ -114,33 +126,50 @@ impl Shared {
     }
 
     /// The keyring for a node with or without the sealing key.
-    pub(super) fn keyring(&self, key: Option<&SealingKey>) -> Result<Keyring> {
-        key.map_or_else(
-            || Ok(self.reader.clone()),
-            |key| key.open(&self.sealed, &self.cluster),
-        )
+    pub(crate) fn keyring(&self, key: Option<&SealingKey>) -> Result<Keyring> {
+        match key {
+            Some(key) => key.open(&self.sealed, &self.cluster),
+            None => Ok(self.reader.clone()),
+        }
     }
 
-    pub(super) fn set_keyring(&mut self, keyring: &Keyring, key: &SealingKey) -> Result<()> {
+    pub(crate) fn set_keyring(&mut self, keyring: &Keyring, key: &SealingKey) -> Result<()> {
         (self.reader, self.sealed) = (reader_of(keyring)?, key.seal(keyring, &self.cluster)?);
         Ok(())
     }
+}
+
+/// The agent's gossip address; [`None`] while the agent knows only the wildcard on which it listens.
+pub(crate) fn own_seed(status: &Status) -> Option<SocketAddr> {
+    status.gossip.filter(|own| !own.ip().is_unspecified())
+}
+
+/// A missing key counts as empty.
+fn bytes<'a>(secret: &'a Secret, key: &str) -> &'a [u8] {
+    match secret.data.as_ref().and_then(|data| data.get(key)) {
+        Some(ByteString(value)) => value,
+        None => &[],
+    }
+}
+
+fn text(secret: &Secret, key: &str) -> String {
+    String::from_utf8_lossy(bytes(secret, key)).into_owned()
 }
 
 fn reader_of(keyring: &Keyring) -> Result<Keyring> {
     Ok(Keyring::parse(keyring.reader_text().as_bytes())?)
 }
 
-pub(super) struct SealingKey(XChaCha20Poly1305);
+pub(crate) struct SealingKey(XChaCha20Poly1305);
 
 impl SealingKey {
-    pub(super) fn read(path: &Path) -> Result<SealingKey> {
+    pub(crate) fn read(path: &Path) -> Result<SealingKey> {
         let read = || SealingKey::derive(std::fs::read(path)?);
         read().with_context(|| format!("cannot use {}", path.display()))
     }
 
     /// White space does not count, because tools that copy a key file may change its line ends.
-    pub(super) fn derive(mut material: Vec<u8>) -> Result<SealingKey> {
+    pub(crate) fn derive(mut material: Vec<u8>) -> Result<SealingKey> {
         material.retain(|byte| !byte.is_ascii_whitespace());
         ensure!(material.len() >= MIN_SEALING_KEY_BYTES, "it is too short");
         let mut key = [0; 32];
@@ -158,15 +187,14 @@ impl SealingKey {
     }
 
     fn open(&self, sealed: &[u8], cluster: &str) -> Result<Keyring> {
-        let text = sealed
-            .split_at_checked(NONCE_BYTES)
-            .and_then(|(nonce, msg)| {
-                let aad = cluster.as_bytes();
-                (self
-                    .0
-                    .decrypt(XNonce::from_slice(nonce), Payload { msg, aad }))
-                .ok()
-            });
+        let aad = cluster.as_bytes();
+        let text = match sealed.split_at_checked(NONCE_BYTES) {
+            Some((nonce, msg)) => self
+                .0
+                .decrypt(XNonce::from_slice(nonce), Payload { msg, aad })
+                .ok(),
+            None => None,
+        };
         let text = text.context(
             "the full keyring in the Secret was sealed with another key than this node's sa.key, or the chart's \
              sealing key. A control-plane node that has the keyring seals it anew within a minute; if there is none, \
@@ -189,7 +217,8 @@ mod tests {
         shared.seeds.insert("[fd00::1]:7447".parse().unwrap());
         shared.cluster_ip = "10.96.0.1:443".parse().ok();
         shared.rotation = Some(keyring.primary().id());
-        let read = Shared::parse(&json!({"data": shared.to_data()})).unwrap();
+        let read =
+            Shared::parse(&serde_json::from_slice(&shared.to_json().unwrap()).unwrap()).unwrap();
         assert_eq!(read, Some(shared.clone()));
         shared
     }
@@ -204,8 +233,7 @@ mod tests {
         assert!(!reader.is_full() && reader.key_ids() == keyring.key_ids());
         let text = keyring.to_text();
         let line = text.lines().last().unwrap();
-        for value in shared.to_data().as_object().unwrap().values() {
-            let value = BASE64_STANDARD.decode(value.as_str().unwrap()).unwrap();
+        for ByteString(value) in shared.to_secret().data.unwrap().into_values() {
             assert!(!String::from_utf8_lossy(&value).contains(line));
         }
     }

@@ -8,21 +8,24 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::admin::{PeerStatus, Status};
+use self::readiness::{not_ready, warn_of_absent_nodes};
+use self::rotate::Rotate;
 use crate::agent::runtime::runtime;
 use crate::config::MAX_FILE_BYTES;
 use crate::gossip::crypto::{EditError, Edited, KeyId, Keyring};
 use crate::report::admin::{AgentOptions, NoAgent};
-use crate::report::output::{Failure, Text, print, print_error, print_json, printable};
-use crate::root::enable::{Rotate, check_is_not_synced};
+use crate::report::output::{Failure, Text, print, print_error, print_json};
+use crate::root::state::File;
 use crate::world::real::Place;
 
-/// Maximum number of nodes that a message names.
-const MAX_NAMED_NODES: usize = 5;
+mod readiness;
+mod rotate;
+pub(super) mod secret;
+pub(super) mod store;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Key {
@@ -219,63 +222,6 @@ impl Readiness {
     }
 }
 
-pub(crate) fn warn_of_absent_nodes(
-    status: &Status,
-    problem: &str,
-    ready: impl Fn(&[String]) -> bool,
-    advice: &str,
-) {
-    let away = status
-        .peers
-        .iter()
-        .filter(|peer| !peer.alive && !ready(&peer.keys));
-    let away: Vec<&str> = away.map(|peer| &*peer.name).collect();
-    if !away.is_empty() {
-        print_error(&format!(
-            "warning: {} nodes that are away {problem}, and may return isolated; {advice}: {}",
-            away.len(),
-            away.join(", ")
-        ));
-    }
-}
-
-/// Describes the live nodes that are not ready, if there are any.
-pub(crate) fn not_ready(
-    status: &Status,
-    problem: &str,
-    ready: impl Fn(&[String]) -> bool,
-) -> Option<String> {
-    if status.isolated {
-        return Some(
-            "this node is isolated, so it does not know the keys of other nodes".to_owned(),
-        );
-    }
-    let own = (!status.keys.is_empty() && !ready(&status.keys)).then_some(status.node.as_str());
-    // A rotation removes the endpoints of a control-plane node that misses a step.
-    let is_behind = |peer: &&PeerStatus| {
-        (peer.alive || status.answering_endpoint(peer).is_some()) && !ready(&peer.keys)
-    };
-    // A thief can report under the name of a real node, so the address is shown too.
-    let behind: Vec<String> = status
-        .peers
-        .iter()
-        .filter(is_behind)
-        .map(|peer| format!("{} at {}", peer.name, peer.address))
-        .chain(own.map(str::to_owned))
-        .collect();
-    let (named, more) = behind.split_at(behind.len().min(MAX_NAMED_NODES));
-    let named = printable(&named.join(", "));
-    let more = if more.is_empty() {
-        String::new()
-    } else {
-        format!(" and {} more", more.len())
-    };
-    let (count, all) = (behind.len(), 1 + status.peers.len());
-    (count > 0).then(|| {
-        format!("{count} of {all} nodes {problem}, or have not reported their keys: {named}{more}")
-    })
-}
-
 /// Prints what was done to a keyring, its keys and the next steps.
 fn report(path: &Path, done: &str, left: &[KeyId], then: &str) -> Result<(), Failure> {
     let keys = crate::support::text::list(left);
@@ -302,8 +248,13 @@ fn rewrite(
     path: &Path,
     change: impl FnOnce(&[u8]) -> Result<Edited, EditError>,
 ) -> anyhow::Result<Edited> {
-    check_is_not_synced(path)?;
     let name = path.display();
+    ensure!(
+        !path
+            .canonicalize()
+            .is_ok_and(|path| path == *File::Keyring.path()),
+        "{name} follows the cluster's Secret; use `prismesh key rotate` on a control-plane node"
+    );
     let place = Place::of(path, None).with_context(|| format!("cannot read {name}"))?;
     let (file, old) = place
         .read(MAX_FILE_BYTES)
@@ -313,72 +264,4 @@ fn rewrite(
         .replace((&file, &old), new.text.as_bytes())
         .with_context(|| format!("cannot write {name}"))?;
     Ok(new)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::engine::event::Role;
-    use crate::report::admin::testing;
-
-    fn status(peers: &[(&str, bool, &[&str])]) -> Status {
-        let peer = |(name, alive, keys): &(&str, bool, &[&str])| PeerStatus {
-            alive: *alive,
-            keys: keys.iter().map(|key| (*key).to_owned()).collect(),
-            ..testing::peer(name, Role::Worker)
-        };
-        testing::status(peers.iter().map(peer).collect())
-    }
-
-    #[test]
-    fn nodes_that_lack_a_key_or_still_use_it_are_named() {
-        let has = |keys: &[String]| keys.iter().any(|key| key == "new");
-        let all = [
-            ("a", true, &["old", "new"][..]),
-            ("b", true, &["new"]),
-            ("c", false, &["old"]),
-        ];
-        assert_eq!(
-            not_ready(&status(&all), "lack it", has),
-            None,
-            "a node that is away is not asked"
-        );
-        let some = [
-            ("a", true, &["old"][..]),
-            ("b", true, &["old", "new"]),
-            ("c", true, &[]),
-        ];
-        let reason = not_ready(&status(&some), "lack it", has).unwrap();
-        assert_eq!(
-            reason,
-            "2 of 4 nodes lack it, or have not reported their keys: a at 10.0.0.1:7447, c at 10.0.0.1:7447"
-        );
-        let own = Status {
-            keys: vec!["old".to_owned()],
-            ..status(&all)
-        };
-        assert!(not_ready(&own, "lack it", has).unwrap().ends_with(": me"));
-        assert!(
-            not_ready(
-                &Status {
-                    isolated: true,
-                    ..status(&[])
-                },
-                "lack it",
-                has
-            )
-            .unwrap()
-            .contains("isolated")
-        );
-        let many: Vec<(String, bool)> = (0..9).map(|n| (format!("n{n}"), true)).collect();
-        let many: Vec<(&str, bool, &[&str])> = many
-            .iter()
-            .map(|(name, alive)| (name.as_str(), *alive, &[][..]))
-            .collect();
-        assert!(
-            not_ready(&status(&many), "lack it", has)
-                .unwrap()
-                .ends_with("n4 at 10.0.0.1:7447 and 4 more")
-        );
-    }
 }

@@ -1,0 +1,37 @@
+//! How `enable` and `disable` begin and end.
+
+use std::fs::File;
+
+use anyhow::{Context as _, Result};
+
+use super::systemd::{AGENT, ROOT_SERVICE, stop, systemctl};
+use crate::report::output::{Failure, print};
+use crate::root::user::check_is_root;
+use crate::root::{redirect, state};
+use crate::support::text::list;
+
+/// Checks the machine, and keeps a second command out until the result is dropped.
+pub(super) async fn begin() -> Result<File> {
+    check_is_root()?;
+    systemctl(&["show", "--property=Version"]).context("this command needs a running systemd")?;
+    state::lock("/run/prismesh-enrolment.lock").await
+}
+
+/// Stops all units, and removes the rules. The agent's last connections need the rules, so the agent
+/// stops first.
+pub(super) fn turn_off() -> Result<()> {
+    stop(AGENT)?;
+    stop(ROOT_SERVICE)?;
+    redirect::unload().map(drop)
+}
+
+/// Prints the last line, whose first word tools such as Ansible read.
+pub(super) fn report(changed: &[String], is_dry_run: bool) -> Result<(), Failure> {
+    if changed.is_empty() {
+        print("unchanged: this node is enabled already\n")
+    } else if is_dry_run {
+        print(&format!("would change: {}\n", list(changed)))
+    } else {
+        print(&format!("changed: {}\n", list(changed)))
+    }
+}

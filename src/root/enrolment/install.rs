@@ -1,0 +1,152 @@
+//! Installs the program, its units and its user on a machine without the package.
+
+use std::fs::{self, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use rustix::fs::{Access, access};
+
+use super::systemd::{AGENT, ROOT_SERVICE, SOCKET, run, systemctl};
+use crate::root::state::replace;
+
+const UNITS: [(&str, &str); 3] = [
+    (
+        AGENT,
+        include_str!("../../../docs/deploy/systemd/prismesh.service"),
+    ),
+    (
+        SOCKET,
+        include_str!("../../../docs/deploy/systemd/prismesh.socket"),
+    ),
+    (
+        ROOT_SERVICE,
+        include_str!("../../../docs/deploy/systemd/prismesh-root.service"),
+    ),
+];
+const UNIT_DIRECTORY: &str = "/etc/systemd/system";
+const SYSUSERS: &str = include_str!("../../../docs/deploy/systemd/sysusers.conf");
+const SYSUSERS_FILE: &str = "/etc/sysusers.d/prismesh.conf";
+/// The path that the units name.
+const PACKAGED_PROGRAM: &str = "/usr/bin/prismesh";
+/// Tells our files from those that an operator has written.
+const HEADER: &str = "# Written by `prismesh enable`, and removed by `prismesh disable`.\n";
+
+/// The files that differ from what they should be.
+pub(super) struct Installation(Vec<Change>);
+
+/// [`None`] stands for no file.
+struct Change {
+    path: PathBuf,
+    mode: u32,
+    old: Option<Vec<u8>>,
+    new: Option<Vec<u8>>,
+}
+
+impl Installation {
+    pub(super) fn plan() -> Result<Installation> {
+        // Units of an earlier `enable` would hide those of a package that was installed since.
+        for directory in ["/usr/lib/systemd/system", "/lib/systemd/system"] {
+            if Path::new(directory).join(ROOT_SERVICE).exists() {
+                return Ok(Installation::plan_removal());
+            }
+        }
+        // Flatcar has a read-only /usr, and /opt/bin in its PATH.
+        let program = match access("/usr/local/bin", Access::WRITE_OK) {
+            Ok(()) => "/usr/local/bin/prismesh",
+            Err(_) => "/opt/bin/prismesh",
+        };
+        let mut installation = Installation(Vec::new());
+        let own = fs::read("/proc/self/exe").context("cannot read this program")?;
+        installation.add(program.into(), 0o755, Some(own));
+        for (path, text) in text_files() {
+            let text = HEADER.to_owned() + &text.replace(PACKAGED_PROGRAM, program);
+            installation.add(path, 0o644, Some(text.into()));
+        }
+        Ok(installation)
+    }
+
+    /// The program and the user stay. The operator may have put the program there, and the user owns
+    /// the agent's state.
+    pub(super) fn plan_removal() -> Installation {
+        let mut installation = Installation(Vec::new());
+        for (path, _) in text_files() {
+            if fs::read(&path).is_ok_and(|text| text.starts_with(HEADER.as_bytes())) {
+                installation.add(path, 0o644, None);
+            }
+        }
+        installation
+    }
+
+    fn add(&mut self, path: PathBuf, mode: u32, new: Option<Vec<u8>>) {
+        let old = fs::read(&path).ok();
+        // A program that was downloaded to its place may be executable only for root.
+        let has_other_mode =
+            fs::metadata(&path).is_ok_and(|found| found.permissions().mode() & 0o777 != mode);
+        if old != new || has_other_mode {
+            self.0.push(Change {
+                path,
+                mode,
+                old,
+                new,
+            });
+        }
+    }
+
+    pub(super) fn paths(&self) -> Vec<String> {
+        self.0
+            .iter()
+            .map(|change| change.path.display().to_string())
+            .collect()
+    }
+
+    pub(super) fn apply(&self) -> Result<()> {
+        for change in &self.0 {
+            change.write(change.new.as_deref())?;
+        }
+        if Path::new(SYSUSERS_FILE).exists() {
+            run("systemd-sysusers", &[SYSUSERS_FILE])?;
+        }
+        self.reload()
+    }
+
+    pub(super) fn undo(&self) -> Result<()> {
+        for change in &self.0 {
+            change.write(change.old.as_deref())?;
+        }
+        self.reload()
+    }
+
+    fn reload(&self) -> Result<()> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        systemctl(&["daemon-reload"])
+    }
+}
+
+impl Change {
+    fn write(&self, content: Option<&[u8]>) -> Result<()> {
+        let path = &self.path;
+        let Some(content) = content else {
+            return match fs::remove_file(path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                removed => removed.with_context(|| format!("cannot remove {}", path.display())),
+            };
+        };
+        // Root's umask may be one that would keep the agent's user out.
+        for directory in Vec::from_iter(path.ancestors().skip(1)).into_iter().rev() {
+            if fs::create_dir(directory).is_ok() {
+                fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+            }
+        }
+        replace(path, content, self.mode, 0)
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+}
+
+fn text_files() -> impl Iterator<Item = (PathBuf, &'static str)> {
+    let units = UNITS.map(|(name, text)| (Path::new(UNIT_DIRECTORY).join(name), text));
+    units.into_iter().chain([(SYSUSERS_FILE.into(), SYSUSERS)])
+}

@@ -1,0 +1,132 @@
+//! Which nodes have followed a step of a rotation, by the keys that they report in gossip.
+
+use crate::admin::{PeerStatus, Status};
+use crate::report::output::{print_error, printable};
+
+/// Maximum number of nodes that a message names.
+const MAX_NAMED_NODES: usize = 5;
+
+pub(super) fn warn_of_absent_nodes(
+    status: &Status,
+    problem: &str,
+    ready: impl Fn(&[String]) -> bool,
+    advice: &str,
+) {
+    let away = status
+        .peers
+        .iter()
+        .filter(|peer| !peer.alive && !ready(&peer.keys));
+    let away: Vec<&str> = away.map(|peer| &*peer.name).collect();
+    if !away.is_empty() {
+        print_error(&format!(
+            "warning: {} nodes that are away {problem}, and may return isolated; {advice}: {}",
+            away.len(),
+            away.join(", ")
+        ));
+    }
+}
+
+/// Describes the live nodes that are not ready, if there are any.
+pub(super) fn not_ready(
+    status: &Status,
+    problem: &str,
+    ready: impl Fn(&[String]) -> bool,
+) -> Option<String> {
+    if status.isolated {
+        return Some(
+            "this node is isolated, so it does not know the keys of other nodes".to_owned(),
+        );
+    }
+    let own = (!status.keys.is_empty() && !ready(&status.keys)).then_some(status.node.as_str());
+    // A rotation removes the endpoints of a control-plane node that misses a step.
+    let is_behind = |peer: &&PeerStatus| {
+        (peer.alive || status.answering_endpoint(peer).is_some()) && !ready(&peer.keys)
+    };
+    // A thief can report under the name of a real node, so the address is shown too.
+    let behind: Vec<String> = status
+        .peers
+        .iter()
+        .filter(is_behind)
+        .map(|peer| format!("{} at {}", peer.name, peer.address))
+        .chain(own.map(str::to_owned))
+        .collect();
+    let (named, more) = behind.split_at(behind.len().min(MAX_NAMED_NODES));
+    let named = printable(&named.join(", "));
+    let more = if more.is_empty() {
+        String::new()
+    } else {
+        format!(" and {} more", more.len())
+    };
+    let (count, all) = (behind.len(), 1 + status.peers.len());
+    (count > 0).then(|| {
+        format!("{count} of {all} nodes {problem}, or have not reported their keys: {named}{more}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::event::Role;
+    use crate::report::admin::testing;
+
+    fn status(peers: &[(&str, bool, &[&str])]) -> Status {
+        let peer = |(name, alive, keys): &(&str, bool, &[&str])| PeerStatus {
+            alive: *alive,
+            keys: keys.iter().map(|key| (*key).to_owned()).collect(),
+            ..testing::peer(name, Role::Worker)
+        };
+        testing::status(peers.iter().map(peer).collect())
+    }
+
+    #[test]
+    fn nodes_that_lack_a_key_or_still_use_it_are_named() {
+        let has = |keys: &[String]| keys.iter().any(|key| key == "new");
+        let all = [
+            ("a", true, &["old", "new"][..]),
+            ("b", true, &["new"]),
+            ("c", false, &["old"]),
+        ];
+        assert_eq!(
+            not_ready(&status(&all), "lack it", has),
+            None,
+            "a node that is away is not asked"
+        );
+        let some = [
+            ("a", true, &["old"][..]),
+            ("b", true, &["old", "new"]),
+            ("c", true, &[]),
+        ];
+        let reason = not_ready(&status(&some), "lack it", has).unwrap();
+        assert_eq!(
+            reason,
+            "2 of 4 nodes lack it, or have not reported their keys: a at 10.0.0.1:7447, c at 10.0.0.1:7447"
+        );
+        let own = Status {
+            keys: vec!["old".to_owned()],
+            ..status(&all)
+        };
+        assert!(not_ready(&own, "lack it", has).unwrap().ends_with(": me"));
+        assert!(
+            not_ready(
+                &Status {
+                    isolated: true,
+                    ..status(&[])
+                },
+                "lack it",
+                has
+            )
+            .unwrap()
+            .contains("isolated")
+        );
+        let many: Vec<(String, bool)> = (0..9).map(|n| (format!("n{n}"), true)).collect();
+        let many: Vec<(&str, bool, &[&str])> = many
+            .iter()
+            .map(|(name, alive)| (name.as_str(), *alive, &[][..]))
+            .collect();
+        assert!(
+            not_ready(&status(&many), "lack it", has)
+                .unwrap()
+                .ends_with("n4 at 10.0.0.1:7447 and 4 more")
+        );
+    }
+}

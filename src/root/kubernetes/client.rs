@@ -1,0 +1,287 @@
+//! A server of the Kubernetes API, and the credentials for it.
+//!
+//! Unlike a probe, this client carries secrets. It accepts only a certificate that the cluster's CA
+//! verifies completely, whatever the kubeconfig says.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use hyper::{Request, StatusCode, Uri};
+use k8s_openapi::NamespaceResourceScope;
+use kube::client::ConfigExt as _;
+use kube::config::Kubeconfig;
+use kube::{Api, Config, Resource};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+use secrecy::ExposeSecret as _;
+use tokio::net::TcpStream;
+use tower::{BoxError, ServiceBuilder};
+
+use super::transport::Transport;
+use crate::config::HostPort;
+use crate::probe::with_identity;
+use crate::root::state::Access;
+use crate::root::user::check_only_root_can_write;
+
+pub(crate) struct Client {
+    pub(crate) server: HostPort,
+    /// The cluster's CA, PEM.
+    pub(crate) ca: Vec<u8>,
+    transport: Transport,
+    kube: kube::Client,
+}
+
+impl Client {
+    /// Reads the credentials anew, because certificates and tokens are renewed.
+    pub(crate) async fn of(access: &Access) -> Result<Client> {
+        match access {
+            Access::Pod { .. } => Client::new(&Config::incluster()?),
+            Access::Machine { kubeconfig } => Client::of_kubeconfig(kubeconfig)
+                .await
+                .with_context(|| kubeconfig.display().to_string()),
+        }
+    }
+
+    async fn of_kubeconfig(path: &Path) -> Result<Client> {
+        let kubeconfig = match Kubeconfig::read_from(path) {
+            // The parser's message quotes the file, which may hold a private key.
+            Err(kube::config::KubeconfigError::Parse(_)) => Err(anyhow!("it is not a kubeconfig"))?,
+            read => read?,
+        };
+        let config = Config::try_from(kubeconfig)?;
+        let user = &config.auth_info;
+        // Such a file makes root run a program, or send the content of another file to a server.
+        if user.exec.is_some() || user.auth_provider.is_some() || user.token_file.is_some() {
+            check_only_root_can_write(path).await?;
+        }
+        Client::new(&config)
+    }
+
+    pub(super) fn new(config: &Config) -> Result<Client> {
+        Client::with_tls(config, tls(config)?)
+    }
+
+    pub(super) fn with_tls(config: &Config, tls: ClientConfig) -> Result<Client> {
+        let server = host_port(&config.cluster_url).context("its server is invalid")?;
+        let name = match &config.tls_server_name {
+            Some(name) if !name.is_empty() => name.clone(),
+            _ => server.host.to_string(),
+        };
+        let transport = Transport::new(server.clone(), name, tls);
+        let sender = transport.clone();
+        let service = ServiceBuilder::new()
+            .layer(config.base_uri_layer())
+            .option_layer(config.auth_layer()?)
+            .map_err(|error: anyhow::Error| BoxError::from(format!("{error:#}")))
+            .service_fn(move |request| sender.clone().send(request));
+        Ok(Client {
+            server,
+            ca: crate::config::to_pem(config.root_cert.iter().flatten()).into(),
+            transport,
+            kube: kube::Client::new(service, &config.default_namespace),
+        })
+    }
+
+    /// The objects of one kind in a namespace.
+    pub(crate) fn api<K>(&self, namespace: &str) -> Api<K>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+    {
+        Api::namespaced(self.kube.clone(), namespace)
+    }
+
+    /// In a pod: the pod's namespace.
+    pub(crate) fn namespace(&self) -> &str {
+        self.kube.default_namespace()
+    }
+
+    /// Checks that an apiserver with a certificate for `name` answers over this connection. The
+    /// request has no token, so a refusal is an answer too.
+    pub(crate) async fn try_connection(&self, stream: TcpStream, name: &str) -> Result<()> {
+        let request = Request::get(format!("https://{}/version", self.server));
+        let request = request.body(Default::default())?;
+        let response = self.transport.send_over(stream, name, request).await?;
+        let status = response.status();
+        ensure!(
+            matches!(
+                status,
+                StatusCode::OK | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+            ),
+            "the API answers {status}"
+        );
+        Ok(())
+    }
+}
+
+pub(super) fn host_port(url: &Uri) -> Option<HostPort> {
+    let port = url.port_u16().unwrap_or(443);
+    format!("{}:{port}", url.host()?).parse().ok()
+}
+
+fn tls(config: &Config) -> Result<ClientConfig> {
+    let ca = config
+        .root_cert
+        .clone()
+        .context("it names no certificate-authority")?;
+    ensure!(
+        !config.accept_invalid_certs,
+        "it has insecure-skip-tls-verify"
+    );
+    let user = &config.auth_info;
+    let key = user.client_key_data.as_ref().map(|key| key.expose_secret());
+    let key = embedded_or_file(key, user.client_key.as_deref())?;
+    let chain = embedded_or_file(
+        user.client_certificate_data.as_deref(),
+        user.client_certificate.as_deref(),
+    )?;
+    let (Some(chain), Some(key)) = (chain, key) else {
+        return Ok(config.rustls_client_config()?);
+    };
+
+    // kube rejects client certificates of version 1, which `openssl x509 -req` makes and apiservers
+    // accept.
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(ca.into_iter().map(CertificateDer::from));
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots);
+    let chain = CertificateDer::pem_slice_iter(&chain).map_while(Result::ok);
+    let key = PrivateKeyDer::from_pem_slice(&key).context("the client key is not PEM")?;
+    Ok(with_identity(builder, chain.collect(), key)?)
+}
+
+fn embedded_or_file(base64: Option<&str>, path: Option<&str>) -> Result<Option<Vec<u8>>> {
+    if let Some(base64) = base64 {
+        let base64: String = base64.split_whitespace().collect();
+        return Ok(Some(BASE64_STANDARD.decode(base64)?));
+    }
+    let Some(path) = path else {
+        return Ok(None);
+    };
+    let content = crate::root::state::read(path)?;
+    Ok(Some(
+        content.with_context(|| format!("{path} does not exist"))?,
+    ))
+}
+
+/// The result of a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stored {
+    Unchanged,
+    Written,
+    /// The object exists already, or has changed since it was read.
+    Conflict,
+}
+
+impl Stored {
+    pub(crate) fn of<K>(response: kube::Result<K>) -> Result<Stored> {
+        match response {
+            Ok(_) => Ok(Stored::Written),
+            Err(kube::Error::Api(status)) if status.code == StatusCode::CONFLICT => {
+                Ok(Stored::Conflict)
+            }
+            Err(error) => Err(explain(error)),
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the API answers {code}: {message}")]
+struct Refusal {
+    code: u16,
+    message: String,
+}
+
+/// Words an error for operators. The library's messages repeat themselves and print Rust types.
+pub(crate) fn explain(error: kube::Error) -> anyhow::Error {
+    match error {
+        kube::Error::Api(status) => anyhow!(Refusal {
+            code: status.code,
+            message: status.message
+        }),
+        kube::Error::Service(cause) => anyhow!(cause),
+        other => anyhow!("{other}"),
+    }
+}
+
+/// Whether the API has answered with this status, for an error from [`explain`].
+pub(crate) fn is_refused(error: &anyhow::Error, status: StatusCode) -> bool {
+    error
+        .downcast_ref::<Refusal>()
+        .is_some_and(|refusal| refusal.code == status)
+}
+
+/// The pauses between attempts. They double from 1 s, and are up to half longer at random, so that
+/// nodes that have failed together do not return together.
+#[derive(Default)]
+pub(crate) struct Backoff(Duration);
+
+impl Backoff {
+    pub(crate) fn has_reached(&self, pause: Duration) -> bool {
+        self.0 >= pause
+    }
+
+    pub(crate) fn next(&mut self, limit: Duration) -> Duration {
+        self.0 = (2 * self.0).max(Duration::from_secs(1)).min(limit);
+        self.0.mul_f64(rand::random_range(1.0..1.5))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(server: &str) -> Config {
+        let mut config = Config::new(format!("https://{server}").parse().unwrap());
+        config.root_cert = Some(Vec::new());
+        config
+    }
+
+    #[test]
+    fn a_client_certificate_of_version_1_is_accepted() {
+        let mut config = config("10.0.0.1:6443");
+        let path = "tests/certificates/version-1-client.pem";
+        config.auth_info.client_certificate = Some(path.into());
+        config.auth_info.client_key = Some(path.into());
+        assert!(tls(&config).unwrap().client_auth_cert_resolver.has_certs());
+        assert!(
+            config.rustls_client_config().is_err(),
+            "kube accepts the certificate now, so our own code for it can go"
+        );
+    }
+
+    #[test]
+    fn a_server_without_a_port_or_with_ipv6_is_understood() {
+        for (server, expected) in [
+            ("api.example", "api.example:443"),
+            ("[fd00::1]:6443/", "[fd00::1]:6443"),
+        ] {
+            assert_eq!(
+                host_port(&config(server).cluster_url),
+                expected.parse().ok()
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_whose_connection_breaks_is_repeated_once() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::new(&config(&listener.local_addr().unwrap().to_string())).unwrap();
+        let mut connections = 0;
+        let close_each = async {
+            while let Ok(_connection) = listener.accept().await {
+                connections += 1;
+            }
+        };
+        tokio::select! {
+            answer = client.kube.apiserver_version() => assert!(answer.is_err()),
+            () = close_each => panic!("the listener has failed"),
+        }
+        assert_eq!(connections, 2);
+    }
+}

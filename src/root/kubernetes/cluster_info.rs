@@ -1,0 +1,86 @@
+//! The public ConfigMap `cluster-info`, in which kubeadm names the cluster's endpoint and its CA.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Config;
+use kube::config::{Cluster, Kubeconfig};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use sha2::{Digest as _, Sha256};
+
+use super::client::{Client, explain, host_port};
+use crate::config::HostPort;
+use crate::probe::Trust;
+use crate::world::real;
+
+/// The address that nodes are told to join at.
+pub(crate) async fn endpoint(client: &Client) -> Result<HostPort> {
+    let server = read(client).await?.server.unwrap_or_default();
+    let endpoint = server.parse().ok().and_then(|url| host_port(&url));
+    endpoint.context("the ConfigMap cluster-info names no load balancer")
+}
+
+/// A client with a bootstrap token. As `kubeadm join` does, it trusts the published CA if the hash of
+/// its public key is one of `pins`. The token goes only to a server that this CA has signed.
+pub(crate) async fn discover(server: &HostPort, token: &str, pins: &[String]) -> Result<Client> {
+    let mut config = Config::new(format!("https://{server}").parse()?);
+    let unverified = Trust::config_without_verification(&(Arc::new(real::SystemClock) as _))?;
+    let cluster = read(&Client::with_tls(&config, unverified)?).await?;
+    let ca = BASE64_STANDARD.decode(cluster.certificate_authority_data.unwrap_or_default())?;
+    config.root_cert = Some(pinned(&ca, pins)?);
+    config.auth_info.token = Some(token.trim().into());
+    Client::new(&config)
+}
+
+async fn read(client: &Client) -> Result<Cluster> {
+    const INVALID: &str = "the ConfigMap cluster-info is invalid";
+    let config_maps = client.api::<ConfigMap>("kube-public");
+    let config_map = config_maps.get("cluster-info").await.map_err(explain)?;
+    let text = config_map.data.unwrap_or_default().remove("kubeconfig");
+    let kubeconfig = Kubeconfig::from_yaml(&text.context(INVALID)?).context(INVALID)?;
+    let first = kubeconfig.clusters.into_iter().next();
+    first.and_then(|named| named.cluster).context(INVALID)
+}
+
+/// The certificates in `pem` that have a pinned key, as DER. Any server could have added the others.
+fn pinned(pem: &[u8], pins: &[String]) -> Result<Vec<Vec<u8>>> {
+    let mut trusted = Vec::new();
+    for der in CertificateDer::pem_slice_iter(pem).map_while(Result::ok) {
+        let Ok((_, certificate)) = x509_parser::parse_x509_certificate(&der) else {
+            continue;
+        };
+        let hash = format!("sha256:{:x}", Sha256::digest(certificate.public_key().raw));
+        if pins.iter().any(|pin| pin.eq_ignore_ascii_case(&hash)) {
+            trusted.push(der.to_vec());
+        }
+    }
+    ensure!(
+        !trusted.is_empty(),
+        "the cluster's CA does not have the hash of --discovery-token-ca-cert-hash"
+    );
+    Ok(trusted)
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::PublicKeyData as _;
+
+    use super::*;
+
+    #[test]
+    fn only_a_ca_with_a_pinned_key_is_trusted() {
+        let [real, forged] =
+            [(); 2].map(|()| rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap());
+        let key = real.signing_key.subject_public_key_info();
+        let pins = [format!("sha256:{:X}", Sha256::digest(key))];
+        let both = forged.cert.pem() + &real.cert.pem();
+        assert_eq!(
+            pinned(both.as_bytes(), &pins).unwrap(),
+            [real.cert.der().to_vec()]
+        );
+        assert!(pinned(forged.cert.pem().as_bytes(), &pins).is_err());
+    }
+}

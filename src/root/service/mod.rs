@@ -1,0 +1,122 @@
+//! `prismesh root-service`: the only process of prismesh that keeps running as root.
+//!
+//! The service is a controller. Each [`pass`] observes files, asks the pure function in [`desired`]
+//! what should be, and applies the difference to the agent's files and to the nftables rules. A pass
+//! never waits for the network. Beside the passes, [`watch`] copies the cluster's Secret to a file.
+//!
+//! A key thus travels from the Secret through `secret.json` to `keyring`, which the agent reloads.
+//! The agent can ask nothing of the service. Files and rules outlive the service, so its death or
+//! restart ends no connection and no redirect.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Args;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
+
+use self::problems::{Problems, Topic};
+use super::redirect;
+use super::state::Enrolment;
+use super::user::{Account, check_is_root};
+use crate::agent::runtime::runtime;
+use crate::names::{Names, SystemResolver};
+use crate::report::output::{Failure, print_error};
+
+pub(super) mod desired;
+pub(super) mod pass;
+mod pod;
+mod problems;
+mod watch;
+
+/// The longest time until an edit of a file is applied, or a removed table returns.
+const PASS_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(crate) struct Service {
+    /// Only bring the agent's files up to date, and exit. Exits with 2 if the configuration is wrong
+    #[arg(long, conflicts_with = "secret")]
+    once: bool,
+    /// The numeric user and group of the agent [default: those of the account prismesh]
+    #[arg(long, value_name = "UID")]
+    user: Option<u32>,
+    #[command(flatten, next_help_heading = "In a pod of the Helm chart")]
+    pod: pod::Options,
+}
+
+impl Service {
+    pub(crate) fn execute(self) -> Result<(), Failure> {
+        check_is_root()?;
+        let agent = match self.user {
+            Some(user) => Account { user, group: user },
+            None => Account::of_agent()?,
+        };
+        if self.once {
+            return Ok(runtime()?.block_on(pass::write_files(agent))?);
+        }
+        Ok(runtime()?.block_on(self.run(agent))?)
+    }
+
+    async fn run(&self, agent: Account) -> Result<()> {
+        let mut terminate = signal(SignalKind::terminate())?;
+        self.pod.enrol(agent).await?;
+        let problems = Problems::default();
+        tokio::select! {
+            never = reconcile(agent, &problems) => match never {},
+            never = self.follow_api(agent, &problems) => match never {},
+            _ = terminate.recv() => {}
+        }
+
+        // Rules must stay for the connections of a running agent. If the agent was stopped first, the
+        // package or the pod is being removed, and nothing else would remove the rules.
+        if let Ok(config) = pass::agent_config().await
+            && config.has_redirect()
+            && !redirect::is_in_use(&config)
+            && redirect::unload()?
+        {
+            print_error("has removed the rules, because the agent has stopped");
+        }
+        Ok(())
+    }
+
+    /// `enable` restarts the service when it changes the enrolment.
+    async fn follow_api(&self, agent: Account, problems: &Problems) -> Infallible {
+        match Enrolment::read() {
+            Ok(Some(node)) if node.is_pod() => self.pod.follow_api(&node, agent, problems).await,
+            Ok(Some(node)) => watch::run(&node, agent, problems).await,
+            // An agent that is configured by hand needs no API. The passes report a damaged file.
+            Ok(None) | Err(_) => pending().await,
+        }
+    }
+}
+
+async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
+    let load_balancer = tokio::sync::watch::Sender::new(Vec::new());
+    let mut names = Names::start(
+        Arc::new(SystemResolver::default()),
+        load_balancer.subscribe(),
+    );
+    loop {
+        problems.update(Topic::Files, &pass::write_files(agent).await);
+
+        // The rules follow the agent's file, which keeps its last valid content whatever has failed
+        // above. Without that file no agent runs.
+        if let Ok(config) = pass::agent_config().await {
+            let hosts = Vec::from_iter(config.redirect.clone());
+            if *load_balancer.borrow() != hosts {
+                load_balancer.send_replace(hosts);
+            }
+            let loaded = redirect::load(&config, &names.resolved.borrow_and_update(), agent.user);
+            if matches!(loaded, Ok(true)) {
+                print_error("has loaded the rules");
+            }
+            problems.update(Topic::Rules, &loaded);
+        }
+
+        problems.publish(agent).await;
+        let _ = timeout(PASS_INTERVAL, names.resolved.changed()).await;
+    }
+}

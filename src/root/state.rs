@@ -1,0 +1,245 @@
+//! The root service's directory. Only root writes there, and the agent reads some of the files.
+//!
+//! Everything that the service learns from the operator or from the API is stored here first. A
+//! pass of the service therefore needs no network, also after a reboot during an outage.
+
+use std::fs::{self, OpenOptions, Permissions, TryLockError};
+use std::io::{self, ErrorKind, Write as _};
+use std::net::SocketAddr;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::admin::Status;
+use crate::config::{AGENT_FILE, MAX_FILE_BYTES, Settings, Sources};
+use crate::report::admin::AdminClient;
+use crate::world::real::Place;
+
+pub(super) const DIRECTORY: &str = "/var/lib/prismesh-root";
+/// A pass holds the lock for milliseconds. A frozen service must not keep the agent from starting.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum File {
+    /// An [`Enrolment`]. The node is enabled if this file exists.
+    Enrolment,
+    /// The last valid content of the cluster's Secret.
+    Secret,
+    /// The cluster's CA on a node that has not joined. kubeadm refuses to join if its own file exists.
+    JoinCa,
+    /// In the chart's pods on control-plane nodes: the key that opens the full keyring.
+    SealingKey,
+    /// The last valid content of the operator's file.
+    Accepted,
+    /// The validated configuration from which the agent runs.
+    Agent,
+    Keyring,
+    /// The certificates in kubeadm's CA file, for an agent that may not read that file.
+    Ca,
+    /// What the service cannot do at the moment, one line each. The agent shows these lines.
+    Problems,
+}
+
+impl File {
+    pub(super) const ALL: [File; 9] = [
+        File::Enrolment,
+        File::Secret,
+        File::JoinCa,
+        File::SealingKey,
+        File::Accepted,
+        File::Agent,
+        File::Keyring,
+        File::Ca,
+        File::Problems,
+    ];
+
+    pub(super) fn path(self) -> String {
+        let name = match self {
+            File::Enrolment => "enrolment.json",
+            File::Secret => "secret.json",
+            File::JoinCa => "join-ca.crt",
+            File::SealingKey => "sealing-key",
+            File::Accepted => "accepted.yaml",
+            File::Agent => return AGENT_FILE.to_owned(),
+            File::Keyring => "keyring",
+            File::Ca => "ca.crt",
+            File::Problems => "problems",
+        };
+        format!("{DIRECTORY}/{name}")
+    }
+
+    fn mode(self) -> u32 {
+        match self {
+            File::Secret | File::SealingKey | File::Accepted => 0o600,
+            File::Keyring => 0o640,
+            _ => 0o644,
+        }
+    }
+
+    pub(super) fn exists(self) -> bool {
+        Path::new(&self.path()).exists()
+    }
+
+    /// [`None`] if the file does not exist.
+    pub(super) fn read(self) -> Result<Option<Vec<u8>>> {
+        read(&self.path())
+    }
+
+    pub(super) fn read_json<T: DeserializeOwned>(self) -> Result<Option<T>> {
+        let Some(json) = self.read()? else {
+            return Ok(None);
+        };
+        serde_json::from_slice(&json)
+            .with_context(|| format!("{} is damaged; run `prismesh enable`", self.path()))
+    }
+
+    /// Whether the file has this content, its usual mode, and the agent's `group`. A content of
+    /// [`None`] stands for no file.
+    pub(super) fn holds(self, content: Option<&[u8]>, group: u32) -> bool {
+        let Ok(found) = fs::metadata(self.path()) else {
+            return content.is_none();
+        };
+        found.mode() & 0o777 == self.mode()
+            && found.gid() == group
+            && self.read().is_ok_and(|old| old.as_deref() == content)
+    }
+}
+
+/// The exclusive right to write in the directory, until this value is dropped.
+pub(crate) struct Writer {
+    _lock: fs::File,
+    group: u32,
+}
+
+impl Writer {
+    /// Creates the directory if it is missing. Files get the agent's `group`.
+    pub(super) async fn lock(group: u32) -> Result<Writer> {
+        if fs::create_dir(DIRECTORY).is_ok() {
+            fs::set_permissions(DIRECTORY, Permissions::from_mode(0o755))?;
+        }
+        let _lock = lock(&format!("{DIRECTORY}/.lock")).await?;
+        Ok(Writer { _lock, group })
+    }
+
+    /// Replaces a file atomically, or removes it if `content` is [`None`]. Returns whether that
+    /// changed anything.
+    pub(super) fn write(&self, file: File, content: Option<&[u8]>) -> Result<bool> {
+        if file.holds(content, self.group) {
+            return Ok(false);
+        }
+        let path = file.path();
+        match content {
+            Some(content) => replace(path.as_ref(), content, file.mode(), self.group),
+            None => fs::remove_file(&path),
+        }
+        .with_context(|| format!("cannot write {path}"))?;
+        Ok(true)
+    }
+}
+
+/// What `enable` has recorded: the operator's choices, and this node's place in its cluster. In a
+/// pod of the chart, the service records its own arguments.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct Enrolment {
+    pub(super) access: Access,
+    /// Where other nodes reach this node's apiserver; [`None`] on a worker.
+    pub(super) apiserver: Option<SocketAddr>,
+    /// The load balancer as `HOST:PORT`, if its clients are redirected.
+    pub(super) redirect: Option<String>,
+    /// The ClusterIP, if its clients are redirected.
+    pub(super) redirect_pods: Option<SocketAddr>,
+    /// The agent ran with the operator's settings alone before `enable`, and does so again after
+    /// `disable`.
+    pub(super) was_configured_by_hand: bool,
+}
+
+/// How a node gets to the cluster's Secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Access {
+    /// With a kubeconfig, which does not exist before the node has joined.
+    Machine { kubeconfig: PathBuf },
+    /// With the pod's service account. The Secret is in the pod's namespace.
+    Pod { secret: String },
+}
+
+impl Enrolment {
+    /// [`None`] if the node is not enabled.
+    pub(super) fn read() -> Result<Option<Enrolment>> {
+        File::Enrolment.read_json()
+    }
+
+    pub(super) fn to_json(&self) -> Result<Vec<u8>> {
+        Ok(serde_json::to_vec_pretty(self)?)
+    }
+
+    pub(super) fn is_pod(&self) -> bool {
+        matches!(self.access, Access::Pod { .. })
+    }
+
+    pub(super) fn has_joined(&self) -> bool {
+        match &self.access {
+            Access::Machine { kubeconfig } => kubeconfig.exists(),
+            Access::Pod { .. } => true,
+        }
+    }
+}
+
+/// The sources of the agent's configuration, with this process's environment.
+pub(super) fn agent_sources() -> Sources {
+    Sources::from_process(Some(AGENT_FILE.into()), Settings::default())
+}
+
+/// Asks the agent that runs from [`File::Agent`].
+pub(super) async fn agent_status() -> Result<Status> {
+    Ok(AdminClient::new(agent_sources()).status().await?.parsed)
+}
+
+/// Reads a regular file without following another user's links; [`None`] if it does not exist.
+pub(super) fn read(path: &str) -> Result<Option<Vec<u8>>> {
+    match Place::of(path.as_ref(), None).and_then(|place| place.read(MAX_FILE_BYTES)) {
+        Ok((_, content)) => Ok(Some(content)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("cannot read {path}")),
+    }
+}
+
+/// Replaces a file in a directory of root's. The new file appears with its content, mode and group
+/// at once, so that neither a reader nor a crash finds it half done. The caller must hold a lock.
+pub(super) fn replace(path: &Path, content: &[u8], mode: u32, group: u32) -> io::Result<()> {
+    let draft = path.with_added_extension("new");
+    // A crash may have left a draft.
+    let _ = fs::remove_file(&draft);
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&draft)?;
+    file.write_all(content)?;
+    fchown(&file, None, Some(group))?;
+    file.set_permissions(Permissions::from_mode(mode))?;
+    file.sync_all()?;
+    fs::rename(draft, path)
+}
+
+/// Locks a file that only root can open. Any user could lock a directory.
+pub(super) async fn lock(path: &str) -> Result<fs::File> {
+    let file = Place::of(path.as_ref(), None)
+        .and_then(|place| Ok(place.open(rustix::fs::OFlags::CREATE)?))
+        .with_context(|| format!("cannot open {path}"))?;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    while Instant::now() < deadline {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) => sleep(LOCK_TIMEOUT / 200).await,
+            Err(error) => bail!("cannot lock {path}: {error}"),
+        }
+    }
+    bail!("another prismesh process holds the lock {path}")
+}
