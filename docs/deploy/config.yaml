@@ -1,4 +1,6 @@
-# An example of /etc/prismesh/config.yaml. `man 5 prismesh-config` describes all settings.
+# An example of /etc/prismesh/config.yaml for an agent that is configured by hand. After `prismesh enable`, the file is optional:
+# leave out cluster, keyring, seeds and apiservers. Only root may be able to write the file.
+# `man 5 prismesh-config` describes all settings.
 
 # Any name; the same on every node.
 cluster: prod

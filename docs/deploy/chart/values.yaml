@@ -15,12 +15,8 @@ dedicatedPort: false
 # Redirects the ClusterIP of the Service `kubernetes`, which pods use. Apiservers then see the node's address instead of the pod's.
 pods: false
 
-# Settings of the agents, as in /etc/prismesh/config.yaml. They replace what the pods find out, such as cluster, seeds and redirect.
+# Settings of the agents, as in /etc/prismesh/config.yaml. They replace what the pods find out, such as seeds and redirect.
 config: {}
-
-# Existing Secrets with keyrings that you make and rotate yourself, each under the key `keyring`. By default the pods make the keys.
-#   {core: prismesh-full-keyring, worker: prismesh-reader-keyring}
-keyringSecrets: {}
 
 # Nodes with this label run an apiserver at their node address and this port.
 controlPlaneLabel: node-role.kubernetes.io/control-plane
@@ -40,7 +36,7 @@ updateStrategy:
   type: RollingUpdate
 resources:
   requests: {cpu: 25m, memory: 64Mi}
-sidecarResources:
+rootServiceResources:
   requests: {cpu: 5m, memory: 16Mi}
 
 # Needs the Prometheus Operator. Opens the admin port on all addresses of each node.

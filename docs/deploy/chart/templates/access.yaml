@@ -1,5 +1,5 @@
 {{- /*
-The chart owns the Secrets and the sidecars fill them. Every rendering is therefore the same, also without `lookup`,
+The chart owns the Secrets and the root services fill them. Every rendering is therefore the same, also without `lookup`,
 no account may create a Secret, and an uninstallation removes the keys.
 */ -}}
 {{- $name := .Release.Name }}
@@ -37,7 +37,7 @@ subjects:
 {{- end }}
 {{- if .Values.redirect }}
 ---
-# The sidecars find the load balancer in this ConfigMap. kubeadm lets only anonymous users read it.
+# The root services find the load balancer in this ConfigMap. kubeadm lets only anonymous users read it.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -7,9 +7,9 @@ apiVersion: v1
 kind: ConfigMap
 {{ include "prismesh.metadata" (list $ "" dict) }}
 data:
-  settings.yaml: |
-    {{- with omit .Values.config "cluster" }}{{ toYaml . | nindent 4 }}{{ end }}
-    ca: /etc/prismesh-chart/ca.crt
+  config.yaml: |
+    {{- with .Values.config }}{{ toYaml . | nindent 4 }}{{ end }}
+    ca: /etc/prismesh/ca.crt
     state-dir: /var/lib/prismesh/{{ $user }}
 {{- range $role := list "core" "worker" }}
 ---
@@ -52,21 +52,18 @@ spec:
       securityContext:
         runAsUser: {{ $user }}
         runAsGroup: {{ $user }}
-        {{- if $.Values.keyringSecrets }}
-        fsGroup: {{ $user }}
-        {{- end }}
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         # Writes the agent's files, and loads the rules. kubelet starts this container before the agent, and stops it after the agent.
-        - name: sidecar
+        - name: root-service
           restartPolicy: Always
           image: {{ $.Values.image.repository }}{{ $version }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           command:
             - /prismesh
-            - sidecar
-            - --settings=/etc/prismesh-chart/settings.yaml
+            - root-service
             - --user={{ $user }}
+            - --secret={{ $.Release.Name }}
             {{- if eq $role "core" }}
             - "--apiserver={{ ternary "[$(HOST_IP)]" "$(HOST_IP)" $ipv6 }}:{{ $.Values.apiserverPort }}"
             {{- end }}
@@ -80,30 +77,25 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: PRISMESH_ADMIN
               value: "{{ $adminHost }}:{{ $.Values.adminPort }}"
-            - name: PRISMESH_SECRET
-              value: {{ $.Release.Name }}
             {{- if eq $role "core" }}
-            - name: PRISMESH_SEALING_KEY
-              value: /etc/prismesh/sealing-key
             - name: HOST_IP
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
             {{- end }}
-          # An agent that starts before its files exist would use the configuration of the previous pod.
+          # The agent cannot start before its files exist.
           startupProbe:
-            exec: {command: [/prismesh, key, list, /etc/prismesh/keyring]}
+            exec: {command: [/prismesh, key, list, /var/lib/prismesh-root/keyring]}
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 600
-          resources: {{ toJson $.Values.sidecarResources }}
+          resources: {{ toJson $.Values.rootServiceResources }}
           securityContext:
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [NET_ADMIN]}
           volumeMounts:
-            - {name: chart, mountPath: /etc/prismesh-chart, readOnly: true}
-            - {name: config, mountPath: /etc/prismesh}
-            - {name: requests, mountPath: /run/prismesh, readOnly: true}
+            - {name: config, mountPath: /etc/prismesh, readOnly: true}
+            - {name: root-service, mountPath: /var/lib/prismesh-root}
             - {name: state, mountPath: /var/lib/prismesh}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
       containers:
@@ -113,22 +105,11 @@ spec:
           command: [/prismesh, run]
           env:
             - name: PRISMESH_CONFIG
-              value: /etc/prismesh/config.yaml
+              value: /var/lib/prismesh-root/agent.yaml
             - name: PRISMESH_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: PRISMESH_ADMIN
               value: "{{ $adminHost }}:{{ $.Values.adminPort }}"
-            - name: RUNTIME_DIRECTORY
-              value: /run/prismesh
-            {{- /* These variables replace what the sidecar takes from the Secret. */}}
-            {{- with $.Values.config.cluster }}
-            - name: PRISMESH_CLUSTER
-              value: {{ quote . }}
-            {{- end }}
-            {{- if $.Values.keyringSecrets }}
-            - name: PRISMESH_KEYRING
-              value: /etc/prismesh-chart/keyring
-            {{- end }}
           ports:
             - {name: admin, containerPort: {{ $.Values.adminPort }}}
           livenessProbe:
@@ -146,23 +127,16 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: chart, mountPath: /etc/prismesh-chart, readOnly: true}
             - {name: config, mountPath: /etc/prismesh, readOnly: true}
-            - {name: requests, mountPath: /run/prismesh}
+            - {name: root-service, mountPath: /var/lib/prismesh-root, readOnly: true}
             - {name: state, mountPath: /var/lib/prismesh}
       volumes:
-        - name: chart
+        - name: config
           projected:
-            defaultMode: 288 # 0440
             sources:
               - configMap: {name: {{ $.Release.Name }}}
-              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt, mode: 292}]} # 0444
-              {{- with get $.Values.keyringSecrets $role }}
-              - secret: {name: {{ . }}}
-              {{- end }}
-        - name: config
-          emptyDir: {medium: Memory}
-        - name: requests
+              - configMap: {name: kube-root-ca.crt}
+        - name: root-service
           emptyDir: {medium: Memory}
         # Outlasts the pod, so that a rollout keeps the cache.
         - name: state
