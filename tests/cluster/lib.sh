@@ -13,6 +13,7 @@ KUBECACHEDIR=/run/kubectl
 version=$(kubeadm version -o short)
 control_planes="cp-1 cp-2 cp-3"
 unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
+source "$here/checks.sh"
 cd /run/shared
 
 on_error() {
@@ -37,32 +38,6 @@ on_error() {
 trap 'on_error >&2' ERR
 
 step() { printf '\n%4d s  %s\n' $SECONDS "$*"; }
-
-# quietly COMMAND...: shows the output only if the command fails.
-quietly() {
-    local output
-    output=$("$@" 2>&1) || { echo "$output" >&2 && return 1; }
-}
-
-# within SECONDS COMMAND...: repeats a command until it succeeds.
-within() {
-    local deadline=$((SECONDS + $1))
-    shift
-    while ((SECONDS < deadline)); do
-        "$@" &>/dev/null && return
-        sleep 1
-    done
-    quietly "$@"
-}
-
-# prints PATTERN COMMAND...: the command prints something that matches, whatever its exit code is.
-prints() {
-    local output
-    output=$("${@:2}" 2>&1) || true
-    grep -Eq -- "$1" <<<"$output" || { printf 'expected /%s/ in:\n%s\n' "$1" "$output" >&2 && return 1; }
-}
-
-fails() { ! "$@" &>/dev/null; }
 
 # each "MACHINE..." FUNCTION ARGUMENT...: calls a function for all machines at once, with the machine as its first argument.
 each() {
@@ -206,7 +181,7 @@ has_renewed_lease() { (($(date +%s -d "$(kubectl -n kube-node-lease get lease "$
 # Prints what prismesh must not change on the nodes in $protected: Kubernetes' files and ConfigMaps, and the processes of the API's clients.
 state_of_kubernetes() {
     for node in $protected; do
-        on "$node" 'find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort'
+        on "$node" 'set -o pipefail; find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort'
         # A child has the name of its parent until it has started its own program.
         on "$node" 'pgrep --oldest -x kubelet; pgrep --oldest -x kube-proxy'
     done
@@ -228,7 +203,7 @@ state_of() { on "$1" prismesh status --json | jq -r ".upstreams[] | select(.endp
 finding() { on "$1" prismesh doctor --json | jq -r ".categories[].checks[] | select(.id == \"$2\") | .result + \": \" + .detail"; }
 
 # uses_prismesh MACHINE PROGRAM: the program has a connection to the agent, and none to an apiserver or the load balancer.
-uses_prismesh() { prints "\"$2\"" on "$1" ss -tnp dport 7445 && fails prints "\"$2\"" on "$1" ss -tnp dport 6443; }
+uses_prismesh() { prints "\"$2\"" on "$1" ss -tnp dport 7445 && lacks "\"$2\"" on "$1" ss -tnp dport 6443; }
 
 # is_redirected MACHINE PROGRAM: the agent has the other end of a connection that the program has made to another port.
 is_redirected() {
@@ -243,6 +218,13 @@ is_redirected() {
 redirect_is_active() { on "$1" prismesh status --json | jq -e "any(.redirects[]; .clients == \"$2\" and .state == \"active\")"; }
 
 has_table() { prints '^table ip6? prismesh$' on "$1" nft list tables; }
+
+has_no_table() { lacks ' prismesh$' on "$1" nft list tables; }
+
+has_no_process() { lacks '^prismesh$' on "$1" ps -e -o comm=; }
+
+# cannot_connect COMMAND...: the command runs curl, whose connection is refused or times out.
+cannot_connect() { exits_with '7|28' "$@"; }
 
 # install_programs "MACHINE...": installs the program and its units, without a package.
 install_programs() {

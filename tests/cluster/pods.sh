@@ -57,25 +57,55 @@ lost_leases() {
     for node in "$@"; do cat leader-"$node"-*.log; done | awk '/ lost$/ { lost++ } END { print lost + 0 }'
 }
 
-# control_plane_fault TITLE BEGIN END: $victim is the node whose apiserver has most connections of worker-1. The leaders on
-# $workers must keep their leases; those on $unprotected are only counted. The script defines `recover`.
-control_plane_fault() {
-    local before contrast
+# choose_victim TITLE: sets $victim to the node whose apiserver has most connections of worker-1.
+choose_victim() {
     victim=cp-$(on worker-1 prismesh status --json | jq -r '
         .upstreams | map(select(.sources != ["load_balancer"])) | max_by(.connections).endpoint[9:10]')
     step "$1: $victim"
-    before=$(lost_leases $workers) contrast=$(lost_leases ${unprotected-})
+}
+
+# expose_leader NODE: makes sure that a leader on this node, which has no prismesh, uses the apiserver of $victim.
+expose_leader() {
+    local pods connection
+    pods=$(kubectl get pods --selector role=leader --field-selector "spec.nodeName=$1" -o 'jsonpath={.items[*].status.podIP}')
+    connection="ESTABLISHED src=(${pods// /|}) dst=10.96.0.1 .* src=$(address "$victim") "
+    for _ in {1..15}; do
+        if prints "$connection" on "$1" conntrack --dump 2>/dev/null; then return 0; fi
+        # The leaders start again, and kube-proxy chooses their apiservers at random.
+        within 10 on "$1" pkill -x leader
+        sleep 5
+    done
+    prints "$connection" on "$1" conntrack --dump
+}
+
+# has_lost_more NODE N
+has_lost_more() { (($(lost_leases "$1") > $2)); }
+
+# control_plane_fault TITLE BEGIN END: the leaders on $workers must keep their leases. If the script has a node $unprotected, a
+# leader there must lose its lease, which shows that the fault does harm. The script defines `recover`.
+control_plane_fault() {
+    local before contrast
+    choose_victim "$1"
+    if [[ ${unprotected-} ]]; then
+        expose_leader "$unprotected"
+        contrast=$(lost_leases "$unprotected")
+    fi
+    before=$(lost_leases $workers)
     eval "$2"
     # A leader gives up after at most 12 s.
     sleep 20
-    echo "        leases lost: $(($(lost_leases $workers) - before)) with prismesh${unprotected+, $(($(lost_leases $unprotected) - contrast)) without}"
+    if [[ ${unprotected-} ]]; then
+        within 15 has_lost_more "$unprotected" "$contrast"
+        echo "        leases lost without prismesh: $(($(lost_leases "$unprotected") - contrast))"
+    fi
+    echo "        leases lost with prismesh: $(($(lost_leases $workers) - before))"
     [[ $(lost_leases $workers) == "$before" ]]
     eval "$3"
     recover
     each "$workers" covers_all_pods
 }
 
-covers_all_pods() { fails prints elements on "$1" nft list set ip prismesh bypassing; }
+covers_all_pods() { lacks elements on "$1" nft list set ip prismesh bypassing; }
 
 power-loss() { control_plane_fault "A control-plane machine is gone for 20 s" 'links $victim all down' 'links $victim all'; }
 

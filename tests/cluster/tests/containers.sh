@@ -28,7 +28,7 @@ follow cp-1 containers#install-without-helm
 quietly on cp-1 kubectl apply --server-side --force-conflicts -f prismesh.yaml
 [[ $(keys) == "$before" ]]
 quietly on cp-1 kubectl delete --cascade=foreground -f prismesh.yaml
-fails has_table worker-1
+has_no_table worker-1
 
 step "The chart takes keyrings that were made by hand"
 follow cp-1 containers#create-the-secrets
@@ -39,7 +39,7 @@ step "Without the redirect, DaemonSets serve kube-proxy"
 quietly on cp-1 'helm upgrade prismesh ./chart --namespace kube-system --reuse-values --set redirect=false
     kubectl -n kube-system rollout status daemonset prismesh-core prismesh-worker'
 for node in cp-1 worker-1; do within 60 ready_apiservers $node 1; done
-fails has_table worker-1
+has_no_table worker-1
 prints 'runs as a DaemonSet' output_of worker-1 existing-cluster#point-kubelet
 follow cp-1 existing-cluster#point-kube-proxy
 within 60 uses_prismesh worker-1 kube-proxy

@@ -49,5 +49,5 @@ for second in 10 20 30 40 50 60 70; do
     row "$second s"
     cat with >>outage
 done
-fails grep NO outage
+lacks NO cat outage
 quietly kubectl wait --for condition=Ready --timeout 5s nodes $with

@@ -12,7 +12,7 @@ step "Point kubelet and kube-proxy"
 each "$nodes" wait_for_apiservers
 each "$nodes" follow existing-cluster#keep-the-load-balancer-as-a-fallback
 prints 'kubelet \(pid [0-9]+\) has a connection' finding worker-1 load-balancer
-prints 'Give --control-plane' output_of cp-1 existing-cluster#point-kubelet
+fails_with 'Give --control-plane' output_of cp-1 existing-cluster#point-kubelet
 on worker-1 cp /etc/kubernetes/kubelet.conf original.conf
 follow worker-1 existing-cluster#point-kubelet
 follow cp-1 existing-cluster#point-kube-proxy
@@ -39,7 +39,7 @@ follow worker-2 existing-cluster#point-kubelet
 clients_use_prismesh worker-2
 
 step "kube-proxy goes back to the load balancer"
-prints 'kubelet is pointed at the agent' output_of worker-1 uninstall#disable-prismesh
+fails_with 'kubelet is pointed at the agent' output_of worker-1 uninstall#disable-prismesh
 follow cp-1 uninstall#restore-kube-proxy
 within 60 prints 'kube-proxy \(pid [0-9]+\) has a connection' finding worker-1 load-balancer
 
@@ -86,7 +86,7 @@ refresh_kube_proxy
 for node in $nodes worker-2 worker-3; do within 120 follow "$node" uninstall#disable-prismesh; done
 each "$nodes worker-2 worker-3" follow uninstall#remove-the-package
 on worker-1 cmp /etc/kubernetes/kubelet.conf original.conf
-fails pgrep -x prismesh
+each "$nodes worker-2 worker-3" has_no_process
 within 60 prints kubelet on worker-1 ss -tnp dst 10.88.0.10
 within 60 on worker-1 'journalctl _PID=$(pgrep -x kubelet) | grep "Successfully registered node"'
 within 30 on cp-1 kubectl get nodes

@@ -18,9 +18,9 @@ process_of() { on "$1" pgrep --full "'^/prismesh $2'"; }
 
 keys_of() { on "$1" "cd /proc/$(process_of "$1" run)/root/etc/prismesh; prismesh key list keyring" | cut -d' ' -f1; }
 
-all_have_keys() { for node in $protected; do [[ $(keys_of "$node") == "$1" ]] || return; done; }
+all_have_keys() { for node in $protected; do [[ $1 && $(keys_of "$node") == "$1" ]] || return; done; }
 
-may() { kubectl -n kube-system auth can-i --quiet --as "system:serviceaccount:kube-system:prismesh-$1" "${@:2}"; }
+may() { kubectl -n kube-system auth can-i --as "system:serviceaccount:kube-system:prismesh-$1" "${@:2}"; }
 
 privileges() {
     step "The agent has no capability and no token, and a worker cannot get the full keyring"
@@ -29,14 +29,15 @@ privileges() {
         agent=/proc/$(process_of $node run)
         prints '^CapBnd:\s0+$' on $node cat "$agent/status"
         prints '^CapBnd:\s0+1000$' on $node cat "/proc/$(process_of $node sidecar)/status"
-        fails prints serviceaccount on $node cat "$agent/mounts"
+        lacks serviceaccount on $node cat "$agent/mounts"
     done
     agent=/proc/$(process_of worker-1 run)
-    on worker-1 "cd $agent/root/etc/prismesh; diff <(grep -v '^#' keyring) <(prismesh key reader keyring | grep -v '^#')"
-    may worker get secret/prismesh
-    fails may worker update secret/prismesh
-    fails may worker get secret/prismesh-sealing-key
-    for verb in create list; do fails may core $verb secrets; done
+    prints prismesh-reader-1 on worker-1 cat "$agent/root/etc/prismesh/keyring"
+    lacks prismesh-full-1 on worker-1 cat "$agent/root/etc/prismesh/keyring"
+    quietly may worker get secret/prismesh
+    fails_with '^no\b' may worker update secret/prismesh
+    fails_with '^no\b' may worker get secret/prismesh-sealing-key
+    for verb in create list; do fails_with '^no\b' may core $verb secrets; done
 }
 
 diagnosis() {
@@ -71,7 +72,7 @@ outage() {
     $2
     sleep $((began + 70 > SECONDS ? began + 70 - SECONDS : 0))
     for node in $workers; do new_service_answers "$node" 5; done
-    fails in_pod client-worker-1 curl --silent --insecure --max-time 2 https://10.88.0.10:6443/version
+    cannot_connect in_pod client-worker-1 curl --silent --insecure --max-time 2 https://10.88.0.10:6443/version
     $3
 }
 
@@ -134,7 +135,7 @@ rotation() {
     local old
     old=$(keys_of cp-1)
     follow cp-1 containers#rotate-the-keys
-    [[ $(keys_of cp-1) != *"$old"* ]]
+    lacks "$old" keys_of cp-1
     within 30 all_have_keys "$(keys_of cp-1)"
     each "$protected" is_protected host
 }
@@ -143,15 +144,15 @@ uninstall() {
     step "helm uninstall leaves no rule and no key"
     follow cp-1 containers#uninstall-with-helm
     for node in $protected; do
-        within 60 fails process_of "$node" sidecar
-        fails has_table "$node"
-        fails prints 169.254.74.45 on "$node" ip route show table local
+        within 60 has_no_process "$node"
+        has_no_table "$node"
+        lacks 169.254.74.45 on "$node" ip route show table local
     done
     for node in $workers; do
         within 40 has_renewed_lease "$node" "$EPOCHSECONDS"
         pod_reaches_api "client-$node"
     done
-    fails prints prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
+    lacks prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
 }
 
 (($#)) || set -- diagnosis privileges rollout load-balancer-{silent,killed} control-plane-faults upgrade rotation uninstall

@@ -13,7 +13,7 @@ step "The load balancer dies"
 load_balancer_answers() { on lb curl --silent --insecure https://10.88.0.10:6443/readyz; }
 within 60 load_balancer_answers
 kill_load_balancer
-fails load_balancer_answers
+cannot_connect load_balancer_answers
 
 step "The worker renews its lease, and runs a new pod"
 lease() { kubectl -n kube-node-lease get lease worker-1 -o 'jsonpath={.spec.renewTime}'; }
@@ -25,4 +25,4 @@ within 120 kubectl wait --for condition=Ready --timeout 5s pod/new node/worker-1
 
 step "The cluster is all right without its load balancer, and all nodes have a redirect"
 cluster_is_all_right
-fails prints 'No redirect' on cp-1 prismesh status --cluster
+lacks 'No redirect' on cp-1 prismesh status --cluster --wait --timeout 5m

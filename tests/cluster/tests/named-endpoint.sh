@@ -25,7 +25,7 @@ prints 'another prismesh is running' on worker-1 prismesh run
 
 step "A mistake in the configuration fails the reload, and the agent keeps serving"
 on worker-1 'echo "loadbalancers: []" >>/etc/prismesh/config.yaml'
-fails on worker-1 systemctl reload prismesh
+fails_with 'Job for prismesh.service failed' on worker-1 systemctl reload prismesh
 within 30 prints ^ready$ state_of worker-1 10.88.0.11:6443
 on worker-1 'sed -i /^loadbalancers/d /etc/prismesh/config.yaml; systemctl reload prismesh'
 

@@ -71,7 +71,7 @@ ip -netns cp-3 address delete 10.88.1.13/32 dev emulated0
 # etcd may need a new leader before it accepts writes again.
 within 60 on cp-1 kubectl annotate --overwrite node cp-3 removed=true
 within 30 follow cp-1 control-plane-nodes#make-the-others-forget-it
-within 60 fails prints '\.13:6443' on worker-1 prismesh status
+within 60 lacks '\.13:6443' on worker-1 prismesh status
 within 30 ready_apiservers worker-1 2
 configure_and_start cp-3
 join_by_guide cp-3

@@ -41,11 +41,11 @@ check_policies() {
     # A policy is in force when its pod cannot reach the load balancer, which the pod without a policy can.
     local load_balancer=(curl --silent --insecure --max-time 3 --output /dev/null https://10.88.0.10:6443/version)
     within 30 in_pod "client-$1" "${load_balancer[@]}"
-    for role in denied api-only; do within 60 fails in_pod "$role-$1" "${load_balancer[@]}"; done
+    for role in denied api-only; do within 60 cannot_connect in_pod "$role-$1" "${load_balancer[@]}"; done
     for _ in 1 2 3; do
         pod_reaches_api "client-$1"
         pod_reaches_api "api-only-$1"
-        fails pod_reaches_api "denied-$1"
+        cannot_connect pod_reaches_api "denied-$1"
     done
 }
 
@@ -103,7 +103,8 @@ agent-fails() {
     [[ $(ready_since $protected) == "$before" ]]
     # Each start of `sync` would cost a request.
     [[ $(on worker-1 systemctl show --property MainPID prismesh-sync) == "$sync" ]]
-    fails on worker-2 pgrep -x prismesh
+    has_no_process worker-2
+    has_no_table worker-2
     on worker-1 "rm $drop_in; systemctl daemon-reload; systemctl reset-failed; systemctl restart prismesh"
     install_package worker-2
     quietly on worker-2 prismesh enable --pods

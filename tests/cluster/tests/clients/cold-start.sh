@@ -36,7 +36,7 @@ compare true 10000
 
 step "kubelet starts while all apiservers refuse connections"
 cold_start
-within 30 fails on worker-2 prismesh status
+within 30 fails_with '10.88.0.1|fd99::' on worker-2 prismesh status
 within 30 prints 'no apiserver can be reached' on worker-2 journalctl -u prismesh --since "$outage"
 [[ $(on worker-2 journalctl -u prismesh --since "$outage" | grep -c 'ERROR.*no apiserver can be reached') == 1 ]]
 

@@ -78,6 +78,6 @@ for machine in $control_planes worker-2; do on "$machine" systemctl restart pris
 sleep 15
 prints '^4$' pgrep --count -x kubectl
 for machine in $control_planes worker-2; do
-    on "$machine" "! journalctl --quiet --unit prismesh --since @$begin --priority warning | grep ."
+    lacks . on "$machine" journalctl --quiet --unit prismesh --since "@$begin" --priority warning
 done
 pkill -x kubectl

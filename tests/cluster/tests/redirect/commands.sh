@@ -23,7 +23,7 @@ ends_with() {
 }
 
 # refuses MACHINE PATTERN: `enable` fails with this reason, and leaves the machine as it was.
-refuses() { changes_nothing "$1" prints "$2" on "$1" 'output=$(prismesh enable --pods 2>&1) || echo "$output"'; }
+refuses() { changes_nothing "$1" fails_with "$2" on "$1" prismesh enable --pods; }
 
 # The guides leave this flag out.
 with_pods() { sed 's/prismesh enable/& --pods/'; }
@@ -37,7 +37,7 @@ enable_everywhere() {
     step "A worker cannot be the first node, and a dry run changes nothing"
     refuses worker-1 'control-plane node'
     changes_nothing cp-1 quietly on cp-1 prismesh enable --pods --dry-run
-    fails kubectl -n kube-system get secret prismesh
+    fails_with NotFound kubectl -n kube-system get secret prismesh
     step "Enable prismesh"
     for node in $control_planes; do enable_node "$node"; done
     each "$workers" enable_node
@@ -106,11 +106,13 @@ secret() {
     local kubelet="kubectl --kubeconfig /etc/kubernetes/kubelet.conf -n kube-system" key
     on worker-1 "$kubelet get secret prismesh -o json" | jq -r '.data[] | @base64d' >secret
     keys() { on "$1" cat /etc/prismesh/keyring | grep -v '^#' | grep -oE '[A-Za-z0-9+/_-]{40,}' | sort -u; }
-    [[ $(comm -23 <(keys cp-1) <(keys worker-1)) ]]
-    for key in $(keys worker-1); do grep -qF -- "$key" secret; done
-    for key in $(comm -23 <(keys cp-1) <(keys worker-1)); do fails grep -qF -- "$key" secret; done
-    prints Forbidden on worker-1 "$kubelet annotate secret prismesh written=true"
-    prints Forbidden on worker-1 "$kubelet delete secret prismesh"
+    keys cp-1 >full-keys
+    keys worker-1 >reader-keys
+    grep -vxFf reader-keys full-keys >signing-keys
+    while read -r key; do grep -qF -- "$key" secret; done <reader-keys
+    exits_with 1 grep -Ff signing-keys secret
+    fails_with Forbidden on worker-1 "$kubelet annotate secret prismesh written=true"
+    fails_with Forbidden on worker-1 "$kubelet delete secret prismesh"
 }
 
 # Prints how many requests for single Secrets the apiservers have answered, without watches. The pods of this cluster mount no Secret.
@@ -138,7 +140,7 @@ at-rest() {
 
 key_ids() { on "$1" prismesh key list /etc/prismesh/keyring | awk '{ print $1 }' | xargs; }
 
-has_keys() { [[ $(key_ids "$1") == "$2" ]]; }
+has_keys() { [[ $2 && $(key_ids "$1") == "$2" ]]; }
 
 # is_rotated OLD_ID: all nodes have one key, which is not the old key.
 is_rotated() {
@@ -188,15 +190,15 @@ disable() {
     changes_nothing worker-1 quietly on worker-1 prismesh disable --dry-run
     prints 'no longer be redirected' on worker-1 prismesh enable --dry-run
     kill_load_balancer
-    within 60 prints 'load balancer .* is down' on worker-1 prismesh disable --dry-run
+    within 60 fails_with 'load balancer .* is down' on worker-1 prismesh disable --dry-run
     on lb systemctl start haproxy
     for node in $protected; do within 90 quietly on "$node" prismesh disable --dry-run; done
     # A mistake in the operator's settings does not block the way back.
     on worker-2 "sed -i '1i max-conections: 1' /etc/prismesh/config.yaml; prismesh disable --dry-run >/dev/null; sed -i 1d /etc/prismesh/config.yaml"
     for node in $workers $control_planes; do
         ends_with changed: output_of "$node" uninstall#disable-prismesh
-        fails has_table "$node"
-        fails on "$node" pgrep -x prismesh
+        has_no_table "$node"
+        has_no_process "$node"
     done
     changes_nothing worker-1 ends_with unchanged: output_of worker-1 uninstall#disable-prismesh
     for node in $workers; do
