@@ -31,6 +31,7 @@ on_error() {
     find /run/shared -maxdepth 1 -name '*.log' -exec cp {} "$logs" ';'
     for machine in $(ls /run/machines); do
         on "$machine" 'nft list table ip prismesh || true; conntrack --dump; ss -tnp' >"$logs/$machine-network" 2>&1 || true
+        on "$machine" 'tail --lines 99 /var/lib/prismesh-root/{agent.yaml,problems}' >"$logs/$machine-settings" 2>&1 || true
         on "$machine" 'journalctl --output short-precise; tail --lines 2000 /var/log/pods/*/*/*.log' >"$logs/$machine" 2>&1 || true
         on "$machine" journalctl --quiet --unit "'prismesh*'" --unit kubelet | grep -Ev 'eviction_manager|cri_stats_provider' | tail -8 | cut -c1-300 || true
     done
@@ -226,43 +227,33 @@ has_no_process() { lacks '^prismesh$' on "$1" ps -e -o comm=; }
 # cannot_connect COMMAND...: the command runs curl, whose connection is refused or times out.
 cannot_connect() { exits_with '7|28' "$@"; }
 
-# install_programs "MACHINE...": installs the program and its units, without a package.
-install_programs() {
-    cp "$PRISMESH_BINARY" prismesh
-    cp -r "$repository/docs/deploy/systemd" .
-    each "$1" on 'ln -s /shared/prismesh /usr/bin/prismesh
-        systemd-sysusers /shared/systemd/sysusers.conf 2>/dev/null
-        install -d /etc/prismesh
-        cp /shared/systemd/prismesh* /etc/systemd/system'
+# keeps_connections MACHINE COMMAND...: while the command runs, a watch through the load balancer's address stays open, and each new
+# connection to that address is answered. The load balancer must be dead, so that only the redirect can do this.
+keeps_connections() {
+    local curl="curl --silent --show-error --fail --http1.1 --cacert /shared/ca.crt --cert /shared/admin.crt --key /shared/admin.key"
+    cannot_connect on lb "$curl https://10.88.0.10:6443/version"
+    on "$1" "rm -f /run/watched /run/answered
+        systemd-run --quiet --unit watch $curl --no-buffer --output /run/watched 'https://10.88.0.10:6443/api/v1/namespaces?watch=1'
+        systemd-run --quiet --unit requests sh -c 'while $curl --max-time 10 --output /run/answered https://10.88.0.10:6443/version; do sleep 0.1; done'"
+    within 30 on "$1" ls /run/watched /run/answered
+    "${@:2}"
+    quietly on "$1" 'systemctl status watch; systemctl status requests; systemctl stop watch requests'
 }
 
-start_agent() {
-    on "$1" "install -D -m 0640 -g prismesh /shared/keyring.${1%-*} /etc/prismesh/keyring
-        cat >/etc/prismesh/config.yaml
-        systemctl --quiet enable --now prismesh" <<-EOF
-		cluster: test
-		keyring: /etc/prismesh/keyring
-		seeds: ["10.88.0.11:7447", "10.88.0.12:7447", "10.88.0.13:7447"]
-		load-balancers: ["10.88.0.10:6443"]
-		$([[ $1 == cp-* ]] && echo "apiservers: [\"$(address "$1"):6443\"]")
-	EOF
-    wait_for_apiservers "$1"
-}
+# Finds the process on a machine and in a pod.
+root_service_of() { on "$1" pgrep --full "'^[^ ]*/prismesh root-service'"; }
 
-point_kubelet() {
-    quietly on "$1" 'prismesh kubeconfig point /etc/kubernetes/kubelet.conf; systemctl restart kubelet'
-    within 30 uses_prismesh "$1" kubelet
-}
+# has_new_root_service MACHINE OLD_PROCESS
+has_new_root_service() { lacks "^$2\$" root_service_of "$1"; }
 
-# create_halves N: a cluster with N workers. Those with odd numbers use the load balancer, the others prismesh.
-create_halves() {
-    local even
-    even=$(seq -s ' ' -f worker-%g 2 2 "$1")
-    create_cluster "$(seq -f worker-%g "$1")"
-    step "The kubelets of $even are pointed at prismesh"
-    install_programs "$control_planes $even"
-    ./prismesh key generate >keyring.cp
-    ./prismesh key reader keyring.cp >keyring.worker
-    each "$control_planes $even" start_agent
-    each "$even" point_kubelet
+# Kills the root service, and then stops it as a restart does. systemd or kubelet starts it again.
+interrupt_root_service() {
+    local signal process
+    for signal in KILL TERM; do
+        process=$(root_service_of "$1")
+        on "$1" kill -s $signal "$process"
+        within 90 has_new_root_service "$1" "$process"
+        # The new process has time for two passes.
+        sleep 4
+    done
 }

@@ -32,10 +32,10 @@ each "worker-1 worker-2" start_client
 for node in worker-1 worker-2; do within 60 new_service_answers $node 5; done
 
 step "prismesh enable --pods, on the control-plane nodes and on $with"
-install_programs "$control_planes $with"
-for node in $control_planes; do quietly on "$node" prismesh enable --pods; done
-each "${with#worker-2}" on 'prismesh enable --pods >/dev/null'
-on worker-2 prismesh enable --pods
+cp "$PRISMESH_BINARY" prismesh
+for node in $control_planes; do quietly on "$node" /shared/prismesh enable --pods; done
+each "${with#worker-2}" on '/shared/prismesh enable --pods >/dev/null'
+on worker-2 /shared/prismesh enable --pods
 within 90 is_redirected worker-2 kube-proxy
 
 step "The load balancer dies. Every 10 s, a new Service must resolve in CoreDNS and answer through a worker's ingress"

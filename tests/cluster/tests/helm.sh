@@ -13,10 +13,9 @@ is_protected() {
     [[ $1 == cp-* ]] || within 90 is_redirected "$1" kubelet
 }
 
-# process_of NODE run|sidecar
-process_of() { on "$1" pgrep --full "'^/prismesh $2'"; }
+agent_of() { on "$1" pgrep --full "'^/prismesh run'"; }
 
-keys_of() { on "$1" "cd /proc/$(process_of "$1" run)/root/etc/prismesh; prismesh key list keyring" | cut -d' ' -f1; }
+keys_of() { on "$1" "cd /proc/$(agent_of "$1")/root/var/lib/prismesh-root; prismesh key list keyring" | cut -d' ' -f1; }
 
 all_have_keys() { for node in $protected; do [[ $1 && $(keys_of "$node") == "$1" ]] || return; done; }
 
@@ -26,14 +25,14 @@ privileges() {
     step "The agent has no capability and no token, and a worker cannot get the full keyring"
     local agent
     for node in cp-1 worker-1; do
-        agent=/proc/$(process_of $node run)
+        agent=/proc/$(agent_of $node)
         prints '^CapBnd:\s0+$' on $node cat "$agent/status"
-        prints '^CapBnd:\s0+1000$' on $node cat "/proc/$(process_of $node sidecar)/status"
+        prints '^CapBnd:\s0+1000$' on $node cat "/proc/$(root_service_of $node)/status"
         lacks serviceaccount on $node cat "$agent/mounts"
     done
-    agent=/proc/$(process_of worker-1 run)
-    prints prismesh-reader-1 on worker-1 cat "$agent/root/etc/prismesh/keyring"
-    lacks prismesh-full-1 on worker-1 cat "$agent/root/etc/prismesh/keyring"
+    agent=/proc/$(agent_of worker-1)
+    prints prismesh-reader-1 on worker-1 cat "$agent/root/var/lib/prismesh-root/keyring"
+    lacks prismesh-full-1 on worker-1 cat "$agent/root/var/lib/prismesh-root/keyring"
     quietly may worker get secret/prismesh
     fails_with '^no\b' may worker update secret/prismesh
     fails_with '^no\b' may worker get secret/prismesh-sealing-key
@@ -57,11 +56,11 @@ rollout() {
     local keys marker=var/lib/prismesh/60745/marker
     step "A rollout turns the redirect for pods on, and keeps the keys and the cache"
     keys=$(keys_of cp-1)
-    on worker-1 touch "/proc/$(process_of worker-1 run)/root/$marker"
+    on worker-1 touch "/proc/$(agent_of worker-1)/root/$marker"
     follow cp-1 containers#protect-pods-too
     each "$protected" is_protected host pods
     all_have_keys "$keys"
-    on worker-1 ls "/proc/$(process_of worker-1 run)/root/"{$marker,${marker%/*}/peers} >/dev/null
+    on worker-1 ls "/proc/$(agent_of worker-1)/root/"{$marker,${marker%/*}/peers} >/dev/null
 }
 
 # outage BEGIN MEANWHILE END
@@ -82,13 +81,14 @@ load-balancer-silent() {
 }
 
 load-balancer-killed() {
-    step "The load balancer is killed for 70 s. Meanwhile an agent and a sidecar crash, and a table is removed"
+    step "The load balancer is killed for 70 s. Meanwhile an agent and two root services crash, and a table is removed"
     outage kill_load_balancer crash "on lb systemctl start haproxy"
 }
 
 crash() {
-    on worker-1 kill -KILL "$(process_of worker-1 run)"
-    on worker-2 "kill -KILL $(process_of worker-2 sidecar); nft delete table ip prismesh"
+    keeps_connections worker-3 interrupt_root_service worker-3
+    on worker-1 kill -KILL "$(agent_of worker-1)"
+    on worker-2 "kill -KILL $(root_service_of worker-2); nft delete table ip prismesh"
     on worker-3 nft delete table ip prismesh
     for node in worker-2 worker-3; do within 30 has_table $node; done
     each "$workers" is_protected host pods

@@ -1,10 +1,5 @@
-# The guide for a new cluster whose endpoint is a name in /etc/hosts. The agents are installed without a package.
+# The guide for a new cluster whose endpoint is a name in /etc/hosts.
 source "$(dirname "$0")/../guides.sh"
-
-install_package() {
-    on "$1" 'ln -s /shared/packages/prismesh-*-linux-amd64 .'
-    follow "$1" manual#without-a-package
-}
 
 control_planes=cp-1
 each "cp-1 worker-1" start_machine
@@ -45,15 +40,11 @@ finds() {
     prints '^(warning|error):' finding worker-1 "$1"
 }
 on worker-1 'sed -i "/^seeds/ s/,.*/]/" /etc/prismesh/config.yaml'
-finds unit 'mkdir /etc/systemd/system/prismesh.service.d; printf "[Service]\nType=notify-reload" >$_/type.conf'
-finds descriptors 'setpriv --reuid prismesh --regid prismesh --clear-groups prlimit --nofile=1024 --pid $(pgrep -x prismesh)'
+finds descriptors 'setpriv --reuid prismesh --regid prismesh --clear-groups prlimit --nofile=1024 --pid $(systemctl show --value --property MainPID prismesh)'
 finds kubelet 'sed -i s/api.cluster.internal/127.0.0.1/ /etc/kubernetes/kubelet.conf'
 finds udp 'iptables -I INPUT -p udp --sport 7447 -j DROP'
 on worker-1 iptables -D INPUT -p udp --sport 7447 -j DROP
 finds state-directory 'chmod 500 /var/lib/prismesh'
 on worker-1 'chmod 700 /etc/kubernetes/pki'
-finds ca-file 'rm /run/prismesh-ca/ca.crt'
+finds ca-file 'systemctl stop prismesh-root; rm /var/lib/prismesh-root/ca.crt'
 finds keyring-file 'chgrp root /etc/prismesh/keyring'
-
-follow worker-1 uninstall#remove-an-agent-without-a-package
-fails on worker-1 'systemctl list-unit-files "prismesh*" || pgrep -x prismesh'

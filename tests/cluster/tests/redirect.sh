@@ -74,19 +74,26 @@ load-balancer-silent() {
 load-balancer-killed() {
     step "The load balancer is killed for 70 s"
     outage kill_load_balancer
-    step "A worker reboots while the load balancer is still dead"
+    step "The root service is killed and restarted, which ends no connection and no redirect"
+    keeps_connections worker-1 interrupt_root_service worker-1
+    step "A worker reboots with a typo in its configuration, while the load balancer is still dead"
+    on worker-2 'echo "max-conections: 1" >/etc/prismesh/config.yaml'
     reboot_machine worker-2
     within 120 has_renewed_lease worker-2 "$EPOCHSECONDS"
     within 120 pod_reaches_api client-worker-2
     within 120 new_service_answers worker-2 5
+    within 60 redirect_is_active worker-2 host
+    within 30 prints 'the root service reports: .*max-conections' on worker-2 prismesh status --json
+    on worker-2 rm /etc/prismesh/config.yaml
+    within 30 lacks max-conections on worker-2 prismesh status --json
     on lb systemctl start haproxy
     recover
 }
 
 agent-fails() {
     step "For 70 s, the agent of worker-1 cannot start. The agent of worker-2 is frozen, and later removed"
-    local before sync began=$EPOCHSECONDS drop_in=/run/systemd/system/prismesh.service.d/broken.conf
-    before=$(ready_since $protected) sync=$(on worker-1 systemctl show --property MainPID prismesh-sync)
+    local before root_service began=$EPOCHSECONDS drop_in=/run/systemd/system/prismesh.service.d/broken.conf
+    before=$(ready_since $protected) root_service=$(on worker-1 systemctl show --property MainPID prismesh-root)
     on worker-1 "mkdir -p ${drop_in%/*}; printf '[Service]\nExecStart=\nExecStart=/bin/false\n' >$drop_in
         systemctl daemon-reload; systemctl kill --signal KILL prismesh"
     on worker-2 systemctl kill --signal STOP prismesh
@@ -101,8 +108,8 @@ agent-fails() {
     sleep $((began + 70 > EPOCHSECONDS ? began + 70 - EPOCHSECONDS : 0))
     for node in $workers; do new_service_answers "$node" 5; done
     [[ $(ready_since $protected) == "$before" ]]
-    # Each start of `sync` would cost a request.
-    [[ $(on worker-1 systemctl show --property MainPID prismesh-sync) == "$sync" ]]
+    # Each start of the root service would cost a request.
+    [[ $(on worker-1 systemctl show --property MainPID prismesh-root) == "$root_service" ]]
     has_no_process worker-2
     has_no_table worker-2
     on worker-1 "rm $drop_in; systemctl daemon-reload; systemctl reset-failed; systemctl restart prismesh"
@@ -133,7 +140,7 @@ run_parts() {
 
 faults() { run_parts load-balancer-{silent,killed} power-loss hang etcd-stopped policies agent-fails flush; }
 
-commands() { run_parts refusals at-rest secret key-rotation upgrade late-join new-control-plane disable ansible; }
+commands() { run_parts refusals at-rest secret key-rotation upgrade late-join single-file new-control-plane disable ansible; }
 
 (($#)) || set -- faults commands
 create_cluster "$workers worker-3"

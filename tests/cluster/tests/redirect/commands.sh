@@ -1,11 +1,14 @@
-# The parts of redirect.sh that try `enable`, `sync`, `key rotate` and `disable`.
+# The parts of redirect.sh that try `enable`, the root service, `key rotate` and `disable`.
 
 # Prints all that the commands may change on a machine.
 state_of_prismesh() {
-    on "$1" 'find /etc/prismesh /etc/systemd/system -not -type d -not -name .lock -printf "%p %l\n" | sort
-        find /etc/prismesh -type f -not -name .lock -exec sha256sum {} + | sort
-        systemctl show --property ActiveState,MainPID prismesh.service prismesh.socket prismesh-sync.service
-        nft list tables | grep prismesh || true'
+    on "$1" 'set -o pipefail
+        find /etc/systemd/system -not -type d -printf "%p %l\n" | sort
+        for directory in /etc/prismesh /var/lib/prismesh-root; do
+            if [ -d $directory ]; then find $directory -type f -not -name "*lock" -exec sha256sum {} + | sort; fi
+        done
+        systemctl show --property ActiveState,MainPID prismesh.service prismesh.socket prismesh-root.service
+        nft list tables | sed -n /prismesh/p'
 }
 
 # changes_nothing MACHINE COMMAND...
@@ -46,6 +49,7 @@ enable_everywhere() {
     each "$protected" covers_all_pods
     for node in cp-1 worker-1; do within 90 prints 'Errors: 0. Warnings: 0.' output_of $node install#check-a-node; done
     diff <(echo "$before") <(state_of_kubernetes)
+    each "$protected" on test ! -e /etc/prismesh/config.yaml
     step "A second enable changes nothing"
     has_seeds cp-1 12 13
     has_seeds worker-1 11 12 13
@@ -53,7 +57,7 @@ enable_everywhere() {
 }
 
 # has_seeds MACHINE NUMBER...: the seeds are exactly the machines with these last numbers in their addresses.
-has_seeds() { [[ $(on "$1" grep ^seeds: /etc/prismesh/config.yaml | grep -oP '\d+(?=:7447)' | sort | xargs) == "${*:2}" ]]; }
+has_seeds() { [[ $(on "$1" grep ^seeds: /var/lib/prismesh-root/agent.yaml | grep -oP '\d+(?=:7447)' | sort | xargs) == "${*:2}" ]]; }
 
 refusals() {
     step "enable refuses a load balancer that terminates TLS, and port 443"
@@ -105,7 +109,7 @@ secret() {
     step "The Secret does not reveal the full keyring, and a kubelet can only read it"
     local kubelet="kubectl --kubeconfig /etc/kubernetes/kubelet.conf -n kube-system" key
     on worker-1 "$kubelet get secret prismesh -o json" | jq -r '.data[] | @base64d' >secret
-    keys() { on "$1" cat /etc/prismesh/keyring | grep -v '^#' | grep -oE '[A-Za-z0-9+/_-]{40,}' | sort -u; }
+    keys() { on "$1" cat /var/lib/prismesh-root/keyring | grep -v '^#' | grep -oE '[A-Za-z0-9+/_-]{40,}' | sort -u; }
     keys cp-1 >full-keys
     keys worker-1 >reader-keys
     grep -vxFf reader-keys full-keys >signing-keys
@@ -122,9 +126,9 @@ secret_requests() {
         awk '/^apiserver_request_total.*resource="secrets",scope="resource"/ { sum += $NF } END { print sum }' | grep .
 }
 
-# watch_of MACHINE: prints the local address of the connection of `sync`, which opens a new connection for each watch.
+# watch_of MACHINE: prints the local address of the connection of the root service, which opens a new connection for each watch.
 watch_of() {
-    on "$1" 'ss -Htnp state established | grep "pid=$(systemctl show --value --property MainPID prismesh-sync),"' |
+    on "$1" 'ss -Htnp state established | grep "pid=$(systemctl show --value --property MainPID prismesh-root),"' |
         awk '/:6443 / { print $3 }' | grep .
 }
 
@@ -138,7 +142,7 @@ at-rest() {
     diff <(echo "$before") <(requests)
 }
 
-key_ids() { on "$1" prismesh key list /etc/prismesh/keyring | awk '{ print $1 }' | xargs; }
+key_ids() { on "$1" prismesh key list /var/lib/prismesh-root/keyring | awk '{ print $1 }' | xargs; }
 
 has_keys() { [[ $2 && $(key_ids "$1") == "$2" ]]; }
 
@@ -160,14 +164,14 @@ key-rotation() {
 
     step "A rotation names the node that it waits for, and another node resumes it"
     old=$(key_ids cp-1)
-    on worker-1 systemctl stop prismesh-sync
+    on worker-1 systemctl stop prismesh-root
     on cp-1 systemd-run --quiet --unit rotation prismesh key rotate
     within 60 prints 'waiting: 1 of [^:]*: worker-1 at' on cp-1 "journalctl --unit rotation --output cat | tr -s '[:space:]' ' '"
     on cp-1 systemctl kill --signal KILL rotation
     has_keys worker-1 "$old"
     local added
     added=$(key_ids cp-1)
-    on worker-1 systemctl start prismesh-sync
+    on worker-1 systemctl start prismesh-root
     follow cp-2 maintenance#rotate-the-gossip-keys
     is_rotated "$old"
     has_keys cp-1 "${added#"$old "}"
@@ -183,6 +187,39 @@ key-rotation() {
     recover
 }
 
+is_disabled() {
+    has_no_table "$1"
+    has_no_process "$1"
+    on "$1" test ! -e /var/lib/prismesh-root
+}
+
+single-file() {
+    step "One downloaded file is enough"
+    on worker-3 'cp /shared/packages/prismesh-*-linux-amd64 .; if id prismesh &>/dev/null; then userdel prismesh; fi'
+    enable_and_disable_file /usr/local/bin/prismesh
+    step "It is also enough with a read-only /usr"
+    on worker-3 'mount -o bind,ro /usr /usr; test ! -w /usr/local/bin'
+    enable_and_disable_file /opt/bin/prismesh
+    on worker-3 umount --lazy /usr
+    within 40 has_renewed_lease worker-3 "$EPOCHSECONDS"
+}
+
+# enable_and_disable_file PROGRAM: `enable` must install itself at this path of worker-3.
+enable_and_disable_file() {
+    local unit
+    ends_with changed: output_of worker-3 install#without-a-package
+    for unit in prismesh prismesh-root; do
+        prints "^$1 " on worker-3 "ps -o args= \$(systemctl show --value --property MainPID $unit)"
+    done
+    within 90 is_redirected worker-3 kubelet
+    ends_with unchanged: on worker-3 "$1" enable
+    within 60 on worker-3 "$1" disable --dry-run
+    ends_with changed: on worker-3 "$1" disable
+    is_disabled worker-3
+    lacks prismesh on worker-3 find /etc/systemd/system
+    follow worker-3 uninstall#remove-an-agent-without-a-package
+}
+
 disable() {
     step "prismesh disable is the way back"
     local before since
@@ -193,13 +230,14 @@ disable() {
     within 60 fails_with 'load balancer .* is down' on worker-1 prismesh disable --dry-run
     on lb systemctl start haproxy
     for node in $protected; do within 90 quietly on "$node" prismesh disable --dry-run; done
-    # A mistake in the operator's settings does not block the way back.
-    on worker-2 "sed -i '1i max-conections: 1' /etc/prismesh/config.yaml; prismesh disable --dry-run >/dev/null; sed -i 1d /etc/prismesh/config.yaml"
+    # Neither a file that a tool has overwritten nor a mistake in it blocks the way back.
+    on worker-1 'echo "rebalance: true" >/etc/prismesh/config.yaml; systemctl reload prismesh'
+    on worker-2 'echo "max-conections: 1" >/etc/prismesh/config.yaml'
     for node in $workers $control_planes; do
         ends_with changed: output_of "$node" uninstall#disable-prismesh
-        has_no_table "$node"
-        has_no_process "$node"
+        is_disabled "$node"
     done
+    prints '^rebalance: true$' on worker-1 cat /etc/prismesh/config.yaml
     changes_nothing worker-1 ends_with unchanged: output_of worker-1 uninstall#disable-prismesh
     for node in $workers; do
         within 40 has_renewed_lease "$node" "$EPOCHSECONDS"
