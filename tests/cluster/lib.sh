@@ -2,14 +2,11 @@
 : "${TEST_BED:?run this with: simulations cluster}"
 set -Eeuo pipefail
 shopt -s inherit_errexit
-# Exports everything, because the observer runs functions in shells of its own.
-set -a
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 repository=${here%/tests/cluster}
 PATH=$here:$PROGRAMS:$PATH
-KUBECONFIG=/run/shared/admin.conf
-KUBECACHEDIR=/run/kubectl
+export KUBECONFIG=/run/shared/admin.conf KUBECACHEDIR=/run/kubectl
 version=$(kubeadm version -o short)
 control_planes="cp-1 cp-2 cp-3"
 unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY

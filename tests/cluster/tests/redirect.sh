@@ -4,6 +4,7 @@
 source "$(dirname "$0")/../guides.sh"
 source "$here/pods.sh"
 source "$here/tests/redirect/commands.sh"
+source "$here/tests/redirect/control-plane.sh"
 source "$here/tests/redirect/new-nodes.sh"
 
 workers="worker-1 worker-2"
@@ -138,11 +139,13 @@ run_parts() {
     for part in "$@"; do "$part"; done
 }
 
-faults() { run_parts load-balancer-{silent,killed} power-loss hang etcd-stopped policies agent-fails flush; }
+faults() { run_parts load-balancer-{silent,killed} power-loss hang etcd-stopped apiserver-silent policies agent-fails flush; }
+
+control-plane() { run_parts apiserver-killed drain rolling-restart agents-restarted etcd-frozen all-down; }
 
 commands() { run_parts refusals at-rest secret key-rotation upgrade late-join single-file new-control-plane disable ansible; }
 
-(($#)) || set -- faults commands
+(($#)) || set -- faults control-plane commands
 create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client
