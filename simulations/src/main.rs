@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use simulations::bench;
-use simulations::cluster::{self, observer};
+use simulations::cluster;
 use simulations::demo;
 use simulations::gossip;
 use simulations::sim;
@@ -26,9 +26,6 @@ enum Tool {
     Gossip(gossip::Options),
     /// Run a test on real Kubernetes, with machines in namespaces. Needs root and Go.
     Cluster(cluster::Options),
-    /// Measures one fault for a script of `cluster`.
-    #[command(hide = true)]
-    Observe(observer::Options),
     /// Clusters in virtual time.
     #[command(flatten)]
     Simulated(sim::cli::SimulatorCommand),
@@ -42,19 +39,5 @@ fn main() -> ExitCode {
         Tool::Bench(options) => bench::main(&options),
         Tool::Gossip(options) => gossip::main(&options),
         Tool::Cluster(options) => cluster::main(&options),
-        Tool::Observe(options) => observe(options),
-    }
-}
-
-/// Uses one thread, because the machines of the test bed share few cores.
-#[expect(clippy::print_stderr, reason = "the output of the command")]
-#[tokio::main(flavor = "current_thread")]
-async fn observe(options: observer::Options) -> ExitCode {
-    match observer::observe(options).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("{error:#}");
-            ExitCode::FAILURE
-        }
     }
 }

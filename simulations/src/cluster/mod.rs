@@ -18,9 +18,6 @@ use lab::network::{Link, Network, host_ip};
 use lab::programs::{PRISMESH_BINARY, prismesh};
 use lab::{netns, process};
 
-pub mod observer;
-mod report;
-
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/cluster");
 /// A named pipe. Each line that a script writes to it changes a link: see [`change_link`].
 const LINKS: &str = "/run/links";
@@ -30,7 +27,7 @@ pub const MAX_WORKERS: u8 = 16;
 /// Command line of `simulations cluster`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Name of a script in tests/cluster/tests, such as `faults`
+    /// Name of a script in tests/cluster/tests, such as `redirect`
     pub script: String,
     /// Arguments of the script
     pub arguments: Vec<String>,
@@ -134,7 +131,6 @@ fn run_script(options: &Options) -> Result<bool> {
     let status = Command::new("bash")
         .arg(options.script_file())
         .args(&options.arguments)
-        .env("SIMULATIONS", std::env::current_exe()?)
         .stdin(Stdio::null())
         .status()?;
     Ok(status.success())
