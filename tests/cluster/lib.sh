@@ -4,6 +4,7 @@ set -Eeuo pipefail
 shopt -s inherit_errexit
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+# shellcheck disable=SC2034 # The scripts use it.
 repository=${here%/tests/cluster}
 PATH=$here:$PROGRAMS:$PATH
 export KUBECONFIG=/run/shared/admin.conf KUBECACHEDIR=/run/kubectl
@@ -22,11 +23,13 @@ on_error() {
         echo "The machines stay for an hour. Enter one with: TEST_BED=$TEST_BED $here/on cp-1"
         sleep 3600
     fi
-    local logs=$here/../../target/cluster/failures/$(date +%F-%H%M%S)
+    local logs
+    logs=$here/../../target/cluster/failures/$(date +%F-%H%M%S)
     mkdir -p "$logs"
     echo "All logs of the machines and their pods are in $(realpath "$logs")"
     find /run/shared -maxdepth 1 -name '*.log' -exec cp {} "$logs" ';'
-    for machine in $(ls /run/machines); do
+    for machine in /run/machines/*; do
+        machine=${machine##*/}
         on "$machine" 'nft list table ip prismesh || true; conntrack --dump; ss -tnp' >"$logs/$machine-network" 2>&1 || true
         on "$machine" 'tail --lines 99 /var/lib/prismesh-root/{agent.yaml,problems}' >"$logs/$machine-settings" 2>&1 || true
         on "$machine" 'journalctl --output short-precise; tail --lines 2000 /var/log/pods/*/*/*.log' >"$logs/$machine" 2>&1 || true
@@ -178,7 +181,7 @@ has_renewed_lease() { (($(date +%s -d "$(kubectl -n kube-node-lease get lease "$
 
 # Prints what prismesh must not change on the nodes in $protected: Kubernetes' files and ConfigMaps, and the processes of the API's clients.
 state_of_kubernetes() {
-    for node in $protected; do
+    for node in ${protected:?}; do
         on "$node" 'set -o pipefail; find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort'
         # A child has the name of its parent until it has started its own program.
         on "$node" 'pgrep --oldest -x kubelet; pgrep --oldest -x kube-proxy'

@@ -1,4 +1,5 @@
 # Functions for trials with ordinary pods. A script sources this file after lib.sh or guides.sh, and calls `start_add_ons` first.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
 : "${TEST_BED:?run this with: simulations cluster}"
 
 # start_add_ons "NODE...": the pod network on all nodes of the cluster, CoreDNS, and the DaemonSets of add-ons/manifests.yaml.
@@ -138,8 +139,8 @@ new_service_answers() {
     while elapsed=$(((${EPOCHREALTIME/./} - began) / 1000)) && ((elapsed <= $2 * 1000)); do
         case $stage in
             resolve) in_pod "client-$1" timeout 1 getent ahostsv4 "$name.default.svc.cluster.local." >/dev/null && stage=answer && continue ;;
-            answer) on "$1" curl --silent --fail --max-time 0.5 --output /dev/null --header "Host:$name" "http://$1/" && stage=done && continue ;;
-            done) echo "        $1: a new Service answers after $elapsed ms" && return ;;
+            answer) on "$1" curl --silent --fail --max-time 0.5 --output /dev/null --header "Host:$name" "http://$1/" && stage=report && continue ;;
+            report) echo "        $1: a new Service answers after $elapsed ms" && return ;;
         esac
         sleep 0.1
     done

@@ -26,4 +26,5 @@ each "$control_planes worker-2" install_package
 make_keyrings
 each "$control_planes worker-2" start_agent
 point_kubelet worker-2
+# shellcheck source=/dev/null
 for part in "$@"; do source "$here/tests/clients/$part.sh"; done

@@ -20,10 +20,10 @@ column() {
 
 # row TITLE
 row() {
-    column "$without" >without &
-    column "$with" >with
+    column "$without" >left &
+    column "$with" >right
     wait $!
-    printf '%-8s %s %s\n' "$1" "$(<without)" "$(<with)"
+    printf '%-8s %s %s\n' "$1" "$(<left)" "$(<right)"
 }
 
 create_cluster "$without $with"
@@ -47,7 +47,7 @@ began=$SECONDS
 for second in 10 20 30 40 50 60 70; do
     sleep $((began + second > SECONDS ? began + second - SECONDS : 0))
     row "$second s"
-    cat with >>outage
+    cat right >>outage
 done
 lacks NO cat outage
 quietly kubectl wait --for condition=Ready --timeout 5s nodes $with

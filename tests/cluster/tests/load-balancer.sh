@@ -25,11 +25,11 @@ within 120 kubectl wait --for condition=Ready --timeout 5s pod/new node/worker-1
 
 step "The cluster is all right without its load balancer, and all nodes have a redirect"
 cluster_is_all_right
-lacks 'No redirect' on cp-1 prismesh status --cluster --wait --timeout 5m
+lacks 'No redirect' on cp-1 prismesh status --cluster --wait --nodes 4 --timeout 5m
 
 step "A bundle has the rules, and the log of the root service"
-on worker-1 prismesh bundle --output - >bundle
-section() { awk -v heading="===== $1" '/^===== / { is_wanted = $0 == heading; next } is_wanted' bundle; }
+on worker-1 prismesh bundle --output - >bundle.txt
+section() { awk -v heading="===== $1" '/^===== / { is_wanted = $0 == heading; next } is_wanted' bundle.txt; }
 for name in rules 'log of the root service'; do
     prints . section "$name"
     lacks '^not available|No entries' section "$name"

@@ -1,4 +1,5 @@
 # While no apiserver answers, a kubelet that starts runs its static pods as soon through prismesh as without it.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
 : "${TEST_BED:?run this with: simulations cluster}"
 
 # start_static_pod MACHINE COMMANDS: adds a static pod, runs the commands, and saves the milliseconds until the pod runs.

@@ -1,4 +1,5 @@
 # The near apiserver is used, and the far ones are not.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
 : "${TEST_BED:?run this with: simulations cluster}"
 
 # serves NODE: ten of ten new connections of worker-2 reach the apiserver of this node, as its certificate shows.

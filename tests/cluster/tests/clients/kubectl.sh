@@ -1,5 +1,6 @@
 # kubectl's long operations through prismesh stay whole while the load balancer dies. exec and port-forward also survive drains,
 # and all survive restarts of the agents.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
 : "${TEST_BED:?run this with: simulations cluster}"
 
 through_agent() { nsenter --net=/run/netns/worker-2 kubectl --server https://127.0.0.1:7445 --tls-server-name kubernetes "$@"; }

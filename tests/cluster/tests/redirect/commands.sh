@@ -1,4 +1,5 @@
 # The parts of redirect.sh that try `enable`, the root service, `key rotate` and `disable`.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
 
 # Prints all that the commands may change on a machine.
 state_of_prismesh() {
@@ -22,7 +23,9 @@ changes_nothing() {
 # ends_with WORD COMMAND...: the command succeeds, and its last line begins with this word.
 ends_with() {
     local output
-    output=$("${@:2}") && [[ ${output##*$'\n'} == "$1"* ]] || { printf 'expected %s after:\n%s\n' "$1" "$output" >&2 && return 1; }
+    if output=$("${@:2}") && [[ ${output##*$'\n'} == "$1"* ]]; then return 0; fi
+    printf 'expected %s after:\n%s\n' "$1" "$output" >&2
+    return 1
 }
 
 # refuses MACHINE PATTERN: `enable` fails with this reason, and leaves the machine as it was.

@@ -1,4 +1,5 @@
 # The parts of redirect.sh in which the control plane fails or restarts. pods.sh has three more, which helm.sh runs too.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
 
 apiserver-silent() { control_plane_fault "An apiserver's port is silent for 20 s" 'filter_port --insert' 'filter_port --delete'; }
 

@@ -1,4 +1,5 @@
 # The parts of redirect.sh in which nodes come and go. Each part removes its nodes again.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
 
 start_new_node() {
     start_machine "$1"
