@@ -1,6 +1,6 @@
 //! All numbers of the policy: unit, what each number bounds, and why it has this value.
 //!
-//! `docs/design/ARCHITECTURE.md` explains the rules that use them. No other file repeats a value. "Round
+//! Each rule is stated beside the code that uses its numbers. No other file repeats a value. "Round
 //! trip" is the estimated network round trip to the endpoint concerned.
 
 use std::time::Duration;
@@ -84,6 +84,9 @@ pub(crate) const RELEASE_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 // Shutdown.
 
 /// Time for which a stopping agent continues to serve.
+///
+/// The agent also accepts new clients meanwhile. A kubelet's connections never end by themselves,
+/// so rejecting new clients would be an outage of this length.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Age that a connection may reach even if [`DRAIN_TIMEOUT`] ends first, so that a request that has
 /// just begun can finish.
@@ -292,10 +295,15 @@ pub(crate) const MAX_ETCD_FAILURE_GAP: Duration = Duration::from_millis(6_500);
 /// more while its request is stuck, and the claim of the apiserver's node takes up to 4 s.
 pub(crate) const CLIENT_WAITS_FOR: Duration = Duration::from_secs(5);
 /// Longest delay of a prompted probe while a client of the endpoint waits, at any cluster size.
+///
+/// A leader loses its lease about 9 s after its apiserver fails, so its connection must be reset
+/// within 8 s. The claim of the apiserver's node and the confirmation need most of that time.
 pub(crate) const MAX_URGENT_PROBE_DELAY: Duration = Duration::from_millis(500);
 /// Capacity of the token bucket that limits the checks of one endpoint's claims. The bucket gains a
 /// token in each periodic probe interval, at least every [`MAX_PROBE_GAP_IN_USE`], and a reset
 /// fills the bucket.
+///
+/// If false claims have emptied the bucket, a real fault waits for the next periodic probe.
 pub(crate) const MAX_CLAIM_CHECKS: u32 = 4;
 /// The part of [`MAX_CLAIM_CHECKS`] that claims of `draining` may use. An overloaded apiserver makes
 /// many such claims, and must leave tokens for a hang and for lost etcd.

@@ -31,7 +31,7 @@ pub enum HealthReason {
     UnverifiedByNewCa,
 }
 
-/// Why an endpoint is removed. `docs/design/ARCHITECTURE.md` has the rules, under "Known endpoints".
+/// Why an endpoint is removed. `src/engine/rules/termination.rs` decides when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemovalReason {
     /// The configuration no longer names the endpoint.

@@ -2,6 +2,10 @@
 //!
 //! This state machine stands beside [`Engine`](super::Engine): no other decision depends on it.
 //! `src/agent/heartbeat.rs` drives it.
+//!
+//! The agent sends no heartbeat while no apiserver answers directly, or near the connection limit,
+//! because the clients' old path may still work. It sends none for an address of this node, because
+//! health checks of a virtual address must reach its real server.
 
 use serde::{Deserialize, Serialize};
 

@@ -20,6 +20,10 @@ use crate::world::DatagramSocket;
 pub const INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long chitchat keeps a dead member, unless the settings say otherwise.
+///
+/// chitchat passes a dead member on for half of this time, and each new core member begins that
+/// time anew. While members are replaced without such a pause, messages grow by about 45 bytes for
+/// each.
 pub const DEAD_MEMBER_GRACE: Duration = Duration::from_secs(15 * 60);
 
 /// What gossip is started with.

@@ -17,6 +17,9 @@
 //!
 //! The prober spawns no tasks: a kept connection is polled only while a probe uses it. When to
 //! probe and what an outcome means is the engine's decision.
+//!
+//! A probe's ClientHello is as large as that of client-go, and offers the same protocols, so a path
+//! that fails clients also fails probes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

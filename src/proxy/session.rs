@@ -1,4 +1,7 @@
 //! One client, from its accepted connection to its end.
+//!
+//! The session reads the ClientHello before it dials anything, so port scans never reach an
+//! apiserver. A client that does not speak TLS is forwarded too.
 
 use std::future::poll_fn;
 use std::pin::pin;

@@ -11,6 +11,9 @@
 //! the path has changed, and replaces it at once. With a single gain for both, the latency band
 //! changed four times in 10 minutes for an endpoint at 1.6 times the lowest round trip; without
 //! smoothing, the same happened at 1.7 times.
+//!
+//! Probes share a tick and would delay each other, so they take the kernel's measurement of the TCP
+//! handshake.
 
 use std::time::Duration;
 

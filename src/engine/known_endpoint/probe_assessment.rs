@@ -1,5 +1,4 @@
-//! What the outcome of a probe says about its endpoint: the table under "Health checks" in
-//! `docs/design/ARCHITECTURE.md`.
+//! What the outcome of a probe says about its endpoint.
 
 use crate::engine::event::ProbeOutcome;
 
@@ -19,7 +18,8 @@ pub(crate) enum ProbeAssessment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) readiness: Readiness,
-    /// The validity period of the certificate has ended or not begun.
+    /// The validity period of the certificate has ended or not begun. The endpoint is then
+    /// `draining` and not rejected, because this node's clock may be wrong.
     pub(crate) expired: bool,
     /// The certificate could be neither verified nor rejected.
     pub(crate) unverified: bool,

@@ -2,6 +2,9 @@
 //! records of core members.
 //!
 //! This file also handles what other nodes say about the health of endpoints.
+//!
+//! An agent that stops or is unreachable says nothing about its apiserver. The endpoint stays, and
+//! probes decide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,6 +5,11 @@
 //! have to be revoked when the drain ends or the other apiservers fail. A series just stops.
 //!
 //! No move depends on a number that another node reports, because workers can forge those.
+//!
+//! The proxy cannot read requests. It assumes that a client waits for no answer if the upstream was
+//! the last to send, and both have paused. An event of a watch can look like the answer to a slow
+//! request, which then fails. Connections without HTTP/2, such as `kubectl exec`, cannot resume,
+//! and are never moved.
 
 use std::time::Duration;
 

@@ -42,6 +42,9 @@ const ITEM: &str = "s";
 /// A member is dead when the time since its last heartbeat is this many times the mean interval.
 /// With one exchange in 256 ms a crash is detected after about 2 s, and with 30% loss a live
 /// member hardly ever counts as dead.
+///
+/// Without loss and with up to four members, detection takes at most 10 rounds: one in which
+/// another member passes on the last heartbeat, eight of silence, and one until the next check.
 const PHI_THRESHOLD: f64 = 7.8;
 /// Number of heartbeat intervals from which the mean is taken.
 const SAMPLING_WINDOW: usize = 100;

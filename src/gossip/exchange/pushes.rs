@@ -6,6 +6,10 @@
 //! 400, 800 and 1,600 ms. A node that confirms none of these pushes is unreachable or cannot read
 //! them, and gets each later push only once. Pushes go out in batches, so that this node can
 //! receive in between.
+//!
+//! A worker that is missing from a full table, or whose ack of a lost push was forged, gets the
+//! news with its next Report. Only more frequent Reports would help, and one every 8 s would raise
+//! the load of a core member of 5,000 nodes from 167 to 625 Reports a second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -10,6 +10,12 @@
 //! Above its rate limit, a Report gets an answer that is no longer than itself, and its signed items
 //! are not merged. Silence would let an attacker cut off any node, by using up the limit of that
 //! node's address. Only the exact copy of a recent Report gets no answer then.
+//!
+//! A valid cookie shows that the sender receives at its source address. An attacker can therefore
+//! neither invent nodes at the addresses of others, nor use this node to amplify traffic.
+//!
+//! An answer is sealed with the key of its Report, so that nodes at different steps of a rotation
+//! understand each other.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher as _;

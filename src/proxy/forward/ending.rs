@@ -8,6 +8,10 @@
 //! The kernel wakes no task for an acknowledgement, and a socket that is not read does not report
 //! its end. This module asks the kernel for both (`TCP_INFO`), but only while a direction is blocked
 //! or has ended. An idle connection has no timer.
+//!
+//! A client may pause without a time limit, also after the upstream has closed: `kubectl logs |
+//! less` is a correct client. A reset that the engine orders waits for no bytes, because the client
+//! has to move to another apiserver.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

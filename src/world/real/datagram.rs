@@ -8,6 +8,10 @@
 //! A socket bound to a wildcard address learns the destination address of each datagram
 //! (`IP_PKTINFO`), so that the reply can use that address as its source. A stateful firewall drops
 //! a reply from any other address.
+//!
+//! Chosen senders get a connected socket each, whose receive buffer a flood from other addresses
+//! cannot fill. On a machine with several addresses, that works only if the sender uses the bound
+//! address, or the source address of the route to that sender.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
