@@ -1,4 +1,4 @@
-//! The tables of a suite as Markdown, and their copies in the documentation.
+//! The tables of a suite as Markdown, and what the documentation keeps of a run.
 
 use std::fs;
 use std::path::Path;
@@ -83,8 +83,8 @@ const GOALS: [(&str, &str, Goal); 13] = [
     ),
 ];
 
-/// The conditions, all figures, and the goals.
-pub(super) fn tables(results: &Results) -> String {
+/// The date, the machine and the versions of a run, and what the run left out.
+fn conditions(results: &Results) -> String {
     let Results {
         date,
         machine,
@@ -111,6 +111,11 @@ pub(super) fn tables(results: &Results) -> String {
             .is_partial
             .then(|| "This is not a full run.".to_owned()),
     );
+    lines.join("\n")
+}
+
+/// The conditions, all figures, and the goals.
+pub(super) fn tables(results: &Results) -> String {
     // Ratios of small counts say nothing.
     let has_ratios = results.suite != Suite::Failover;
     let (corner, losses) = if has_ratios {
@@ -129,7 +134,7 @@ pub(super) fn tables(results: &Results) -> String {
     }
     format!(
         "{}\n\n{losses}{}\n{}",
-        lines.join("\n"),
+        conditions(results),
         markdown(corner, &names, rows),
         goals(results)
     )
@@ -288,7 +293,7 @@ fn check_publishable(results: &Results) -> Result<()> {
     Ok(())
 }
 
-/// The page with these results between the two comments of their suite.
+/// The page with the conditions of these results between the two comments of their suite.
 fn page_with(results: &Results) -> Result<String> {
     let (begin, end) = (
         format!(
@@ -302,8 +307,8 @@ fn page_with(results: &Results) -> Result<String> {
         .split_once(&begin)
         .and_then(|(before, rest)| Some((before, rest.split_once(end)?.1)));
     let (before, after) = parts.with_context(|| format!("{PAGE} lacks {begin} or {end}"))?;
-    let tables = tables(results);
-    Ok(format!("{before}{begin}\n\n{tables}\n{end}{after}"))
+    let conditions = conditions(results);
+    Ok(format!("{before}{begin}\n\n{conditions}\n\n{end}{after}"))
 }
 
 #[cfg(test)]
