@@ -1,6 +1,5 @@
-//! Real agents under attack, or under conditions that should never occur: by their clients, by the
-//! apiservers, on the network, in gossip, in the files they read, and by the machine. Each test
-//! states a rule that holds nevertheless.
+//! Tests with real processes: the command line, the guarantees during faults, and agents under
+//! attack or under conditions that should never occur. Each test states a rule that must hold.
 //!
 //! Tests run in parallel, each on a loopback subnet of its own. A test that starts thousands of
 //! connections, or floods an agent with datagrams, is ignored by default and has the machine for

@@ -8,6 +8,8 @@ use lab::netns;
 use lab::time::is_strict;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::support::MachineLock;
+
 /// The time for a strict or for an ordinary run.
 pub(crate) fn strict_or_ordinary(strict: Duration, ordinary: Duration) -> Duration {
     if is_strict() { strict } else { ordinary }
@@ -50,23 +52,23 @@ impl fmt::Display for Checks {
 }
 
 /// Waits for this test's turn, whatever `--test-threads` says. Each test loads a whole cluster. In a
-/// strict run, tests side by side would measure each other. In an ordinary run on a busy machine,
-/// eight clusters make TLS handshakes so slow that apiservers stay suspect.
-fn lock_machine() -> SemaphorePermit<'static> {
-    const MAX_CLUSTERS: u32 = 2;
-    static MACHINE: Semaphore = Semaphore::const_new(MAX_CLUSTERS as usize);
-    let permits = if is_strict() { MAX_CLUSTERS } else { 1 };
-    tokio::runtime::Builder::new_current_thread()
-        .build()
-        .expect("a runtime")
-        .block_on(MACHINE.acquire_many(permits))
-        .expect("the semaphore is never closed")
+/// strict run, it would measure any test beside it. In an ordinary run on a busy machine, eight
+/// clusters make TLS handshakes so slow that apiservers stay suspect.
+#[tokio::main(flavor = "current_thread")]
+async fn wait_for_turn() -> (SemaphorePermit<'static>, MachineLock) {
+    static CLUSTERS: Semaphore = Semaphore::const_new(2);
+    let cluster = CLUSTERS.acquire().await.expect("it is never closed");
+    if is_strict() {
+        (cluster, MachineLock::exclusive().await)
+    } else {
+        (cluster, MachineLock::shared().await)
+    }
 }
 
 /// As [`check_guarantee`], in a network namespace.
 pub(crate) fn check_guarantee_in_namespace(test: impl AsyncFnOnce(&mut Checks) -> Result<()>) {
     // The process in the namespace takes its own lock.
-    let _machine = (!netns::is_inside()).then(lock_machine);
+    let _turn = (!netns::is_inside()).then(wait_for_turn);
     let check = || {
         check_guarantee(test);
         Ok(())
@@ -84,7 +86,7 @@ pub(crate) fn check_guarantee(test: impl AsyncFnOnce(&mut Checks) -> Result<()>)
         !(is_strict() && cfg!(debug_assertions)),
         "strict bounds need a release build: cargo test --release"
     );
-    let _machine = lock_machine();
+    let _turn = wait_for_turn();
     let mut checks = Checks::default();
     let result = tokio::runtime::Runtime::new()
         .expect("a runtime")

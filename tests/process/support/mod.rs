@@ -1,4 +1,4 @@
-//! What the tests start from. Every file of tests imports all of this module.
+//! What the tests start from. Most files of tests import all of this module.
 
 pub(crate) mod attacker;
 pub(crate) mod browser;
@@ -37,9 +37,19 @@ pub(crate) const CLIENT_NAME: &str = "test-client";
 static MACHINE: RwLock<()> = RwLock::const_new(());
 
 #[expect(dead_code, reason = "the guards are only held")]
-enum MachineLock {
+pub(crate) enum MachineLock {
     Shared(RwLockReadGuard<'static, ()>),
     Exclusive(RwLockWriteGuard<'static, ()>),
+}
+
+impl MachineLock {
+    pub(crate) async fn shared() -> MachineLock {
+        MachineLock::Shared(MACHINE.read().await)
+    }
+
+    pub(crate) async fn exclusive() -> MachineLock {
+        MachineLock::Exclusive(MACHINE.write().await)
+    }
 }
 
 /// The [`Lab`] of a test, and its share of the machine.
@@ -60,7 +70,7 @@ impl TestEnv {
     /// For tests that can run beside others.
     pub(crate) async fn new() -> Result<TestEnv> {
         Ok(TestEnv {
-            _machine: MachineLock::Shared(MACHINE.read().await),
+            _machine: MachineLock::shared().await,
             lab: Lab::new(None)?,
         })
     }
@@ -68,7 +78,7 @@ impl TestEnv {
     /// For tests that need the machine for themselves. Waits until all others have ended.
     pub(crate) async fn exclusive() -> Result<TestEnv> {
         Ok(TestEnv {
-            _machine: MachineLock::Exclusive(MACHINE.write().await),
+            _machine: MachineLock::exclusive().await,
             lab: Lab::new(None)?,
         })
     }
