@@ -71,6 +71,8 @@ pub(crate) fn reloading() {
 
 /// Sets the text that `systemctl status` shows.
 pub(crate) fn status(text: &str) {
+    // systemd ignores a notification of more than 4,096 bytes.
+    let text = &text[..text.floor_char_boundary(4_000)];
     notify(STATUS, &[NotifyState::Status(&text.replace('\n', " "))]);
 }
 

@@ -368,6 +368,21 @@ async fn if_only_ipv6_denies_a_name_the_search_waits_for_ipv4() {
     assert_slow_answer_wins(&resolver, "api.example", Duration::from_secs(2)).await;
 }
 
+#[tokio::test]
+async fn the_delays_of_silent_search_domains_do_not_add_up() {
+    let answers: Answers = |asked, kind| {
+        if *asked != name("api.") {
+            return None;
+        }
+        Some((ResponseCode::NoError, vec![(asked.clone(), 60, here(kind))]))
+    };
+    let options = "search a.example b.example c.example\noptions no-aaaa\n";
+    let (resolver, _files, _) = asking(&[answers], options).await;
+    let begin = Instant::now();
+    assert_eq!(addrs(&resolver, "api").await, ["10.0.0.1"]);
+    assert!(begin.elapsed() < lab::time::allowed(Duration::from_secs(8)));
+}
+
 /// Some old servers answer a question with EDNS by a header alone.
 #[tokio::test]
 async fn a_server_that_does_not_know_edns_is_asked_without_it() {
