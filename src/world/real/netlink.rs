@@ -5,14 +5,31 @@ use std::net::IpAddr;
 
 use socket2::{Socket, Type};
 
-pub(crate) const DUMP: u16 = 0x300;
-pub(crate) const CREATE: u16 = 0x400;
-pub(crate) const APPEND: u16 = 0x800;
-const REQUEST: u16 = 1;
-const EXCLUSIVE: u16 = 0x200;
-const NESTED: u16 = 0x8000;
-const ERROR: u16 = 2;
-const HEADER_BYTES: usize = 16;
+// From `linux/netlink.h`, with the types of their fields. libc has them as `int`.
+const NLM_F_REQUEST: u16 = 0x01;
+const NLM_F_DUMP_INTR: u16 = 0x10;
+const NLM_F_EXCL: u16 = 0x200;
+pub(crate) const NLM_F_DUMP: u16 = 0x300;
+pub(crate) const NLM_F_CREATE: u16 = 0x400;
+pub(crate) const NLM_F_APPEND: u16 = 0x800;
+const NLMSG_NOOP: u16 = 1;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
+const NLMSG_HDRLEN: usize = 16;
+const NLMSG_ALIGNTO: usize = 4;
+const NLA_F_NESTED: u16 = 0x8000;
+const NLA_TYPE_MASK: u16 = 0x3fff;
+const NLA_HDRLEN: usize = 4;
+const NLA_ALIGNTO: usize = 4;
+
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
+/// The index of `lo` in every network namespace.
+const LOOPBACK_IFINDEX: u32 = 1;
+
+/// The kernel splits a dump into datagrams of at most 32 KiB.
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
+const MAX_DUMP_ATTEMPTS: usize = 10;
 
 /// A list of attributes, each with a number that says what it means.
 #[derive(Clone, Default)]
@@ -20,11 +37,11 @@ pub(crate) struct Attributes(pub(crate) Vec<u8>);
 
 impl Attributes {
     pub(crate) fn bytes(mut self, kind: u16, value: &[u8]) -> Attributes {
-        let length = u16::try_from(4 + value.len()).expect("a rule is short");
+        let length = u16::try_from(NLA_HDRLEN + value.len()).expect("a rule is short");
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(value);
-        self.0.resize(self.0.len().next_multiple_of(4), 0);
+        self.0.resize(self.0.len().next_multiple_of(NLA_ALIGNTO), 0);
         self
     }
 
@@ -38,7 +55,7 @@ impl Attributes {
     }
 
     pub(crate) fn nested(self, kind: u16, value: &Attributes) -> Attributes {
-        self.bytes(kind | NESTED, &value.0)
+        self.bytes(kind | NLA_F_NESTED, &value.0)
     }
 }
 
@@ -46,40 +63,139 @@ pub(crate) fn attributes() -> Attributes {
     Attributes::default()
 }
 
-/// `header` is the fixed part that the protocol puts before the attributes.
-pub(crate) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attributes) -> Vec<u8> {
-    let length = HEADER_BYTES + header.len() + attributes.0.len();
-    let length = u32::try_from(length).expect("a rule is short");
-    let (kind, flags) = (kind.to_ne_bytes(), (flags | REQUEST).to_ne_bytes());
-    let sequence_and_port = [0; 8];
-    let start = [&length.to_ne_bytes()[..], &kind, &flags, &sequence_and_port];
-    [&start.concat(), header, &attributes.0].concat()
+/// The attributes in an answer of the kernel.
+pub(crate) struct ParsedAttributes<'a>(Vec<(u16, &'a [u8])>);
+
+impl<'a> ParsedAttributes<'a> {
+    pub(crate) fn parse(mut bytes: &'a [u8]) -> io::Result<ParsedAttributes<'a>> {
+        let mut all = Vec::new();
+        while !bytes.is_empty() {
+            // `struct nlattr`. The length includes this header, but not the padding.
+            let mut header = bytes;
+            let length = usize::from(u16::from_ne_bytes(take(&mut header)?));
+            let kind = u16::from_ne_bytes(take(&mut header)?) & NLA_TYPE_MASK;
+            all.push((kind, bytes.get(NLA_HDRLEN..length).ok_or_else(malformed)?));
+            bytes = &bytes[length.next_multiple_of(NLA_ALIGNTO).min(bytes.len())..];
+        }
+        Ok(ParsedAttributes(all))
+    }
+
+    pub(crate) fn all(&self, kind: u16) -> impl Iterator<Item = &'a [u8]> {
+        self.0
+            .iter()
+            .filter(move |(other, _)| *other == kind)
+            .map(|(_, value)| *value)
+    }
+
+    /// The first attribute of this kind. An absent attribute counts as empty.
+    pub(crate) fn bytes(&self, kind: u16) -> &'a [u8] {
+        self.all(kind).next().unwrap_or_default()
+    }
+
+    pub(crate) fn text(&self, kind: u16) -> String {
+        text(self.bytes(kind))
+    }
+
+    pub(crate) fn nested(&self, kind: u16) -> io::Result<ParsedAttributes<'a>> {
+        ParsedAttributes::parse(self.bytes(kind))
+    }
 }
 
-/// Sends messages, and returns the answers or the first error. Does not wait: the kernel handles the
-/// messages during the call that sends them.
-pub(crate) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<u8>> {
+/// Decodes a string that ends with a zero byte.
+pub(crate) fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes.strip_suffix(b"\0").unwrap_or(bytes)).into_owned()
+}
+
+/// `header` is the fixed part that the protocol puts before the attributes.
+pub(crate) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attributes) -> Vec<u8> {
+    let length = NLMSG_HDRLEN + header.len() + attributes.0.len();
+    let mut message = Vec::with_capacity(length);
+    message.extend(
+        u32::try_from(length)
+            .expect("a rule is short")
+            .to_ne_bytes(),
+    );
+    message.extend(kind.to_ne_bytes());
+    message.extend((flags | NLM_F_REQUEST).to_ne_bytes());
+    // The sequence number and the port stay 0, because each exchange has its own socket.
+    message.resize(NLMSG_HDRLEN, 0);
+    message.extend(header);
+    message.extend(&attributes.0);
+    message
+}
+
+/// Sends messages, and returns the payload of each answer, or the first error. Does not wait: the
+/// kernel handles the messages during the call that sends them.
+pub(crate) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    for _ in 1..MAX_DUMP_ATTEMPTS {
+        match exchange_once(protocol, messages) {
+            // Another program, such as kube-proxy, has made a change during the dump, which may
+            // therefore lack entries.
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+    exchange_once(protocol, messages)
+}
+
+fn exchange_once(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let kind = Type::DGRAM.nonblocking();
     let mut socket = Socket::new(libc::AF_NETLINK.into(), kind, Some(protocol.into()))?;
     socket.send(messages)?;
-    let (mut answers, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
+    let mut answers = Vec::new();
+    let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
     loop {
-        let answer = match socket.read(&mut buffer) {
+        match socket.read(&mut buffer) {
+            Ok(length) => answers.extend(payloads(&buffer[..length])?),
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(answers),
-            length => &buffer[..length?],
-        };
-        if let [_, [low, high, ..], _, _, code, ..] = *answer.as_chunks::<4>().0
-            && u16::from_ne_bytes([low, high]) == ERROR
-        {
-            return Err(io::Error::from_raw_os_error(-i32::from_ne_bytes(code)));
+            Err(error) => return Err(error),
         }
-        answers.extend(answer);
     }
+}
+
+/// The payloads of the messages in a datagram, without netlink's own control messages.
+fn payloads(mut bytes: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    let mut payloads = Vec::new();
+    while !bytes.is_empty() {
+        // `struct nlmsghdr`. The length includes this header, but not the padding.
+        let mut header = bytes;
+        let length = u32::from_ne_bytes(take(&mut header)?) as usize;
+        let kind = u16::from_ne_bytes(take(&mut header)?);
+        let flags = u16::from_ne_bytes(take(&mut header)?);
+        let mut payload = bytes.get(NLMSG_HDRLEN..length).ok_or_else(malformed)?;
+        if flags & NLM_F_DUMP_INTR != 0 {
+            return Err(ErrorKind::Interrupted.into());
+        }
+        match kind {
+            NLMSG_NOOP => {}
+            // Both begin with a negated error number, which is 0 after a success.
+            NLMSG_ERROR | NLMSG_DONE => {
+                let code = i32::from_ne_bytes(take(&mut payload)?);
+                if code < 0 {
+                    return Err(io::Error::from_raw_os_error(code.saturating_neg()));
+                }
+            }
+            _ => payloads.push(payload.to_vec()),
+        }
+        bytes = &bytes[length.next_multiple_of(NLMSG_ALIGNTO).min(bytes.len())..];
+    }
+    Ok(payloads)
+}
+
+/// Removes a field of `N` bytes from the start of an answer.
+pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> io::Result<[u8; N]> {
+    let (field, rest) = bytes.split_first_chunk().ok_or_else(malformed)?;
+    *bytes = rest;
+    Ok(*field)
+}
+
+fn malformed() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "the kernel's answer is malformed")
 }
 
 /// The number of the address family, which netfilter and routing share.
 pub(crate) fn family(ip: IpAddr) -> u8 {
-    if ip.is_ipv4() { 2 } else { 10 }
+    if ip.is_ipv4() { AF_INET } else { AF_INET6 }
 }
 
 pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
@@ -92,25 +208,89 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
 /// As `ip route add local IP dev lo`, or `ip route del`. Returns whether that changed anything.
 pub(crate) fn set_local_route(ip: IpAddr, is_wanted: bool) -> io::Result<bool> {
     let (kind, flags, unchanged) = match is_wanted {
-        true => (libc::RTM_NEWROUTE, CREATE | EXCLUSIVE, libc::EEXIST),
+        true => (libc::RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, libc::EEXIST),
         false => (libc::RTM_DELROUTE, 0, libc::ESRCH),
     };
-    let prefix = if ip.is_ipv4() { 32 } else { 128 };
-    let (table, origin) = (libc::RT_TABLE_LOCAL, libc::RTPROT_STATIC);
+    let prefix_length = ipnet::IpNet::from(ip).prefix_len();
+    // `struct rtmsg`, without a source prefix, a type of service and flags.
     let header = [
-        [family(ip), prefix, 0, 0],
-        [table, origin, libc::RT_SCOPE_HOST, libc::RTN_LOCAL],
-        [0; 4],
+        [family(ip), prefix_length, 0, 0],
+        [
+            libc::RT_TABLE_LOCAL,
+            libc::RTPROT_STATIC,
+            libc::RT_SCOPE_HOST,
+            libc::RTN_LOCAL,
+        ],
+        0_u32.to_ne_bytes(),
     ];
-    let loopback_index = 1_u32.to_ne_bytes();
     let route = attributes()
         .bytes(libc::RTA_DST, &octets(ip))
-        .bytes(libc::RTA_OIF, &loopback_index);
-    let request = message(kind, flags, header.as_flattened(), &route);
+        .bytes(libc::RTA_OIF, &LOOPBACK_IFINDEX.to_ne_bytes());
+    let request = message(kind, flags, &header.concat(), &route);
     match exchange(libc::NETLINK_ROUTE, &request) {
         Err(error) if error.raw_os_error() == Some(unchanged) => Ok(false),
         // IPv6 is turned off.
         Err(error) if !is_wanted && error.kind() == ErrorKind::Unsupported => Ok(false),
         done => done.map(|_| true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DATA: u16 = 20;
+
+    #[test]
+    fn a_datagram_is_split_into_its_messages() {
+        let datagram = [
+            message(DATA, 0, b"odd", &attributes()),
+            vec![0],
+            message(NLMSG_ERROR, 0, &[0; 4], &attributes()),
+            message(DATA, 0, b"even", &attributes()),
+            message(NLMSG_DONE, 0, &[0; 4], &attributes()),
+        ];
+        assert_eq!(
+            payloads(&datagram.concat()).unwrap(),
+            [&b"odd"[..], b"even"]
+        );
+    }
+
+    #[test]
+    fn an_error_in_a_later_message_is_found() {
+        for (kind, flags, code, expected) in [
+            (NLMSG_ERROR, 0, -libc::ENOENT, ErrorKind::NotFound),
+            (NLMSG_DONE, 0, -libc::EPERM, ErrorKind::PermissionDenied),
+            (NLMSG_DONE, NLM_F_DUMP_INTR, 0, ErrorKind::Interrupted),
+        ] {
+            let mut datagram = message(DATA, 0, b"data", &attributes());
+            datagram.extend(message(kind, flags, &code.to_ne_bytes(), &attributes()));
+            assert_eq!(payloads(&datagram).unwrap_err().kind(), expected);
+        }
+    }
+
+    #[test]
+    fn attributes_are_found_only_at_their_own_level() {
+        let inner = attributes().text(3, "inner");
+        let outer = attributes().text(1, "a").nested(2, &inner).text(1, "b");
+        let parsed = ParsedAttributes::parse(&outer.0).unwrap();
+        assert_eq!(parsed.all(1).map(text).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(parsed.nested(2).unwrap().text(3), "inner");
+        assert_eq!(parsed.text(3), "");
+    }
+
+    #[test]
+    fn a_length_beyond_the_end_or_within_the_header_is_an_error() {
+        let attribute = attributes().number(1, 7);
+        for end in 1..attribute.0.len() {
+            assert!(ParsedAttributes::parse(&attribute.0[..end]).is_err());
+        }
+        let datagram = message(DATA, 0, &[], &attribute);
+        for end in 1..datagram.len() {
+            assert!(payloads(&datagram[..end]).is_err());
+        }
+        assert!(ParsedAttributes::parse(&[0; NLA_HDRLEN]).is_err());
+        assert!(payloads(&[0; NLMSG_HDRLEN]).is_err());
+        assert!(payloads(&message(NLMSG_ERROR, 0, &[], &attributes())).is_err());
     }
 }

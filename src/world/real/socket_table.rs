@@ -95,16 +95,15 @@ fn ask_for_peer_user(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32
         &[!0; 8],
     ];
     let request = netlink::message(SOCK_DIAG_BY_FAMILY, 0, &header.concat(), &attributes());
-    let answer = netlink::exchange(libc::NETLINK_SOCK_DIAG, &request)?;
-    // nlmsghdr and inet_diag_msg.
-    let words = answer
-        .as_chunks()
-        .0
-        .get(..22)
-        .ok_or(io::ErrorKind::InvalidData)?;
-    let [user, inode] = [words[20], words[21]].map(u32::from_ne_bytes);
+    let answers = netlink::exchange(libc::NETLINK_SOCK_DIAG, &request)?;
+    // inet_diag_msg.
+    let mut answer = &answers.first().ok_or(io::ErrorKind::InvalidData)?[..];
+    let [_family, state, _timer, _retransmissions] = netlink::take(&mut answer)?;
+    let _id_expiry_and_queues: [u8; 60] = netlink::take(&mut answer)?;
+    let user = u32::from_ne_bytes(netlink::take(&mut answer)?);
+    let inode = u32::from_ne_bytes(netlink::take(&mut answer)?);
     // Without such a connection, the kernel answers with the listener.
-    Ok((answer[17] == ESTABLISHED && inode != 0).then_some(user))
+    Ok((state == ESTABLISHED && inode != 0).then_some(user))
 }
 
 fn peer_user_in_table(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
