@@ -2,6 +2,7 @@
 //!
 //! The engine does not see single connections, and what it knows is always a moment old. An order
 //! therefore carries a condition, which the proxy checks for each connection just before it acts.
+//! The proxy reports the result as an event, and the driver logs it.
 
 use std::time::Duration;
 

@@ -5,6 +5,9 @@
 //! to 4 s for it, and all other requests get the last finished result, which may be a 200 from
 //! before the fault. An *inquiry* therefore sends additional probes for a few seconds. These probes
 //! wait longer, and overlap: waiting for each answer in turn would take up to 10 s.
+//!
+//! A 200 can thus be 3 s old, and a failure 1 s. When etcd stalls for all apiservers, they disagree
+//! for up to 1 s at the start and at the end, which is why the steps of a [`Fault`] are 1 s apart.
 
 use std::ops::Range;
 
@@ -53,11 +56,18 @@ impl Etcd {
 
     /// Schedules the probes of an inquiry. An inquiry that is under way continues until then.
     pub(crate) fn probe_from(&mut self, from: Moment) {
-        self.inquiry = self.next_probe().map_or(from, |next| next.min(from))..from + INQUIRY_TIME;
+        let start = match self.next_probe() {
+            Some(next) => next.min(from),
+            None => from,
+        };
+        self.inquiry = start..from + INQUIRY_TIME;
     }
 
     pub(crate) fn next_probe(&self) -> Option<Moment> {
-        (!self.inquiry.is_empty()).then_some(self.inquiry.start)
+        if self.inquiry.is_empty() {
+            return None;
+        }
+        Some(self.inquiry.start)
     }
 
     /// Whether a probe is due now. If so, the next probe is scheduled.
@@ -66,6 +76,7 @@ impl Etcd {
         if is_due {
             self.inquiry.start = now + FAULT_PROBE_INTERVAL;
         }
+        // After the reset, no connection depends on the result.
         is_due && !self.is_emptied
     }
 
@@ -74,10 +85,13 @@ impl Etcd {
         match probe.outcome {
             ProbeOutcome::Status { .. } if probe.has_lost_etcd => self.record_failure(now, probe),
             ProbeOutcome::AnswerTimedOut => {
+                // The late request has started a check that may fail. Until then the apiserver gives
+                // out its last result, which has any age if no other client has asked meanwhile.
                 self.stale_until = now + ETCD_CHECK_TIMEOUT;
                 let is_news = self
                     .late_since
                     .is_none_or(|since| now.since(since) >= MIN_INQUIRY_GAP);
+                // An inquiry must not prolong itself by its own late probes.
                 if is_ordinary && is_news {
                     self.late_since = Some(now);
                     self.inquire(now, now);
@@ -88,10 +102,17 @@ impl Etcd {
                 if Readiness::of(code) == Some(Readiness::NotReady) && self.lost_since().is_some() {
                     return;
                 }
+
+                // 200, 401 and 403 end the fault, and a claim that is older than the probe.
                 self.fault = None;
                 self.is_emptied = false;
                 self.claimed.take_if(|since| *since <= probe.sent);
-                self.late_since.take_if(|_| is_ordinary);
+                // The probes of an inquiry wait longer, so they do not show that answers are on time.
+                if is_ordinary {
+                    self.late_since = None;
+                }
+
+                // An answer ends the inquiry, except a 200 that may be older than the fault.
                 if code == 200 && self.may_be_stale(probe.sent) {
                     self.inquiry.start = self.inquiry.start.max(now + CONTROL_GAP);
                 } else {
@@ -113,22 +134,27 @@ impl Etcd {
             fault.restart(control_from);
         }
         fault.last_seen = now;
-        let (is_first, confirmable_from) =
-            (fault.control_from == control_from, fault.confirmable_from());
+
+        let is_first = fault.control_from == control_from;
         if now.since(probe.sent) <= FAULT_PROBE_INTERVAL {
             // The next answer will probably be quick too, so no probe is needed until it counts.
-            self.inquiry = confirmable_from.map_or(now..now, |from| from..from + INQUIRY_TIME);
+            self.inquiry = match fault.confirmable_from() {
+                Some(from) => from..from + INQUIRY_TIME,
+                None => now..now,
+            };
         } else if is_first {
+            // Answers are slow, so the probe that confirms the fault must be under way early.
             self.probe_from(now);
         }
     }
 
     /// A client has connected. If the fault lasts, it has to be confirmed again for this client.
     pub(crate) fn record_client(&mut self, now: Moment) {
-        if std::mem::take(&mut self.is_emptied)
+        if self.is_emptied
             && let Some(fault) = &mut self.fault
         {
             fault.restart(now);
         }
+        self.is_emptied = false;
     }
 }

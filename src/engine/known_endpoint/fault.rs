@@ -3,7 +3,7 @@
 //!
 //! All three are confirmed by the same sequence:
 //!
-//! 1. This node sees the fault.
+//! 1. This node sees the fault. Reports of other nodes only prompt it to look.
 //! 2. A *control endpoint* answers a probe that is sent after that. So the fault is not this
 //!    node's own, and clients have somewhere better to go.
 //! 3. [`CONTROL_GAP`] after that answer, this node still sees the fault. So the answer was not the
@@ -37,7 +37,9 @@ impl Fault {
 
     /// Requires steps 2 and 3 again.
     pub(crate) fn restart(&mut self, control_from: Moment) {
-        (self.control, self.control_from, self.next_search) = (None, control_from, control_from);
+        self.control = None;
+        self.control_from = control_from;
+        self.next_search = control_from;
     }
 
     /// From when a sighting of the fault counts for step 3; [`None`] before step 2.
@@ -52,8 +54,10 @@ impl Fault {
 
     /// When to probe a control endpoint. After [`CONTROL_SEARCH_TIME`], periodic probes have to do.
     pub(crate) fn search_due(&self) -> Option<Moment> {
-        (self.control.is_none() && self.next_search < self.control_from + CONTROL_SEARCH_TIME)
-            .then_some(self.next_search)
+        if self.control.is_some() || self.next_search >= self.control_from + CONTROL_SEARCH_TIME {
+            return None;
+        }
+        Some(self.next_search)
     }
 
     /// Whether a control endpoint has to be probed now. If so, the next search is scheduled.

@@ -1,7 +1,7 @@
 //! Handles changes of what is trusted: another CA, or other networks in which discovered endpoints
 //! may be.
 //!
-//! This is the only reason to reset connections that work. A client must not continue to send data
+//! Here even connections that work are reset. A client must not continue to send data
 //! to an endpoint that is not an apiserver of this cluster. The connections are therefore reset at
 //! once; in a large cluster, the next probe may be many seconds away.
 
