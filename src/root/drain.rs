@@ -72,20 +72,18 @@ impl Drain {
         runtime()?.block_on(async {
             let context = self.target.context().await?;
             check_drain(&context.status, &context.name)?;
-            // As in a generation, the time of day only makes up for an agent that lacks the last
-            // drain.
             let last = context.last_drain()?.map_or(0, |(last, _)| last.number);
+            let next = last
+                .checked_add(1)
+                .context("the last drain has the highest number; rotate the keys")?;
             let drain = wire::Drain {
                 name: context.name.clone(),
-                number: last
-                    .checked_add(1)
-                    .context("the last drain has the highest number; rotate the keys")?
-                    .max(real::SystemClock.unix_millis()),
+                // The time of day only makes up for an agent that lacks the last drain.
+                number: next.max(real::SystemClock.unix_millis()),
                 seconds: self.seconds,
             };
-            self.target
-                .send(&context, drain, context.signer.keyring.primary().id())
-                .await?;
+            let key = context.signer.keyring.primary().id();
+            self.target.send(&context, drain, key).await?;
             Text::from(format!(
                 "{name} is drained for {} s, or until `prismesh undrain {name}`.\n{NOT_MOVED}",
                 self.seconds,
@@ -98,21 +96,25 @@ impl Drain {
 
     /// Prints the cluster's connections to the node until none is left, or the timeout is over.
     async fn wait(&self, context: &Context) -> Result<(), Failure> {
-        let (began, mut last_line) = (Instant::now(), String::new());
+        let began = Instant::now();
+        let mut last_line = String::new();
         let count_delay = COUNT_DELAY + COUNT_DELAY_PER_NODE * context.status.cluster_size;
         while began.elapsed().as_secs() < self.timeout.into() {
             sleep(Duration::from_secs(1)).await;
-            let status = self.target.signing.agent.client().status().await;
-            let line = match status
-                .as_ref()
-                .map(|status| held(&status.parsed, &context.name))
-            {
-                Ok(Some(drain)) if drain.seconds_left > 0 => match drain.connections {
-                    0 if began.elapsed() < count_delay => continue,
-                    0 => return print("No connection of prismesh is left.\n"),
-                    left => format!("Connections left: {left}\n"),
-                },
-                Ok(_) => return Err(anyhow!("the drain has ended meanwhile").into()),
+            let line = match self.target.signing.agent.client().status().await {
+                Ok(status) => {
+                    let connections = match held(&status.parsed, &context.name) {
+                        Some(drain) if drain.seconds_left > 0 => drain.connections,
+                        _ => return Err(anyhow!("the drain has ended meanwhile").into()),
+                    };
+                    match connections {
+                        // Some nodes may not have reported their connections yet.
+                        0 if began.elapsed() < count_delay => continue,
+                        0 => return print("No connection of prismesh is left.\n"),
+                        left => format!("Connections left: {left}\n"),
+                    }
+                }
+                // The agent may be restarting, which does not end the drain.
                 Err(error) => format!("The connections cannot be counted: {error}\n"),
             };
             if line != last_line {
@@ -186,11 +188,15 @@ fn held<'s>(status: &'s Status, name: &str) -> Option<&'s DrainStatus> {
 
 /// Fails unless the agent knows a control-plane node of this name.
 fn check_node(status: &Status, name: &str) -> anyhow::Result<()> {
-    let peers = status.peers.iter().map(|peer| (&*peer.name, peer.role));
-    let names: Vec<&str> = peers
-        .chain([(&*status.node, status.role)])
-        .filter_map(|(name, role)| (role == Role::ControlPlane).then_some(name))
-        .collect();
+    let mut names = Vec::new();
+    for peer in &status.peers {
+        if peer.role == Role::ControlPlane {
+            names.push(peer.name.as_str());
+        }
+    }
+    if status.role == Role::ControlPlane {
+        names.push(&status.node);
+    }
     if !names.contains(&name) {
         bail!(
             "{name} is no control-plane node. The agent knows these: [{}]",
@@ -203,30 +209,7 @@ fn check_node(status: &Status, name: &str) -> anyhow::Result<()> {
 /// Fails if a drain of the node would not reach the other nodes, or leave them no apiserver.
 fn check_drain(status: &Status, name: &str) -> anyhow::Result<()> {
     check_node(status, name)?;
-    let is_target = |upstream: &UpstreamStatus| {
-        let mut peers = status.peers.iter().filter(|peer| peer.name == name);
-        name == status.node && upstream.sources.contains(&Source::Local)
-            || peers.any(|peer| peer.endpoints.contains(&upstream.endpoint))
-    };
-    // An apiserver that answers 403 may still be starting. Without anonymous access all answer 401.
-    let needs_200 = status
-        .upstreams
-        .iter()
-        .any(|upstream| is_target(upstream) && upstream.can_serve() && !upstream.readiness_unknown);
-    let remains = |upstream: &UpstreamStatus| {
-        // A load balancer may lead to the drained apiserver.
-        let is_direct = upstream
-            .sources
-            .iter()
-            .any(|source| matches!(source, Source::Local | Source::Static | Source::Gossip));
-        upstream.state == HealthState::Ready
-            && upstream.can_serve()
-            && is_direct
-            && !upstream.drained
-            && !is_target(upstream)
-            && !(needs_200 && upstream.readiness_unknown)
-    };
-    if !status.upstreams.iter().any(remains) {
+    if !has_other_apiserver(status, name) {
         bail!(
             "no other apiserver is ready and not drained, so {name} cannot be drained; see `prismesh status`"
         );
@@ -237,6 +220,42 @@ fn check_drain(status: &Status, name: &str) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Whether an apiserver of another node can take the clients of the node `name`.
+fn has_other_apiserver(status: &Status, name: &str) -> bool {
+    let (targets, others): (Vec<_>, Vec<_>) = status
+        .upstreams
+        .iter()
+        .partition(|upstream| belongs_to(status, upstream, name));
+    // An apiserver that answers 403 may still be starting. Without anonymous access all answer 401.
+    let needs_200 = targets
+        .iter()
+        .any(|target| target.can_serve() && !target.readiness_unknown);
+    for other in others {
+        if other.drained || (needs_200 && other.readiness_unknown) {
+            continue;
+        }
+        // A load balancer may lead to the drained apiserver.
+        let is_direct = other
+            .sources
+            .iter()
+            .any(|source| matches!(source, Source::Local | Source::Static | Source::Gossip));
+        if is_direct && other.state == HealthState::Ready && other.can_serve() {
+            return true;
+        }
+    }
+    false
+}
+
+fn belongs_to(status: &Status, upstream: &UpstreamStatus, node: &str) -> bool {
+    if node == status.node && upstream.sources.contains(&Source::Local) {
+        return true;
+    }
+    status
+        .peers
+        .iter()
+        .any(|peer| peer.name == node && peer.endpoints.contains(&upstream.endpoint))
 }
 
 #[cfg(test)]

@@ -31,11 +31,8 @@ impl Forget {
     pub(crate) fn execute(self) -> Result<(), Failure> {
         runtime()?.block_on(async {
             let (signer, status) = self.signing.signer().await?;
-            let removal = removal(
-                removable(&status, &self.node, self.force)?,
-                &self.node,
-                &signer,
-            )?;
+            let peer = removable(&status, &self.node, self.force)?;
+            let removal = removal(peer, &self.node, &signer)?;
             let name = removal.name.clone();
             let signed = Item::Removal(removal)
                 .sign(&signer.keyring, &signer.cluster)
@@ -85,37 +82,42 @@ fn removable<'s>(status: &'s Status, node: &str, force: bool) -> anyhow::Result<
             "{node} is the node of the agent that was asked: stop that agent, then run this on another control-plane node"
         );
     }
-    let is_named = |peer: &&PeerStatus| peer.name == node || peer.node == node;
-    let control_plane: Vec<&PeerStatus> = status.peers.iter().filter(|peer| peer.core).collect();
-    let Some(peer) = control_plane.iter().copied().find(is_named) else {
-        let names: Vec<&str> = control_plane
-            .iter()
-            .map(|peer| peer.name.as_str())
-            .collect();
-        let names = if names.is_empty() {
-            "none".to_owned()
-        } else {
-            names.join(", ")
-        };
-        if status.peers.iter().any(|peer| is_named(&peer)) {
+    let named: Vec<&PeerStatus> = status
+        .peers
+        .iter()
+        .filter(|peer| peer.name == node || peer.node == node)
+        .collect();
+    let Some(&peer) = named.iter().find(|peer| peer.core) else {
+        let core = status.peers.iter().filter(|peer| peer.core);
+        let mut names: Vec<&str> = core.map(|peer| peer.name.as_str()).collect();
+        if names.is_empty() {
+            names.push("none");
+        }
+        let names = names.join(", ");
+        if !named.is_empty() {
             bail!(
                 "{node} is a worker, which other nodes forget by themselves. Other control-plane nodes: {names}"
             );
         }
         bail!("the agent knows no control-plane node {node}. Other control-plane nodes: {names}");
     };
+    if force {
+        return Ok(peer);
+    }
+
+    // Refuse unless this agent can tell that the node is gone.
     let name = &peer.name;
-    if !force && status.isolated {
+    if status.isolated {
         bail!(
             "this node is isolated, so it does not know whether {name} is live. Ask another node, or use --force"
         );
     }
-    if !force && peer.alive {
+    if peer.alive {
         bail!(
             "{name} is live: stop its agent first, or use --force. It then leaves, and joins again when its agent is restarted"
         );
     }
-    if let Some(endpoint) = status.answering_endpoint(peer).filter(|_| !force) {
+    if let Some(endpoint) = status.answering_endpoint(peer) {
         bail!(
             "{name}'s endpoint {endpoint} answers, so it may be in use. Stop its apiserver first, or use --force"
         );

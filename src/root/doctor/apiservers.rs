@@ -27,22 +27,10 @@ type Inspections = BTreeMap<String, Inspection>;
 /// `announced` are the apiservers that the seeds have named.
 pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
     let (found, failures) = inspect_all(facts, announced).await;
-    let have_all_answered = failures.is_empty();
-    // A statement about all endpoints is not known to be true while one does not answer.
-    let of_all = |check: &dyn Fn(&Inspections) -> Finding| {
-        facts.config()?;
-        if found.is_empty() {
-            return Err(skipped("no apiserver answers"));
-        }
-        let detail = check(&found)?;
-        if have_all_answered {
-            Ok(detail)
-        } else {
-            Err(skipped(
-                format!("some endpoints do not answer; true for the others: {detail}")
-                    .trim_end_matches([':', ' ']),
-            ))
-        }
+    let inspected = Inspected {
+        facts,
+        found: &found,
+        is_complete: failures.is_empty(),
     };
     let mut checks = vec![
         (
@@ -53,22 +41,22 @@ pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
         (
             "trust",
             "the CA and the server name fit all certificates",
-            of_all(&|found| trust(facts, found)),
+            inspected.qualify(trust(facts, &found)),
         ),
         (
             "names",
             "all certificates cover the same local names",
-            of_all(&names),
+            inspected.qualify(names(&found)),
         ),
         (
             "expiry",
             "their certificates are valid for 30 more days",
-            of_all(&expiry),
+            inspected.qualify(expiry(&found)),
         ),
         (
             "clock",
             "the clock agrees with those of the apiservers",
-            of_all(&clock),
+            inspected.qualify(clock(&found)),
         ),
     ];
     if !facts.is_before_start {
@@ -77,33 +65,58 @@ pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
     Category::new("apiservers", checks)
 }
 
+struct Inspected<'a> {
+    facts: &'a Facts,
+    found: &'a Inspections,
+    /// All endpoints have answered.
+    is_complete: bool,
+}
+
+impl Inspected<'_> {
+    /// A statement about all endpoints is not known to be true while one does not answer.
+    fn qualify(&self, finding: Finding) -> Finding {
+        self.facts.config()?;
+        if self.found.is_empty() {
+            return Err(skipped("no apiserver answers"));
+        }
+        let detail = finding?;
+        if self.is_complete {
+            return Ok(detail);
+        }
+        let reason = format!("some endpoints do not answer; true for the others: {detail}");
+        Err(skipped(reason.trim_end_matches([':', ' '])))
+    }
+}
+
 async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, Vec<String>) {
     let (mut found, mut failures) = (Inspections::new(), Vec::new());
-    let Some((config, trust)) = facts.config.as_ref().zip(facts.trust.as_ref()) else {
+    let (Some(config), Some(trust)) = (&facts.config, &facts.trust) else {
         return (found, failures);
     };
-    let known = facts.status.as_ref().map_or(announced, |status| {
-        status.upstreams.iter().map(|one| one.endpoint).collect()
-    });
-    let known = known
-        .iter()
-        .map(|endpoint| endpoint.addr())
-        .chain(config.local_apiserver);
-    let mut server_names: BTreeMap<SocketAddr, Option<&str>> =
-        known.map(|addr| (addr, None)).collect();
+
+    // A running agent knows more endpoints than the seeds have named.
+    let known = match &facts.status {
+        Some(status) => status.upstreams.iter().map(|one| one.endpoint).collect(),
+        None => announced,
+    };
+    let mut server_names: BTreeMap<SocketAddr, Option<&str>> = BTreeMap::new();
+    for endpoint in known {
+        server_names.insert(endpoint.addr(), None);
+    }
+    if let Some(addr) = config.local_apiserver {
+        server_names.insert(addr, None);
+    }
+    // Configured endpoints come last, so that their server names win.
     for endpoint in config.load_balancers.iter().chain(&config.static_endpoints) {
         let addrs = resolve(&endpoint.address).await;
-        failures.extend(
-            addrs
-                .is_empty()
-                .then(|| format!("{} has no address", endpoint.address)),
-        );
-        server_names.extend(
-            addrs
-                .into_iter()
-                .map(|addr| (addr, endpoint.server_name.as_deref())),
-        );
+        if addrs.is_empty() {
+            failures.push(format!("{} has no address", endpoint.address));
+        }
+        for addr in addrs {
+            server_names.insert(addr, endpoint.server_name.as_deref());
+        }
     }
+
     let results = join_all(
         server_names
             .iter()
@@ -113,7 +126,9 @@ async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, V
     for (addr, result) in server_names.keys().zip(results) {
         let name = named(facts.status.as_ref(), *addr);
         match result {
-            Ok(inspection) => found.extend([(name, inspection)]),
+            Ok(inspection) => {
+                found.insert(name, inspection);
+            }
             Err(reason) => failures.push(format!("{name} does not answer: {reason:#}")),
         }
     }
@@ -122,10 +137,9 @@ async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, V
 
 fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Finding {
     facts.config()?;
-    facts
-        .trust
-        .as_ref()
-        .ok_or_else(|| skipped("needs the CA file"))?;
+    if facts.trust.is_none() {
+        return Err(skipped("needs the CA file"));
+    }
     // In a new cluster the agents start before the apiservers.
     let level = if found.is_empty() && !facts.is_before_start {
         Level::Error
@@ -133,10 +147,9 @@ fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Findi
         Level::Warning
     };
     none_of(level, failures)?;
-    none_of(
-        level,
-        found.is_empty().then(|| "no endpoint is known".into()),
-    )?;
+    if found.is_empty() {
+        return none_of(level, ["no endpoint is known".to_owned()]);
+    }
     Ok(list(found.keys()))
 }
 
@@ -169,85 +182,75 @@ fn names(found: &Inspections) -> Finding {
         .flat_map(|inspection| &inspection.names)
         .map(String::as_str)
         .collect();
-    problems(Level::Warning, found, |inspection| {
-        let missing = list(
-            LOCAL_NAMES
-                .iter()
-                .filter(|name| of_any.contains(*name) && !inspection.names.contains(**name)),
-        );
-        (!missing.is_empty())
-            .then(|| format!("its certificate lacks {missing}, which other certificates cover"))
-    })?;
-    let of_all = list(of_any.iter().filter(|name| {
-        found
-            .values()
-            .all(|inspection| inspection.names.contains(**name))
-    }));
+    let mut of_all = of_any.clone();
+    let mut warnings = Vec::new();
+    for (addr, inspection) in found {
+        of_all.retain(|name| inspection.names.contains(*name));
+        let mut missing = LOCAL_NAMES.to_vec();
+        missing.retain(|name| of_any.contains(name) && !inspection.names.contains(*name));
+        if !missing.is_empty() {
+            warnings.push(format!(
+                "{addr}: its certificate lacks {}, which other certificates cover",
+                list(missing)
+            ));
+        }
+    }
+    none_of(Level::Warning, warnings)?;
     if of_all.is_empty() {
         return Err(warning("no name is in all certificates"));
     }
-    Ok(format!("all cover {of_all}"))
+    Ok(format!("all cover {}", list(of_all)))
 }
 
 fn expiry(found: &Inspections) -> Finding {
-    let days = |inspection: &Inspection| {
-        inspection.remaining_validity.unwrap_or_default().as_secs() / 86_400
-    };
     problems(Level::Error, found, |inspection| {
         inspection.validity_problem.clone()
     })?;
-    problems(Level::Warning, found, |one| {
-        (days(one) < MIN_DAYS_LEFT)
-            .then(|| format!("its certificate expires in {} days", days(one)))
-    })?;
-    Ok(format!(
-        "{} days left",
-        found.values().map(days).min().unwrap_or_default()
-    ))
+    let mut fewest_days = u64::MAX;
+    let mut warnings = Vec::new();
+    for (addr, inspection) in found {
+        let days = inspection.remaining_validity.unwrap_or_default().as_secs() / 86_400;
+        fewest_days = fewest_days.min(days);
+        if days < MIN_DAYS_LEFT {
+            warnings.push(format!("{addr}: its certificate expires in {days} days"));
+        }
+    }
+    none_of(Level::Warning, warnings)?;
+    Ok(format!("{fewest_days} days left"))
 }
 
 fn clock(found: &Inspections) -> Finding {
-    found
-        .values()
-        .find_map(|inspection| inspection.clock_offset)
-        .ok_or_else(|| skipped("no answer has a date"))?;
-    problems(Level::Warning, found, |inspection| {
-        let offset = inspection
-            .clock_offset
-            .filter(|offset| offset.abs() > MAX_CLOCK_OFFSET_S)?;
-        Some(format!(
-            "its clock is {:.0} s {} this node's",
-            offset.abs(),
-            if offset > 0.0 { "ahead of" } else { "behind" }
-        ))
-    })
+    if found.values().all(|one| one.clock_offset.is_none()) {
+        return Err(skipped("no answer has a date"));
+    }
+    let mut warnings = Vec::new();
+    for (addr, inspection) in found {
+        if let Some(offset) = inspection.clock_offset
+            && offset.abs() > MAX_CLOCK_OFFSET_S
+        {
+            let side = if offset > 0.0 { "ahead of" } else { "behind" };
+            warnings.push(format!(
+                "{addr}: its clock is {:.0} s {side} this node's",
+                offset.abs()
+            ));
+        }
+    }
+    none_of(Level::Warning, warnings)
 }
 
 fn ready(facts: &Facts) -> Finding {
     let status = facts.status()?;
-    let others = status
-        .upstreams
-        .iter()
-        .filter(|upstream| upstream.state != HealthState::Ready);
-    let level = if status.can_serve() {
-        Level::Warning
-    } else {
-        Level::Error
-    };
-    none_of(
-        level,
-        others.map(|upstream| {
-            format!(
-                "{} is {}: {}",
-                named(Some(status), upstream.endpoint.addr()),
-                upstream.state.as_str(),
-                upstream.reason
-            )
-        }),
-    )?;
-    if status.can_serve() {
-        Ok(String::new())
-    } else {
-        Err(error("no endpoint can take connections"))
+    let mut not_ready = Vec::new();
+    for upstream in &status.upstreams {
+        if upstream.state != HealthState::Ready {
+            let name = named(Some(status), upstream.endpoint.addr());
+            let state = upstream.state.as_str();
+            not_ready.push(format!("{name} is {state}: {}", upstream.reason));
+        }
     }
+    if status.can_serve() {
+        return none_of(Level::Warning, not_ready);
+    }
+    none_of(Level::Error, not_ready)?;
+    Err(error("no endpoint can take connections"))
 }

@@ -26,26 +26,28 @@ struct Answers {
 
 /// Also returns the apiservers that the seeds have named.
 pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
-    let names: Vec<&HostPort> = facts
-        .config
-        .iter()
-        .flat_map(|config| &config.gossip)
-        .flat_map(|gossip| &gossip.seeds)
-        .collect();
+    let mut names: Vec<&HostPort> = Vec::new();
+    if let Some(config) = &facts.config
+        && let Some(gossip) = &config.gossip
+    {
+        names.extend(&gossip.seeds);
+    }
     let addrs = join_all(names.iter().copied().map(resolve)).await;
-    let core = facts
-        .status
-        .iter()
-        .flat_map(|status| &status.peers)
-        .filter(|peer| peer.core)
-        .map(|peer| peer.address);
-    let (seeds, core) = match facts.config.as_ref().zip(facts.keyring.as_ref()) {
-        Some((config, keyring)) => tokio::join!(
+    let mut core_addrs = Vec::new();
+    if let Some(status) = &facts.status {
+        for peer in status.peers.iter().filter(|peer| peer.core) {
+            core_addrs.push(peer.address);
+        }
+    }
+    // All nodes are asked at once, so that the timeouts of silent nodes overlap.
+    let (seeds, core) = match (&facts.config, &facts.keyring) {
+        (Some(config), Some(keyring)) => tokio::join!(
             ask(config, keyring, addrs.concat()),
-            ask(config, keyring, core.collect())
+            ask(config, keyring, core_addrs)
         ),
-        None => (Vec::new(), Vec::new()),
+        _ => (Vec::new(), Vec::new()),
     };
+
     let mut checks = vec![
         (
             "seed-names",
@@ -78,51 +80,51 @@ pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
             ),
         ]);
     }
-    (
-        Category::new("gossip", checks),
-        seeds
-            .into_iter()
-            .filter_map(|answers| answers.large)
-            .flatten()
-            .collect(),
-    )
+    let announced = seeds
+        .into_iter()
+        .filter_map(|answers| answers.large)
+        .flatten()
+        .collect();
+    (Category::new("gossip", checks), announced)
 }
 
 async fn ask(config: &Config, keyring: &Keyring, addrs: Vec<SocketAddr>) -> Vec<Answers> {
-    let ask_one = async |addr| {
-        let ping = |size| ping(&RealDatagram, keyring, &config.cluster, addr, size);
-        let (small, large) = tokio::join!(ping(Size::Smallest), ping(Size::Largest));
-        Answers {
-            addr,
-            small: small.is_some() || large.is_some(),
-            large,
-        }
-    };
-    join_all(addrs.into_iter().map(&ask_one)).await
+    join_all(addrs.into_iter().map(|addr| ask_one(config, keyring, addr))).await
+}
+
+async fn ask_one(config: &Config, keyring: &Keyring, addr: SocketAddr) -> Answers {
+    let cluster = &config.cluster;
+    let (small, large) = tokio::join!(
+        ping(&RealDatagram, keyring, cluster, addr, Size::Smallest),
+        ping(&RealDatagram, keyring, cluster, addr, Size::Largest)
+    );
+    Answers {
+        addr,
+        // Where a large datagram passes, a small datagram was only lost by chance.
+        small: small.is_some() || large.is_some(),
+        large,
+    }
 }
 
 fn seed_names(facts: &Facts, names: &[&HostPort], addrs: &[Vec<SocketAddr>]) -> Finding {
-    facts
-        .config()?
-        .gossip
-        .as_ref()
-        .ok_or_else(|| skipped("gossip is off"))?;
+    if facts.config()?.gossip.is_none() {
+        return Err(skipped("gossip is off"));
+    }
     if names.is_empty() {
         return Err(warning("`seeds` is empty"));
     }
-    let level = if addrs.iter().all(Vec::is_empty) {
-        Level::Error
+    let mut unresolved = Vec::new();
+    for (name, addrs) in names.iter().zip(addrs) {
+        if addrs.is_empty() {
+            unresolved.push(format!("{name} has no address"));
+        }
+    }
+    // One seed is enough to find the cluster.
+    if unresolved.len() < names.len() {
+        none_of(Level::Warning, unresolved)
     } else {
-        Level::Warning
-    };
-    none_of(
-        level,
-        names
-            .iter()
-            .zip(addrs)
-            .filter(|(_, addrs)| addrs.is_empty())
-            .map(|(name, _)| format!("{name} has no address")),
-    )
+        none_of(Level::Error, unresolved)
+    }
 }
 
 fn seeds_answer(facts: &Facts, seeds: &[Answers]) -> Finding {
@@ -168,109 +170,87 @@ fn mtu<'a>(all: impl Iterator<Item = &'a Answers>) -> Finding {
 /// command.
 fn udp(facts: &Facts, core: &[Answers]) -> Finding {
     let status = facts.status()?;
-    status.gossip.ok_or_else(|| skipped("gossip is off"))?;
+    if status.gossip.is_none() {
+        return Err(skipped("gossip is off"));
+    }
     if status.isolated {
         return Err(error("no control-plane node answers the agent"));
     }
-    facts
-        .keyring
-        .as_ref()
-        .ok_or_else(|| skipped("needs a keyring"))?;
-    let problem = |peer: &PeerStatus| {
+    if facts.keyring.is_none() {
+        return Err(skipped("needs a keyring"));
+    }
+    if !status.peers.iter().any(|peer| peer.core) {
+        return Err(skipped("no other control-plane node is known"));
+    }
+
+    let mut problems = Vec::new();
+    for peer in status.peers.iter().filter(|peer| peer.core) {
         let PeerStatus { name, address, .. } = peer;
-        let is_silent = core
-            .iter()
-            .any(|answers| answers.addr == *address && !answers.small);
-        match (peer.alive, is_silent) {
-            (true, false) => None,
-            (true, true) => Some(format!(
+        if !peer.alive {
+            problems.push(format!("the agent does not hear {name} at {address}"));
+        } else if core.iter().any(|one| one.addr == *address && !one.small) {
+            problems.push(format!(
                 "{name} is live, but does not answer this machine at {address}"
-            )),
-            (false, _) => Some(format!("the agent does not hear {name} at {address}")),
+            ));
         }
-    };
-    status
-        .peers
-        .iter()
-        .find(|peer| peer.core)
-        .ok_or_else(|| skipped("no other control-plane node is known"))?;
-    none_of(
-        Level::Warning,
-        status
-            .peers
-            .iter()
-            .filter(|peer| peer.core)
-            .filter_map(problem),
-    )
+    }
+    none_of(Level::Warning, problems)
 }
 
 fn key_ids(facts: &Facts) -> Finding {
     let own = &facts.status()?.keys;
-    let primary = own
-        .first()
-        .ok_or_else(|| skipped("the agent has no keyring"))?;
-    if let Some(file) = facts
-        .keyring
-        .as_ref()
-        .map(|keyring| list(keyring.key_ids()))
-        .filter(|file| *file != list(own))
-    {
-        return Err(warning(format!(
-            "the agent uses {}, but its file has {file}",
-            list(own)
-        )));
+    let Some(own_primary) = own.first() else {
+        return Err(skipped("the agent has no keyring"));
+    };
+    let in_use = list(own);
+    if let Some(keyring) = &facts.keyring {
+        let in_file = list(keyring.key_ids());
+        if in_file != in_use {
+            return Err(warning(format!(
+                "the agent uses {in_use}, but its file has {in_file}"
+            )));
+        }
     }
     knows_all_nodes(facts)?;
-    let differing: Vec<&PeerStatus> = facts
-        .peers
-        .iter()
-        .filter(|peer| !peer.keys.is_empty() && peer.keys != *own)
-        .collect();
-    let is_compatible =
-        |peer: &&PeerStatus| peer.keys.contains(primary) && own.contains(&peer.keys[0]);
-    let level = if differing.iter().all(is_compatible) {
-        Level::Warning
-    } else {
-        Level::Error
-    };
-    none_of(
-        level,
-        differing.iter().map(|peer| {
-            format!(
-                "{} has {}; this node has {}",
-                peer.name,
-                list(&peer.keys),
-                list(own)
-            )
-        }),
-    )?;
-    Ok(format!(
-        "{} compared",
-        facts
-            .peers
-            .iter()
-            .filter(|peer| !peer.keys.is_empty())
-            .count()
-            + 1
-    ))
+
+    let mut level = Level::Warning;
+    let mut problems = Vec::new();
+    // This node counts too.
+    let mut compared = 1;
+    for PeerStatus { name, keys, .. } in &facts.peers {
+        let Some(primary) = keys.first() else {
+            continue;
+        };
+        compared += 1;
+        if keys != own {
+            problems.push(format!("{name} has {}; this node has {in_use}", list(keys)));
+        }
+        // Keyrings differ during a rotation. That works while each has the other's primary key.
+        if !keys.contains(own_primary) || !own.contains(primary) {
+            level = Level::Error;
+        }
+    }
+    none_of(level, problems)?;
+    Ok(format!("{compared} compared"))
 }
 
 fn versions(facts: &Facts) -> Finding {
     let own = &facts.status()?.version;
-    let others = facts
-        .peers
-        .iter()
-        .filter_map(|peer| Some((peer.name.as_str(), peer.version.as_deref()?)));
-    let differing = [("this command", env!("CARGO_PKG_VERSION"))]
-        .into_iter()
-        .chain(others)
-        .filter(|(_, version)| version != own);
-    none_of(
-        Level::Warning,
-        differing.map(|(name, version)| {
-            format!("{name} has version {version}; this node's agent has {own}")
-        }),
-    )?;
+    let mut versions = vec![("this command", env!("CARGO_PKG_VERSION"))];
+    for peer in &facts.peers {
+        if let Some(version) = &peer.version {
+            versions.push((&peer.name, version));
+        }
+    }
+    let mut problems = Vec::new();
+    for (name, version) in versions {
+        if version != own {
+            problems.push(format!(
+                "{name} has version {version}; this node's agent has {own}"
+            ));
+        }
+    }
+    none_of(Level::Warning, problems)?;
     knows_all_nodes(facts)?;
     Ok(own.clone())
 }
