@@ -1,7 +1,7 @@
 //! Core members restart, are cut off from each other, or are removed from the cluster.
 
 use super::nodes::{crash_loops, others_do_not_notice};
-use super::trust::intruder;
+use super::trust::{REMOVAL_SPREAD, intruder};
 use crate::sim::judge::expectations::Expectations;
 use crate::sim::model::addresses::{GOSSIP_PORT, address};
 use crate::sim::model::state::{Ms, Traffic};
@@ -181,9 +181,6 @@ pub(super) const NO_CORE_MEMBER: Scenario = Scenario {
     },
     ..Scenario::QUICK
 };
-
-/// A removal has reached all running nodes, and those that return later, after this time, in ms.
-pub(super) const REMOVAL_SPREAD: Ms = 4_000;
 
 pub(super) const REMOVED_AND_RETURNED: Scenario = Scenario {
     name: "removed-and-returned",

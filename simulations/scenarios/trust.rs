@@ -4,7 +4,6 @@
 use prismesh::internal::gossip::DropReason;
 
 use super::apiserver::PROBED;
-use super::gossip::REMOVAL_SPREAD;
 use crate::sim::judge::expectations::{Endpoints, Expectations, PlayedStep};
 use crate::sim::judge::limits::gossip;
 use crate::sim::model::addresses::address;
@@ -296,6 +295,9 @@ pub(super) const ALLOWED_NETWORKS_NARROWED: Scenario = Scenario {
     },
     ..Scenario::QUICK
 };
+
+/// A removal has reached all running nodes, and those that return later, after this time, in ms.
+pub(super) const REMOVAL_SPREAD: Ms = 4_000;
 
 /// The machine of a program that attacks the cluster.
 pub(super) const INTRUDER: &str = "intruder";

@@ -119,13 +119,13 @@ const CASES: [(&str, Case); 13] = {
     ]
 };
 
-/// Saves the results in `out` after each round, so that a later error does not lose them.
+/// Saves the results after each round, so that a later error does not lose them.
 pub(super) async fn run(
     options: &Options,
     balancers: &[Balancer],
     kubernetes: &Path,
     results: &mut Results,
-    out: &Path,
+    save: impl Fn(&Results) -> Result<()>,
 ) -> Result<()> {
     let mut cluster = Cluster::prepare(ClusterConfig {
         prismesh: Some(balancers[0].program.clone()),
@@ -153,7 +153,7 @@ pub(super) async fn run(
         }
         results.rounds = round + 1;
         if !results.figures.is_empty() {
-            super::report::save(results, out)?;
+            save(results)?;
         }
     }
     Ok(())

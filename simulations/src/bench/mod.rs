@@ -191,7 +191,8 @@ async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<(
         let mut results = Results::new(*suite, options, &balancers, &programs.skipped)?;
         match (suite, &programs.kubernetes) {
             (Suite::Failover, Ok(kubernetes)) => {
-                failover::run(options, &balancers, kubernetes, &mut results, out).await?;
+                let save = |results: &Results| report::save(results, out);
+                failover::run(options, &balancers, kubernetes, &mut results, save).await?;
             }
             (Suite::Failover, Err(reason)) => println!("failover is skipped: {reason}\n"),
             _ => cost::run(options, &balancers, descriptors, &mut results).await?,

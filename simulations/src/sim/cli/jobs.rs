@@ -12,7 +12,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::time::Instant;
 
-use super::selection::command_line;
 use crate::sim::results::outcome::Outcome;
 use crate::sim::results::read_json;
 
@@ -21,6 +20,9 @@ pub(super) const DEFAULT_TIMEOUT: u64 = 300;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How many bytes at the end of a crashed child's standard error are kept.
 const MAX_STDERR: usize = 2_000;
+
+/// How a user starts this program.
+pub(super) const PROGRAM: &str = "cargo run --release -p simulations --";
 
 /// One call of `run`.
 #[derive(Clone, Debug)]
@@ -80,6 +82,28 @@ impl Job {
             Ok(self.aborted(vec![format!("{status}: {}", end.trim())]))
         })
     }
+}
+
+/// The shell command that calls `run` with these arguments.
+pub(super) fn command_line(arguments: &[String]) -> String {
+    let quoted = |word: &String| {
+        if is_plain(word) {
+            word.clone()
+        } else {
+            format!("'{}'", word.replace('\'', r"'\''"))
+        }
+    };
+    format!(
+        "{PROGRAM} run {}",
+        arguments.iter().map(quoted).collect::<Vec<_>>().join(" ")
+    )
+}
+
+fn is_plain(word: &str) -> bool {
+    !word.is_empty()
+        && word
+            .chars()
+            .all(|sign| sign.is_ascii_alphanumeric() || "-_./:=".contains(sign))
 }
 
 /// Waits for the child. Kills it after the timeout, and then returns [`None`].

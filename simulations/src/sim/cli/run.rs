@@ -10,8 +10,8 @@ use lab::process;
 use tokio::time::Instant;
 
 use super::baselines;
-use super::jobs::Job;
-use super::selection::{ScenarioArgs, command_line};
+use super::jobs::{Job, command_line};
+use super::selection::ScenarioArgs;
 use crate::sim::play::error_capture;
 use crate::sim::play::run::{self, Forwarder, RunOptions, RunResult};
 use crate::sim::results::outcome::Outcome;

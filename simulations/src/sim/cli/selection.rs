@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use clap::Args;
 
-use super::jobs::Job;
+use super::jobs::{Job, command_line};
 use crate::scenarios;
 use crate::sim::judge::mutators;
 use crate::sim::plan::{Plan, file, matches_name};
@@ -13,8 +13,6 @@ use crate::sim::play::node::mutation::Mutation;
 use crate::sim::results::outcome::Outcome;
 use crate::sim::scenario::Scenario;
 
-/// How a user starts this program.
-pub(super) const PROGRAM: &str = "cargo run --release -p simulations --";
 pub(super) const UNKNOWN_FIGURE: &str = "the run has no such figure";
 
 #[derive(Clone, Debug, Default, Args)]
@@ -95,28 +93,6 @@ impl ScenarioArgs {
             .iter()
             .fold(job, |job, bound| job.with(["--expect", &bound.to_string()]))
     }
-}
-
-/// The shell command that calls `run` with these arguments.
-pub(super) fn command_line(arguments: &[String]) -> String {
-    let quoted = |word: &String| {
-        if is_plain(word) {
-            word.clone()
-        } else {
-            format!("'{}'", word.replace('\'', r"'\''"))
-        }
-    };
-    format!(
-        "{PROGRAM} run {}",
-        arguments.iter().map(quoted).collect::<Vec<_>>().join(" ")
-    )
-}
-
-fn is_plain(word: &str) -> bool {
-    !word.is_empty()
-        && word
-            .chars()
-            .all(|sign| sign.is_ascii_alphanumeric() || "-_./:=".contains(sign))
 }
 
 pub(super) fn find_mutator(name: &str) -> Result<&'static Mutation, String> {

@@ -8,7 +8,8 @@ use anyhow::Context as _;
 use clap::Args;
 
 use super::jobs;
-use super::selection::{ScenarioArgs, UNKNOWN_FIGURE, command_line};
+use super::jobs::command_line;
+use super::selection::{ScenarioArgs, UNKNOWN_FIGURE};
 use crate::sim::plan::{Plan, file};
 use crate::sim::results::outcome::Outcome;
 

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::jobs::{self, Job};
+use super::jobs::{self, Job, PROGRAM};
 use super::run::print_failure;
-use super::selection::{PROGRAM, ScenarioArgs, matching};
+use super::selection::{ScenarioArgs, matching};
 use super::table;
 use crate::scenarios;
 use crate::sim::results::baseline::Baseline;
