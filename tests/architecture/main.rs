@@ -2,6 +2,7 @@
 //! which, and that the documentation names only what exists. Each finding names a file and a line,
 //! and says what to do.
 
+mod circles;
 mod markdown;
 mod rust;
 
@@ -25,7 +26,7 @@ struct Reserved {
     advice: &'static str,
 }
 
-const RESERVED: [Reserved; 7] = [
+const RESERVED: [Reserved; 8] = [
     Reserved {
         names: &[
             "tokio", "tracing", "rand", "HashMap", "HashSet", "env", "thread",
@@ -71,6 +72,12 @@ const RESERVED: [Reserved; 7] = [
         folder: "src/",
         except: &["src/gossip/"],
         advice: "only src/gossip may depend on this library",
+    },
+    Reserved {
+        names: &["kube", "k8s_openapi"],
+        folder: "src/",
+        except: &["src/root/"],
+        advice: "only src/root has credentials for the Kubernetes API",
     },
     Reserved {
         names: &["bincode"],
@@ -156,6 +163,16 @@ fn modules_import_only_what_the_architecture_page_allows() {
         }
     }
     assert_none(&findings);
+}
+
+#[test]
+fn no_files_import_each_other_in_a_circle() {
+    let findings = circles::find(&SOURCES);
+    assert!(
+        findings.is_empty(),
+        "move what these files share into a file that imports none of them:\n{}",
+        findings.join("\n")
+    );
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! It reads tokens instead of a syntax tree. Much of the asynchronous code is inside macros such as
 //! `select!`, for whose content there is no syntax tree.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::sync::LazyLock;
 
@@ -29,6 +30,7 @@ pub(crate) struct Source {
     pub(crate) path: String,
     pub(crate) text: String,
     names: Vec<Name>,
+    origins: BTreeMap<String, String>,
 }
 
 /// A name with its path, such as `crate::proxy::Race`. Its beginnings, here `crate` and
@@ -38,18 +40,61 @@ pub(crate) struct Name {
     pub(crate) path: String,
     pub(crate) line: usize,
     is_test: bool,
+    statement: Statement,
+}
+
+impl Name {
+    pub(crate) fn is_reexport(&self) -> bool {
+        self.statement == Statement::PubUse
+    }
+}
+
+/// How the statement around a name begins.
+#[derive(Clone, Copy, PartialEq)]
+enum Statement {
+    Use,
+    Pub,
+    PubUse,
+    Other,
+}
+
+impl Statement {
+    fn after(self, word: &str) -> Statement {
+        match (self, word) {
+            (Statement::Use | Statement::PubUse, _) => self,
+            (Statement::Pub, "use") => Statement::PubUse,
+            (_, "use") => Statement::Use,
+            (_, "pub") => Statement::Pub,
+            _ => Statement::Other,
+        }
+    }
 }
 
 impl Source {
     fn read(path: String) -> Source {
         let text = fs::read_to_string(&path).expect("a text file");
+        Source::parse(path, text)
+    }
+
+    pub(crate) fn parse(path: String, text: String) -> Source {
         let tokens: TokenStream = text
             .parse()
             .unwrap_or_else(|error| panic!("{path}: {error}"));
         let is_test = path.split('/').any(|part| part == "tests");
         let mut names = Vec::new();
-        collect(tokens, "", is_test, &mut names);
-        Source { path, text, names }
+        collect(tokens, "", is_test, Statement::Other, &mut names);
+        let origins = origins(&names);
+        Source {
+            path,
+            text,
+            names,
+            origins,
+        }
+    }
+
+    /// The path in the `use` statement that brings `name` into this file.
+    pub(crate) fn origin(&self, name: &str) -> Option<&str> {
+        self.origins.get(name).map(String::as_str)
     }
 
     /// The names outside tests.
@@ -68,8 +113,42 @@ impl Source {
     }
 }
 
+/// The names that `use` statements outside tests bring into a file, with their paths.
+fn origins(names: &[Name]) -> BTreeMap<String, String> {
+    let paths: Vec<&str> = names
+        .iter()
+        .filter(|name| {
+            !name.is_test && matches!(name.statement, Statement::Use | Statement::PubUse)
+        })
+        .map(|name| name.path.as_str())
+        .collect();
+    let mut origins = BTreeMap::new();
+    for (index, path) in paths.iter().enumerate() {
+        let origin = path.trim_end_matches("::self");
+        let Some((_, last)) = origin.rsplit_once("::") else {
+            continue;
+        };
+        let name = match paths[index + 1..] {
+            ["as", alias, ..] => alias,
+            // Only the beginning of a longer path.
+            [next, ..] if next.starts_with(&format!("{path}::")) => continue,
+            _ => last,
+        };
+        if !matches!(name, "_" | "*") {
+            origins.insert(name.to_owned(), origin.to_owned());
+        }
+    }
+    origins
+}
+
 /// Adds the names in `tokens`, whose paths continue `parent`.
-fn collect(tokens: TokenStream, parent: &str, is_test: bool, names: &mut Vec<Name>) {
+fn collect(
+    tokens: TokenStream,
+    parent: &str,
+    is_test: bool,
+    mut statement: Statement,
+    names: &mut Vec<Name>,
+) {
     let mut path = parent.to_owned();
     let mut is_test_item = is_test;
     for token in tokens {
@@ -80,10 +159,12 @@ fn collect(tokens: TokenStream, parent: &str, is_test: bool, names: &mut Vec<Nam
                     path.clear();
                 }
                 path += &name.to_string();
+                statement = statement.after(&path);
                 names.push(Name {
                     path: path.clone(),
                     line,
                     is_test: is_test_item,
+                    statement,
                 });
                 continue;
             }
@@ -101,12 +182,25 @@ fn collect(tokens: TokenStream, parent: &str, is_test: bool, names: &mut Vec<Nam
                 } else {
                     ""
                 };
-                collect(group.stream(), inner, is_test_item, names);
+                collect(group.stream(), inner, is_test_item, statement, names);
                 if group.delimiter() == Delimiter::Brace {
                     is_test_item = is_test;
                 }
             }
-            TokenTree::Punct(sign) if sign.as_char() == ';' => is_test_item = is_test,
+            TokenTree::Punct(sign) if sign.as_char() == ';' => {
+                is_test_item = is_test;
+                statement = Statement::Other;
+            }
+            // `impl Trait + use<T>` is no import.
+            TokenTree::Punct(sign) if sign.as_char() == '<' => statement = Statement::Other,
+            TokenTree::Punct(sign) if sign.as_char() == '*' && path.ends_with("::") => {
+                names.push(Name {
+                    path: path + "*",
+                    line,
+                    is_test: is_test_item,
+                    statement,
+                });
+            }
             TokenTree::Punct(_) | TokenTree::Literal(_) => {}
         }
         path = parent.to_owned();
@@ -118,13 +212,7 @@ fn names_are_found_in_groups_and_macros_but_not_in_tests() {
     let code = "use crate::{log, world::{Net, real}};
         #[cfg(test)] mod tests { use std::fs; }
         fn f() { select! { _ = tokio::net::lookup() => {} } }";
-    let mut names = Vec::new();
-    collect(code.parse().unwrap(), "", false, &mut names);
-    let source = Source {
-        path: String::new(),
-        text: String::new(),
-        names,
-    };
+    let source = Source::parse(String::new(), code.to_owned());
     let paths: Vec<&str> = source.names().map(|name| name.path.as_str()).collect();
     for path in [
         "crate::log",
