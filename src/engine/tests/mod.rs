@@ -190,7 +190,9 @@ impl Harness {
             advertised: Vec::new(),
             has_gossip: false,
             seed,
-            beat: Beat(Moment::START + secs(1).mul_f64(super::share(super::hash(&[seed])))),
+            beat: Beat(
+                Moment::START + secs(1).mul_f64(super::jitter::share(super::jitter::hash(&[seed]))),
+            ),
         })
     }
 
@@ -356,7 +358,10 @@ impl Harness {
             .copied()
             .unwrap_or(RTT);
         self.draws += 1;
-        let drawn = super::share(super::hash(&[self.draws, request.endpoint.tag().0.into()]));
+        let drawn = super::jitter::share(super::jitter::hash(&[
+            self.draws,
+            request.endpoint.tag().0.into(),
+        ]));
         let rtt = rtt.mul_f64(1.0 + self.noise * (2.0 * drawn - 1.0));
         self.pending.insert(
             (self.now + rtt, request.id),

@@ -116,7 +116,7 @@ impl Node {
             self.open.remove(first);
             self.moved.push((self.harness.now, order.endpoint));
             self.connect(order.endpoint, 0);
-            let drawn = crate::engine::hash(&[
+            let drawn = crate::engine::jitter::hash(&[
                 self.harness.engine.settings.seed,
                 self.harness.now.as_nanos(),
             ]);

@@ -125,10 +125,7 @@ pub(crate) fn unload() -> Result<bool> {
     let mut has_changed = false;
     for listener in POD_LISTENERS {
         let empty = nftables::Table::new(listener.ip());
-        // A kernel without nftables has nothing to remove, and that is no error.
-        if empty.is_loaded() {
-            has_changed |= empty.apply().map_err(|error| explain(&error))?;
-        }
+        has_changed |= empty.apply().map_err(|error| explain(&error))?;
         has_changed |= set_route(listener.ip(), false)?;
     }
     Ok(has_changed)

@@ -73,7 +73,7 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32, pod_limit
         match redirect.clients {
             Clients::Host => add_host_rules(&mut table, redirect.address, listener, &user),
             Clients::Pods => {
-                add_pod_rules(&mut table, redirect.address, listener, &user, pod_limit)
+                add_pod_rules(&mut table, redirect.address, listener, &user, pod_limit);
             }
         }
     }

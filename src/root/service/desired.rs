@@ -143,18 +143,17 @@ pub(crate) fn found_settings(membership: &Membership) -> Settings {
     let own_ip = enrolment.apiserver.map(|apiserver| apiserver.ip());
     let seeds = secret.seeds.iter().filter(|seed| Some(seed.ip()) != own_ip);
 
-    let mut found = Settings::default();
-    found.cluster = Some(secret.cluster.clone());
-    found.keyring = Some(File::Keyring.path());
-    found.seeds = Some(seeds.map(ToString::to_string).collect());
-    found.apiservers = enrolment.apiserver.map(|own| vec![own.to_string()]);
-    found.redirect = enrolment.redirect.clone();
-    found.redirect_pods = enrolment.redirect_pods.map(|address| address.to_string());
-    // After the join the agent uses kubeadm's file, which follows a rotation of the CA.
-    if membership.is_before_join {
-        found.ca = Some(File::JoinCa.path());
+    Settings {
+        cluster: Some(secret.cluster.clone()),
+        keyring: Some(File::Keyring.path()),
+        seeds: Some(seeds.map(ToString::to_string).collect()),
+        apiservers: enrolment.apiserver.map(|own| vec![own.to_string()]),
+        redirect: enrolment.redirect.clone(),
+        redirect_pods: enrolment.redirect_pods.map(|address| address.to_string()),
+        // After the join the agent uses kubeadm's file, which follows a rotation of the CA.
+        ca: membership.is_before_join.then(|| File::JoinCa.path()),
+        ..Settings::default()
     }
-    found
 }
 
 #[cfg(test)]

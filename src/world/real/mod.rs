@@ -10,8 +10,8 @@ mod store;
 mod tcp_info;
 mod wall;
 
+pub(crate) use datagram::routable;
 pub use datagram::{RealDatagram, RealDatagramSocket};
-pub(crate) use datagram::{routable};
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{answer_at_once, dial_from, socket_of, stream_of};
 pub(crate) use place::Place;

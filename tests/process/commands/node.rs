@@ -2,7 +2,6 @@
 //! test has empty directories in place of those of the machine.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use lab::netns;

@@ -502,7 +502,7 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         };
         let _dns = node.redirect_name(answer).await?;
         node.agent = node.agent.flag("--redirect-pods", CLUSTER_IP);
-        let agent = node.agent.start_ready(&[11]).await?;
+        let mut agent = node.agent.start_ready(&[11]).await?;
         let mut service = node.load().await?;
         let address = |host| format!("192.0.2.{host}:6443");
         // Two rounds are enough, unless a busy machine lets the redirect expire.
@@ -793,7 +793,7 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect", LOAD_BALANCER).await?;
         let mut service = node.load().await?;
-        let agent = node.agent_of_service().start_ready(&[11]).await?;
+        let mut agent = node.agent_of_service().start_ready(&[11]).await?;
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
         // A rule that is loaded again gets a new handle.
         let rules = "nft --handle list chain ip prismesh nat-output";

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use clap::Args;
 
-use super::jobs::{Job, command_line};
+use super::jobs::Job;
 use crate::scenarios;
 use crate::sim::judge::mutators;
 use crate::sim::plan::{Plan, file, matches_name};
