@@ -172,6 +172,7 @@ impl FigureBound {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sim::cli::jobs::command_line;
 
     #[test]
     fn a_bound_is_printed_as_it_was_given() {
