@@ -421,7 +421,7 @@ mod tests {
             .args(["-c", &script, env::current_exe().unwrap().to_str().unwrap()])
             .args([
                 "--exact",
-                "service::tests::as_a_child",
+                "agent::service_manager::tests::as_a_child",
                 "--nocapture",
                 "--include-ignored",
             ])

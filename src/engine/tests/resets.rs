@@ -152,12 +152,13 @@ fn a_reset_follows_each_failed_probe_and_spares_active_connections() {
 #[test]
 fn connections_that_fall_silent_while_down_are_reset() {
     let mut harness = Harness::with_connections(2, 1);
-    harness.set_server(apiserver(1), Server::Slow(secs(60)));
+    // Probes, one a second, cannot tell the slowness from the hang.
+    let outcome = ProbeOutcome::HandshakeTimedOut { hung: true };
+    harness.set_server(apiserver(1), Server::Ends(outcome));
     harness.run_for(secs(5));
     assert_eq!(harness.state(apiserver(1)), HealthState::Down);
 
     let hung = harness.now;
-    harness.set_server(apiserver(1), Server::Hung);
     harness.run_for(policy::HUNG_RESET_DELAY + secs(2));
     let (when, silent_since) = harness
         .resets(apiserver(1), hung)

@@ -88,14 +88,13 @@ async fn replays_end_when_the_replay_budget_is_empty() {
         counts.replays, 10,
         "nine connections add less than one token"
     );
+    let dials = fixture.net.dials();
     assert_eq!(
-        fixture
-            .net
-            .dialled_ports()
+        dials
             .iter()
-            .filter(|port| **port == 3)
+            .filter(|dial| !dial.received.is_empty())
             .count(),
-        1,
+        2 * 9 + 1,
         "one of the nine clients had its second replay"
     );
 }

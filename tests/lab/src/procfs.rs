@@ -103,9 +103,19 @@ pub fn network() -> Result<Traffic> {
     let lo = devices.get("lo").context("no device lo")?;
     let headers = lo.sent_packets * ETHERNET_HEADER_BYTES;
     Ok(Traffic {
-        udp_datagrams: procfs::net::snmp()?.udp_out_datagrams,
+        udp_datagrams: sent_datagrams()?,
         bytes: lo.sent_bytes.saturating_sub(headers),
     })
+}
+
+/// procfs 0.18 fails if this table lacks one of the sections or counters that it expects.
+fn sent_datagrams() -> Result<u64> {
+    let snmp = std::fs::read_to_string("/proc/self/net/snmp")?;
+    let mut udp = snmp.lines().filter(|line| line.starts_with("Udp:"));
+    let (names, values) = udp.next().zip(udp.next()).context("no counters for UDP")?;
+    let mut counters = names.split(' ').zip(values.split(' '));
+    let sent = counters.find(|(name, _)| *name == "OutDatagrams");
+    Ok(sent.context("no counter OutDatagrams")?.1.parse()?)
 }
 
 /// Whether the send queue of the IPv4 socket between these addresses holds anything.
