@@ -225,7 +225,9 @@ pub(super) fn replace(path: &Path, content: &[u8], mode: u32, group: u32) -> io:
     fchown(&file, None, Some(group))?;
     file.set_permissions(Permissions::from_mode(mode))?;
     file.sync_all()?;
-    fs::rename(draft, path)
+    fs::rename(draft, path)?;
+    // Files that name each other must reach the disk in the order in which they were written.
+    fs::File::open(path.with_file_name("."))?.sync_all()
 }
 
 /// Locks a file that only root can open. Any user could lock a directory.

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::config::redirect::Redirect;
-use crate::config::{Config, Host, HostPort};
+use crate::config::{Config, Host, HostPort, Listen};
 use crate::engine::policy::MAX_CONNECTIONS_PER_POD;
 use crate::names::Resolved;
 use crate::report::user::check_is_dedicated;
@@ -77,9 +77,16 @@ pub(crate) fn load(config: &Config, names: &Resolved, user: u32) -> Result<bool>
 /// Whether an agent may have redirected connections. Heartbeats alone do not show that, because an
 /// agent pauses them and keeps its connections.
 pub(crate) fn is_in_use(config: &Config) -> bool {
-    let mut listeners = config.listen.iter();
-    listeners.any(|listen| holders_of(Protocol::Tcp, listen.addr).is_some())
-        || !elements(rules::ACTIVE).is_empty()
+    config.listen.iter().any(is_bound) || !elements(rules::ACTIVE).is_empty()
+}
+
+/// Whether the rules can lead to other listeners without ending a redirect that works.
+pub(crate) fn can_move_to(listeners: &[Listen]) -> bool {
+    elements(rules::ACTIVE).is_empty() || listeners.iter().all(is_bound)
+}
+
+fn is_bound(listener: &Listen) -> bool {
+    holders_of(Protocol::Tcp, listener.addr).is_some()
 }
 
 /// The kernel's rules and sets, for a bug report.

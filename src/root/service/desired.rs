@@ -5,7 +5,7 @@
 
 use anyhow::{Context as _, Error, Result, anyhow};
 
-use crate::config::{Bundle, ConfigError, OPERATOR_FILE, Settings, to_pem};
+use crate::config::{Bundle, ConfigError, HostPort, OPERATOR_FILE, Settings, to_pem};
 use crate::root::keys::secret::{SealingKey, Shared};
 use crate::root::state::{Enrolment, File};
 
@@ -141,12 +141,15 @@ pub(crate) fn found_settings(membership: &Membership) -> Settings {
     } = membership;
     // An agent whose only seed is its own address would report that it is isolated.
     let own_ip = enrolment.apiserver.map(|apiserver| apiserver.ip());
-    let seeds = secret.seeds.iter().filter(|seed| Some(seed.ip()) != own_ip);
+    let others = secret.seeds.iter().filter(|seed| Some(seed.ip()) != own_ip);
+    let mut seeds: Vec<String> = others.map(ToString::to_string).collect();
+    // Seeds come from agents. An invalid seed must not keep the next keys from this node.
+    seeds.retain(|seed| seed.parse::<HostPort>().is_ok());
 
     Settings {
         cluster: Some(secret.cluster.clone()),
         keyring: Some(File::Keyring.path()),
-        seeds: Some(seeds.map(ToString::to_string).collect()),
+        seeds: Some(seeds),
         apiservers: enrolment.apiserver.map(|own| vec![own.to_string()]),
         redirect: enrolment.redirect.clone(),
         redirect_pods: enrolment.redirect_pods.map(|address| address.to_string()),
@@ -170,7 +173,7 @@ mod tests {
 
     fn worker() -> Membership {
         let mut secret = Shared::new(Some("prod"), &Keyring::random(), &sealing_key(b'a')).unwrap();
-        secret.seeds = ["10.0.0.1:7447", "10.0.0.2:7447"]
+        secret.seeds = ["10.0.0.1:7447", "10.0.0.2:7447", "0.0.0.0:0"]
             .map(|seed| seed.parse().unwrap())
             .into();
         Membership {

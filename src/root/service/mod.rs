@@ -99,12 +99,22 @@ async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
         Arc::new(SystemResolver::default()),
         load_balancer.subscribe(),
     );
+    let mut listeners = Vec::new();
     loop {
         problems.update(Topic::Files, &pass::write_files(agent).await);
 
         // The rules follow the agent's file, which keeps its last valid content whatever has failed
         // above. Without that file no agent runs.
-        if let Ok(config) = pass::agent_config().await {
+        if let Ok(mut config) = pass::agent_config().await {
+            // An agent applies a new `listen` only at its next start, and so must the rules.
+            if listeners.is_empty()
+                || listeners == config.listen
+                || redirect::can_move_to(&config.listen)
+            {
+                listeners.clone_from(&config.listen);
+            } else {
+                config.listen.clone_from(&listeners);
+            }
             let hosts = Vec::from_iter(config.redirect.clone());
             if *load_balancer.borrow() != hosts {
                 load_balancer.send_replace(hosts);

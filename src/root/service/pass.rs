@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 
 use super::desired::{Membership, Observed, desired};
-use crate::config::{Config, DEFAULT_CA, MAX_FILE_BYTES, OPERATOR_FILE, Settings, access};
+use crate::config::{Bundle, Config, DEFAULT_CA, MAX_FILE_BYTES, OPERATOR_FILE, Settings, access};
+use crate::gossip::crypto::Keyring;
 use crate::report::output::print_error;
 use crate::root::keys::store;
 use crate::root::state::{self, Enrolment, File, Writer};
@@ -86,7 +87,8 @@ async fn read_operator_file(accepted: Option<&[u8]>, is_pod: bool, user: u32) ->
     Ok(text)
 }
 
-/// Finds a mistyped path, which a running agent would reject, but its next start could not.
+/// Finds a new path that the agent cannot use. A running agent would reject the change, but its next
+/// start would have nothing to fall back on.
 async fn check_new_paths(old: &[u8], new: &[u8], user: u32) -> Result<()> {
     let old = Settings::from_yaml(OPERATOR_FILE.as_ref(), old).unwrap_or_default();
     let new = Settings::from_yaml(OPERATOR_FILE.as_ref(), new)?;
@@ -99,13 +101,12 @@ async fn check_new_paths(old: &[u8], new: &[u8], user: u32) -> Result<()> {
     ] {
         if let [path] = &new.values(key)[..]
             && !old.values(key).contains(path)
-            && !Path::new(path).is_file()
+            && let Err(problem) = check_named_file(key, path.as_ref(), user).await
         {
-            // The value is left out, because it may be a secret that was written in place of its path.
             bail!(new.error(
                 key,
-                "there is no such file",
-                "write the path of an existing file"
+                format!("{problem:#}"),
+                "name a file that the agent can use"
             ));
         }
     }
@@ -114,6 +115,26 @@ async fn check_new_paths(old: &[u8], new: &[u8], user: u32) -> Result<()> {
         && let Err(invalid) = access::state_directory(path.as_ref(), &found, user)
     {
         bail!(new.error("state-dir", invalid.problem, invalid.fix));
+    }
+    Ok(())
+}
+
+async fn check_named_file(key: &str, path: &Path, user: u32) -> Result<()> {
+    const READABLE_BY_OTHERS: u32 = 0o044;
+    // The value is left out, because it may be a secret that was written in place of its path.
+    ensure!(path.is_file(), "there is no such file");
+    let found = real::Files.access(path).await?;
+    // The agent reads kubeadm's CA from root's copy if it must.
+    ensure!(
+        found.owner == user || found.mode & READABLE_BY_OTHERS != 0 || path == DEFAULT_CA,
+        "only its owner can read the file"
+    );
+    let content = real::Files.read(path, MAX_FILE_BYTES).await?;
+    if key == "keyring" {
+        access::secret(path, &found, user)?;
+        Keyring::parse(&content)?;
+    } else if key == "ca" {
+        Bundle::parse(&content)?;
     }
     Ok(())
 }

@@ -774,6 +774,14 @@ fn an_edit_that_could_break_the_next_start_never_reaches_the_agent() -> Result<(
             ),
             ("echo >>config.yaml; chown 1 config.yaml", "other than root"),
             ("rm config.yaml; mkfifo config.yaml", "cannot read"),
+            (
+                "sed -i 's|/[^\"]*ca.crt|/etc/hosts|' config.yaml",
+                "no certificate",
+            ),
+            (
+                "chmod 600 ../hosts; sed -i 's|/[^\"]*ca.crt|/etc/hosts|' config.yaml",
+                "only its owner",
+            ),
             ("rm config.yaml", "cluster"),
         ] {
             node.write_config()?;
@@ -814,6 +822,63 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
         wait_until("a pass", TIMEOUT, async || !problems.exists()).await?;
         service.kill();
         ensure!(shell(rules)? == before);
+        Ok(())
+    })
+}
+
+#[test]
+fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let _service = node.load().await?;
+        // An element with a long timeout stands for an agent whose heartbeats are never late.
+        shell("nft add element ip prismesh active '{ 192.0.2.10 timeout 1h }'")?;
+        node.agent = node
+            .agent
+            .flag("--listen", "127.0.0.1:7555")
+            .flag("--redirect-pods", CLUSTER_IP);
+        node.write_config()?;
+        let has_edit = async || shell("nft list set ip prismesh pending").is_ok();
+        wait_until("the edit is applied", TIMEOUT, has_edit).await?;
+        ensure!(!shell("nft list ruleset")?.contains(":7555"));
+
+        let _agent = node.agent.start_ready(&[11]).await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent)
+            .await
+            .map(drop)
+    })
+}
+
+#[test]
+fn disable_removes_everything_whatever_the_operators_file_holds() -> Result<()> {
+    const ENROLMENT: &str =
+        r#"{"access": {"machine": {"kubeconfig": "/k"}}, "was-configured-by-hand": false}"#;
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        // This systemctl records its calls, and finds every unit enabled.
+        fs::write("/run/systemctl", "#!/bin/sh\necho \"$@\" >>/run/calls\n")?;
+        let disable = format!(
+            "chmod +x /run/systemctl; PATH=/run {} disable",
+            node.env.prismesh.display()
+        );
+        for (name, text) in [("typo", "clustre: a"), ("other", "rebalance: true")] {
+            node.write_config()?;
+            node.start_service(name, USER, LOADED).await?.kill();
+            fs::write("/var/lib/prismesh-root/enrolment.json", ENROLMENT)?;
+            node.etc.write(CONFIG, text)?;
+
+            ensure!(shell(&disable)?.contains("\nchanged: "));
+            ensure!(shell("nft list tables; ls /var/lib")?.is_empty());
+            ensure!(shell("cat /etc/prismesh/config.yaml")? == text);
+            let calls = unwrapped(&shell(
+                "grep -E '^(disable|stop)' /run/calls; rm /run/calls",
+            )?);
+            ensure!(
+                calls
+                    == "disable prismesh.service stop prismesh.socket prismesh.service stop prismesh-root.service",
+                "{calls}"
+            );
+        }
         Ok(())
     })
 }
