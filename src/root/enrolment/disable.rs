@@ -96,7 +96,10 @@ fn configuration_by_hand() -> Option<Config> {
         if let Ok(settings) = pass::read_settings(path)
             && let Ok(config) = settings.validate(None)
         {
-            let has_keys = config.gossip.iter().all(|gossip| gossip.keyring.exists());
+            // The service's own keyring goes with the enrolment.
+            let has_keys = config.gossip.iter().all(|gossip| {
+                gossip.keyring.exists() && !gossip.keyring.starts_with(state::DIRECTORY)
+            });
             return has_keys.then_some(config);
         }
     }

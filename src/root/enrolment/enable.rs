@@ -126,7 +126,9 @@ impl Enable {
             redirect_pods: None,
             was_configured_by_hand: match &previous {
                 Some(previous) => previous.was_configured_by_hand,
-                None => systemd::is_enabled() || systemd::is_active(AGENT),
+                None => {
+                    File::Agent.exists() && (systemd::is_enabled() || systemd::is_active(AGENT))
+                }
             },
         };
         let client = match (&self.endpoint, &self.token) {

@@ -31,7 +31,7 @@ const SYSUSERS_FILE: &str = "/etc/sysusers.d/prismesh.conf";
 /// The path that the units name.
 const PACKAGED_PROGRAM: &str = "/usr/bin/prismesh";
 /// Tells our files from those that an operator has written.
-const HEADER: &str = "# Written by `prismesh enable`, and removed by `prismesh disable`.\n";
+const HEADER: &str = "# Written by `prismesh enable`. If you change this file, delete this line.\n";
 
 /// The files that differ from what they should be.
 pub(super) struct Installation(Vec<Change>);
@@ -61,6 +61,10 @@ impl Installation {
         let own = fs::read("/proc/self/exe").context("cannot read this program")?;
         installation.add(program.into(), 0o755, Some(own));
         for (path, text) in text_files() {
+            // The operator has masked or replaced this unit.
+            if path.exists() && !is_ours(&path) {
+                continue;
+            }
             let text = HEADER.to_owned() + &text.replace(PACKAGED_PROGRAM, program);
             installation.add(path, 0o644, Some(text.into()));
         }
@@ -72,7 +76,7 @@ impl Installation {
     pub(super) fn plan_removal() -> Installation {
         let mut installation = Installation(Vec::new());
         for (path, _) in text_files() {
-            if fs::read(&path).is_ok_and(|text| text.starts_with(HEADER.as_bytes())) {
+            if is_ours(&path) {
                 installation.add(path, 0o644, None);
             }
         }
@@ -144,6 +148,10 @@ impl Change {
         replace(path, content, self.mode, 0)
             .with_context(|| format!("cannot write {}", path.display()))
     }
+}
+
+fn is_ours(path: &Path) -> bool {
+    fs::read(path).is_ok_and(|text| text.starts_with(HEADER.as_bytes()))
 }
 
 fn text_files() -> impl Iterator<Item = (PathBuf, &'static str)> {
