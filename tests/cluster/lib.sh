@@ -155,17 +155,17 @@ join_node() {
     quietly on "$1" "$(on cp-1 kubeadm token create --print-join-command "${key[@]}")"
 }
 
-# create_cluster "WORKER...": three control-plane nodes and these workers behind the load balancer, without prismesh.
+# create_cluster "WORKER..." [FLAG_OF_KUBEADM_INIT...]: three control-plane nodes and these workers behind the load balancer, without prismesh.
 create_cluster() {
     step "kubeadm $version creates a cluster behind HAProxy"
     each "lb $control_planes $1" start_machine
     start_haproxy lb 6443
-    run_kubeadm 10.88.0.10:6443 "$1"
+    run_kubeadm 10.88.0.10:6443 "$@"
 }
 
-# run_kubeadm ENDPOINT "WORKER..."
+# run_kubeadm ENDPOINT "WORKER..." [FLAG...]
 run_kubeadm() {
-    quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint "$1" --pod-network-cidr 10.244.0.0/16
+    quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint "$1" --pod-network-cidr 10.244.0.0/16 "${@:3}"
     become_admin
     each "cp-2 $2" join_node
     join_node cp-3
