@@ -255,7 +255,7 @@ pub(super) const NO_REASON: Scenario = Scenario {
                     act: Hostility::StolenWorkerKeyring,
                 },
             )
-            .step(700_000, fault("cp-2", Mode::Draining))
+            .step(700_000, fault("cp-2", Mode::NotReady))
     },
     // The connections from the start of the cluster have moved by then.
     expect: |run| {

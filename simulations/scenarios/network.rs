@@ -425,7 +425,7 @@ pub(super) const FIRST_PUSHES_LOST: Scenario = Scenario {
                 to - from,
                 Fault::Apiserver {
                     of: of.clone(),
-                    mode: Mode::Draining,
+                    mode: Mode::NotReady,
                 },
             )
             .fault(from, REPORTED_WITHIN, lost.clone())

@@ -457,7 +457,7 @@ pub(super) const ONLY_CONTROL_PLANE_RESTORED: Scenario = Scenario {
                 8_000,
                 Fault::Apiserver {
                     of: of(),
-                    mode: Mode::Draining,
+                    mode: Mode::NotReady,
                 },
             )
     },

@@ -49,7 +49,7 @@ pub(super) const STARTS_SLOWLY: Scenario = Scenario {
         let at = setup.moment("when", 13_000, 16_000);
         let last = setup
             .draw
-            .choose("last", &[Mode::DeniesReadyz(403), Mode::Draining]);
+            .choose("last", &[Mode::DeniesReadyz(403), Mode::NotReady]);
         Plan::new(cluster, 75_000)
             .fault(at, 3_000, apiserver(&of, Mode::Refusing))
             .fault(at + 3_000, 16_000, apiserver(&of, Mode::DeniesReadyz(403)))
@@ -106,7 +106,7 @@ pub(super) const READINESS_FLAPS: Scenario = Scenario {
         let of = setup.control_plane(&cluster, "who");
         let at = setup.moment("when", 13_000, 16_000);
         (0..10).fold(Plan::new(cluster, 85_000), |plan, turn| {
-            plan.fault(at + 6_000 * turn, 4_500, apiserver(&of, Mode::Draining))
+            plan.fault(at + 6_000 * turn, 4_500, apiserver(&of, Mode::NotReady))
         })
     },
     expect: |run| {

@@ -184,7 +184,7 @@ pub(super) const BEFORE_QUORUM: Scenario = Scenario {
         let cluster = setup.cluster(&[1, 2, 3, 5]);
         let mode = setup
             .draw
-            .choose("until then", &[Mode::Draining, Mode::Refusing, Mode::Hung]);
+            .choose("until then", &[Mode::NotReady, Mode::Refusing, Mode::Hung]);
         let lasts = setup.moment("for how long", 10_000, 25_000);
         Plan::new(cluster, 60_000).fault(
             0,
@@ -199,7 +199,7 @@ pub(super) const BEFORE_QUORUM: Scenario = Scenario {
         if !matches!(
             run.fault(0),
             Some(Fault::Apiserver {
-                mode: Mode::Draining,
+                mode: Mode::NotReady,
                 ..
             })
         ) {

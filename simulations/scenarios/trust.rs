@@ -183,7 +183,7 @@ pub(super) const CERTIFICATE_EXPIRED: Scenario = Scenario {
             .no_resets(expired.from..restart.from)
             .no_resets(restart.to..renewal.from);
         run.eligible_everywhere(&expired.endpoints, restart.from - 1);
-        run.draining_everywhere(&expired.endpoints, noticed)
+        run.not_ready_everywhere(&expired.endpoints, noticed)
             .leases_renewed_within(20_000);
         if run.plan.cluster.control_planes() > 1 {
             run.no_delay(expired.from, expired.from..)
@@ -405,7 +405,7 @@ pub(super) const STOLEN_KEYRING: Scenario = Scenario {
                 4_000,
                 Fault::Apiserver {
                     of: not_ready,
-                    mode: Mode::Draining,
+                    mode: Mode::NotReady,
                 },
             )
             .step(cut_at + 12_000, Fault::Readdress { of: moves })
@@ -481,7 +481,7 @@ pub(super) const HOSTILE_WORKER: Scenario = Scenario {
         };
         let not_ready = Fault::Apiserver {
             of: named("newcomer"),
-            mode: Mode::Draining,
+            mode: Mode::NotReady,
         };
         let cut = setup.moment("the worker is cut off", 16_000, 19_000);
         let joins = setup.moment("the control plane joins", 42_000, 46_000);

@@ -64,7 +64,7 @@ impl Status {
     /// An endpoint of this peer that answers probes.
     pub(crate) fn answering_endpoint(&self, peer: &PeerStatus) -> Option<Endpoint> {
         let answering = self.upstreams.iter().filter(|upstream| {
-            matches!(upstream.state, HealthState::Ready | HealthState::Draining)
+            matches!(upstream.state, HealthState::Ready | HealthState::NotReady)
         });
         answering
             .map(|upstream| upstream.endpoint)

@@ -394,7 +394,7 @@ fn drain_status(drain: KnownDrain) -> DrainStatus {
 }
 
 fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamStatus {
-    if upstream.state == HealthState::Draining
+    if upstream.state == HealthState::NotReady
         && let Some(problem) = prober.validity_problem(upstream.endpoint)
     {
         upstream.reasons.push(problem.clone());

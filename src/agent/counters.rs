@@ -11,7 +11,7 @@ use crate::support::mutex::Mutex;
 const PROBE_OUTCOMES: [&str; 18] = [
     "ready",
     "readiness_unknown",
-    "draining",
+    "not_ready",
     "other_status",
     "unsupported_algorithm",
     "unverified",
@@ -85,7 +85,7 @@ fn probe_outcome(outcome: &ProbeOutcome) -> &'static str {
         ProbeOutcome::Status {
             code: 429 | 500 | 503,
             ..
-        } => "draining",
+        } => "not_ready",
         ProbeOutcome::Status { .. } => "other_status",
         ProbeOutcome::Unverified {
             reason: UnverifiedReason::Algorithm(_),

@@ -26,7 +26,7 @@ use crate::world::real::ProcessStats;
 
 const HEALTH_STATES: [HealthState; 5] = [
     HealthState::Ready,
-    HealthState::Draining,
+    HealthState::NotReady,
     HealthState::Unverified,
     HealthState::Suspect,
     HealthState::Down,
@@ -64,7 +64,7 @@ impl AdminBackend {
         );
         metrics.gauge(
             "prismesh_ready",
-            "1 if an endpoint is ready or draining",
+            "1 if an endpoint answers, even if it is not ready",
             self.ready().is_ok(),
         );
         let help = "Nodes in the cluster, this one included, as far as this node knows";
@@ -625,7 +625,7 @@ pub(super) mod tests {
             readiness_unknown: false,
             drained: false,
             endpoint,
-            state: HealthState::Draining,
+            state: HealthState::NotReady,
             sources: vec![Source::Static, Source::Gossip],
             rtt: Some(Duration::from_micros(400)),
             cluster_connections: None,
@@ -662,7 +662,7 @@ pub(super) mod tests {
             ("dials_total", ",outcome=\"refused\"", "0"),
             ("bytes_total", ",direction=\"to_client\"", "12"),
             ("round_trip_seconds", "", "0.0004"),
-            ("state", ",state=\"draining\"", "1"),
+            ("state", ",state=\"not-ready\"", "1"),
             ("state", ",state=\"ready\"", "0"),
             ("certificate_expiry_timestamp_seconds", "", "1900000000.0"),
         ] {

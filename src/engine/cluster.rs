@@ -93,7 +93,7 @@ impl Cluster {
         self.records.get(&node).map(|record| record.generation)
     }
 
-    /// Whether the record of one of these nodes says that its apiserver is draining or down.
+    /// Whether the record of one of these nodes says that its apiserver is not ready or down.
     pub(super) fn claims_failure(&self, nodes: &BTreeSet<NodeId>) -> bool {
         nodes
             .iter()

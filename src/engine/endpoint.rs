@@ -180,7 +180,7 @@ pub enum HealthState {
     /// The endpoint answers that it is ready.
     Ready,
     /// The endpoint answers that it is not ready, or its certificate has expired.
-    Draining,
+    NotReady,
     /// The endpoint has not shown a certificate that this node could verify.
     Unverified,
     /// One probe failed, or traffic or other nodes give evidence against the endpoint.
@@ -190,14 +190,20 @@ pub enum HealthState {
 }
 
 impl HealthState {
-    /// The name in logs, metrics and CLI output.
+    /// The name in logs, metrics and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             HealthState::Ready => "ready",
-            HealthState::Draining => "draining",
+            HealthState::NotReady => "not-ready",
             HealthState::Unverified => "unverified",
             HealthState::Suspect => "suspect",
             HealthState::Down => "down",
         }
+    }
+}
+
+impl fmt::Display for HealthState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.as_str().replace('-', " "))
     }
 }

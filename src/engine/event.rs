@@ -171,7 +171,7 @@ pub enum AgentState {
 pub enum ApiserverState {
     Ready,
     /// The apiserver answers that it is not ready, for example because it is about to stop.
-    Draining,
+    NotReady,
     /// The apiserver is not ready, and has named a failed check of etcd.
     WithoutEtcd,
     Down,
@@ -182,7 +182,7 @@ pub enum ApiserverState {
 
 impl ApiserverState {
     pub(super) fn is_failing(self) -> bool {
-        matches!(self, Self::Draining | Self::WithoutEtcd | Self::Down)
+        matches!(self, Self::NotReady | Self::WithoutEtcd | Self::Down)
     }
 }
 

@@ -57,7 +57,7 @@ impl Engine {
                 endpoint: known.endpoint,
                 state: known.health.state(),
                 reason: match known.etcd.lost_since() {
-                    Some(_) if known.health.state() == HealthState::Draining => LOST_ETCD.into(),
+                    Some(_) if known.health.state() == HealthState::NotReady => LOST_ETCD.into(),
                     _ => known.reason().to_string(),
                 },
                 unreachable: known.unreachable_since().is_some(),
@@ -246,7 +246,7 @@ impl Display for HealthReason {
             }
             Self::FailingElsewhere => "other nodes report that it fails",
             Self::ClaimedDown => "its own node reports that it is down",
-            Self::ClaimedDraining => "its own node reports that it is not ready",
+            Self::ClaimedNotReady => "its own node reports that it is not ready",
             Self::RejectedByNewCa(error) => {
                 return write!(f, "the new CA rejects its certificate: {error}");
             }

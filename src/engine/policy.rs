@@ -212,10 +212,10 @@ pub(crate) const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const MAX_UNVERIFIED_PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between the two successful probes that end `down`.
 pub(crate) const RECOVERY_GAP: Duration = Duration::from_millis(200);
-/// Time for which an endpoint that was `draining` must answer before it is `ready` again. An
+/// Time for which an endpoint that was `not-ready` must answer before it is `ready` again. An
 /// apiserver that is ready only for shorter times gets no new connections.
 pub(crate) const MIN_DAMPING: Duration = Duration::from_secs(2);
-/// An endpoint flaps if it becomes `draining` or `down` within this time after it recovered. Each
+/// An endpoint flaps if it becomes `not-ready` or `down` within this time after it recovered. Each
 /// flap doubles its damping.
 pub(crate) const FLAP_WINDOW: Duration = Duration::from_secs(30);
 /// Maximum of the doubled [`MIN_DAMPING`].
@@ -305,9 +305,9 @@ pub(crate) const MAX_URGENT_PROBE_DELAY: Duration = Duration::from_millis(500);
 ///
 /// If false claims have emptied the bucket, a real fault waits for the next periodic probe.
 pub(crate) const MAX_CLAIM_CHECKS: u32 = 4;
-/// The part of [`MAX_CLAIM_CHECKS`] that claims of `draining` may use. An overloaded apiserver makes
+/// The part of [`MAX_CLAIM_CHECKS`] that claims of `not-ready` may use. An overloaded apiserver makes
 /// many such claims, and must leave tokens for a hang and for lost etcd.
-pub(crate) const MAX_DRAINING_CLAIM_CHECKS: u32 = 2;
+pub(crate) const MAX_NOT_READY_CLAIM_CHECKS: u32 = 2;
 /// Period over which resets are spread, so that the clients do not reconnect all at once. A
 /// leader has this much time left after a hang is confirmed.
 pub(crate) const RESET_SPREAD: Duration = Duration::from_millis(500);

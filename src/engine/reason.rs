@@ -25,8 +25,8 @@ pub enum HealthReason {
     FailingElsewhere,
     /// The endpoint's own node claims that its apiserver is down.
     ClaimedDown,
-    /// The endpoint's own node claims that its apiserver is draining.
-    ClaimedDraining,
+    /// The endpoint's own node claims that its apiserver is not ready.
+    ClaimedNotReady,
     RejectedByNewCa(String),
     UnverifiedByNewCa,
 }

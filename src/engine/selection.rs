@@ -63,7 +63,7 @@ impl Routing {
         order
     }
 
-    /// Whether at least one upstream answers: its state is ready or draining.
+    /// Whether at least one upstream answers: its state is ready or not-ready.
     pub(crate) fn has_available_upstream(&self) -> bool {
         self.upstreams.iter().any(Upstream::is_available)
     }
@@ -100,7 +100,7 @@ impl Routing {
 
 impl Upstream {
     fn is_available(&self) -> bool {
-        matches!(self.state, HealthState::Ready | HealthState::Draining)
+        matches!(self.state, HealthState::Ready | HealthState::NotReady)
     }
 
     pub(crate) fn is_load_balancer(&self) -> bool {
@@ -237,7 +237,7 @@ impl Candidate {
     fn class(&self) -> (HealthState, bool, FailureMode, Locality, Path) {
         let failure_mode = match self.state {
             HealthState::Suspect | HealthState::Down => self.failure_mode,
-            HealthState::Ready | HealthState::Draining | HealthState::Unverified => {
+            HealthState::Ready | HealthState::NotReady | HealthState::Unverified => {
                 FailureMode::Responds
             }
         };

@@ -511,7 +511,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     }
 
     /// Lets the race dial an upstream again that it has tried, if the upstream was worse than
-    /// `draining` meanwhile and has recovered.
+    /// `not-ready` meanwhile and has recovered.
     fn allow_recovered(&mut self, routing: &Routing) {
         let Race {
             tried,
@@ -521,7 +521,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         } = self;
         tried.retain_mut(|(endpoint, worst)| {
             let now = routing.state(*endpoint).unwrap_or(HealthState::Down);
-            let has_recovered = now <= HealthState::Draining && *worst > HealthState::Draining;
+            let has_recovered = now <= HealthState::NotReady && *worst > HealthState::NotReady;
             *worst = now.max(*worst);
             let is_busy = dials.contains(*endpoint)
                 || attempts

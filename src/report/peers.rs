@@ -89,7 +89,7 @@ fn state(peer: &PeerStatus) -> String {
         }
         _ if is_leaving => "leaving".to_owned(),
         Some(ApiserverState::Ready) => "ready".to_owned(),
-        Some(ApiserverState::Draining) => "draining".to_owned(),
+        Some(ApiserverState::NotReady) => "not ready".to_owned(),
         Some(ApiserverState::WithoutEtcd) => "without etcd".to_owned(),
         Some(ApiserverState::Down) => "down".to_owned(),
         Some(ApiserverState::ReadinessUnknown) => "readiness-unknown".to_owned(),

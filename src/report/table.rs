@@ -72,7 +72,7 @@ pub(crate) fn state(state: HealthState) -> Span {
         HealthState::Down => Tone::Bad,
         _ => Tone::Warning,
     };
-    tone.paint(state.as_str())
+    tone.paint(state.to_string())
 }
 
 /// A cell with an optional value.

@@ -304,7 +304,7 @@ mod tests {
             check_drain(&status(), name).unwrap();
             let changes: [fn(&mut UpstreamStatus); 4] = [
                 |other| other.readiness_unknown = true,
-                |other| other.state = HealthState::Draining,
+                |other| other.state = HealthState::NotReady,
                 |other| other.drained = true,
                 |other| other.eligible = false,
             ];

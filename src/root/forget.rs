@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn a_node_that_is_live_or_answers_is_removed_by_force_only() {
         assert!(rejected(HealthState::Down, "cp-1", false).contains("is live"));
-        for state in [HealthState::Ready, HealthState::Draining] {
+        for state in [HealthState::Ready, HealthState::NotReady] {
             assert!(rejected(state, "cp-2", false).contains("10.0.0.2:6443 answers"));
         }
         assert_eq!(

@@ -66,7 +66,7 @@ pub(in super::super) const NOT_READY: Scenario = Scenario {
     name: "apiserver-not-ready-but-serving",
     description: "One apiserver answers `/readyz` with 500 for a while, and still serves requests. New connections use other \
                   apiservers, and established ones stay.",
-    plan: |setup| one_of_several(setup, Mode::Draining),
+    plan: |setup| one_of_several(setup, Mode::NotReady),
     expect: |run| {
         let fault = run.step(0);
         run.no_failures()
@@ -228,7 +228,7 @@ pub(in super::super) const ETCD_WITHOUT_QUORUM: Scenario = Scenario {
             lasts,
             Fault::Apiserver {
                 of: named("cp-*"),
-                mode: Mode::Draining,
+                mode: Mode::NotReady,
             },
         )
     },

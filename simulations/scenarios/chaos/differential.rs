@@ -159,7 +159,7 @@ const MODES: &[Mode] = &[
     Mode::Hung,
     Mode::Hung,
     Mode::Slow(700),
-    Mode::Draining,
+    Mode::NotReady,
     Mode::Overloaded,
     Mode::LateReadyz(300, 4_000),
     Mode::LateReadyz(60_000, 60_000),

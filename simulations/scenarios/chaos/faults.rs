@@ -108,7 +108,7 @@ const MODES: &[Mode] = &[
     Mode::Hung,
     Mode::Slow(200),
     Mode::Slow(700),
-    Mode::Draining,
+    Mode::NotReady,
     Mode::Overloaded,
     Mode::EtcdFrozen,
     Mode::DeniesReadyz(403),

@@ -394,7 +394,7 @@ impl Benchmark {
             .begin(Target::Apiserver(0), Fault::Terminated)?;
         // A node that is asked too late shows that the apiserver is down. That counts as well, with
         // its later time.
-        let drains = |state: Option<&str>| matches!(state, Some("draining" | "down"));
+        let drains = |state: Option<&str>| matches!(state, Some("not-ready" | "down"));
         let own_drains = |status: &Status| drains(status.state(addr));
         let reported = |status: &Status| {
             status

@@ -42,7 +42,7 @@ function opinion({ nodes, kind, states, connections }) {
   const mark = nodes.reported ? " *" : "";
   const label = nodes.count > 1 ? [nodes.count + " nodes" + mark, small("such as " + nodes.names[0])] : nodes.names[0] + mark;
   const cell = (count, place) => states[place]
-    ? make("div", "cell " + states[place], make("span", "sign", states[place]), String(count || ""))
+    ? make("div", "cell " + states[place], make("span", "sign", states[place].replace("-", " ")), String(count || ""))
     : make("div", "cell note", kind == "same" ? "unknown" : kind);
   return row("td", [label, ...connections.map(cell)]);
 }
@@ -60,7 +60,7 @@ function show(view) {
     row("th", ["Node", "State", "Reported connections", "The last " + duration(span)]),
     ...view.apiservers.map((one, place) => row("td", [
       [make("b", "", one.name), small(one.endpoint)],
-      make("span", "sign " + one.state, `${one.state} for ${duration(one.since_s)}`),
+      make("span", "sign " + one.state, `${one.state.replace("-", " ")} for ${duration(one.since_s)}`),
       [`${one.share}% (${one.connections})`, make("div", "share", bar("", one.share))],
       strip(view, place, span),
     ])));

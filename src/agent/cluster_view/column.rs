@@ -35,6 +35,6 @@ impl Column<'_> {
 pub(super) fn sentence(name: &str, state: HealthState, reason: impl std::fmt::Display) -> String {
     match state {
         HealthState::Ready => format!("{name} is ready"),
-        _ => format!("{name} is {}: {reason}", state.as_str()),
+        _ => format!("{name} is {state}: {reason}"),
     }
 }

@@ -1,4 +1,4 @@
-//! Flap damping: an endpoint that was `draining` or `down` counts as `draining` until it has answered
+//! Flap damping: an endpoint that was `not-ready` or `down` counts as `not-ready` until it has answered
 //! for some time.
 //!
 //! Connections last for hours. An apiserver that is ready only now and then would collect them in
@@ -7,7 +7,7 @@
 //! | the endpoint | must answer for |
 //! |---|---|
 //! | was only `down` | no additional time |
-//! | was `draining` | [`MIN_DAMPING`] |
+//! | was `not-ready` | [`MIN_DAMPING`] |
 //! | failed again within [`FLAP_WINDOW`] | twice as long as before, from [`MIN_DAMPING`] to [`MAX_DAMPING`] |
 
 use std::time::Duration;
@@ -36,7 +36,7 @@ struct OpenFailure {
 impl Damping {
     /// `state` is the health state without damping.
     pub(super) fn update(&mut self, now: Moment, state: HealthState, last_answer: Option<Moment>) {
-        if self.failure.is_none() && matches!(state, HealthState::Draining | HealthState::Down) {
+        if self.failure.is_none() && matches!(state, HealthState::NotReady | HealthState::Down) {
             self.failure = Some(OpenFailure::default());
             self.duration = match self.recovered {
                 Some(then) if now.since(then) < FLAP_WINDOW => {
@@ -48,7 +48,7 @@ impl Damping {
         let Some(failure) = &mut self.failure else {
             return;
         };
-        if state == HealthState::Draining {
+        if state == HealthState::NotReady {
             self.duration = self.duration.max(MIN_DAMPING);
         }
         failure.good_since =

@@ -4,7 +4,7 @@
 //! ([`ProbeState`]). Only probes can make an endpoint `down`: after two consecutive failures, the
 //! second on a fresh connection that was made [`CONFIRM_DELAY`] after the first. The upper layer is
 //! what traffic and other nodes show ([`Suspicion`]), and what the endpoint's own node claims
-//! ([`OwnerClaim`]). This layer can lower an answering endpoint to `suspect` or `draining`, until
+//! ([`OwnerClaim`]). This layer can lower an answering endpoint to `suspect` or `not-ready`, until
 //! newer evidence of the same kind refutes it. False evidence therefore costs one probe and takes
 //! no endpoint out of service.
 //!
@@ -83,7 +83,7 @@ enum Verification {
     Rejected(HealthReason),
 }
 
-/// The endpoint's own node says in its record that the apiserver is draining or down.
+/// The endpoint's own node says in its record that the apiserver is not ready or down.
 #[derive(Clone, Copy, Debug)]
 struct OwnerClaim {
     node: NodeId,
@@ -112,7 +112,7 @@ impl Health {
 
     pub(crate) fn state(&self) -> HealthState {
         if self.is_damped() {
-            HealthState::Draining
+            HealthState::NotReady
         } else {
             self.undamped_state()
         }
@@ -157,7 +157,7 @@ impl Health {
                 None if answer.readiness != Readiness::NotReady && !answer.expired => {
                     HealthState::Ready
                 }
-                _ => HealthState::Draining,
+                _ => HealthState::NotReady,
             },
         }
     }
@@ -167,7 +167,7 @@ impl Health {
         match (&self.suspicion, self.owner_claim) {
             (Some(suspicion), _) if self.is_answering() => suspicion.reason.clone(),
             (_, Some(claim)) if self.is_answering() && claim.is_down => HealthReason::ClaimedDown,
-            (_, Some(_)) if self.is_answering() => HealthReason::ClaimedDraining,
+            (_, Some(_)) if self.is_answering() => HealthReason::ClaimedNotReady,
             _ if self.is_damped() => HealthReason::Damped,
             _ => self.reason.clone(),
         }
@@ -187,11 +187,11 @@ impl Health {
     /// conclusive.
     pub(crate) fn apiserver_state(&self) -> Option<ApiserverState> {
         match self.probes {
-            _ if self.is_damped() => Some(ApiserverState::Draining),
+            _ if self.is_damped() => Some(ApiserverState::NotReady),
             ProbeState::Answering(answer) => Some(match answer.readiness {
                 Readiness::Ready => ApiserverState::Ready,
                 Readiness::Unknown => ApiserverState::ReadinessUnknown,
-                Readiness::NotReady => ApiserverState::Draining,
+                Readiness::NotReady => ApiserverState::NotReady,
             }),
             // Confirming a hang takes 3 s more. Other nodes need that time for their own probes.
             _ => (self.state() == HealthState::Down || self.is_hung())

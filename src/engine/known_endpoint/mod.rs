@@ -339,7 +339,7 @@ impl KnownEndpoint {
     /// not conclusive.
     pub(super) fn claim(&self) -> Option<ApiserverState> {
         self.health.apiserver_state().map(|state| match state {
-            ApiserverState::Draining if self.etcd.fault.is_some() => ApiserverState::WithoutEtcd,
+            ApiserverState::NotReady if self.etcd.fault.is_some() => ApiserverState::WithoutEtcd,
             _ => state,
         })
     }
@@ -419,7 +419,7 @@ impl KnownEndpoint {
     pub(super) fn set_logged_state(&mut self, now: Moment, state: HealthState) {
         self.logged_state = state;
         match state {
-            HealthState::Draining | HealthState::Unverified | HealthState::Down => {
+            HealthState::NotReady | HealthState::Unverified | HealthState::Down => {
                 self.needs_slow_start = true;
             }
             // A probe failed. The endpoint may have lost its connections, even if it recovers

@@ -19,7 +19,7 @@ pub(crate) enum ProbeAssessment {
 pub(crate) struct Answer {
     pub(crate) readiness: Readiness,
     /// The validity period of the certificate has ended or not begun. The endpoint is then
-    /// `draining` and not rejected, because this node's clock may be wrong.
+    /// `not-ready` and not rejected, because this node's clock may be wrong.
     pub(crate) expired: bool,
     /// The certificate could be neither verified nor rejected.
     pub(crate) unverified: bool,

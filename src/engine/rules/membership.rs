@@ -144,7 +144,7 @@ impl Engine {
             let known = self.known(endpoint);
             let etcd = &mut known.etcd;
             etcd.claimed = (state == ApiserverState::WithoutEtcd).then_some(now);
-            // A claim of lost etcd often follows a claim of `draining` whose check has found that.
+            // A claim of lost etcd often follows a claim of `not-ready` whose check has found that.
             let is_seen = etcd.claimed.is_some()
                 && etcd
                     .fault

@@ -41,8 +41,8 @@ use crate::engine::event::{
 use crate::engine::known_endpoint::{Fault, KnownEndpoint, Readiness};
 use crate::engine::liveness::Silence;
 use crate::engine::policy::{
-    CONFIRM_DELAY, ETCD_RESET_SPREAD, FAULT_PROBE_INTERVAL, MAX_CLAIM_CHECKS,
-    MAX_DRAINING_CLAIM_CHECKS, MAX_ETCD_FAILURE_GAP, MAX_PROBE_GAP_IN_USE, MAX_PROBE_PHASE_TIMEOUT,
+    CONFIRM_DELAY, ETCD_RESET_SPREAD, FAULT_PROBE_INTERVAL, MAX_CLAIM_CHECKS, MAX_ETCD_FAILURE_GAP,
+    MAX_NOT_READY_CLAIM_CHECKS, MAX_PROBE_GAP_IN_USE, MAX_PROBE_PHASE_TIMEOUT,
     MAX_SILENCE_REPORT_GAP, MIN_PROBE_INTERVAL, RESET_SPREAD,
 };
 use crate::engine::{Effect, Endpoint, Engine, Moment};
@@ -172,7 +172,7 @@ impl Engine {
         // A token bucket limits the checks, because an overloaded apiserver may flap. The bucket is
         // stored as the moment at which it is full again.
         let tokens = match check.state {
-            ApiserverState::Draining => MAX_DRAINING_CLAIM_CHECKS,
+            ApiserverState::NotReady => MAX_NOT_READY_CLAIM_CHECKS,
             _ => MAX_CLAIM_CHECKS,
         };
         let refilled = known.claim_checks_refilled.max(now) + time_per_token;
@@ -280,7 +280,7 @@ impl Engine {
             };
             let is_ready = answer.readiness == Readiness::Ready;
             let is_good = if reason == ResetReason::EtcdLost {
-                // The failing endpoint is `draining`. Clients would return to it from a worse state.
+                // The failing endpoint is `not-ready`. Clients would return to it from a worse state.
                 is_ready
                     && control.health.state() == HealthState::Ready
                     && !control.etcd.may_be_stale(answer.sent)

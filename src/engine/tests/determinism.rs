@@ -33,7 +33,7 @@ fn scenario(seed: u64) -> Harness {
     harness.handle(Event::ClusterConnections(
         [(apiserver(2).tag(), 90), (apiserver(3).tag(), 20)].into(),
     ));
-    harness.owner_claims(3, ApiserverState::Draining);
+    harness.owner_claims(3, ApiserverState::NotReady);
     harness.observe(
         apiserver(5),
         UpstreamEvent::NoFirstByte {

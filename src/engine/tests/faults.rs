@@ -171,7 +171,7 @@ fn a_waiting_client_leaves_within_8_s_at_any_size() {
         for nodes in [5, 200, 1_000, 5_000, 16_384] {
             for seed in 0..5 {
                 let mut harness = Harness::in_cluster_of(nodes, seed);
-                let took = harness.time_to_move_leader(server.clone(), ApiserverState::Draining);
+                let took = harness.time_to_move_leader(server.clone(), ApiserverState::NotReady);
                 assert!(
                     took <= LEADER_LIMIT,
                     "{server:?}, {nodes} nodes, seed {seed}: {took:?}"
@@ -188,7 +188,7 @@ fn a_claim_is_checked_at_once_only_when_a_client_waits() {
         let mut harness = Harness::in_cluster_of(5_000, seed);
         let since = harness.now;
         harness.set_server(apiserver(1), Server::Hung);
-        harness.owner_claims(1, ApiserverState::Draining);
+        harness.owner_claims(1, ApiserverState::NotReady);
         harness.run_for(secs(2));
         checked_early += usize::from(!harness.probes(apiserver(1), since).is_empty());
         harness.observe(apiserver(1), UpstreamEvent::ClientWaits);
@@ -255,12 +255,12 @@ fn a_200_from_before_the_loss_of_etcd_does_not_end_the_inquiry() {
     let mut harness = Harness::in_cluster_of(5_000, 1);
     let since = harness.now;
     harness.observe(apiserver(1), UpstreamEvent::ClientWaits);
-    harness.owner_claims(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::NotReady);
     harness.run_for(ms(1_900));
     harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
     harness.run_for(secs(4));
     assert_eq!(harness.orders(apiserver(1), since).len(), 1);
-    assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
+    assert_eq!(harness.state(apiserver(1)), HealthState::NotReady);
 }
 
 /// Each apiserver shows the failure 2 to 3 s after the stall begins, and up to 1 s after its end.
@@ -302,7 +302,7 @@ fn a_200_during_a_pending_check_of_etcd_is_no_control_answer() {
         harness.run_for(secs(3));
         harness.set_server(apiserver(2), Server::NoAnswer);
         harness.run_until(secs(15), |harness| {
-            harness.state(apiserver(2)) == HealthState::Draining
+            harness.state(apiserver(2)) == HealthState::NotReady
         });
         harness.set_server(apiserver(2), Server::Status(200));
         harness.run_for(secs(1));
@@ -407,7 +407,7 @@ fn a_claim_resets_nothing_if_the_apiserver_is_only_slow_or_not_ready() {
         let fault = harness.now;
         harness.set_server(apiserver(1), server.clone());
         harness.observe(apiserver(1), UpstreamEvent::ClientWaits);
-        harness.owner_claims(1, ApiserverState::Draining);
+        harness.owner_claims(1, ApiserverState::NotReady);
         harness.run_for(secs(30));
         assert_eq!(harness.orders(apiserver(1), fault), [], "{server:?}");
         let probes = harness.probes(apiserver(1), fault).len();
@@ -423,7 +423,7 @@ fn a_stall_of_all_of_etcd_causes_few_probes_in_a_large_cluster() {
     for n in 1..=3 {
         harness.set_server(apiserver(n), Server::WithoutEtcd(Duration::ZERO));
         harness.observe(apiserver(n), UpstreamEvent::ClientWaits);
-        harness.owner_claims(n, ApiserverState::Draining);
+        harness.owner_claims(n, ApiserverState::NotReady);
     }
     harness.run_for(secs(20));
     for endpoint in [apiserver(1), apiserver(2), apiserver(3), load_balancer] {
@@ -545,7 +545,7 @@ fn lost_etcd_behind_a_name_is_forgotten_when_the_record_expires() {
 }
 
 #[test]
-fn a_node_says_that_etcd_is_lost_even_if_its_apiserver_was_draining() {
+fn a_node_says_that_etcd_is_lost_even_if_its_apiserver_was_not_ready() {
     for delay in [Duration::ZERO, secs(2)] {
         let mut harness = Harness::worker(1);
         let local = address([127, 0, 0, 1]);
@@ -569,7 +569,7 @@ fn claims_that_flap_cause_few_probes_in_a_large_cluster() {
     harness.set_server(apiserver(1), Server::Status(429));
     let since = harness.now;
     for _ in 0..60 {
-        harness.flap([ApiserverState::Draining, ApiserverState::Down]);
+        harness.flap([ApiserverState::NotReady, ApiserverState::Down]);
     }
     let probes = harness.probes(apiserver(1), since).len();
     assert!(probes <= 10, "{probes} probes");
@@ -579,13 +579,13 @@ fn claims_that_flap_cause_few_probes_in_a_large_cluster() {
 fn a_waiting_client_leaves_within_8_s_after_false_alarms() {
     let without_etcd = Server::WithoutEtcd(secs(2));
     for (alarms, server, state) in [
-        (1, without_etcd.clone(), ApiserverState::Draining),
+        (1, without_etcd.clone(), ApiserverState::NotReady),
         (60, without_etcd, ApiserverState::WithoutEtcd),
         (60, Server::Hung, ApiserverState::Down),
     ] {
         let mut harness = Harness::in_cluster_of(5_000, 1);
         for _ in 0..alarms {
-            harness.flap([ApiserverState::Draining, ApiserverState::Ready]);
+            harness.flap([ApiserverState::NotReady, ApiserverState::Ready]);
         }
         let took = harness.time_to_move_leader(server, state);
         assert!(took <= LEADER_LIMIT, "{state:?}: {took:?}");

@@ -15,11 +15,11 @@ fn each_answer_to_a_probe_has_its_health_state() {
     assert_eq!(state_after(Server::Status(200)), HealthState::Ready);
     assert_eq!(state_after(Server::Status(401)), HealthState::Ready);
     assert_eq!(state_after(Server::Status(403)), HealthState::Ready);
-    for draining in [429, 500, 503] {
+    for not_ready in [429, 500, 503] {
         assert_eq!(
-            state_after(Server::Status(draining)),
-            HealthState::Draining,
-            "{draining}"
+            state_after(Server::Status(not_ready)),
+            HealthState::NotReady,
+            "{not_ready}"
         );
     }
     for failing in [100, 204, 301, 404, 502, 504, 999] {
@@ -41,7 +41,7 @@ fn each_answer_to_a_probe_has_its_health_state() {
             "{failing:?}"
         );
     }
-    assert_eq!(state_after(Server::Expired), HealthState::Draining);
+    assert_eq!(state_after(Server::Expired), HealthState::NotReady);
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn a_rejected_endpoint_with_a_valid_certificate_is_eligible_again() {
 }
 
 #[test]
-fn an_expired_certificate_makes_draining_and_resets_nothing() {
+fn an_expired_certificate_makes_not_ready_and_resets_nothing() {
     let mut harness = Harness::with_connections(2, 1);
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Expired);
@@ -305,7 +305,7 @@ fn if_all_endpoints_drain_all_are_used() {
 }
 
 #[test]
-fn draining_resets_nothing() {
+fn not_ready_resets_nothing() {
     let mut harness = Harness::with_connections(2, 1);
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Status(503));

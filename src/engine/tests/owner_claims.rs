@@ -3,62 +3,62 @@
 use super::*;
 
 #[test]
-fn a_draining_report_applies_until_a_later_probe_answers_200() {
+fn a_not_ready_report_applies_until_a_later_probe_answers_200() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Status(503));
-    harness.owner_claims(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::NotReady);
     assert_eq!(
         harness.state(apiserver(1)),
-        HealthState::Draining,
+        HealthState::NotReady,
         "at once"
     );
     assert_eq!(harness.ranked().last(), Some(&apiserver(1)));
     harness.run_for(secs(20));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
+    assert_eq!(harness.state(apiserver(1)), HealthState::NotReady);
     harness.set_server(apiserver(1), Server::Status(200));
     harness.run_for(2 * longest_interval(1) + policy::MIN_DAMPING);
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
 }
 
 #[test]
-fn an_answer_to_an_earlier_probe_does_not_end_a_draining_report() {
+fn an_answer_to_an_earlier_probe_does_not_end_a_not_ready_report() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_round_trip(apiserver(1), ms(100));
     let since = harness.now;
     harness.run_until(secs(2), |harness| {
         !harness.probes(apiserver(1), since).is_empty()
     });
-    harness.owner_claims(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::NotReady);
     harness.run_for(ms(101));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
+    assert_eq!(harness.state(apiserver(1)), HealthState::NotReady);
 }
 
 #[test]
-fn a_draining_report_applies_without_a_recent_answer() {
+fn a_not_ready_report_applies_without_a_recent_answer() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(
         apiserver(1),
         Server::Ends(ProbeOutcome::LocalError("no ports".into())),
     );
     harness.run_for(secs(10));
-    harness.owner_claims(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::NotReady);
     assert_eq!(
         harness.state(apiserver(1)),
-        HealthState::Draining,
+        HealthState::NotReady,
         "it still answers, so it is not suspect"
     );
 }
 
 #[test]
-fn without_readable_readiness_draining_ends_with_the_next_report() {
+fn without_readable_readiness_not_ready_ends_with_the_next_report() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Status(401));
     harness.run_for(secs(3));
-    harness.owner_claims(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::NotReady);
     harness.run_for(secs(60));
     assert_eq!(
         harness.state(apiserver(1)),
-        HealthState::Draining,
+        HealthState::NotReady,
         "a 401 does not tell the readiness"
     );
     harness.owner_claims(1, ApiserverState::Ready);
@@ -67,10 +67,10 @@ fn without_readable_readiness_draining_ends_with_the_next_report() {
 }
 
 #[test]
-fn without_readable_readiness_draining_ends_with_the_record() {
+fn without_readable_readiness_not_ready_ends_with_the_record() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Status(401));
-    harness.owner_claims(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::NotReady);
     harness.run_for(secs(10));
     harness.handle(Event::RecordExpired(control_plane(1)));
     harness.run_for(2 * longest_interval(1) + policy::MIN_DAMPING);
@@ -83,11 +83,11 @@ fn without_readable_readiness_draining_ends_with_the_record() {
 
 #[test]
 fn a_node_inherits_no_report_from_the_one_that_had_its_address() {
-    use ApiserverState::{Down, Draining, Ready};
+    use ApiserverState::{Down, NotReady, Ready};
     let cases = [
-        (Draining, Ready, HealthState::Ready),
+        (NotReady, Ready, HealthState::Ready),
         (Down, Ready, HealthState::Ready),
-        (Ready, Draining, HealthState::Draining),
+        (Ready, NotReady, HealthState::NotReady),
     ];
     for (old, new, expected) in cases {
         for records in [

@@ -236,7 +236,7 @@ fn three_of_four_probes_of_a_ready_endpoint_use_a_kept_connection() {
         |four: &[(Moment, ProbeRequest)]| four.iter().filter(|(_, request)| request.fresh).count();
     assert!(probes.windows(4).all(|four| fresh(four) == 1), "{probes:?}");
     for (server, state) in [
-        (Server::Status(503), HealthState::Draining),
+        (Server::Status(503), HealthState::NotReady),
         (Server::Ends(ProbeOutcome::Refused), HealthState::Down),
     ] {
         harness.set_server(apiserver(1), server);

@@ -36,7 +36,7 @@ fn a_node() -> impl Strategy<Value = NodeId> {
 fn a_hostile_record() -> impl Strategy<Value = Event> {
     let state = prop::sample::select(vec![
         ApiserverState::Ready,
-        ApiserverState::Draining,
+        ApiserverState::NotReady,
         ApiserverState::Down,
         ApiserverState::ReadinessUnknown,
     ]);

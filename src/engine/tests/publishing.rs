@@ -59,7 +59,7 @@ fn a_single_connection_is_published() {
 fn a_change_of_the_own_apiserver_is_published_at_once() {
     let (mut harness, local) = control_plane_node();
     for (server, state, max) in [
-        (Server::Status(500), ApiserverState::Draining, ms(310)),
+        (Server::Status(500), ApiserverState::NotReady, ms(310)),
         (
             Server::Status(200),
             ApiserverState::Ready,

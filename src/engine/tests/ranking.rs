@@ -50,7 +50,7 @@ fn the_routing_is_sorted_by_health_state() {
         states,
         [
             HealthState::Ready,
-            HealthState::Draining,
+            HealthState::NotReady,
             HealthState::Unverified,
             HealthState::Suspect,
             HealthState::Down
@@ -418,7 +418,7 @@ fn a_suspect_that_refuses_ranks_before_one_that_is_silent() {
 }
 
 #[test]
-fn an_answer_of_401_or_403_ranks_between_200_and_draining() {
+fn an_answer_of_401_or_403_ranks_between_200_and_not_ready() {
     for code in [401, 403] {
         let (mut harness, local) = control_plane_node();
         harness.set_connections(local, 10);

@@ -50,10 +50,10 @@ fn any_kind_of_flapping_ends_the_use_of_an_apiserver_within_a_minute() {
 }
 
 #[test]
-fn a_rare_probe_that_meets_a_good_moment_does_not_end_draining() {
+fn a_rare_probe_that_meets_a_good_moment_does_not_end_not_ready() {
     for seed in 0..10 {
         let mut harness = Harness::in_cluster_of(900, seed);
-        harness.owner_claims(1, ApiserverState::Draining);
+        harness.owner_claims(1, ApiserverState::NotReady);
         for _ in 0..3 {
             let share = flap(
                 &mut harness,
@@ -87,7 +87,7 @@ fn damping_ends_when_the_last_other_apiserver_fails() {
     for (code, duration) in [(500, secs(5)), (200, ms(1_300))] {
         harness.set_server(apiserver(1), Server::Status(code));
         harness.run_for(duration);
-        assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
+        assert_eq!(harness.state(apiserver(1)), HealthState::NotReady);
     }
     harness.observe(apiserver(2), UpstreamEvent::Refused);
     assert_eq!(
@@ -113,7 +113,7 @@ fn after_a_failure_of_all_apiservers_none_is_damped() {
 fn one_probe_within_8_s_follows_a_claim_of_recovery_at_any_size() {
     let faults = [
         (Server::Ends(ProbeOutcome::Refused), ApiserverState::Down),
-        (Server::Status(500), ApiserverState::Draining),
+        (Server::Status(500), ApiserverState::NotReady),
         (Server::Status(403), ApiserverState::ReadinessUnknown),
     ];
     for (server, claim) in faults {

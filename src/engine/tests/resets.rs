@@ -59,12 +59,12 @@ fn no_other_failure_than_a_hang_resets_connections() {
 }
 
 #[test]
-fn an_apiserver_whose_readyz_times_out_is_draining_and_never_down() {
+fn an_apiserver_whose_readyz_times_out_is_not_ready_and_never_down() {
     let mut harness = Harness::with_connections(3, 1);
     let fault = harness.now;
     harness.set_server(apiserver(1), Server::NoAnswer);
     harness.run_for(secs(60));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
+    assert_eq!(harness.state(apiserver(1)), HealthState::NotReady);
     assert!(
         !harness
             .state_changes(apiserver(1), fault)
@@ -83,7 +83,7 @@ fn if_readyz_times_out_everywhere_all_endpoints_are_used() {
     }
     harness.run_for(secs(60));
     assert_eq!(harness.best().len(), 3);
-    assert!((1..=3).all(|n| harness.state(apiserver(n)) == HealthState::Draining));
+    assert!((1..=3).all(|n| harness.state(apiserver(n)) == HealthState::NotReady));
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn an_answer_to_a_client_releases_the_waiting_clients() {
 }
 
 #[test]
-fn a_draining_apiserver_releases_the_waiting_clients() {
+fn a_not_ready_apiserver_releases_the_waiting_clients() {
     let mut harness = outage(5, 1);
     harness.handle(Event::ClientsWaiting(5));
     harness.set_server(apiserver(2), Server::Status(500));

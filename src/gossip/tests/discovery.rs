@@ -92,14 +92,14 @@ async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
     // Between two rounds of chitchat, which could deliver the change by chance.
     nodes[0].idle(5 * SECOND + Duration::from_millis(130)).await;
     let mut state = machines[0].state();
-    state.health.apiserver = Some(ApiserverState::Draining);
+    state.health.apiserver = Some(ApiserverState::NotReady);
     nodes[0].gossip.publish(state.health);
     for node in &mut nodes[1..] {
         node.catch_up();
-        let draining = |node: &Node| {
-            node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining)
+        let not_ready = |node: &Node| {
+            node.record("node-1").unwrap().apiserver == Some(ApiserverState::NotReady)
         };
-        let took = node.until(SECOND, "draining", draining).await;
+        let took = node.until(SECOND, "not-ready", not_ready).await;
         assert!(took < Duration::from_millis(20), "{took:?}");
     }
 }
@@ -116,11 +116,11 @@ async fn chitchat_delivers_what_a_push_could_not() {
     // Nodes 1 and 3 reach each other only through node 2.
     lan.cut(&[ip(1)], &[ip(3)]);
     let mut state = machines[0].state();
-    state.health.apiserver = Some(ApiserverState::Draining);
+    state.health.apiserver = Some(ApiserverState::NotReady);
     nodes[0].gossip.publish(state.health);
-    let draining =
-        |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining);
-    nodes[2].until(4 * SECOND, "draining", draining).await;
+    let not_ready =
+        |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::NotReady);
+    nodes[2].until(4 * SECOND, "not-ready", not_ready).await;
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -140,7 +140,7 @@ async fn an_unchanged_state_is_not_published_again() {
     let before = versions(&nodes[1]);
     for apiserver in [
         ApiserverState::Ready,
-        ApiserverState::Draining,
+        ApiserverState::NotReady,
         ApiserverState::Down,
     ] {
         let mut state = machines[0].state();

@@ -33,8 +33,8 @@ macro_rules! codes {
 
 codes!(Role { ControlPlane = 1, Worker = 2 });
 codes!(AgentState { Running = 1, Leaving = 2 });
-codes!(ApiserverState { Ready = 1, Draining = 2, Down = 3, ReadinessUnknown = 4, WithoutEtcd = 5 });
-codes!(HealthState { Ready = 1, Draining = 2, Unverified = 3, Suspect = 4, Down = 5 });
+codes!(ApiserverState { Ready = 1, NotReady = 2, Down = 3, ReadinessUnknown = 4, WithoutEtcd = 5 });
+codes!(HealthState { Ready = 1, NotReady = 2, Unverified = 3, Suspect = 4, Down = 5 });
 codes!(RedirectState {
     Active = 1, Starting = 2, Stopping = 3, HeldDown = 4, Local = 5, NoApiserver = 6, NoHeartbeat = 7,
     NoListener = 8, NoRoom = 9

@@ -421,7 +421,7 @@ mod tests {
             version: 3,
             role: Role::ControlPlane,
             agent: AgentState::Running,
-            apiserver: Some(ApiserverState::Draining),
+            apiserver: Some(ApiserverState::NotReady),
             endpoints: vec![endpoint("10.0.0.1:6443"), endpoint("[fd00::1]:6443")],
             gossip: vec!["10.0.0.1:7447".parse().unwrap()],
         }

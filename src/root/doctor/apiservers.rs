@@ -244,7 +244,7 @@ fn ready(facts: &Facts) -> Finding {
     for upstream in &status.upstreams {
         if upstream.state != HealthState::Ready {
             let name = named(Some(status), upstream.endpoint.addr());
-            let state = upstream.state.as_str();
+            let state = upstream.state;
             not_ready.push(format!("{name} is {state}: {}", upstream.reason));
         }
     }

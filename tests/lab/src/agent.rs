@@ -470,9 +470,9 @@ impl Agent {
     /// Checks that no apiserver was ever in a state other than ready, and that nothing panicked.
     pub async fn check_all_stayed_ready(&self) -> Result<()> {
         // On a busy machine one probe can be late, which rightly makes an apiserver suspect or
-        // draining.
+        // not ready.
         let states: &[&str] = if is_strict() {
-            &["suspect", "down", "draining"]
+            &["suspect", "down", "not-ready"]
         } else {
             &["down"]
         };

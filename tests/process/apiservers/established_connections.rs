@@ -63,7 +63,7 @@ async fn check_slow_readyz(delays: [u64; 2]) -> Result<()> {
     }
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
     for (host, delay) in [11, 12].into_iter().zip(delays) {
-        let state = if delay > 0 { "draining" } else { "ready" };
+        let state = if delay > 0 { "not-ready" } else { "ready" };
         agent
             .wait_for_state(env.endpoint(host), state, START_TIMEOUT)
             .await?;
@@ -95,10 +95,10 @@ async fn a_slow_readyz_and_a_quick_500_elsewhere_reset_no_connection() -> Result
         .await?;
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
     agent
-        .wait_for_state(env.endpoint(11), "draining", START_TIMEOUT)
+        .wait_for_state(env.endpoint(11), "not-ready", START_TIMEOUT)
         .await?;
     agent
-        .wait_for_state(env.endpoint(12), "draining", START_TIMEOUT)
+        .wait_for_state(env.endpoint(12), "not-ready", START_TIMEOUT)
         .await?;
     let mut clients = connect_nine(&env, &agent).await?;
     sleep(QUIET_TIME).await;

@@ -55,21 +55,21 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
         (
             "has an expired certificate",
             &|options| options.certificate = expired.clone(),
-            "draining",
+            "not-ready",
             "outside its validity",
         ),
         (
             "answers /readyz after 3 s",
             &|options| options.readyz_delay_ms = 3000,
-            "draining",
+            "not-ready",
             "completes the TLS handshake, but /readyz times out",
         ),
         ("answers 401", &readyz(401), "ready", "readiness unknown"),
         ("answers 403", &readyz(403), "ready", "readiness unknown"),
         ("answers 404", &readyz(404), "down", "answered 404"),
-        ("answers 429", &readyz(429), "draining", "not ready"),
-        ("answers 500", &readyz(500), "draining", "not ready"),
-        ("answers 503", &readyz(503), "draining", "not ready"),
+        ("answers 429", &readyz(429), "not-ready", "not ready"),
+        ("answers 500", &readyz(500), "not-ready", "not ready"),
+        ("answers 503", &readyz(503), "not-ready", "not ready"),
     ];
     let (mut agent, mut apiservers) = (env.agent(), Vec::new());
     for (host, (name, change, ..)) in (101..).zip(cases) {

@@ -124,7 +124,7 @@ fn with_both(body: impl AsyncFn(Access) -> Result<()>) -> Result<()> {
 fn a_slow_readyz_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
     with_both(async |access| {
         let setup = Setup::start(access, |options| options.readyz_delay_ms = 60_000).await?;
-        setup.wait_for_state("draining").await?;
+        setup.wait_for_state("not-ready").await?;
         let mut clients = connect_nine(&setup.env, &setup.agent).await?;
         sleep(QUIET_TIME).await;
         check_all_kept(&mut clients, &setup.agent).await

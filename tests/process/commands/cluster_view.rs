@@ -234,7 +234,7 @@ async fn the_page_follows_faults_in_a_browser() -> Result<()> {
         .wait_for("verdict.querySelector('p') === null")
         .await?;
     cluster.begin(Target::Apiserver(1), Fault::Terminated)?;
-    browser.wait_for_text("cp-2 is draining").await?;
+    browser.wait_for_text("cp-2 is not ready").await?;
     browser.wait_for_text("cp-2 is down: refused").await?;
     // A node publishes its numbers of connections some seconds later.
     browser

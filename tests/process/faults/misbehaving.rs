@@ -50,12 +50,12 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
     (
         "has an expired certificate",
         |options, certificates| options.certificate = certificates.expired.clone(),
-        "draining",
+        "not-ready",
     ),
     (
         "answers /readyz after 3 s",
         |options, _| options.readyz_delay_ms = 3000,
-        "draining",
+        "not-ready",
     ),
     (
         "answers /readyz with 404",
@@ -65,12 +65,12 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
     (
         "answers /readyz with 500",
         |options, _| options.readyz_status = 500,
-        "draining",
+        "not-ready",
     ),
     (
         "answers /readyz with 429",
         |options, _| options.readyz_status = 429,
-        "draining",
+        "not-ready",
     ),
     (
         "answers /readyz with 401",

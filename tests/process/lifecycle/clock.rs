@@ -170,7 +170,7 @@ async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Res
     // Only the endpoint whose certificate seems to be invalid may change its state.
     // In an ordinary run a late probe may change any state for a moment, but not to down.
     let is_expected = |endpoint: &Endpoint, to: &HealthState| {
-        *endpoint == short_lived.into() && *to == HealthState::Draining
+        *endpoint == short_lived.into() && *to == HealthState::NotReady
             || !is_strict() && *to != HealthState::Down
     };
     let mut all_notices = Vec::new();
@@ -202,7 +202,10 @@ async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Res
         worker.check_serves(&env).await?;
     }
 
-    worker.agent.wait_for_state(short_lived, "draining").await?;
+    worker
+        .agent
+        .wait_for_state(short_lived, "not-ready")
+        .await?;
     all_notices.extend(worker.take_notices());
     ensure!(
         all_notices.contains(&Notice::CertificateExpired(short_lived.into())),

@@ -224,7 +224,7 @@ async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
         .start_ready(&[12])
         .await?;
     agent
-        .wait_for_state(env.endpoint(11), "draining", START_TIMEOUT)
+        .wait_for_state(env.endpoint(11), "not-ready", START_TIMEOUT)
         .await?;
     let probed = async || count_requests(&expired).0 > 2 && count_requests(&valid).1 > 2;
     wait_until("both were probed several times", TIMEOUT, probed).await?;

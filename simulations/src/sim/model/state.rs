@@ -172,7 +172,7 @@ pub(crate) struct Server {
 pub(crate) enum Mode {
     Ready,
     /// Serves requests and answers `/readyz` with 500.
-    Draining,
+    NotReady,
     /// Serves requests and answers `/readyz` with this status: 403 while it has not loaded RBAC, 401
     /// if anonymous access is off.
     DeniesReadyz(u16),
@@ -280,7 +280,7 @@ impl Mode {
         late || matches!(
             self,
             Mode::Ready
-                | Mode::Draining
+                | Mode::NotReady
                 | Mode::DeniesReadyz(_)
                 | Mode::Overloaded
                 | Mode::Slow(_)

@@ -188,7 +188,7 @@ fn as_written(what: &impl Serialize) -> String {
 fn describe_mode(mode: Mode) -> String {
     match mode {
         Mode::Ready => "serves".to_owned(),
-        Mode::Draining => "reports that it is not ready".to_owned(),
+        Mode::NotReady => "reports that it is not ready".to_owned(),
         Mode::DeniesReadyz(status) => format!("answers /readyz with {status}"),
         Mode::Hung => "hangs".to_owned(),
         Mode::Refusing => "refuses connections".to_owned(),

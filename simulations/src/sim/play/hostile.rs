@@ -309,7 +309,7 @@ impl HostileMember {
         loop {
             for state in [
                 ApiserverState::Down,
-                ApiserverState::Draining,
+                ApiserverState::NotReady,
                 ApiserverState::Ready,
             ] {
                 sleep(STORM_INTERVAL).await;

@@ -150,8 +150,8 @@ impl LiveCluster {
             }
             Fault::Drain { of } => {
                 let servers = self.servers(of)?;
-                self.mode(&servers, Mode::Draining, delta);
-                self.exit_after(servers, Mode::Draining, DRAIN);
+                self.mode(&servers, Mode::NotReady, delta);
+                self.exit_after(servers, Mode::NotReady, DRAIN);
             }
             Fault::GracefulStop { of, serves_on } => {
                 let servers = self.servers(of)?;

@@ -35,7 +35,7 @@ pub(super) fn slowest(result: &RunResult, serves: bool) -> Option<Ms> {
         let uses = |routing: &Routing| {
             matches!(
                 state_in(routing, change.server),
-                Some(HealthState::Ready | HealthState::Draining)
+                Some(HealthState::Ready | HealthState::NotReady)
             )
         };
         for node in result.in_service(change.at, change.until) {

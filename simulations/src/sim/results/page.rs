@@ -24,9 +24,9 @@ const STATES: [(Option<HealthState>, &str, &str); 6] = [
         "suspect: one probe failed, or traffic or other nodes say so",
     ),
     (
-        Some(HealthState::Draining),
-        "draining",
-        "draining: it answers, but is not ready",
+        Some(HealthState::NotReady),
+        "not-ready",
+        "not ready, although it answers",
     ),
     (
         Some(HealthState::Unverified),

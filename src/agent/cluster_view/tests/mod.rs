@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::engine::HealthReason;
-use crate::engine::event::HealthState::{Down, Draining, Ready, Suspect};
+use crate::engine::event::HealthState::{Down, NotReady, Ready, Suspect};
 use crate::engine::event::{Notice, Observation};
 use crate::engine::redirect::RedirectState::{self, Active, HeldDown, Local, NoHeartbeat, NoRoom};
 use crate::gossip::KeyId;
@@ -157,7 +157,7 @@ pub(crate) fn troubled(apiservers: usize, workers: usize) -> Cluster {
             4 => node.info.keys.push(KeyId([1; 4])),
             5 => {
                 for (place, seen) in node.observations.iter_mut().enumerate() {
-                    seen.state = [Ready, Draining, Suspect, Down][(number / 20) >> (2 * place) & 3];
+                    seen.state = [Ready, NotReady, Suspect, Down][(number / 20) >> (2 * place) & 3];
                 }
             }
             _ => {}

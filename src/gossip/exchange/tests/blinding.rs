@@ -85,7 +85,7 @@ fn assert_learns(attack: &Attack) -> Net {
     net.chitchat();
     net.overhear(MAX_DELAY, attack);
     assert!(net.knows(VICTIM, NEWCOMER), "the new control plane");
-    for state in [ApiserverState::Draining, ApiserverState::Ready].repeat(2) {
+    for state in [ApiserverState::NotReady, ApiserverState::Ready].repeat(2) {
         net.change(NEWCOMER, |record| record.apiserver = Some(state));
         net.overhear(MAX_DELAY, attack);
         assert!(net.knows(VICTIM, NEWCOMER), "{state:?}");
@@ -305,7 +305,7 @@ fn forged_reports_hide_no_news_of_a_member_that_the_worker_does_not_reach() {
         net.overhear(ms(40_000), &attack);
         net.inflate();
     }
-    for state in [ApiserverState::Draining, ApiserverState::Ready].repeat(2) {
+    for state in [ApiserverState::NotReady, ApiserverState::Ready].repeat(2) {
         net.change(1, |record| record.apiserver = Some(state));
         net.chitchat();
         net.overhear(ms(1_000), &attack);

@@ -96,7 +96,7 @@ fn a_replay_of_every_datagram_changes_nothing() {
     net.start_worker(5, 1, &[4]);
     net.run(ms(6_000));
     net.change(1, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     net.run(ms(6_000));
     net.nodes.get_mut(&3).unwrap().up = false;
@@ -181,7 +181,7 @@ fn a_stolen_name_takes_nothing_from_its_owner() {
     net.start_as(name(2), 66, false, net.reader.clone(), u64::MAX - 1, &[1]);
     net.run(ms(20_000));
     net.change(1, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     let took = net.run_until(ms(1_000), |net| net.knows(2, 1)).unwrap();
     assert!(took <= ms(100), "it still gets pushes: {took:?}");
@@ -232,7 +232,7 @@ fn forged_pushes_cause_no_reports_and_revive_no_core_member() {
     net.run(ms(5_000));
     let old = net.exchange(3).catalog.signed(node(2)).unwrap().to_vec();
     net.change(2, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     net.run(ms(1_000));
     net.nodes.get_mut(&2).unwrap().up = false;

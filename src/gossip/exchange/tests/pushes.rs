@@ -11,7 +11,7 @@ use crate::gossip::wire::{Item, Removal, Report, UNSET, Update};
 fn a_change_of_a_control_plane_reaches_all_workers_within_100_ms() {
     let mut net = Net::cluster(3, 20);
     net.change(1, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     let took = net
         .run_until(ms(2_000), |net| (4..=23).all(|host| net.knows(host, 1)))
@@ -24,7 +24,7 @@ fn with_30_percent_loss_a_change_reaches_all_workers_within_2_s() {
     let mut net = Net::cluster(3, 50);
     net.loss = 0.3;
     net.change(1, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     let took = net
         .run_until(ms(10_000), |net| (4..=53).all(|host| net.knows(host, 1)))
@@ -79,7 +79,7 @@ fn an_acknowledgement_is_answered_only_if_the_digests_differ() {
     net.run(ms(10_000));
     net.captured = Some(Vec::new());
     net.change(1, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     net.run(ms(150));
     let pushes = net
@@ -162,7 +162,7 @@ fn a_lost_acknowledgement_is_repeated() {
     let mut net = Net::cluster(1, 1);
     net.run(ms(10_000));
     net.change(1, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     net.run(DELAY + DELAY / 2);
     assert!(net.knows(2, 1));
@@ -190,7 +190,7 @@ fn further_changes_do_not_restart_the_repetitions_to_a_silent_worker() {
     net.run(ms(5_000));
     net.cut.push((1, 2));
     net.captured = Some(Vec::new());
-    for state in [ApiserverState::Draining, ApiserverState::Ready].repeat(5) {
+    for state in [ApiserverState::NotReady, ApiserverState::Ready].repeat(5) {
         net.change(1, |record| record.apiserver = Some(state));
         net.run(ms(1_000));
     }
@@ -270,7 +270,7 @@ fn a_core_member_that_only_one_worker_cannot_reach_stays_live() {
     assert!(net.sees(4, 2));
     // The worker gets its new record from the other core members.
     net.change(2, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     net.chitchat();
     let took = net.run_until(ms(5_000), |net| net.knows(4, 2)).unwrap();
@@ -303,7 +303,7 @@ fn a_restarted_core_member_pushes_to_its_former_workers_at_once() {
         .restore(now, &stored);
     // As in an agent, the stored workers are there before the record is published.
     net.change(1, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     let all_know = |net: &Net| (4..=203).all(|host| net.knows(host, 1));
     let took = net.run_until(ms(5_000), all_know).unwrap();
@@ -409,7 +409,7 @@ fn invented_and_flapping_endpoints_are_not_pushed_each_time() {
 fn workers_that_expire_during_a_push_leave_nothing_behind() {
     let mut net = Net::cluster(1, 150);
     net.change(1, |record| {
-        record.apiserver = Some(ApiserverState::Draining);
+        record.apiserver = Some(ApiserverState::NotReady);
     });
     net.nodes.retain(|host, _| *host == 1);
     let now = net.now;

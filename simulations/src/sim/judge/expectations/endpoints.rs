@@ -204,9 +204,9 @@ impl Expectations<'_> {
         })
     }
 
-    pub(crate) fn draining_everywhere(&self, endpoints: &Endpoints, at: Ms) -> &Self {
+    pub(crate) fn not_ready_everywhere(&self, endpoints: &Endpoints, at: Ms) -> &Self {
         self.states(&self.all_nodes(), endpoints, at, |state| {
-            state == Some(HealthState::Draining)
+            state == Some(HealthState::NotReady)
         })
     }
 
@@ -214,7 +214,7 @@ impl Expectations<'_> {
     pub(crate) fn eligible_everywhere(&self, endpoints: &Endpoints, at: Ms) -> &Self {
         let eligible = [
             HealthState::Ready,
-            HealthState::Draining,
+            HealthState::NotReady,
             HealthState::Suspect,
         ];
         self.states(&self.all_nodes(), endpoints, at, |state| {

@@ -155,7 +155,7 @@ fn check_known(
     }
     let own = &state.machines[n].advertises;
     let answering = routing.upstreams.iter().filter(|upstream| {
-        matches!(upstream.state, HealthState::Ready | HealthState::Draining)
+        matches!(upstream.state, HealthState::Ready | HealthState::NotReady)
             && upstream
                 .sources
                 .iter()

@@ -77,7 +77,7 @@ pub(super) fn latency_band(
     let ready = |e: &SocketAddr| {
         !matches!(
             state.servers[e].mode,
-            Mode::Draining | Mode::DeniesReadyz(_) | Mode::Overloaded
+            Mode::NotReady | Mode::DeniesReadyz(_) | Mode::Overloaded
         )
     };
     let trips = round_trips(state, n, advertised)

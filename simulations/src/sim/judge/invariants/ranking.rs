@@ -95,14 +95,14 @@ fn unready_since(result: &RunResult, e: SocketAddr, at: Ms) -> Option<Ms> {
         };
         let before = began.checked_sub(1);
         let is_good_moment = || {
-            let is_draining = |state: &State| mode(state, e) == Some(Mode::Draining);
+            let is_not_ready = |state: &State| mode(state, e) == Some(Mode::NotReady);
             at - began <= MAX_GOOD_MOMENT
                 && before.is_some_and(|before| {
-                    history.throughout(before.saturating_sub(2 * UNDETECTED), before, is_draining)
+                    history.throughout(before.saturating_sub(2 * UNDETECTED), before, is_not_ready)
                 })
         };
         match current {
-            Mode::Draining | Mode::DeniesReadyz(_) => since = Some(began),
+            Mode::NotReady | Mode::DeniesReadyz(_) => since = Some(began),
             Mode::Ready if is_good_moment() => {}
             _ => return since,
         }
@@ -251,7 +251,7 @@ fn check_distant_clients(result: &RunResult, tally: &mut InvariantTally) {
     }
 }
 
-/// An endpoint that was draining or down begins with a small weight when it becomes ready.
+/// An endpoint that was not ready or down begins with a small weight when it becomes ready.
 fn check_slow_start(
     result: &RunResult,
     (n, at): (MachineId, Ms),
@@ -266,7 +266,7 @@ fn check_slow_start(
         let e = upstream.endpoint.addr();
         if !matches!(
             state_in(before, e),
-            Some(HealthState::Draining | HealthState::Down)
+            Some(HealthState::NotReady | HealthState::Down)
         ) {
             continue;
         }

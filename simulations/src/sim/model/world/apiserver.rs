@@ -261,7 +261,7 @@ impl Core {
     /// The status of `/readyz` and its additional delay.
     fn readyz(&mut self, mode: Mode) -> (u16, Ms) {
         match mode {
-            Mode::Draining => (500, mode.delay()),
+            Mode::NotReady => (500, mode.delay()),
             Mode::DeniesReadyz(status) => (status, 0),
             Mode::Overloaded => (429, mode.delay()),
             Mode::LateReadyz(min, max) => {

@@ -170,7 +170,7 @@ async fn one_connection_serves_many_probes(bench: Bench) {
 async fn the_status_of_the_apiserver_is_reported(mut bench: Bench) {
     assert_eq!(bench.finds().await, (true, answered(200)));
     for (mode, code) in [
-        (Mode::Draining, 500),
+        (Mode::NotReady, 500),
         (Mode::Overloaded, 429),
         (Mode::Ready, 200),
     ] {

@@ -176,7 +176,7 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, mut mode: watch
         let mode = while_hung(&mut mode).await;
         sleep(Duration::from_millis(mode.delay())).await;
         let code = match mode {
-            Mode::Draining => 500,
+            Mode::NotReady => 500,
             Mode::Overloaded => 429,
             _ => 200,
         };
