@@ -44,6 +44,7 @@ impl Config {
             static_endpoints: new.static_endpoints,
             rebalance: new.rebalance,
             redirect: new.redirect,
+            hosts_fallback: new.hosts_fallback,
             ca: new.ca.or_else(|| self.ca.clone()),
             server_name: new.server_name,
             probe_credentials: new.probe_credentials,

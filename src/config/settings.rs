@@ -110,6 +110,10 @@ pub struct Settings {
     /// go to the agent while the agent works. Apiservers then see the node's address.
     #[arg(long, value_name = "IP:PORT", help_heading = "Redirect")]
     pub redirect_pods: Option<String>,
+    /// While the name in --redirect does not resolve, the root service keeps its last addresses in
+    /// /etc/hosts.
+    #[arg(long, value_name = "true|false", help_heading = "Redirect")]
+    pub hosts_fallback: Option<String>,
 
     /// The cluster's CA certificates, PEM. An endpoint with a certificate that they did not sign
     /// gets no traffic. Default: /etc/kubernetes/pki/ca.crt if that file exists.
@@ -152,6 +156,7 @@ const RELOADABLE: &[&str] = &[
     "static-endpoints",
     "rebalance",
     "redirect",
+    "hosts-fallback",
     "ca",
     "server-name",
     "probe-cert",
@@ -168,6 +173,7 @@ impl Settings {
             state_dir: Some("/var/lib/prismesh".into()),
             gossip_listen: Some("[::]:7447".into()),
             rebalance: Some("false".into()),
+            hosts_fallback: Some("true".into()),
             server_name: Some("kubernetes".into()),
             log_format: Some("human".into()),
             log_level: Some("info".into()),

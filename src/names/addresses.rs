@@ -17,9 +17,9 @@ use crate::support::text::list;
 use crate::world::{Family, Lookup, ResolveError};
 
 /// First backoff after a failed look-up. The backoff doubles with each further failure in a row.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum backoff. If the other family has answered, the TTL of that answer is the maximum.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Maximum backoff while the name has no address at all: the node may have no other way to an
 /// apiserver.
 const MAX_RETRY_DELAY_WITHOUT_ADDRESS: Duration = Duration::from_secs(2);

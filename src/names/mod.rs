@@ -29,7 +29,9 @@ mod resolver;
 mod tests;
 
 use addresses::NameState;
+pub(crate) use addresses::{MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 pub use resolver::SystemResolver;
+pub(crate) use resolver::{MAX_TTL, address_for};
 
 /// Time limit for a look-up. Answers that arrived before it count.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);

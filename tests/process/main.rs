@@ -25,6 +25,7 @@ mod apiservers {
 }
 
 mod network {
+    mod hosts_fallback;
     mod latency;
     mod name_resolution;
     mod packet_loss;

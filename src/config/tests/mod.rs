@@ -621,6 +621,7 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--rebalance true",
         "--redirect x:1",
         "--redirect-pods 10.96.0.1:443",
+        "--hosts-fallback false",
         "--ca /cert",
         "--server-name x",
         "--probe-cert /cert --probe-key /key",

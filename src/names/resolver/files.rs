@@ -124,7 +124,8 @@ fn find_addresses(name: &[u8], mut file: impl io::BufRead) -> io::Result<Vec<IpA
     ))
 }
 
-fn address_for(name: &[u8], line: &[u8]) -> Option<IpAddr> {
+/// The address in a line of a hosts file, if the line has this name.
+pub(crate) fn address_for(name: &[u8], line: &[u8]) -> Option<IpAddr> {
     let text = line.split(|byte| *byte == b'#').next()?;
     let mut words = text
         .split(u8::is_ascii_whitespace)

@@ -33,7 +33,8 @@ mod transport;
 
 use conf::Conf;
 use files::CachedFile;
-use search::MAX_TTL;
+pub(crate) use files::address_for;
+pub(crate) use search::MAX_TTL;
 
 const DNS_PORT: u16 = 53;
 /// Look-ups in the hosts file cost little, and the file may change at any time.

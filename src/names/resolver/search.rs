@@ -25,7 +25,7 @@ use crate::world::{Family, Lookup, LookupCallback, ResolveError};
 /// Some load balancers answer with a TTL of 0. This limits the number of look-ups.
 pub(super) const MIN_TTL: Duration = Duration::from_secs(5);
 /// Limits how long a changed address can go unnoticed.
-pub(super) const MAX_TTL: Duration = Duration::from_secs(300);
+pub(crate) const MAX_TTL: Duration = Duration::from_secs(300);
 /// The next candidate starts after this time, even if the previous candidate has not been answered.
 const NEXT_CANDIDATE_DELAY: Duration = Duration::from_secs(1);
 /// A name that does not exist in one family does not exist at all (RFC 8020). The answer for IPv6

@@ -447,6 +447,7 @@ impl Fixture {
             rebalance: false,
             redirect: None,
             redirect_pods: None,
+            hosts_fallback: false,
             cluster: "test".to_owned(),
             node: "here".to_owned(),
             listen: vec![loopback],

@@ -61,6 +61,7 @@ impl Server {
             rebalance: false,
             redirect: None,
             redirect_pods: None,
+            hosts_fallback: false,
             cluster: "test".to_owned(),
             node: "here".to_owned(),
             listen: vec![anywhere],

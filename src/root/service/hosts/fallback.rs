@@ -1,0 +1,142 @@
+//! The fallback for one name: its last addresses, and one round of observing, deciding and writing.
+
+use std::net::IpAddr;
+
+use anyhow::{Result, bail};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::dns::{self, NameServers};
+use super::entry;
+use super::file::{self, HostsFile};
+use super::outage::{Outage, Symptom};
+use crate::engine::verdict::Finding;
+use crate::names::MAX_RETRY_DELAY;
+use crate::root::state::{self, Writer};
+use crate::root::user::Account;
+use crate::support::text::list;
+
+const LAST_ANSWER: &str = "/var/lib/prismesh-root/last-answer.json";
+
+pub(super) struct Fallback {
+    last: LastAnswer,
+    servers: NameServers,
+    /// [`None`] while the name is known to resolve.
+    outage: Option<Outage>,
+    due: Instant,
+}
+
+/// The content of [`LAST_ANSWER`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct LastAnswer {
+    name: String,
+    addresses: Vec<IpAddr>,
+    /// The servers behind a local forwarder resolved the name too. With split DNS they may not.
+    is_known_upstream: bool,
+}
+
+impl Fallback {
+    pub(super) fn load(name: &str) -> Fallback {
+        let json = state::read(LAST_ANSWER).ok().flatten().unwrap_or_default();
+        let last = match serde_json::from_slice::<LastAnswer>(&json) {
+            Ok(last) if last.name == name => last,
+            _ => LastAnswer {
+                name: name.to_owned(),
+                ..LastAnswer::default()
+            },
+        };
+        Fallback {
+            last,
+            servers: NameServers::of_clients(),
+            // The service may start during an outage.
+            outage: Some(Outage::new(Instant::now())),
+            due: Instant::now(),
+        }
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        self.due <= Instant::now()
+    }
+
+    /// Looks the name up, and makes the entry fit.
+    ///
+    /// # Errors
+    /// Clients depend on the entry, or a file cannot be written.
+    pub(super) async fn update(&mut self, file: &HostsFile, agent: Account) -> Result<()> {
+        let begin = Instant::now();
+        self.due = begin + MAX_RETRY_DELAY;
+        let name = self.last.name.clone();
+        let found = entry::find(&file::read()?, &name);
+        if found.has_foreign_line {
+            // Clients do not ask DNS for this name.
+            return file.set_entry("");
+        }
+        if self.last.addresses.is_empty() {
+            self.last.addresses.clone_from(&found.addresses);
+        }
+
+        let symptom = match self.servers.resolve(&name, &self.last.addresses).await {
+            None => Symptom::NoAddress,
+            Some(_) if self.outage.is_some() && self.servers.echo(&self.last.addresses).await => {
+                if dns::resolves_upstream(&name).await {
+                    Symptom::EchoOfLiveName
+                } else if self.last.is_known_upstream {
+                    Symptom::EchoOfDeadName
+                } else {
+                    Symptom::Echo
+                }
+            }
+            Some(answer) => {
+                self.outage = None;
+                self.due = self.due.min(begin + answer.ttl);
+                file.set_entry("")?;
+                return self.save(answer.addresses, agent).await;
+            }
+        };
+
+        let outage = self.outage.get_or_insert(Outage::new(begin));
+        let needs_entry = outage.decide(Instant::now(), symptom, !found.addresses.is_empty());
+        self.due = outage.next_lookup(Instant::now());
+        if needs_entry && !self.last.addresses.is_empty() {
+            file.set_entry(&entry::lines(&name, &self.last.addresses))?;
+            bail!(Finding::degraded(
+                format!(
+                    "{name} does not resolve, so /etc/hosts has its last addresses ({})",
+                    list(&self.last.addresses)
+                ),
+                "repair DNS or create the name again; prismesh then removes its entry",
+            ));
+        }
+        file.set_entry("")?;
+        if symptom != Symptom::NoAddress {
+            bail!(Finding::degraded(
+                format!("the local name server still answers for {name} from an old /etc/hosts"),
+                "if this lasts, reload that server, for example with `systemctl reload dnsmasq`",
+            ));
+        }
+        // Without an entry, the check of the clients' path reports a name that does not resolve.
+        Ok(())
+    }
+
+    async fn save(&mut self, addresses: Vec<IpAddr>, agent: Account) -> Result<()> {
+        if addresses != self.last.addresses {
+            self.last.addresses = addresses;
+            self.last.is_known_upstream = dns::resolves_upstream(&self.last.name).await;
+        }
+        let json = serde_json::to_vec(&self.last)?;
+        let _writer = Writer::lock(agent.group).await?;
+        if state::read(LAST_ANSWER)?.as_ref() != Some(&json) {
+            state::replace(LAST_ANSWER.as_ref(), &json, 0o644, agent.group)?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes the entry and the last addresses.
+pub(super) async fn clear(file: &HostsFile, agent: Account) -> Result<()> {
+    file.set_entry("")?;
+    let _writer = Writer::lock(agent.group).await?;
+    let _ = std::fs::remove_file(LAST_ANSWER);
+    Ok(())
+}

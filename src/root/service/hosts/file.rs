@@ -1,0 +1,124 @@
+//! Edits `/etc/hosts` in place.
+//!
+//! The usual rename of a draft fails on a bind mount, replaces a link, and needs all of `/etc` to be
+//! writable. In place, the bytes before our entry are never written, so neither a reader, a crash nor
+//! a full disk finds the file empty. Programs agree on no lock for this file. Each edit therefore
+//! reads the file afresh, and gives way if the file has changed before the write.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+
+use anyhow::{Context as _, Result, bail};
+use rustix::fs::{Access, access};
+
+use super::entry::{Edit, next_edit};
+use crate::engine::verdict::Finding;
+use crate::report::output::print_error;
+use crate::world::real::open_regular;
+
+const PATH: &str = "/etc/hosts";
+/// Replacing an entry takes two edits. The rest is for edits that give way.
+const MAX_EDITS: usize = 8;
+
+/// Inode, length and the time of the last change.
+type Version = (u64, u64, i64, i64);
+
+pub(super) struct HostsFile {
+    was_writable: bool,
+}
+
+impl HostsFile {
+    pub(super) fn new() -> HostsFile {
+        HostsFile {
+            was_writable: is_writable(),
+        }
+    }
+
+    /// Replaces our lines by `entry`, which may be empty. Writes nothing if they fit already.
+    ///
+    /// Ends the process if only a restart makes the file writable again.
+    pub(super) fn set_entry(&self, entry: &str) -> Result<()> {
+        for _ in 0..MAX_EDITS {
+            let version = version();
+            let text = read()?;
+            let edit = next_edit(&text, entry);
+            // The unit and the pod mount this one file, and lose it when a program such as `sed -i`
+            // renames another file over it. An entry that fits must stay removable too.
+            if (edit.is_some() || !entry.is_empty())
+                && version.is_some()
+                && self.was_writable
+                && !is_writable()
+            {
+                print_error("restarts to mount /etc/hosts again, which has been replaced");
+                std::process::exit(0);
+            }
+            let written = match edit {
+                None => return Ok(()),
+                Some(Edit::Append(lines)) => append(lines.as_bytes()),
+                Some(Edit::Shrink(rest)) => shrink(&text, &rest, version),
+            };
+            if let Err(error) = written {
+                bail!(Finding::degraded(
+                    format!("cannot update the load balancer's name in {PATH}: {error}"),
+                    "make the file writable and restart the root service, or edit the file by hand",
+                ));
+            }
+        }
+        bail!("another program keeps changing {PATH}")
+    }
+}
+
+/// A missing file is empty.
+pub(super) fn read() -> Result<Vec<u8>> {
+    let mut text = Vec::new();
+    match open_regular(PATH.as_ref(), 0).and_then(|mut file| file.read_to_end(&mut text)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot read {PATH}"))
+        }
+        _ => Ok(text),
+    }
+}
+
+/// [`None`] if the file is missing.
+pub(super) fn version() -> Option<Version> {
+    let file = fs::metadata(PATH).ok()?;
+    Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+}
+
+/// A mounted file that has no link left is not the file that the node's programs read.
+fn is_writable() -> bool {
+    access(PATH, Access::WRITE_OK).is_ok() && fs::metadata(PATH).is_ok_and(|file| file.nlink() > 0)
+}
+
+fn append(lines: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().append(true).open(PATH)?;
+    let written = file.write(lines)?;
+    if written < lines.len() {
+        // Half a line has no mark, and would stay for ever.
+        let end = file.stream_position()?;
+        file.set_len(end - written as u64)?;
+        return Err(ErrorKind::StorageFull.into());
+    }
+    file.sync_data()
+}
+
+/// Replaces `old` by the shorter `new`, unless the file no longer has the version `read`.
+fn shrink(old: &[u8], new: &[u8], read: Option<Version>) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).open(PATH)?;
+    let same = old.iter().zip(new).take_while(|(a, b)| a == b).count();
+    if version() != read {
+        return Ok(());
+    }
+    if same < new.len() {
+        // Lines after ours move up. With the padding, the file is also valid before it is truncated.
+        let mut tail = new[same..].to_vec();
+        tail.resize(old.len() - same - 1, b' ');
+        tail.push(b'\n');
+        file.write_all_at(&tail, same as u64)?;
+    }
+    if file.metadata()?.len() == old.len() as u64 {
+        file.set_len(new.len() as u64)?;
+    }
+    file.sync_data()
+}

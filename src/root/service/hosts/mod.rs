@@ -1,0 +1,85 @@
+//! Keeps the redirected name in `/etc/hosts` while DNS does not resolve it.
+//!
+//! A deleted cloud load balancer takes its name along. Clients then fail before they send a packet
+//! that could be redirected. Any of the name's last addresses gets them to the agent again.
+//!
+//! [`dns`] observes the name, [`outage`] decides whether the entry is needed, [`entry`] computes
+//! the text, and [`mod@file`] writes it. The last addresses are kept on disk, because the entry does not
+//! survive every reboot: the service removes it at a shutdown, and cloud-init rewrites the file.
+
+use std::convert::Infallible;
+
+use anyhow::Result;
+use tokio::time::sleep;
+
+use self::fallback::Fallback;
+use self::file::HostsFile;
+use super::pass;
+use super::problems::{Problems, Topic};
+use crate::config::Host;
+use crate::names::MIN_RETRY_DELAY;
+use crate::root::user::Account;
+
+mod dns;
+mod entry;
+mod fallback;
+mod file;
+mod outage;
+
+pub(super) async fn run(agent: Account, problems: &Problems) -> Infallible {
+    let file = HostsFile::new();
+    let mut name = next_name(None).await;
+    loop {
+        // A new configuration cancels a look-up, whose result must not bring the entry back.
+        name = tokio::select! {
+            next = next_name(Some(&name)) => next,
+            never = follow(name.as_deref(), &file, agent, problems) => match never {},
+        };
+    }
+}
+
+/// Removes the entry. The last addresses stay, because the node may only be rebooting.
+pub(crate) fn remove() -> Result<()> {
+    HostsFile::new().set_entry("")
+}
+
+/// Waits until the name that needs the fallback is known and is not `current`.
+async fn next_name(current: Option<&Option<String>>) -> Option<String> {
+    loop {
+        if let Ok(config) = pass::agent_config().await {
+            let name = match config.redirect.map(|endpoint| endpoint.host) {
+                Some(Host::Name(name)) if config.hosts_fallback => Some(name),
+                _ => None,
+            };
+            if current != Some(&name) {
+                return name;
+            }
+        }
+        sleep(MIN_RETRY_DELAY).await;
+    }
+}
+
+async fn follow(
+    name: Option<&str>,
+    file: &HostsFile,
+    agent: Account,
+    problems: &Problems,
+) -> Infallible {
+    let mut fallback = name.map(Fallback::load);
+    loop {
+        let version = file::version();
+        let result = match &mut fallback {
+            Some(fallback) => fallback.update(file, agent).await,
+            None => fallback::clear(file, agent).await,
+        };
+        problems.update(Topic::Hosts, &result);
+
+        loop {
+            sleep(MIN_RETRY_DELAY).await;
+            let is_due = fallback.as_ref().map_or(result.is_err(), Fallback::is_due);
+            if is_due || file::version() != version {
+                break;
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Decides whether a name that is not known to resolve needs the entry. Reads and writes nothing.
+//!
+//! A forwarder that echoes the entry hides what clients would get without it. Only a *trial*, which
+//! removes the entry, shows that. A failed trial costs clients a few seconds, so trials are rare,
+//! and there are none while the forwarder's own servers show that the name is dead.
+
+use tokio::time::Instant;
+
+use crate::names::{MAX_RETRY_DELAY, MAX_TTL, MIN_RETRY_DELAY};
+
+/// Trials without evidence come after 5 minutes at first, and after 80 minutes in the end.
+const MAX_DOUBLINGS: u32 = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Symptom {
+    /// A denial, an empty answer, an error or silence. To a client they are all the same.
+    NoAddress,
+    /// A forwarder echoes the entry, and nothing more is known.
+    Echo,
+    /// The forwarder's servers used to resolve the name, and do not now.
+    EchoOfDeadName,
+    /// The forwarder's servers resolve the name.
+    EchoOfLiveName,
+}
+
+pub(super) struct Outage {
+    /// The start of the outage, or of its latest trial.
+    since: Instant,
+    trials: u32,
+}
+
+impl Outage {
+    pub(super) fn new(since: Instant) -> Outage {
+        Outage { since, trials: 0 }
+    }
+
+    /// Whether the file should have the entry now.
+    pub(super) fn decide(&mut self, now: Instant, symptom: Symptom, has_entry: bool) -> bool {
+        let age = now - self.since;
+        let is_trial_due = match symptom {
+            // A single error, as from a forwarder that restarts, changes no file.
+            Symptom::NoAddress => return has_entry || age >= MIN_RETRY_DELAY,
+            Symptom::EchoOfDeadName => return true,
+            // The forwarder has not noticed the removal yet, and serves the clients meanwhile.
+            _ if !has_entry => return false,
+            // This trial fails if the forwarder has cached a denial.
+            Symptom::EchoOfLiveName => self.trials == 0 || age >= MAX_TTL,
+            Symptom::Echo => age >= MAX_TTL * (1 << self.trials.min(MAX_DOUBLINGS)),
+        };
+        if is_trial_due {
+            self.since = now;
+            self.trials += 1;
+        }
+        !is_trial_due
+    }
+
+    /// Backs off, because all nodes ask the same name servers.
+    pub(super) fn next_lookup(&self, now: Instant) -> Instant {
+        now + ((now - self.since) / 2).min(MAX_RETRY_DELAY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::Symptom::*;
+    use super::*;
+
+    #[test]
+    fn the_entry_follows_the_symptom() {
+        // Symptom, seconds, earlier trials, and whether the entry exists before and afterwards.
+        for row @ (symptom, seconds, trials, has_entry, expected) in [
+            (NoAddress, 0, 0, false, false),
+            (NoAddress, 2, 0, false, true),
+            (NoAddress, 0, 0, true, true),
+            (NoAddress, 99_999, 0, true, true),
+            (EchoOfDeadName, 99_999, 0, true, true),
+            (EchoOfDeadName, 0, 0, false, true),
+            (EchoOfLiveName, 0, 0, true, false),
+            (EchoOfLiveName, 2, 1, false, false),
+            (EchoOfLiveName, 299, 1, true, true),
+            (EchoOfLiveName, 300, 9, true, false),
+            (Echo, 299, 0, true, true),
+            (Echo, 300, 0, true, false),
+            (Echo, 2, 1, false, false),
+            (Echo, 599, 1, true, true),
+            (Echo, 4_800, 99, true, false),
+        ] {
+            let since = Instant::now();
+            let now = since + Duration::from_secs(seconds);
+            let decision = Outage { since, trials }.decide(now, symptom, has_entry);
+            assert_eq!(decision, expected, "{row:?}");
+        }
+    }
+
+    #[test]
+    fn a_day_behind_an_unknown_forwarder_has_few_trials_and_lookups() {
+        let begin = Instant::now();
+        let mut outage = Outage::new(begin);
+        let (mut now, mut has_entry, mut lookups) = (begin, false, 0);
+        while now - begin < Duration::from_secs(24 * 3_600) {
+            let symptom = if has_entry { Echo } else { NoAddress };
+            has_entry = outage.decide(now, symptom, has_entry);
+            assert!(has_entry || outage.next_lookup(now) == now);
+            now = outage.next_lookup(now).max(now + MIN_RETRY_DELAY);
+            lookups += 1;
+        }
+        assert!((18..24).contains(&outage.trials), "{}", outage.trials);
+        assert!(lookups < 3_200, "{lookups}");
+    }
+}
