@@ -17,7 +17,7 @@ use crate::config::ConfigOptions;
 use crate::report::output::{self, Failure};
 use crate::report::{explain, peers, status};
 use crate::root::enrolment::{disable, enable};
-use crate::root::{bundle, config_check, doctor, drain, forget, keys, kubeconfig, service};
+use crate::root::{bundle, config_check, doctor, drain, forget, keys, service};
 
 /// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.
 #[derive(Debug, Parser)]
@@ -65,9 +65,6 @@ enum CliCommand {
     /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check
     /// fails; warnings do not count.
     Doctor(Box<doctor::Doctor>),
-    /// Point kubelet and kube-proxy at the agent, or back.
-    #[command(subcommand)]
-    Kubeconfig(kubeconfig::Kubeconfig),
     /// Collect what a bug report needs in one file, without secrets.
     Bundle(Box<bundle::Bundle>),
     /// Move the connections of all nodes off an apiserver, for example before an upgrade.
@@ -137,7 +134,6 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Peers(peers) => peers.execute(),
         CliCommand::Explain(explain) => explain.execute(),
         CliCommand::Doctor(doctor) => doctor.execute(),
-        CliCommand::Kubeconfig(kubeconfig) => kubeconfig.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),
         CliCommand::Man { directory } => Ok(man::write(Cli::command(), &directory)?),
         CliCommand::Drain(drain) => drain.execute(),

@@ -1,4 +1,4 @@
-//! A single look at a server for `doctor` and `kubeconfig`. Unlike a probe, an inspection completes
+//! A single look at a server for `doctor` and `enable`. Unlike a probe, an inspection completes
 //! the handshake with any certificate, so that it can describe a rejected certificate too.
 
 use std::collections::BTreeSet;

@@ -89,7 +89,7 @@ pub(crate) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
     ensure!(
         ![0, IMAGE_USER, NOBODY].contains(&user) && names <= 1,
         "the agent's user {user} is shared with other programs, which could turn the redirect on while the agent \
-         is dead; run the agent as a user of its own, or use `prismesh kubeconfig point`"
+         is dead; run the agent as a user of its own"
     );
     Ok(())
 }

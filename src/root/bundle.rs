@@ -10,7 +10,7 @@ use clap::Args;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::{doctor, kubeconfig, redirect};
+use super::{doctor, redirect};
 use crate::agent::runtime::runtime;
 use crate::config::{ConfigOptions, Sources};
 use crate::report::admin::AdminClient;
@@ -70,12 +70,6 @@ async fn collect(sources: Sources) -> String {
                 .await
                 .map(|(settings, _)| settings.to_commented_yaml())
                 .map_err(Failure::from),
-        ),
-        (
-            "kubeconfig",
-            kubeconfig::show(&agent, Vec::new())
-                .await
-                .and_then(|files| to_json(&files)),
         ),
         (
             "status",

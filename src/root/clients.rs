@@ -1,4 +1,4 @@
-//! kubelet and kube-proxy as they run on this node: their files and their environment.
+//! The clients of the API that run on this node: their files and their environment.
 //!
 //! Any user can give a process any name, and any tenant can give a pod any name and any volumes.
 //! So a process counts only if root runs it, and a pod only if its namespace is `kube-system`.
@@ -7,8 +7,15 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result, ensure};
+use ipnet::IpNet;
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::config::{Host, HostPort};
+
 /// The key of the kubeconfig in kube-proxy's ConfigMap.
-pub(crate) const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
+const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
 /// Where kubeadm and most other installers put kubelet's kubeconfig.
 const KUBELET_FILES: [&str; 2] = [
     "/etc/kubernetes/kubelet.conf",
@@ -28,6 +35,19 @@ impl Process {
     pub(crate) fn kube_proxy() -> Option<Process> {
         let (pod, _) = kube_proxy_pod()?;
         Process::all("kube-proxy").find(|process| process.read("mountinfo").contains(&pod))
+    }
+
+    /// The processes of a program whose container has this file of the node mounted.
+    ///
+    /// A pod in the host's network that imitates the name and the mounts only adds its own process.
+    /// It cannot hide the real process, and none of its files is opened.
+    pub(crate) fn in_static_pod(name: &str, file: &str) -> Vec<Process> {
+        let pods = system_pods(name);
+        let processes = Process::all(name).filter(|process| {
+            let mounts = process.read("mountinfo");
+            mounts.contains(&format!(" {file} ")) && pods.iter().any(|uid| mounts.contains(uid))
+        });
+        processes.collect()
     }
 
     /// The processes of root in this machine's network whose executable has this name.
@@ -59,11 +79,37 @@ impl Process {
         )
     }
 
-    /// The variable with this name.
-    pub(crate) fn variable(&self, name: &str) -> Option<String> {
+    /// Sends SIGTERM. A process that has ended is no error.
+    pub(crate) fn terminate(&self) -> Result<()> {
+        let pid = self.0.strip_prefix("/proc")?.to_string_lossy().parse()?;
+        match kill_process(Pid::from_raw(pid).context("not a process")?, Signal::TERM) {
+            Ok(()) | Err(Errno::SRCH) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Fails if the process would connect to an HTTP proxy instead of this server.
+    pub(crate) fn check_no_proxy(&self, server: &HostPort) -> Result<()> {
+        ensure!(
+            self.variable("https_proxy").is_empty()
+                || is_exempt(server, &self.variable("no_proxy")),
+            "its HTTPS_PROXY bypasses the agent; add {} to its NO_PROXY",
+            server.host
+        );
+        Ok(())
+    }
+
+    /// As Go does for proxies, prefers the name in upper case. Empty if the variable is not set.
+    fn variable(&self, name: &str) -> String {
         let variables = self.read("environ");
-        let mut variables = variables.split('\0');
-        variables.find_map(|variable| Some(variable.strip_prefix(name)?.strip_prefix('=')?.into()))
+        for wanted in [name.to_uppercase().as_str(), name] {
+            for (name, value) in variables.split('\0').filter_map(|one| one.split_once('=')) {
+                if name == wanted && !value.is_empty() {
+                    return value.to_owned();
+                }
+            }
+        }
+        String::new()
     }
 }
 
@@ -82,38 +128,32 @@ pub(crate) fn kubelet_file() -> PathBuf {
     kubelet_path("--kubeconfig", usual.unwrap_or(KUBELET_FILES[0]))
 }
 
-/// Whether this is kubelet's kubeconfig. kubeadm's name always counts.
-pub(crate) fn is_kubelet_file(path: &Path) -> bool {
-    path.ends_with("kubelet.conf") || is_same_file(path, &kubelet_file())
-}
-
-pub(crate) fn is_bootstrap_file(path: &Path) -> bool {
-    path.ends_with("bootstrap-kubelet.conf")
-        || is_same_file(path, &kubelet_path("--bootstrap-kubeconfig", ""))
-}
-
 /// The copy of kube-proxy's kubeconfig that kubelet keeps for its pod. Good for showing and
 /// checking, and never input to a change.
 pub(crate) fn kube_proxy_file() -> Option<PathBuf> {
     Some(kube_proxy_pod()?.1)
 }
 
-/// The UID and the kubeconfig of the newest pod. The namespace is in the name of the pod's log
-/// directory, which is `NAMESPACE_NAME_UID`.
+/// The UID and the kubeconfig of the newest pod.
 fn kube_proxy_pod() -> Option<(String, PathBuf)> {
-    let pods = kubelet_path("--root-dir", "/var/lib/kubelet").join("pods");
-    let pod = |logs: PathBuf| {
-        let name = logs
-            .file_name()?
-            .to_str()?
-            .strip_prefix("kube-system_kube-proxy-")?;
-        let (_, uid) = name.split_once('_')?;
-        let file = pods.join(format!(
+    let directory = kubelet_path("--root-dir", "/var/lib/kubelet").join("pods");
+    let pods = system_pods("kube-proxy").into_iter().filter_map(|uid| {
+        let file = directory.join(format!(
             "{uid}/volumes/kubernetes.io~configmap/kube-proxy/{KUBE_PROXY_KEY}"
         ));
-        Some((file.metadata().ok()?.mtime(), (uid.to_owned(), file)))
-    };
-    Some(entries("/var/log/pods").filter_map(pod).max()?.1)
+        Some((file.metadata().ok()?.mtime(), (uid, file)))
+    });
+    Some(pods.max()?.1)
+}
+
+/// The UIDs of a program's pods in `kube-system`. A pod's log directory is `NAMESPACE_NAME_UID`.
+fn system_pods(program: &str) -> Vec<String> {
+    let prefix = format!("kube-system_{program}-");
+    let uids = entries("/var/log/pods").filter_map(|logs| {
+        let rest = logs.file_name()?.to_str()?.strip_prefix(&prefix)?;
+        Some(rest.split_once('_')?.1.to_owned())
+    });
+    uids.collect()
 }
 
 /// The paths in a directory; none if it cannot be read.
@@ -128,4 +168,56 @@ pub(crate) fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathB
 fn is_same_file(one: &Path, other: &Path) -> bool {
     let id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     id(one).is_some_and(|one| Some(one) == id(other))
+}
+
+/// Whether a Go program with this value of `NO_PROXY` connects directly. Go does not resolve a name
+/// for that decision.
+fn is_exempt(HostPort { host, port }: &HostPort, no_proxy: &str) -> bool {
+    let list = format!("localhost,127.0.0.0/8,::1,{no_proxy}").to_lowercase();
+    list.split(',').enumerate().any(|(position, entry)| {
+        let entry = entry.trim();
+        let entry = entry.strip_suffix(&format!(":{port}")).unwrap_or(entry);
+        let domain = entry.trim_start_matches(['*', '.']);
+        entry == "*"
+            || match host {
+                Host::Ip(ip) => {
+                    entry.trim_matches(['[', ']']).parse() == Ok(*ip)
+                        || entry
+                            .parse()
+                            .is_ok_and(|network: IpNet| network.contains(ip))
+                }
+                // Subdomains of `localhost` are not exempt by default.
+                Host::Name(name) => {
+                    name == entry || position > 0 && name.ends_with(&format!(".{domain}"))
+                }
+            }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_proxy_is_read_as_go_reads_it() {
+        for (address, no_proxy, expected) in [
+            ("localhost:7445", "", true),
+            ("a.localhost:7445", "", false),
+            ("127.0.0.2:7445", "", true),
+            ("[::1]:7445", "", true),
+            ("api.internal:7445", "127.0.0.1,", false),
+            ("api.internal:7445", "*", true),
+            ("api.internal:7445", "x, API.internal:7445", true),
+            ("api.internal:7445", "api.internal:443", false),
+            ("api.internal:7445", "internal", true),
+            ("api.internal:7445", "*.internal", true),
+            ("api.internal:7445", ".api.internal,ternal", false),
+            ("10.0.0.1:7445", "10.0.0.0/8", true),
+            ("10.0.0.1:7445", "10.0.0.2", false),
+            ("[fd00::1]:7445", "[fd00::1]:7445", true),
+        ] {
+            let is_exempt = is_exempt(&address.parse().unwrap(), no_proxy);
+            assert_eq!(is_exempt, expected, "{address} with {no_proxy}");
+        }
+    }
 }

@@ -5,14 +5,15 @@
 //! agent, and the agent needs none of it to keep serving.
 
 pub(crate) mod bundle;
+mod client_file;
 mod clients;
 pub(crate) mod config_check;
+mod control_plane;
 pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod enrolment;
 pub(crate) mod forget;
 pub(crate) mod keys;
-pub(crate) mod kubeconfig;
 mod kubernetes;
 mod redirect;
 mod resolve;

@@ -53,7 +53,6 @@ mod trust {
 mod commands {
     mod cluster_view;
     pub(crate) mod doctor;
-    mod kubeconfig;
     mod messages;
     mod node;
     mod other_users;

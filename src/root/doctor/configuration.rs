@@ -16,7 +16,6 @@ use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Sources, access};
 use crate::gossip::Keyring;
 use crate::probe::{PreviousCa, Trust};
 use crate::report::user::NOT_ENABLED;
-use crate::root::kubeconfig::APISERVER_MANIFEST;
 use crate::root::resolve::is_own_address;
 use crate::support::text::list;
 use crate::world::{Store as _, real};
@@ -90,7 +89,7 @@ async fn load(facts: &mut Facts, sources: &Sources) -> Finding {
     none_of(Level::Warning, warnings)?;
     if config.apiservers.is_empty()
         && config.gossip.is_some()
-        && Path::new(APISERVER_MANIFEST).exists()
+        && Path::new("/etc/kubernetes/manifests/kube-apiserver.yaml").exists()
     {
         return Err(warning(
             "this node runs an apiserver, but `apiservers` is not set: other nodes do not learn of it",

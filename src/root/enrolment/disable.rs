@@ -1,9 +1,9 @@
 //! `prismesh disable`: undoes `enable` on this node, unless clients would then lose the API.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use super::command;
@@ -14,10 +14,11 @@ use crate::agent::runtime::runtime;
 use crate::config::redirect::Clients;
 use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Settings};
 use crate::gossip::crypto::Keyring;
-use crate::report::output::{Failure, Text, print};
+use crate::report::output::{Failure, Text, print, print_error};
+use crate::root::client_file::ClientFile;
 use crate::root::clients::{kube_proxy_file, kubelet_file};
-use crate::root::kubeconfig::file::KubeconfigFile;
-use crate::root::service::pass;
+use crate::root::control_plane;
+use crate::root::service::{hosts, pass};
 use crate::root::state::{self, Enrolment, File, agent_status};
 use crate::support::text::list;
 use crate::world::real::Place;
@@ -30,6 +31,9 @@ pub(crate) struct Disable {
     /// Go on although clients would lose the API
     #[arg(long)]
     force: bool,
+    /// For the packages' scripts: only undo the changes to files of other programs
+    #[arg(long, hide = true, conflicts_with = "dry_run")]
+    before_removal: bool,
 }
 
 impl Disable {
@@ -38,6 +42,9 @@ impl Disable {
     }
 
     async fn run(&self) -> Result<(), Failure> {
+        if self.before_removal {
+            return Ok(self.prepare_removal().await?);
+        }
         let _lock = command::begin().await?;
         if !File::Enrolment.exists() {
             if systemd::is_active(AGENT) {
@@ -51,12 +58,12 @@ impl Disable {
         }
         let by_hand = configuration_by_hand();
         if !self.force {
-            let status = agent_status().await.ok();
-            if let Some(status) = &status {
-                check_load_balancer_works(status)?;
+            if let Ok(status) = agent_status().await {
+                check_load_balancer_works(&status)?;
             }
             if by_hand.is_none() {
-                check_no_client_is_pointed(status).await?;
+                check_is_not_pointed("kubelet", Some(kubelet_file())).await?;
+                check_is_not_pointed("kube-proxy", kube_proxy_file()).await?;
             }
         }
         let removal = Installation::plan_removal();
@@ -66,11 +73,14 @@ impl Disable {
             changed.extend(removal.paths());
         }
         if self.dry_run {
+            changed.extend(control_plane::changes(None)?);
             return command::report(&changed, true);
         }
 
         // The enrolment is removed late, so that a command that was interrupted can be repeated.
         print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
+        // The control plane's clients leave the endpoint while its redirect still works.
+        changed.extend(self.restore_control_plane().await?);
         if let Some(config) = by_hand {
             return_to(&config)?;
             print("The agent goes on with the settings that you have written.\n")?;
@@ -80,9 +90,34 @@ impl Disable {
             removal.apply()?;
             fs::remove_dir_all(state::DIRECTORY).context(state::DIRECTORY)?;
         }
-        let removal = "kubectl -n kube-system delete secret,role,rolebinding prismesh";
-        Text::from(format!("After the last node, remove the keys: `{removal}`")).print()?;
+        let removal = "kubectl delete secret,serviceaccount,role,rolebinding -A -l app.kubernetes.io/managed-by=prismesh";
+        print(&format!(
+            "After the last node, remove the keys and rights:\n{removal}\n"
+        ))?;
         command::report(&changed, false)
+    }
+
+    /// Works without systemd, and on a node that is not enabled. The package stops the units.
+    async fn prepare_removal(&self) -> Result<()> {
+        if !self.force {
+            check_is_not_pointed("kubelet", Some(kubelet_file())).await?;
+        }
+        // kube-proxy keeps its rules without the API, and cannot be changed for one node.
+        if let Err(error) = check_is_not_pointed("kube-proxy", kube_proxy_file()).await {
+            print_error(&format!("warning: {error:#}"));
+        }
+        self.restore_control_plane().await?;
+        hosts::remove()
+    }
+
+    async fn restore_control_plane(&self) -> Result<Vec<String>> {
+        match control_plane::restore().await {
+            Err(error) if self.force => {
+                print_error(&format!("warning: {error:#}"));
+                Ok(Vec::new())
+            }
+            restored => restored,
+        }
     }
 }
 
@@ -109,11 +144,12 @@ fn configuration_by_hand() -> Option<Config> {
 /// Lets the agent go on with the operator's configuration, and keeps its connections.
 fn return_to(config: &Config) -> Result<()> {
     systemd::stop(ROOT_SERVICE)?;
+    hosts::remove()?;
     if let Some(gossip) = &config.gossip {
         let path = &gossip.keyring;
         update_keyring(path).with_context(|| format!("cannot update {}", path.display()))?;
     }
-    for file in [File::Secret, File::Enrolment] {
+    for file in File::LEARNED.into_iter().chain([File::Enrolment]) {
         if file.exists() {
             fs::remove_file(file.path()).context(file.path())?;
         }
@@ -157,23 +193,24 @@ fn check_load_balancer_works(status: &Status) -> Result<()> {
     )
 }
 
-/// `status` is that of the agent, if it runs.
-async fn check_no_client_is_pointed(status: Option<Status>) -> Result<()> {
-    let listeners = match status {
-        Some(status) => status.listen,
-        None => Settings::default_addresses("listen"),
+/// Fails if a client's kubeconfig names the agent's listener, or cannot be read.
+async fn check_is_not_pointed(client: &str, path: Option<PathBuf>) -> Result<()> {
+    let Some(path) = path.filter(|path| path.exists()) else {
+        return Ok(());
     };
-    for (client, path) in [
-        ("kubelet", Some(kubelet_file())),
-        ("kube-proxy", kube_proxy_file()),
-    ] {
-        if let Some(Ok(file)) = path.as_deref().map(KubeconfigFile::read)
-            && file.target().is_one_of(&listeners).await
-        {
-            bail!(
-                "{client} is pointed at the agent, and would lose the API; see `prismesh kubeconfig restore --help`"
-            );
-        }
-    }
+    let file =
+        ClientFile::read(&path).with_context(|| format!("{client} may be pointed at the agent"))?;
+    let listeners = if let Ok(status) = agent_status().await {
+        status.listen
+    } else if let Ok(config) = pass::agent_config().await {
+        config.listen.iter().map(|listener| listener.addr).collect()
+    } else {
+        Settings::default_addresses("listen")
+    };
+    ensure!(
+        file.find_server(&listeners).await.is_none(),
+        "{client} is pointed at the agent, and would lose the API; first give it another server \
+         with `kubectl config set-cluster`, and restart it"
+    );
     Ok(())
 }

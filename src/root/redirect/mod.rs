@@ -167,7 +167,7 @@ fn explain(error: &std::io::Error) -> anyhow::Error {
         std::io::ErrorKind::PermissionDenied => "the root service needs CAP_NET_ADMIN",
         _ => {
             "the redirect needs Linux 5.4 with nftables and its modules for nat, ct, fib, reject and \
-             connlimit. Without them, use `prismesh kubeconfig point`"
+             connlimit. Without them, give --no-redirect and point clients at the agent"
         }
     };
     anyhow::anyhow!("cannot change the nftables rules: {error}; {advice}")

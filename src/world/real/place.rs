@@ -120,14 +120,6 @@ impl Place {
         Err(io::ErrorKind::NotFound.into())
     }
 
-    /// The place in the same directory whose name has this further extension.
-    pub(crate) fn with_extension(&self, extension: &str) -> io::Result<Place> {
-        Ok(Place {
-            directory: self.directory.try_clone()?,
-            name: self.name.with_added_extension(extension),
-        })
-    }
-
     /// A file that is created gets the mode 0600.
     pub(crate) fn open(&self, flags: OFlags) -> Result<File, Errno> {
         let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;

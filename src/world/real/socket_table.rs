@@ -63,13 +63,6 @@ pub(crate) fn listeners_at(addr: SocketAddr) -> BTreeSet<Holder> {
     }))
 }
 
-/// The processes with a TCP connection to one of these addresses.
-pub(crate) fn clients(servers: &[SocketAddr]) -> BTreeSet<Holder> {
-    holders(&sockets(Protocol::Tcp, |_, remote| {
-        servers.contains(&remote)
-    }))
-}
-
 /// The user who has accepted the other end of this TCP connection; [`None`] while no process of
 /// this machine has. The kernel gives a socket to the user who accepts it, whoever has bound the port.
 pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
@@ -188,7 +181,6 @@ mod tests {
             None
         );
         let _client = TcpStream::connect(addr).unwrap();
-        assert!(has_this_process(clients(&[addr])));
     }
 
     /// Some kernels show root as the owner of a connection that is not accepted.

@@ -1,4 +1,4 @@
-//! What `kubeconfig` and `doctor` take from the node: kubelet's process, pods and the unit. Each
+//! What `doctor` takes from the node: kubelet's process, pods and the unit. Each
 //! test has empty directories in place of those of the machine.
 
 use std::fs;
@@ -8,7 +8,6 @@ use lab::netns;
 use lab::process::command;
 
 use super::doctor::{checks, expect as expect_check};
-use super::kubeconfig::{config_map, expect, kubeconfig, with_input};
 use crate::support::*;
 
 /// Runs an agent with its own `/var/log`, and with a configuration in a volume that kubelet gets from
@@ -26,6 +25,13 @@ async fn start() -> Result<(TestEnv, Vec<Process>, Agent)> {
 fn write(path: &str, text: &str) -> Result<()> {
     fs::create_dir_all(Path::new(path).parent().context("a directory")?)?;
     Ok(fs::write(path, text)?)
+}
+
+/// Writes a kubeconfig, and returns its path.
+fn kubeconfig(env: &TestEnv, server: impl std::fmt::Display, name: &str) -> Result<String> {
+    let cluster = format!("server: 'https://{server}', tls-server-name: '{name}'");
+    let text = format!("clusters: [{{name: a, cluster: {{{cluster}}}}}]");
+    Ok(env.write("kubeconfig", text)?.display().to_string())
 }
 
 /// The files that kubelet makes for a pod with a ConfigMap volume named `kube-proxy`.
@@ -71,7 +77,7 @@ fn on_a_new_node_the_commands_suggest_enable() -> Result<()> {
 fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
-        let (path, original) = kubeconfig(&env, "kubelet.conf", &env.ca.cert_file())?;
+        let original = fs::read_to_string(kubeconfig(&env, agent.proxy, "kubernetes")?)?;
         add_pod("kube-system", "genuine", &original)?;
         let hostile = "clusters: [{name: a, cluster: {server: 'https://192.0.2.66'}}]\n\
                        users: [{name: a, user: {exec: {command: evil}}}]";
@@ -82,21 +88,13 @@ fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
         ] {
             write(&format!("/var/lib/kubelet/pods/hostile/{file}"), "")?;
         }
-        for command in ["point", "restore"] {
-            let (succeeded, text) = with_input(&agent, command, "")?;
-            ensure!(!succeeded && !text.contains("evil"), "{text}");
-            let (succeeded, text) = with_input(&agent, command, &config_map(&original))?;
-            ensure!(succeeded && !text.contains("evil"), "{text}");
-        }
-        let genuine = env.endpoint(11).to_string();
-        expect(&agent, &["show"], true, &genuine)?;
+        let genuine = agent.proxy.to_string();
         expect_check(
             &checks(&[], &env.agent())?,
             "kube-proxy",
-            "warning",
+            "success",
             &genuine,
-        )?;
-        expect(&agent, &["point", &path], true, "now uses")
+        )
     })
 }
 
@@ -104,20 +102,23 @@ fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
 fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
-        let (path, _) = kubeconfig(&env, "kubeconfig", &env.ca.cert_file())?;
+        let path = kubeconfig(&env, agent.proxy, "other.test")?;
         let _kubelet = kubelet(&env, &path, &[]).await?;
-        expect_check(&checks(&[], &env.agent())?, "kubelet", "warning", &path)?;
-        expect(&agent, &["point", &path], true, "systemctl restart kubelet")?;
-        expect(&agent, &["show"], true, &format!("kubelet: {path} yes "))?;
+        expect_check(
+            &checks(&[], &env.agent())?,
+            "kubelet",
+            "error",
+            "would reject",
+        )?;
+        kubeconfig(&env, agent.proxy, "kubernetes")?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
         drop(agent);
-        let agent = env
+        let _agent = env
             .agent()
             .endpoint(11)
             .after_shell(IN_POD)
             .start_ready(&[11])
             .await?;
-        expect(&agent, &["point", &path], false, "runs as a DaemonSet")?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "error", "DaemonSet")
     })
 }
@@ -126,11 +127,12 @@ fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
 fn another_process_with_the_admin_port_and_its_own_files_is_no_input() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
-        let (path, _) = kubeconfig(&env, "kubelet.conf", &env.ca.cert_file())?;
+        let path = kubeconfig(&env, agent.proxy, "kubernetes")?;
+        let _kubelet = kubelet(&env, &path, &[]).await?;
         let other = env.agent().node("other", 44).endpoint(11);
         let other = other.flag("--listen", format!("[::]:{}", agent.admin.port()));
         let other = other.after_shell(IN_POD).start().await?;
-        expect(&agent, &["point", &path], true, "now uses")?;
+        expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
         // A path through that process means a file of that process.
         let key = format!("/proc/{}/root/var/log/key", other.process.pid());
         ensure!(run_prismesh(&["key", "generate", &key])?.0);
@@ -148,12 +150,8 @@ fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
             format!("{} kubernetes.default\n", agent.proxy.ip()),
         )?;
         netns::run(&format!("mount --bind {} /etc/hosts", hosts.display()))?;
-        let (path, original) = kubeconfig(&env, "kubeconfig", &env.ca.cert_file())?;
         let by_name = format!("kubernetes.default:{}", agent.proxy.port());
-        fs::write(
-            &path,
-            original.replace(&env.endpoint(11).to_string(), &by_name),
-        )?;
+        let path = kubeconfig(&env, by_name, "")?;
         let proxy = ("HTTPS_PROXY", "http://proxy:3128");
         let exempt = kubelet(&env, &path, &[proxy, ("no_proxy", "a, .default")]).await?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
@@ -161,7 +159,7 @@ fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
         let _kubelet = kubelet(&env, &path, &[proxy]).await?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "error", "NO_PROXY")?;
         // An address of loopback never goes to a proxy.
-        expect(&agent, &["point", &path], true, "now uses")?;
+        kubeconfig(&env, agent.proxy, "kubernetes")?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")
     })
 }

@@ -3,9 +3,8 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, symlink};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::os::unix::fs::{PermissionsExt as _, chown, lchown, symlink};
+use std::path::Path;
 use std::sync::mpsc;
 
 use prismesh::internal::gossip::wire::{Item, SignedItem};
@@ -13,7 +12,6 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use serde_json::{Value, json};
 
 use super::doctor::{checks, expect as expect_check};
-use super::kubeconfig::{expect, kubeconfig};
 use crate::support::attacker::{CLUSTER, read_keyring};
 use crate::support::gossip_cluster::GossipCluster;
 use crate::support::*;
@@ -61,17 +59,6 @@ fn ask(admin: SocketAddr, args: &[&str], succeeds: bool, output: &str) -> Result
     Ok(())
 }
 
-/// A directory of the other user, with a kubeconfig `config` of that user.
-fn home(env: &TestEnv) -> Result<(PathBuf, String)> {
-    fs::set_permissions(env.dir(), fs::Permissions::from_mode(0o755))?;
-    fs::create_dir(env.path("home"))?;
-    let (path, _) = kubeconfig(env, "home/config", &env.ca.cert_file())?;
-    for path in [&env.path("home"), Path::new(&path)] {
-        chown(path, Some(OTHER), Some(OTHER))?;
-    }
-    Ok((env.path("home"), path))
-}
-
 fn link_as_other(target: impl AsRef<Path>, link: &Path) -> Result<String> {
     symlink(target, link)?;
     lchown(link, Some(OTHER), Some(OTHER))?;
@@ -87,7 +74,6 @@ async fn another_user_on_the_admin_port_is_not_believed() -> Result<()> {
     let (env, status) = (&cluster.env, cluster.worker.status().await?);
     let node = env.agent().node("restarting", 50);
     let posts = impostor(node.admin, OTHER, &status)?;
-    let (path, original) = kubeconfig(env, "a.conf", &env.ca.cert_file())?;
     let keyring = env.keyring().display().to_string();
     let config = env.write(
         "config.yaml",
@@ -97,8 +83,7 @@ async fn another_user_on_the_admin_port_is_not_believed() -> Result<()> {
     let refusal = format!("belongs to user {OTHER}");
     let key = read_keyring(&env.keyring())?.key_ids()[0].to_string();
     for command in [
-        &["kubeconfig", "point", &path][..],
-        &["forget", "first", "--force"],
+        &["forget", "first", "--force"][..],
         &["drain", "first"],
         &["undrain", "first"],
         &["key", "promote", &key, &keyring],
@@ -110,7 +95,7 @@ async fn another_user_on_the_admin_port_is_not_believed() -> Result<()> {
             &refusal,
         )?;
     }
-    ensure!(fs::read_to_string(&path)? == original && posts.try_recv().is_err());
+    ensure!(posts.try_recv().is_err());
     let checks = checks(&[], &node)?;
     expect_check(&checks, "agent", "error", &refusal)?;
     expect_check(&checks, "ports", "error", &node.admin.to_string())
@@ -124,29 +109,22 @@ async fn the_user_of_pods_is_believed_only_where_the_agent_is_a_pod() -> Result<
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (admin, state) = (env.subnet.addr(50, 7446), env.path("state"));
     let _posts = impostor(admin, POD, &agent.status().await?)?;
-    let (path, _) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     let config = env.write("config.yaml", format!("state-dir: {}", state.display()))?;
     let config = config.display().to_string();
-    let point = [
-        "kubeconfig",
-        "point",
-        "--dry-run",
-        &path,
-        "--config",
-        &config,
-    ];
+    let bundle = ["bundle", "--output", "-", "--config", &config];
+    let (status, refusal) = ("\"upstreams\"", format!("belongs to user {POD}"));
     // A DaemonSet has no state directory on the node.
-    ask(admin, &point, true, "+    server")?;
+    ask(admin, &bundle, true, status)?;
     fs::create_dir(&state)?;
-    for (owner, is_believed) in [(POD, true), (OTHER, false), (0, false)] {
+    for (owner, output) in [(POD, status), (OTHER, &refusal), (0, &refusal)] {
         chown(&state, Some(owner), None)?;
-        ask(admin, &point, is_believed, "")?;
+        ask(admin, &bundle, true, output)?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_compromised_agent_chooses_nothing_that_is_signed_or_written() -> Result<()> {
+async fn a_compromised_agent_chooses_nothing_that_is_signed() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, status) = (&cluster.env, cluster.worker.status().await?);
     let mut hosts = 50..;
@@ -161,22 +139,6 @@ async fn a_compromised_agent_chooses_nothing_that_is_signed_or_written() -> Resu
             impostor(admin, rustix::process::geteuid().as_raw(), &status)?,
         ))
     };
-    let (path, original) = kubeconfig(env, "a.conf", &env.ca.cert_file())?;
-    let point = ["kubeconfig", "point", &path];
-    ask(
-        lying("/server_name", json!("localhost"))?.0,
-        &point,
-        false,
-        "server name",
-    )?;
-    ask(
-        lying("/listen", json!(["192.0.2.1:7445"]))?.0,
-        &point,
-        false,
-        "neither on loopback",
-    )?;
-    ensure!(fs::read_to_string(&path)? == original);
-
     let keyring = env.keyring().display().to_string();
     let forget = |node| {
         [
@@ -227,9 +189,10 @@ async fn no_command_follows_a_link_of_another_user() -> Result<()> {
     if Need::Root.is_missing() {
         return Ok(());
     }
-    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
-    let (home, _) = home(&env)?;
-    let (of_root, original) = kubeconfig(&env, "admin.conf", &env.ca.cert_file())?;
+    let env = TestEnv::new().await?;
+    let (home, of_root) = (env.path("home"), env.keyring());
+    fs::create_dir(&home)?;
+    chown(&home, Some(OTHER), Some(OTHER))?;
     env.create_keyring()?;
     let keys = fs::read(env.keyring())?;
     let up = link_as_other(env.dir(), &home.join("up"))?;
@@ -237,13 +200,10 @@ async fn no_command_follows_a_link_of_another_user() -> Result<()> {
     // The user can give a link of root any name.
     symlink(&of_root, home.join("renamed"))?;
     let renamed = home.join("renamed").display().to_string();
-    for path in [&link, &renamed, &format!("{up}/admin.conf")] {
-        for command in ["point", "restore", "show"] {
-            expect(&agent, &[command, path], false, &format!("user {OTHER}"))?;
-        }
-    }
     for args in [
         &["key", "add", &format!("{up}/keyring")][..],
+        &["key", "add", &link],
+        &["key", "add", &renamed],
         &["key", "reader", &format!("{up}/keyring")],
         &["key", "generate", &format!("{up}/new/keyring")],
     ] {
@@ -253,109 +213,8 @@ async fn no_command_follows_a_link_of_another_user() -> Result<()> {
             "{args:?}: {text}"
         );
     }
-    ensure!(fs::read_to_string(&of_root)? == original && fs::read(env.keyring())? == keys);
+    ensure!(fs::read(env.keyring())? == keys);
     ensure!(!env.path("new").exists());
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_user_who_swaps_a_link_gets_and_changes_no_file_of_root() -> Result<()> {
-    if Need::Root.is_missing() {
-        return Ok(());
-    }
-    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
-    let (home, path) = home(&env)?;
-    let secret = fs::read_to_string(&path)? + "# secret\n";
-    let of_root = env.write("admin.conf", &secret)?;
-    let link = link_as_other(&of_root, &home.join("link"))?;
-    let (backup, is_over) = (format!("{path}.before-prismesh"), AtomicBool::new(false));
-    let attempt = || {
-        for command in ["point", "restore"] {
-            run_prismesh(&[
-                "kubeconfig",
-                command,
-                &path,
-                "--admin",
-                &agent.admin.to_string(),
-            ])?;
-            ensure!(!fs::read_to_string(&backup).is_ok_and(|copy| copy.contains("secret")));
-            ensure!(fs::read_to_string(&of_root)? == secret);
-        }
-        Ok(())
-    };
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            use rustix::fs::{CWD, RenameFlags, renameat_with};
-            while !is_over.load(Ordering::Relaxed) {
-                let _ = renameat_with(CWD, &path, CWD, &link, RenameFlags::EXCHANGE);
-            }
-        });
-        let result = (0..30).try_for_each(|_| attempt());
-        is_over.store(true, Ordering::Relaxed);
-        result
-    })
-}
-
-#[tokio::test]
-async fn a_backup_of_another_user_is_not_restored() -> Result<()> {
-    if Need::Root.is_missing() {
-        return Ok(());
-    }
-    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
-    let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
-    expect(&agent, &["point", &path], true, "now uses")?;
-    let backup = format!("{path}.before-prismesh");
-    fs::write(&backup, original.replace("https://", "https://evil@"))?;
-    chown(&backup, Some(OTHER), None)?;
-    expect(
-        &agent,
-        &["restore", "--force", &path],
-        false,
-        "earlier server is unknown",
-    )
-}
-
-#[tokio::test]
-async fn the_files_that_a_kubeconfig_names_are_read_as_its_owner() -> Result<()> {
-    if Need::Root.is_missing() {
-        return Ok(());
-    }
-    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
-    let (_, path) = home(&env)?;
-    fs::set_permissions(env.ca.cert_file(), fs::Permissions::from_mode(0o600))?;
-    expect(&agent, &["point", &path], false, "Permission denied")?;
-    fs::set_permissions(env.ca.cert_file(), fs::Permissions::from_mode(0o644))?;
-    expect(&agent, &["point", &path], true, "now uses")?;
-    ensure!(fs::metadata(&path)?.uid() == OTHER);
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_kubeconfig_cannot_name_a_file_through_the_working_directory_of_root() -> Result<()> {
-    if Need::Root.is_missing() {
-        return Ok(());
-    }
-    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
-    let (_, path) = home(&env)?;
-    let (ca, inside) = (env.ca.cert_file(), env.path("closed/open"));
-    fs::create_dir_all(&inside)?;
-    fs::set_permissions(env.path("closed"), fs::Permissions::from_mode(0o700))?;
-    fs::write(inside.join("ca"), fs::read(&ca)?)?;
-    let text = fs::read_to_string(&path)?;
-    fs::write(
-        &path,
-        text.replace(&ca.display().to_string(), "/proc/self/cwd/ca"),
-    )?;
-    let mut point = lab::process::command(lab::programs::prismesh()?);
-    point.args([
-        "kubeconfig",
-        "point",
-        &path,
-        "--admin",
-        &agent.admin.to_string(),
-    ]);
-    let refusal = String::from_utf8(point.current_dir(inside).output()?.stderr)?;
-    ensure!(refusal.contains("Permission denied"), "{refusal}");
     Ok(())
 }
 
@@ -365,7 +224,7 @@ async fn a_replaced_file_keeps_its_acl_and_label_and_inherits_no_acl() -> Result
         return Ok(());
     }
     const ACL: &str = "system.posix_acl_access";
-    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let env = TestEnv::new().await?;
     // The kernel's format of u::rw, u:USER:r, g::-, m::r, o::-.
     let acl = |user: u32| {
         let entries = [
@@ -389,19 +248,17 @@ async fn a_replaced_file_keeps_its_acl_and_label_and_inherits_no_acl() -> Result
             .ok()
             .map(|length| value[..length].to_vec())
     };
-    let (with, _) = kubeconfig(&env, "with.conf", &env.ca.cert_file())?;
-    let (without, _) = kubeconfig(&env, "without.conf", &env.ca.cert_file())?;
-    env.create_keyring()?;
-    let keyring = env.keyring().display().to_string();
-    for path in [&with, &keyring] {
-        setxattr(path, ACL, &acl(OTHER), XattrFlags::empty())?;
-        setxattr(
-            path,
-            "security.selinux",
-            b"system_u:object_r:etc_t:s0\0",
-            XattrFlags::empty(),
-        )?;
+    let [with, without] = ["with", "without"].map(|name| env.path(name).display().to_string());
+    for path in [&with, &without] {
+        ensure!(run_prismesh(&["key", "generate", path])?.0);
     }
+    setxattr(&with, ACL, &acl(OTHER), XattrFlags::empty())?;
+    setxattr(
+        &with,
+        "security.selinux",
+        b"system_u:object_r:etc_t:s0\0",
+        XattrFlags::empty(),
+    )?;
     setxattr(
         env.dir(),
         "system.posix_acl_default",
@@ -409,15 +266,12 @@ async fn a_replaced_file_keeps_its_acl_and_label_and_inherits_no_acl() -> Result
         XattrFlags::empty(),
     )?;
     let label = attribute(&with, "security.selinux");
-    expect(&agent, &["point", &with, &without], true, "now uses")?;
-    ensure!(run_prismesh(&["key", "add", &keyring])?.0);
-    for path in [&with, &format!("{with}.before-prismesh"), &keyring] {
-        ensure!(attribute(path, ACL) == Some(acl(OTHER)), "{path}");
-        ensure!(attribute(path, "security.selinux") == label, "{path}");
+    for path in [&with, &without] {
+        ensure!(run_prismesh(&["key", "add", path])?.0);
     }
-    for path in [&without, &format!("{without}.before-prismesh")] {
-        ensure!(attribute(path, ACL).is_none(), "{path}");
-    }
+    ensure!(attribute(&with, ACL) == Some(acl(OTHER)));
+    ensure!(attribute(&with, "security.selinux") == label);
+    ensure!(attribute(&without, ACL).is_none());
     Ok(())
 }
 

@@ -601,8 +601,6 @@ fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
             ] {
                 ensure!(text.contains(part), "{part}: {text}");
             }
-            let text = run_prismesh(&["kubeconfig", "show", "--admin", &admin])?.1;
-            ensure!(text.contains("kubelet.conf  redirect "), "{text}");
             Ok(())
         })
         .await

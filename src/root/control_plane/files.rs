@@ -1,0 +1,309 @@
+//! Changes `server` in kubeadm's three files, and keeps the earlier servers in a journal.
+//!
+//! The journal is no backup, because kubeadm renews the certificates in these files. It is written
+//! before the files, so a command that was interrupted can be repeated or reversed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::program::Program;
+use crate::config::{Host, HostPort};
+use crate::root::client_file::ClientFile;
+use crate::world::real::Place;
+
+pub(super) struct Files {
+    /// Contains the kubeconfig files.
+    pub(super) directory: PathBuf,
+    pub(super) journal: PathBuf,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Journal {
+    pointed: BTreeMap<Program, Entry>,
+    /// The programs that may still run with an older content of their file.
+    to_restart: BTreeSet<Program>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Entry {
+    earlier_server: String,
+    /// The servers that prismesh has written. There are several if the endpoint has changed.
+    endpoints: BTreeSet<String>,
+    /// The file's embedded CA, which identifies the cluster.
+    ca: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Plan {
+    changes: Vec<Change>,
+    /// The journal while the changes are made.
+    journal: Journal,
+    is_restore: bool,
+}
+
+struct Change {
+    program: Program,
+    path: PathBuf,
+    old: String,
+    new: String,
+}
+
+impl Plan {
+    pub(super) fn paths(&self) -> Vec<String> {
+        let changes = self.changes.iter();
+        changes.map(|one| one.path.display().to_string()).collect()
+    }
+
+    pub(super) fn programs(&self) -> &BTreeSet<Program> {
+        &self.journal.to_restart
+    }
+}
+
+impl Files {
+    pub(super) fn are_of_control_plane(&self) -> bool {
+        self.directory.join(Program::Scheduler.file_name()).exists()
+    }
+
+    /// Plans to point the files at `endpoint`, or without one, to restore them.
+    pub(super) fn plan(&self, endpoint: Option<&HostPort>) -> Result<Plan> {
+        let mut plan = Plan {
+            is_restore: endpoint.is_none(),
+            ..Plan::default()
+        };
+        // After a join as a worker, kubelet's file names the endpoint too, but the earlier server
+        // is gone.
+        if !self.are_of_control_plane() {
+            return Ok(plan);
+        }
+        let mut journal = self.read_journal()?;
+        for program in Program::ALL {
+            // A static pod keeps its own copy of /etc/hosts, so a name would make it depend on DNS.
+            let endpoint = endpoint
+                .filter(|one| program == Program::Kubelet || matches!(one.host, Host::Ip(_)));
+            let entry = journal.pointed.remove(&program);
+            let path = self.directory.join(program.file_name());
+            if endpoint.is_none() && (entry.is_none() || !path.exists()) {
+                continue;
+            }
+            let file = ClientFile::read(&path)?;
+            let (new, entry) =
+                choose(&file, entry, endpoint).with_context(|| path.display().to_string())?;
+            if new != file.server() || journal.to_restart.contains(&program) {
+                plan.journal.to_restart.insert(program);
+                plan.changes.push(Change {
+                    program,
+                    path,
+                    old: file.server().to_owned(),
+                    new,
+                });
+            }
+            plan.journal.pointed.insert(program, entry);
+        }
+        Ok(plan)
+    }
+
+    /// Returns the changed paths. If pointing fails, the files get back the servers that they had.
+    pub(super) fn apply(
+        &self,
+        mut plan: Plan,
+        mut restart: impl FnMut(Program) -> Result<()>,
+    ) -> Result<Vec<String>> {
+        if !plan.changes.is_empty() {
+            self.write_journal(&plan.journal)?;
+        }
+        for (position, change) in plan.changes.iter().enumerate() {
+            let Err(error) = change.set(&change.new, &mut restart) else {
+                continue;
+            };
+            if !plan.is_restore {
+                for change in &plan.changes[..=position] {
+                    // The journal stays, so the next command completes what fails here.
+                    let _ = change.set(&change.old, &mut restart);
+                }
+            }
+            return Err(error);
+        }
+        if !plan.is_restore {
+            plan.journal.to_restart.clear();
+            self.write_journal(&plan.journal)?;
+        } else if self.journal.exists() {
+            fs::remove_file(&self.journal)?;
+        }
+        Ok(plan.paths())
+    }
+
+    fn read_journal(&self) -> Result<Journal> {
+        if !self.journal.exists() {
+            return Ok(Journal::default());
+        }
+        let path = self.journal.display();
+        let json = fs::read(&self.journal).with_context(|| format!("cannot read {path}"))?;
+        let Ok(journal) = serde_json::from_slice(&json) else {
+            bail!("{path} is damaged; delete it, and restore `server` in kubeadm's files by hand");
+        };
+        Ok(journal)
+    }
+
+    fn write_journal(&self, journal: &Journal) -> Result<()> {
+        let json = serde_json::to_vec_pretty(journal)?;
+        Place::of(&self.journal, None)
+            .and_then(|place| place.write(&json, None))
+            .with_context(|| format!("cannot write {}", self.journal.display()))?;
+        Ok(())
+    }
+}
+
+/// The server that a file should have, and the file's new entry in the journal.
+fn choose(
+    file: &ClientFile,
+    entry: Option<Entry>,
+    endpoint: Option<&HostPort>,
+) -> Result<(String, Entry)> {
+    let ca = file.field("certificate-authority-data").map(str::to_owned);
+    let mut entry = match entry {
+        Some(entry) if entry.ca == ca && entry.endpoints.contains(file.server()) => entry,
+        // kubeadm or the operator has chosen the present server.
+        _ => Entry {
+            earlier_server: file.server().to_owned(),
+            endpoints: BTreeSet::new(),
+            ca,
+        },
+    };
+    let server = match endpoint {
+        None => entry.earlier_server.clone(),
+        Some(_) if file.address().as_ref() == endpoint => file.server().to_owned(),
+        Some(endpoint) => {
+            for field in ["tls-server-name", "proxy-url"] {
+                ensure!(
+                    file.field(field).is_none(),
+                    "its {field} may not work with {endpoint}; remove that field"
+                );
+            }
+            let server = format!("https://{endpoint}");
+            entry.endpoints.insert(server.clone());
+            server
+        }
+    };
+    Ok((server, entry))
+}
+
+impl Change {
+    fn set(&self, server: &str, restart: &mut impl FnMut(Program) -> Result<()>) -> Result<()> {
+        ClientFile::read(&self.path)?
+            .set_server(server)
+            .with_context(|| format!("cannot change {}", self.path.display()))?;
+        restart(self.program).with_context(|| format!("cannot restart {}", self.program.name()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    const OWN: &str = "10.0.0.11:6443";
+    const ENDPOINT: &str = "10.0.0.10:6443";
+
+    fn node() -> (TempDir, Files) {
+        let directory = tempfile::tempdir().unwrap();
+        let files = Files {
+            directory: directory.path().into(),
+            journal: directory.path().join("journal"),
+        };
+        for program in Program::ALL {
+            write(&files, program, OWN, "ca");
+        }
+        (directory, files)
+    }
+
+    fn write(files: &Files, program: Program, server: &str, ca: &str) {
+        let cluster = format!("server: 'https://{server}', certificate-authority-data: {ca}");
+        let text = format!("clusters: [{{cluster: {{{cluster}}}}}]");
+        fs::write(files.directory.join(program.file_name()), text).unwrap();
+    }
+
+    fn plan(files: &Files, endpoint: Option<&str>) -> Plan {
+        let endpoint = endpoint.map(|endpoint| endpoint.parse().unwrap());
+        files.plan(endpoint.as_ref()).unwrap()
+    }
+
+    /// Returns the restarted programs.
+    fn run(files: &Files, endpoint: Option<&str>) -> Vec<Program> {
+        let mut restarted = Vec::new();
+        let applied = files.apply(plan(files, endpoint), |program| {
+            restarted.push(program);
+            Ok(())
+        });
+        assert_eq!(applied.unwrap().len(), restarted.len());
+        restarted
+    }
+
+    fn servers(files: &Files) -> [String; 3] {
+        Program::ALL.map(|program| {
+            let file = ClientFile::read(&files.directory.join(program.file_name()));
+            file.unwrap().address().unwrap().to_string()
+        })
+    }
+
+    #[test]
+    fn only_what_was_undone_is_repeated() {
+        let (_directory, files) = node();
+        assert_eq!(run(&files, Some(ENDPOINT)), Program::ALL);
+        assert_eq!(run(&files, Some(ENDPOINT)), []);
+        write(&files, Program::Kubelet, OWN, "ca");
+        assert_eq!(run(&files, Some(ENDPOINT)), [Program::Kubelet]);
+        assert_eq!(servers(&files), [ENDPOINT; 3]);
+    }
+
+    #[test]
+    fn only_kubelet_gets_a_name_and_the_first_servers_return() {
+        let (_directory, files) = node();
+        run(&files, Some(ENDPOINT));
+        run(&files, Some("api.test:6443"));
+        assert_eq!(servers(&files), [OWN, OWN, "api.test:6443"]);
+        assert_eq!(run(&files, None), [Program::Kubelet]);
+        assert_eq!(servers(&files), [OWN; 3]);
+        assert!(!files.journal.exists());
+    }
+
+    #[test]
+    fn an_edited_server_and_another_cluster_are_not_restored() {
+        let (_directory, files) = node();
+        run(&files, Some(ENDPOINT));
+        write(&files, Program::Scheduler, "10.0.0.12:6443", "ca");
+        write(&files, Program::Kubelet, ENDPOINT, "other");
+        run(&files, None);
+        assert_eq!(servers(&files), ["10.0.0.12:6443", OWN, ENDPOINT]);
+    }
+
+    #[test]
+    fn a_node_that_has_joined_again_as_a_worker_is_not_restored() {
+        let (directory, files) = node();
+        run(&files, Some(ENDPOINT));
+        for name in ["scheduler.conf", "controller-manager.conf"] {
+            fs::remove_file(directory.path().join(name)).unwrap();
+        }
+        assert_eq!(run(&files, None), []);
+    }
+
+    #[test]
+    fn a_failed_change_is_undone_and_a_failed_restore_is_completed() {
+        let (_directory, files) = node();
+        for endpoint in [Some(ENDPOINT), None] {
+            let applied = files.apply(plan(&files, endpoint), |program| {
+                ensure!(program != Program::Kubelet);
+                Ok(())
+            });
+            assert!(applied.is_err());
+            assert_eq!(servers(&files), [OWN; 3]);
+            assert!(run(&files, endpoint).contains(&Program::Kubelet));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! `enable --control-plane`: lets kubelet, kube-scheduler and kube-controller-manager outlast their
+//! own node's apiserver.
+//!
+//! kubeadm gives these programs the address of that apiserver. No redirect can cover this address,
+//! because the certificates of other apiservers lack it. So their `server` becomes the cluster's
+//! endpoint, which is redirected. With the agent's listener as the server, they would not fail open.
+//!
+//! Only commands change the files. The root service merely reports a change that was undone.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use self::files::Files;
+use self::program::Program;
+use crate::admin::Status;
+use crate::config::HostPort;
+use crate::config::redirect::Clients;
+use crate::engine::event::Role;
+use crate::engine::verdict::Finding;
+use crate::root::state;
+use crate::support::text::list;
+
+mod files;
+mod program;
+
+/// The paths that [`point`] would change, or, without an endpoint, [`restore`].
+pub(crate) fn changes(endpoint: Option<&HostPort>) -> Result<Vec<String>> {
+    Ok(files().plan(endpoint)?.paths())
+}
+
+/// Sets the server to `endpoint`, and restarts the programs. Returns the changed paths. After a
+/// failure, the files are as before.
+#[expect(clippy::unused_async, reason = "a step of `enable`, like the others")]
+pub(crate) async fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>> {
+    let files = files();
+    ensure!(
+        status.role == Role::ControlPlane && files.are_of_control_plane(),
+        "--control-plane needs a control-plane node with kubeadm's files; give --no-control-plane"
+    );
+    let plan = files.plan(Some(endpoint))?;
+    if plan.programs().is_empty() {
+        return Ok(Vec::new());
+    }
+    // The holder of a virtual address counts: its redirect begins when the address moves away.
+    let mut redirects = status.redirects.iter();
+    ensure!(
+        redirects.any(|one| one.clients == Clients::Host && one.state.is_as_intended()),
+        "--control-plane needs a working redirect, or this node's control plane would depend on \
+         the load balancer; see `prismesh doctor`"
+    );
+    for program in plan.programs() {
+        for process in program.processes() {
+            process.check_no_proxy(endpoint).context(program.name())?;
+        }
+    }
+    files.apply(plan, Program::restart)
+}
+
+/// Gives the files their earlier servers, and restarts the programs. Needs neither the agent nor
+/// the API. Returns the changed paths.
+#[expect(clippy::unused_async, reason = "a step of `enable`, like the others")]
+pub(crate) async fn restore() -> Result<Vec<String>> {
+    let files = files();
+    files.apply(files.plan(None)?, Program::restart)
+}
+
+/// Fails with a [`Finding`] unless the programs use `endpoint`, which is the redirected address.
+pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
+    // The option outlasts a join as a worker.
+    if !files().are_of_control_plane() {
+        return Ok(());
+    }
+    let Some(endpoint) = endpoint else {
+        bail!(Finding::degraded(
+            "--control-plane is on, but the cluster's endpoint is not redirected",
+            "run `prismesh enable` with --redirect, or with --no-control-plane",
+        ));
+    };
+    let paths = changes(Some(endpoint))?;
+    if paths.is_empty() {
+        return Ok(());
+    }
+    bail!(Finding::degraded(
+        format!(
+            "--control-plane is not in effect for {}, as happens after `kubeadm upgrade`",
+            list(&paths)
+        ),
+        "run `prismesh enable` once all apiservers have the same version",
+    ))
+}
+
+fn files() -> Files {
+    Files {
+        directory: program::DIRECTORY.into(),
+        journal: Path::new(state::DIRECTORY).join("control-plane.json"),
+    }
+}

@@ -1,0 +1,78 @@
+//! The control plane's own clients, and how each of them is restarted.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use crate::report::output::print_error;
+use crate::root::clients::Process;
+
+/// Where kubeadm puts the kubeconfig files, on the node and in its static pods.
+pub(super) const DIRECTORY: &str = "/etc/kubernetes";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Program {
+    Scheduler,
+    ControllerManager,
+    Kubelet,
+}
+
+impl Program {
+    /// In the order of their restarts. A new kubelet starts the other two without a backoff.
+    pub(super) const ALL: [Program; 3] = [
+        Program::Scheduler,
+        Program::ControllerManager,
+        Program::Kubelet,
+    ];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Program::Scheduler => "kube-scheduler",
+            Program::ControllerManager => "kube-controller-manager",
+            Program::Kubelet => "kubelet",
+        }
+    }
+
+    pub(super) fn file_name(self) -> String {
+        format!("{}.conf", self.name().trim_start_matches("kube-"))
+    }
+
+    pub(super) fn processes(self) -> Vec<Process> {
+        match self {
+            Program::Kubelet => Vec::from_iter(Process::kubelet()),
+            _ => Process::in_static_pod(self.name(), &format!("{DIRECTORY}/{}", self.file_name())),
+        }
+    }
+
+    /// Does not start a program that is stopped, and does not wait until the program works.
+    pub(super) fn restart(self) -> Result<()> {
+        if self == Program::Kubelet {
+            return restart_kubelet();
+        }
+        let processes = self.processes();
+        if processes.is_empty() {
+            print_error(&format!(
+                "found no static pod of {}; if the program runs in another way, restart it",
+                self.name()
+            ));
+        }
+        // kubelet starts a new container, which mounts the new file.
+        processes.iter().try_for_each(Process::terminate)
+    }
+}
+
+fn restart_kubelet() -> Result<()> {
+    // A package can be removed in a chroot.
+    if !Path::new("/run/systemd/system").exists() {
+        return Ok(());
+    }
+    let status = Command::new("systemctl")
+        .args(["try-restart", "kubelet.service"])
+        .status()
+        .context("cannot run systemctl")?;
+    ensure!(status.success(), "systemctl has failed");
+    Ok(())
+}
