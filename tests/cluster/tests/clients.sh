@@ -15,7 +15,7 @@ start_agent() {
 }
 
 point_kubelet() {
-    quietly on "$1" 'prismesh kubeconfig point /etc/kubernetes/kubelet.conf; systemctl restart kubelet'
+    follow "$1" existing-cluster#point-kubelet
     within 30 uses_prismesh "$1" kubelet
 }
 

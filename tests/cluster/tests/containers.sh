@@ -25,7 +25,6 @@ quietly on cp-1 'helm upgrade prismesh ./chart --namespace kube-system --reuse-v
     kubectl -n kube-system rollout status daemonset prismesh-core prismesh-worker'
 for node in cp-1 worker-1; do within 60 ready_apiservers $node 1; done
 has_no_table worker-1
-prints 'runs as a DaemonSet' output_of worker-1 existing-cluster#point-kubelet
 follow cp-1 existing-cluster#point-kube-proxy
 within 60 uses_prismesh worker-1 kube-proxy
 

@@ -48,7 +48,7 @@ diagnosis() {
         within 60 prints 'Errors: 0. Warnings: 0.' on $node prismesh doctor
         for check in agent ready redirect kubelet kube-proxy; do within 30 prints ^success finding $node $check; done
     done
-    prints 'kubelet.conf +redirect ' on worker-1 prismesh kubeconfig show /etc/kubernetes/kubelet.conf
+    prints 'which has a redirect' finding worker-1 kubelet
 }
 
 # The marker in the state directory shows that the new pod has the directory of the old pod.

@@ -13,8 +13,7 @@ join_by_guide worker-1
 follow cp-1 new-cluster#renew-certificates
 upgrade_kubernetes worker-1
 clients_use_prismesh worker-1
-on worker-1 prismesh kubeconfig show --json |
-    quietly jq -e 'any(.client == "kubelet" and .prismesh == "yes" and .server == "https://api.cluster.internal:7445")'
+prints '^success: api.cluster.internal:7445' finding worker-1 kubelet
 
 prints 'another prismesh is running' on worker-1 prismesh run
 

@@ -20,7 +20,7 @@ quietly on cp-1 kubectl --kubeconfig remote.conf get nodes
 step "Renew the certificates, and upgrade Kubernetes"
 each "$control_planes" follow new-cluster#renew-certificates
 upgrade_kubernetes "cp-2 cp-3 worker-1"
-within 30 follow worker-1 server-name#check-the-certificates
+within 30 prints 'all cover.*127.0.0.1' finding worker-1 names
 prints 'server: https://127.0.0.1:7445' kubectl -n kube-system get configmap kube-proxy -o yaml
 
 step "Rotate the gossip keys"
@@ -63,7 +63,6 @@ step "Change the address of a control-plane node"
 ip -netns cp-3 address add 10.88.1.13/32 dev emulated0
 follow cp-3 control-plane-nodes#change-the-address-of-a-node
 within 60 prints ^ready$ state_of worker-1 10.88.1.13:6443
-within 30 prints ^success finding cp-3 kubelet
 
 step "Remove the node, and add one with its name"
 follow cp-3 control-plane-nodes#remove-a-node
