@@ -180,7 +180,7 @@ mod tests {
             ),
             None
         );
-        let _client = TcpStream::connect(addr).unwrap();
+        assert!(has_this_process(listeners_at(addr)));
     }
 
     /// Some kernels show root as the owner of a connection that is not accepted.
