@@ -1,0 +1,199 @@
+# The parts of installers.sh that rebuild an installer's paths, owners, ports and objects, as its source has them.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
+
+# enable_nodes_with FLAG...
+enable_nodes_with() {
+    enables cp-1 protected "$@"
+    each "cp-2 worker-1" enables protected "$@"
+    all_gossip
+}
+
+own-address() {
+    step "The endpoint is the address of cp-1"
+    kubeadm_layout 10.88.0.11:6443
+    enable_nodes_with
+    outlasts_cp_1 "$endpoint"
+}
+
+certificates-dir() {
+    step "kubeadm has another certificatesDir"
+    kubeadm_layout
+    each "$control_planes" on 'mkdir /srv/kubernetes; mv /etc/kubernetes/pki /srv/kubernetes'
+    enables cp-1 protected
+    becomes cp-1 protected --service-account-key
+    enables worker-1 protected
+    outlasts_load_balancer cp-1 worker-1
+    each "$control_planes" follow installers#other-paths
+    all_gossip
+}
+
+kops() {
+    step "kOps: port 443, no anonymous requests, and neither cluster-info nor a ConfigMap of kube-proxy"
+    apiservers 443 --anonymous-auth=false
+    endpoint=api.internal.test
+    for node in $control_planes; do
+        kubeconfig "$node" 127.0.0.1 | put "$node" /var/lib/kubelet/kubeconfig --mode 400
+        kubeconfig admin 127.0.0.1 | put "$node" /var/lib/kubectl/kubeconfig --mode 400
+        put "$node" /srv/kubernetes/kube-apiserver/service-account.key <sa.key
+    done
+    kubeconfig worker-1 $endpoint | put worker-1 /var/lib/kubelet/kubeconfig --mode 400
+    refuses worker-1 --dedicated-port
+    enable_nodes_with --dedicated-port
+    enables worker-1 protected
+    outlasts_load_balancer worker-1
+}
+
+k0s_layout() {
+    for node in $control_planes; do
+        kubeconfig admin localhost:6443 | put "$node" /var/lib/k0s/pki/admin.conf --mode 640
+        put "$node" /var/lib/k0s/pki/sa.key --mode 640 --owner daemon <sa.key
+    done
+    for node in $nodes; do put "$node" /var/lib/k0s/pki/ca.crt --mode 644 <ca.crt; done
+    kubeconfig worker-1 "$endpoint" | put worker-1 /var/lib/k0s/kubelet.conf
+    publish_for_kube_proxy "$endpoint"
+}
+
+k0s() {
+    step "k0s: cp-1 has no kubelet, and the kubeconfig of cp-2 is in /run"
+    apiservers 6443 --anonymous-auth=false
+    k0s_layout
+    kubeconfig cp-2 "$endpoint" | put cp-2 /var/lib/k0s/kubelet.conf
+    kubeconfig cp-2 localhost:6443 | put cp-2 /run/k0s/kubelet-direct.conf
+    start_kubelet cp-2 --kubeconfig=/run/k0s/kubelet-direct.conf
+    follow cp-1 installers#k0s
+    enable_nodes_with
+    # As after a reboot, before k0s has started.
+    on cp-2 'rm -r /run/k0s; systemctl reload prismesh'
+    on cp-2 test -e $state/keyring
+    outlasts_load_balancer worker-1 cp-2
+}
+
+k0s-external-address() {
+    step "k0s with an external address: the Service lists the load balancer"
+    unlisted_apiservers
+    list 10.88.0.10
+    k0s_layout
+    refuses worker-1 'lists only the endpoint.*service-endpoints'
+    for node in $nodes; do block installers#k0s yaml | sed 's/, "10.88.0.13:6443"//' | put "$node" /etc/prismesh/config.yaml --mode 644; done
+    follow cp-1 installers#k0s
+    follow cp-2 installers#k0s
+    enables worker-1 protected
+    all_gossip
+    outlasts_load_balancer worker-1
+}
+
+# The rule is that of a kube-proxy that has chosen cp-1.
+pods_are_protected() {
+    local rule="PREROUTING -t nat -p tcp -d 10.96.0.1 -j DNAT --to 10.88.0.11:$port"
+    each "lb worker-1" on iptables -A "$rule"
+    outlasts_cp_1 10.96.0.1 ip netns exec pod
+    each "lb worker-1" on iptables -D "$rule"
+}
+
+only_pods_gain() {
+    refuses worker-1 'only pods can gain.*--pods'
+    enable_nodes_with --pods
+    pods_are_protected
+}
+
+kubespray() {
+    step "kubespray: a local proxy, pki is a link, and cluster-info names an address that no kubelet uses"
+    apiservers 6443
+    each "$nodes" on 'mkdir -p /etc/kubernetes/ssl; ln -s /etc/kubernetes/{ssl,pki}; chown daemon /etc/kubernetes'
+    endpoint=127.0.0.1:6443 each "$control_planes" kubeadm_node 127.0.0.1:6443
+    kubeadm_node worker-1 localhost:6443
+    start_local_proxy 6443
+    publish_for_kube_proxy 127.0.0.1:6443
+    publish_cluster_info 10.88.0.11:6443
+    refuses worker-1 'other than root can change /etc/kubernetes'
+    each "$nodes" on chown root /etc/kubernetes
+    refuses cp-1 'only pods can gain'
+    only_pods_gain
+    lacks '^redirect:' on worker-1 cat $state/agent.yaml
+}
+
+# rancher NAME PORT_OF_THE_PROXY
+rancher() {
+    step "$1: a local proxy, no anonymous requests, and no cluster-info"
+    local agent=/var/lib/rancher/$1/agent server
+    apiservers 6443 --anonymous-auth=false
+    for node in $nodes; do
+        server=127.0.0.1:$2
+        if [[ $node == cp-* ]]; then
+            server=127.0.0.1:6443
+            kubeconfig admin $server | put "$node" "/etc/rancher/$1/$1.yaml"
+            put "$node" "/var/lib/rancher/$1/server/tls/service.key" <sa.key
+        fi
+        put "$node" "$agent/server-ca.crt" <ca.crt
+        for type in crt key; do put "$node" "$agent/client-kubelet.$type" <"$node.$type"; done
+        authority="certificate-authority: $agent/server-ca.crt" \
+            credentials="client-certificate: $agent/client-kubelet.crt, client-key: $agent/client-kubelet.key" \
+            kubeconfig "$node" "$server" | put "$node" "$agent/kubelet.kubeconfig"
+    done
+    start_local_proxy "$2"
+    only_pods_gain
+}
+
+k3s() { rancher k3s 6444; }
+
+rke2() {
+    each "$nodes" start_kubelet --kubeconfig=/var/lib/rancher/rke2/agent/kubelet.kubeconfig
+    rancher rke2 6443
+}
+
+microk8s() {
+    step "MicroK8s: a local proxy, and files that a group can write"
+    local data=/var/snap/microk8s/1
+    apiservers 16443
+    for node in $nodes; do
+        kubeconfig "$node" 127.0.0.1:16443 | put "$node" $data/credentials/kubelet.config
+        if [[ $node == cp-* ]]; then
+            kubeconfig admin 127.0.0.1:16443 | put "$node" $data/credentials/client.config
+            put "$node" $data/certs/serviceaccount.key <sa.key
+        fi
+        on "$node" "ln -s 1 /var/snap/microk8s/current; chgrp -R daemon $data/*; chmod -R ug+rwX,o-rwX $data/*"
+    done
+    start_local_proxy 16443
+    refuses worker-1 'other than root can change'
+    follow cp-1 installers#microk8s
+    enables cp-1 protected --admin-kubeconfig $data/credentials/client.config
+    each "cp-2 worker-1" follow installers#microk8s
+    all_gossip
+    fails_with 'only pods can gain' unwrapped on worker-1 prismesh enable --no-pods
+    pods_are_protected
+}
+
+# The refusal comes with and without an administrator, and creates no object.
+is_refused_as() {
+    refuses worker-1 "$1"
+    refuses worker-1 "$1" --admin-kubeconfig /shared/admin.conf
+    lacks prismesh kubectl get --all-namespaces secrets,roles -o name
+}
+
+hosted() {
+    step "A hosted control plane: the Service lists the endpoint, an address that does not answer, or nothing"
+    unlisted_apiservers
+    kubeadm_node worker-1
+    for listed in 10.88.0.10 10.88.0.13 ""; do
+        list $listed
+        is_refused_as 'hosted control plane'
+    done
+}
+
+openshift() {
+    step "OpenShift"
+    kubeadm_layout
+    quietly kubectl create --validate=false -f - <<-EOF
+		apiVersion: apiextensions.k8s.io/v1
+		kind: CustomResourceDefinition
+		metadata: {name: clusterversions.config.openshift.io}
+		spec:
+		  group: config.openshift.io
+		  scope: Cluster
+		  names: {plural: clusterversions, kind: ClusterVersion}
+		  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+	EOF
+    within 30 kubectl get --raw /apis/config.openshift.io/v1
+    is_refused_as OpenShift
+    quietly kubectl delete customresourcedefinition clusterversions.config.openshift.io
+}

@@ -1,0 +1,125 @@
+# The parts of installers.sh about what root trusts, and who gets which keys.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
+
+credentials() {
+    step "Root uses no kubeconfig and runs no program that another user can write"
+    local program=/srv/kubernetes/bin/token path
+    kubeadm_layout
+    put worker-1 $program --mode 755 <<-'EOF'
+		#!/bin/sh
+		echo '{"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential", "status": {"token": "kubelet-token"}}'
+	EOF
+    credentials="exec: {apiVersion: client.authentication.k8s.io/v1, command: $program, interactiveMode: Never}" \
+        authority='certificate-authority: pki/ca.crt' kubeconfig - "$endpoint" | put worker-1 /etc/kubernetes/kubelet.conf
+    for path in /etc/kubernetes{,/kubelet.conf,/pki/ca.crt} $program /srv/kubernetes; do
+        on worker-1 chmod o+w $path
+        refuses worker-1 "other than root can change $path;"
+        on worker-1 "chmod o-w $path; chown nobody $path"
+        refuses worker-1 "other than root can change $path;"
+        on worker-1 chown root $path
+    done
+
+    step "The root service gets its credentials from a program, and checks it again"
+    enable_worker_alone
+    on worker-1 chown nobody $program
+    becomes worker-1 degraded 'other than root'
+    outlasts_load_balancer worker-1
+}
+
+false-kubelets() {
+    step "Only root's kubelet in the host's namespaces counts"
+    kubeadm_layout
+    on worker-1 'cd /etc/kubernetes; for name in user container pod true; do cp kubelet.conf $name.conf; done; rm kubelet.conf'
+    start_kubelet worker-1 --kubeconfig=/etc/kubernetes/user.conf --uid nobody
+    start_kubelet worker-1 --kubeconfig=/etc/kubernetes/container.conf unshare --mount --net --pid --fork
+    # A pod with hostNetwork and hostPID.
+    start_kubelet worker-1 --kubeconfig=/etc/kubernetes/pod.conf unshare --mount
+    refuses worker-1 --kubeconfig
+    start_kubelet worker-1 '--kubeconfig true.conf' --working-directory /etc/kubernetes
+    enable_worker_alone
+    prints /etc/kubernetes/true.conf on worker-1 cat $state/enrolment.json
+    outlasts_load_balancer worker-1
+}
+
+roles() {
+    step "A listed address alone earns no full keyring"
+    kubeadm_layout
+    on cp-2 rm /etc/kubernetes/{admin.conf,pki/sa.key}
+    enables cp-1 protected
+    enables cp-2 protected
+    within 60 has_keyring cp-2 reader
+    step "The node gains and loses that keyring with the signing key, without another enable"
+    put cp-2 /etc/kubernetes/pki/sa.key <sa.key
+    within 60 has_keyring cp-2 full
+    on cp-2 rm /etc/kubernetes/pki/sa.key
+    within 60 lacks '^apiservers:' on cp-2 cat $state/agent.yaml
+    diff <(on cp-1 prismesh key reader $state/keyring) <(on cp-2 cat $state/keyring)
+    step "A wrong signing key opens nothing, and replaces no key of the cluster"
+    local before
+    before=$(secret_data)
+    put cp-2 /etc/kubernetes/pki/sa.key <admin.key
+    on cp-2 prismesh enable --admin-kubeconfig /shared/admin.conf &>/dev/null || true
+    [[ $(secret_data) == "$before" ]]
+    diff <(on cp-1 prismesh key reader $state/keyring) <(on cp-2 cat $state/keyring)
+    outlasts_load_balancer cp-2
+}
+
+secret_data() { kubectl -n kube-system get secret prismesh -o 'jsonpath={.data}' | grep .; }
+
+# answers CODE TOKEN METHOD PATH
+answers() {
+    prints "^$1\$" curl --silent --output /dev/null --write-out '%{http_code}' --cacert ca.crt --oauth2-bearer "$2" --request "$3" "https://$endpoint/$4"
+}
+
+rights() {
+    step "kubelets cannot write, bootstrap tokens cannot watch, and the probes' token reads no object"
+    local secrets=api/v1/namespaces/kube-system/secrets token=abcdef.0123456789abcdef probe object method
+    local watch="$secrets?watch=1&timeoutSeconds=1&fieldSelector=metadata.name=prismesh"
+    kubeadm_layout
+    quietly kubectl -n kube-system create secret generic bootstrap-token-abcdef --type bootstrap.kubernetes.io/token \
+        --from-literal={token-id=abcdef,token-secret=${token#*.},usage-bootstrap-authentication=true} \
+        --from-literal=auth-extra-groups=system:bootstrappers:kubeadm:default-node-token
+    enables cp-1 protected
+    within 30 on cp-1 test -s $state/probe-token
+    probe=$(on cp-1 cat $state/probe-token)
+    for object in $secrets/prismesh{,-probe} api/v1/namespaces/kube-system/configmaps/kube-proxy \
+        apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes; do
+        answers 200 kubelet-token GET $object
+        answers 403 "$probe" GET $object
+        for method in PUT PATCH DELETE; do
+            answers 403 kubelet-token $method $object
+            answers 403 $token $method $object
+        done
+    done
+    answers 200 kubelet-token GET "$watch"
+    answers 403 kubelet-token GET $secrets
+    answers 403 kubelet-token GET $secrets/bootstrap-token-abcdef
+    answers 200 $token GET $secrets/prismesh
+    answers 403 $token GET "$watch"
+    answers 403 $token GET $secrets/prismesh-probe
+    quietly kubectl -n kube-system delete secret bootstrap-token-abcdef
+}
+
+secret() {
+    kubeadm_layout
+    enable_nodes_with
+    is_repaired_after delete
+    is_repaired_after patch --patch '{"immutable": true}'
+    is_repaired_after patch --patch "$(secret_data | jq -c '{data: map_values("AAAA")}')"
+    follow cp-1 maintenance#rotate-the-gossip-keys
+}
+
+# is_repaired_after ARGUMENT...: kubectl damages the Secret with these arguments.
+is_repaired_after() {
+    step "Nodes keep their keys, and one command repairs the Secret, after: $*"
+    local before
+    before=$(keyrings)
+    quietly kubectl -n kube-system "$@" secret prismesh
+    each "$nodes" becomes degraded 'Secret.*prismesh enable'
+    outlasts_load_balancer worker-1
+    follow cp-2 maintenance#repair-the-secret
+    each "$nodes" becomes protected
+    [[ $(keyrings) == "$before" ]]
+}
+
+keyrings() { for node in $nodes; do on "$node" cat $state/keyring; done; }
