@@ -76,6 +76,8 @@ pub(super) struct Connection {
     http: Http,
     server_name: Option<String>,
     pub(super) certificate: ObservedCertificate,
+    /// All requests of this connection carry the token.
+    pub(super) has_token: bool,
     pub(super) last_used: Instant,
     /// Later probes open a new connection, so that a replaced or expired certificate is noticed.
     expires_at: Instant,
@@ -88,6 +90,7 @@ impl Connection {
         stream: Box<dyn Stream>,
         request: &ProbeRequest,
         trust: &Trust,
+        wants_token: bool,
         measured: &mut Measurements,
     ) -> Result<Connection, ProbeOutcome> {
         let own_name = request.server_name.as_deref();
@@ -99,7 +102,11 @@ impl Connection {
         let certificate = observed.lock().clone();
         // The token is read only now, because the token must not be sent before the server is
         // verified.
-        let authorization = trust.authorization(&certificate).await;
+        let authorization = match trust.token_for(&certificate) {
+            Some(token) if wants_token => Some(token.header().await),
+            _ => None,
+        };
+        let has_token = authorization.is_some();
         let alpn = stream.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
         let http = Http::over(
             stream,
@@ -119,6 +126,7 @@ impl Connection {
             http,
             server_name: request.server_name.clone(),
             certificate,
+            has_token,
             last_used: now,
             expires_at,
         })

@@ -10,6 +10,7 @@
 //!   which this agent was late. The outcome tells which phase timed out.
 //! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed
 //!   TLS handshake suffices.
+//! - The token goes only to a verified server that has refused an anonymous probe ([`refusals`]).
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
 //!   which says nothing about the endpoint.
 //! - If a kept connection closes before its answer, the outcome is [`ProbeOutcome::Stale`]. This is
@@ -40,6 +41,7 @@ mod http;
 mod inspection;
 mod outcome;
 mod presented;
+mod refusals;
 #[cfg(test)]
 mod tests;
 mod timeout;
@@ -49,6 +51,7 @@ mod verify;
 use connection::{Connection, Measurements};
 pub(crate) use inspection::Inspection;
 use presented::{PresentedCertificate, fetch_certificate};
+use refusals::Refusals;
 use timeout::within;
 pub use trust::{PreviousCa, Trust};
 pub(crate) use trust::{TrustError, with_identity};
@@ -58,8 +61,9 @@ use verify::{ChainStatus, ObservedCertificate};
 /// asks to keep a connection only if the probe interval is at most half of this time.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2 * policy::MAX_KEPT_PROBE_INTERVAL.as_secs());
 
-/// Certificates older than this are dropped: a probed endpoint presents its certificate more often.
-const CERTIFICATE_LIFETIME: Duration =
+/// Older certificates and refusals are forgotten. A probed endpoint presents its certificate more
+/// often, and one more anonymous probe in this time costs little.
+const HISTORY_LIFETIME: Duration =
     Duration::from_secs(12 * policy::PROBE_CONNECTION_LIFETIME.as_secs());
 
 pub struct TlsProber {
@@ -73,7 +77,10 @@ struct State {
     /// The kept connections that no probe uses now.
     idle: BTreeMap<Endpoint, Connection>,
     certificates: BTreeMap<Endpoint, PresentedCertificate>,
+    refusals: Refusals,
 }
+
+type Answer = Result<(Connection, http::Response), ProbeOutcome>;
 
 impl TlsProber {
     pub fn new(net: Arc<dyn Net>, clock: Clock, trust: Trust) -> TlsProber {
@@ -81,6 +88,7 @@ impl TlsProber {
             trust: Arc::new(trust),
             idle: BTreeMap::new(),
             certificates: BTreeMap::new(),
+            refusals: Refusals::default(),
         };
         TlsProber {
             net,
@@ -106,6 +114,7 @@ impl TlsProber {
         let trust = Arc::new(trust);
         let (before, idle) = {
             let mut state = self.state.lock();
+            state.refusals = Refusals::default();
             (
                 std::mem::replace(&mut state.trust, trust.clone()),
                 std::mem::take(&mut state.idle),
@@ -148,10 +157,18 @@ impl TlsProber {
     async fn run(&self, request: ProbeRequest) -> ProbeResult {
         let begun = Instant::now();
         let (trust, kept) = self.take_connection(&request, begun);
-        let fresh = kept.is_none();
+        let mut fresh = kept.is_none();
         let mut measured = Measurements::default();
         let mut has_lost_etcd = false;
-        let outcome = match self.get_readyz(&request, &trust, kept, &mut measured).await {
+        let mut answer = self.get_readyz(&request, &trust, kept, &mut measured).await;
+        if self.record_answer(request.endpoint, &trust, &answer) {
+            // An apiserver closes an HTTP/2 connection after an unauthenticated request.
+            drop(answer);
+            fresh = true;
+            answer = self.get_readyz(&request, &trust, None, &mut measured).await;
+            self.record_answer(request.endpoint, &trust, &answer);
+        }
+        let outcome = match answer {
             Err(outcome) => outcome,
             Ok((connection, response)) => {
                 let outcome = connection.outcome(response.status.as_u16());
@@ -188,7 +205,7 @@ impl TlsProber {
         trust: &Arc<Trust>,
         kept: Option<Connection>,
         measured: &mut Measurements,
-    ) -> Result<(Connection, http::Response), ProbeOutcome> {
+    ) -> Answer {
         let limits = &request.limits;
         if let Some(mut connection) = kept {
             let (response, took) = within(limits.answer, connection.get_readyz())
@@ -206,12 +223,30 @@ impl TlsProber {
             .ok_or(ProbeOutcome::DialTimedOut)?;
         let (stream, round_trip) = dialled.map_err(|error| outcome::of_dial(&error))?;
         measured.rtt = Some(round_trip);
-        let mut connection = Connection::open(stream, request, trust, measured).await?;
+        let wants_token = self.state.lock().refusals.wants_token(request.endpoint);
+        let mut connection =
+            Connection::open(stream, request, trust, wants_token, measured).await?;
         self.record_certificate(request, &connection.certificate);
         let (response, _) = within(limits.answer, connection.get_readyz())
             .await
             .ok_or_else(|| connection.timeout_outcome())?;
         Ok((connection, response?))
+    }
+
+    /// Updates the refusals. Returns whether to repeat the probe with the token.
+    fn record_answer(&self, endpoint: Endpoint, trust: &Trust, answer: &Answer) -> bool {
+        let Ok((connection, response)) = answer else {
+            return false;
+        };
+        let mut state = self.state.lock();
+        if connection.has_token {
+            state.refusals.record_with_token(endpoint, response.status);
+        } else if trust.token_for(&connection.certificate).is_some() {
+            return state.refusals.record_anonymous(endpoint, response.status);
+        } else {
+            state.refusals.forget(endpoint);
+        }
+        false
     }
 
     /// The current trust, and the kept connection to the endpoint if the probe may use it.
@@ -224,9 +259,12 @@ impl TlsProber {
         state.idle.retain(|_, connection| {
             now.saturating_duration_since(connection.last_used) < MAX_IDLE_TIME
         });
+        state.refusals.expire(HISTORY_LIFETIME);
         let kept = state.idle.remove(&request.endpoint);
         let usable = kept.filter(|connection| {
-            !request.fresh && connection.can_serve(request.server_name.as_deref(), now)
+            !request.fresh
+                && connection.has_token == state.refusals.wants_token(request.endpoint)
+                && connection.can_serve(request.server_name.as_deref(), now)
         });
         (state.trust.clone(), usable)
     }
@@ -267,7 +305,7 @@ impl TlsProber {
         let now = certificate.presented_at;
         let mut state = self.state.lock();
         state.certificates.retain(|_, known| {
-            now.saturating_duration_since(known.presented_at) < CERTIFICATE_LIFETIME
+            now.saturating_duration_since(known.presented_at) < HISTORY_LIFETIME
         });
         state.certificates.insert(request.endpoint, certificate);
     }
@@ -282,6 +320,7 @@ impl Prober for TlsProber {
         let mut state = self.state.lock();
         state.idle.remove(&endpoint);
         state.certificates.remove(&endpoint);
+        state.refusals.forget(endpoint);
     }
 
     fn validity_problem(&self, endpoint: Endpoint) -> Option<String> {

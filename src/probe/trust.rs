@@ -333,22 +333,12 @@ impl Trust {
         )
     }
 
-    /// The `Authorization` header for one connection. The token is sent only to servers with a
-    /// valid certificate of a known CA.
-    pub(super) async fn authorization(
-        &self,
-        observed: &ObservedCertificate,
-    ) -> Option<HeaderValue> {
-        match &self.token {
-            Some(token)
-                if self.has_ca()
-                    && observed.unverified_reason.is_none()
-                    && !observed.is_expired =>
-            {
-                Some(token.header().await)
-            }
-            _ => None,
+    /// The token, if this server may have it: only with a valid certificate of a known CA.
+    pub(super) fn token_for(&self, observed: &ObservedCertificate) -> Option<&Token> {
+        if !self.has_ca() || observed.unverified_reason.is_some() || observed.is_expired {
+            return None;
         }
+        self.token.as_deref()
     }
 }
 
@@ -530,7 +520,7 @@ async fn read_identity(
 }
 
 /// A bearer token in a file, which its issuer replaces from time to time.
-struct Token {
+pub(super) struct Token {
     store: Arc<dyn Store>,
     path: PathBuf,
     last: Mutex<LastToken>,
@@ -558,7 +548,7 @@ impl Token {
 
     /// The header with the current token. If the file cannot be read, the previous token is used,
     /// so that a local problem does not make all endpoints fail.
-    async fn header(&self) -> HeaderValue {
+    pub(super) async fn header(&self) -> HeaderValue {
         let read = timeout(
             TOKEN_READ_TIMEOUT,
             self.store.read(&self.path, MAX_TOKEN_BYTES),

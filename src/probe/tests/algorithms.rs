@@ -89,18 +89,15 @@ async fn unsupported_certificates_are_unverified_and_name_the_algorithm() {
             .with_no_client_auth()
             .with_single_cert(chain, key)
             .unwrap();
-        let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
+        let server = Server::tls(tls, Behaviour::ChecksToken(401, 200)).await;
         let mut fixture = Fixture::without_ca().with_token("secret");
         fixture.config.ca = Some(fixture.file("ca.crt", ca));
         let expected = ProbeOutcome::Unverified {
-            code: 200,
+            code: 401,
             reason: UnverifiedReason::Algorithm(algorithm.to_owned()),
         };
         assert_eq!(fixture.outcome(server.endpoint).await, expected, "{name}");
-        assert!(
-            !server.requests()[0].contains("authorization"),
-            "{name}: no token"
-        );
+        assert!(!server.has_received_token(), "{name}: no token");
         // A server of another CA is still rejected.
         let outcome = Fixture::with_ca(&TestCa::named("another"))
             .outcome(server.endpoint)

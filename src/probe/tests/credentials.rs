@@ -12,11 +12,56 @@ use crate::world::Prober as _;
 use crate::world::testing::Disk;
 
 #[tokio::test]
+async fn the_token_follows_a_refusal_and_costs_one_more_request() {
+    let ca = TestCa::new();
+    let fixture = Fixture::with_ca(&ca).with_token("secret");
+    // In the last column, `a` is an anonymous request, and `T` a request with the token.
+    for (anonymous, with_token, outcomes, expected) in [
+        (200, 401, [200; 4], "aaaa"),
+        (500, 200, [500; 4], "aaaa"),
+        (401, 200, [200; 4], "aTTTT"),
+        (403, 500, [500; 4], "aTTTT"),
+        (401, 403, [403; 4], "aTTTT"),
+        (401, 401, [401; 4], "aTaTa"),
+        (403, 403, [403; 4], "aTaTa"),
+        (403, 401, [401, 403, 401, 403], "aTaTa"),
+    ] {
+        let tls = ca.server(&["kubernetes"], VALID).tls();
+        let server = Server::tls(tls, Behaviour::ChecksToken(anonymous, with_token)).await;
+        let prober = fixture.prober().await;
+        for code in outcomes {
+            let probed = prober.probe(request(server.endpoint)).await;
+            assert_eq!(probed.outcome, answered(code), "{anonymous}, {with_token}");
+        }
+        let mut sent = String::new();
+        for request in server.requests() {
+            sent.push(if request.contains("secret") { 'T' } else { 'a' });
+        }
+        assert_eq!(sent, expected, "{anonymous}, {with_token}");
+    }
+}
+
+#[tokio::test]
+async fn each_new_connection_is_verified_before_it_gets_the_token() {
+    let ca = TestCa::new();
+    let tls = ca.server(&["kubernetes"], VALID).tls();
+    let server = Server::tls(tls, Behaviour::ChecksToken(401, 200)).await;
+    let fixture = Fixture::with_ca(&ca).with_token("secret");
+    let prober = fixture.prober().await;
+    let mut fresh = request(server.endpoint);
+    fresh.fresh = true;
+    assert_eq!(prober.probe(fresh.clone()).await.outcome, answered(200));
+    server.replace_certificate(ca.server(&["kubernetes"], EXPIRED).tls());
+    assert_eq!(prober.probe(fresh).await.outcome, expired(401));
+    assert_eq!(server.requests().len(), 3);
+}
+
+#[tokio::test]
 async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
     let ca = TestCa::new();
     let server = Server::tls(
         ca.server(&["kubernetes"], VALID).tls(),
-        Behaviour::Answers(status(200)),
+        Behaviour::ChecksToken(401, 200),
     )
     .await;
     // In memory, because a probe uses the previous token if a real file is slow.
@@ -47,7 +92,7 @@ async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
             .unwrap()
             .to_owned()
     };
-    let tokens: Vec<_> = server.requests().into_iter().map(bytes).collect();
+    let tokens: Vec<_> = server.requests().into_iter().skip(1).map(bytes).collect();
     assert_eq!(
         tokens,
         [
@@ -128,7 +173,7 @@ async fn with_a_missing_ca_nothing_is_verified_and_no_token_is_sent() {
     let ca = TestCa::new();
     let server = Server::tls(
         ca.server(&["kubernetes"], VALID).tls(),
-        Behaviour::Answers(status(200)),
+        Behaviour::ChecksToken(401, 200),
     )
     .await;
     let mut fixture = Fixture::with_ca(&ca).with_token("secret");
@@ -142,7 +187,7 @@ async fn with_a_missing_ca_nothing_is_verified_and_no_token_is_sent() {
     );
     let outcome = fixture.outcome(server.endpoint).await;
     assert!(
-        matches!(&outcome, ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Ca(why) } if why.contains("/nowhere")),
+        matches!(&outcome, ProbeOutcome::Unverified { code: 401, reason: UnverifiedReason::Ca(why) } if why.contains("/nowhere")),
         "{outcome:?}"
     );
     assert!(
@@ -208,13 +253,7 @@ async fn a_token_is_never_sent_to_a_server_with_an_expired_certificate() {
                 .await,
             expired(401)
         );
-        assert!(
-            !server.requests()[0]
-                .to_lowercase()
-                .contains("authorization"),
-            "{:?}",
-            server.requests()
-        );
+        assert!(!server.has_received_token(), "{:?}", server.requests());
     }
 }
 

@@ -213,6 +213,8 @@ pub(super) struct Server {
 pub(super) enum Behaviour {
     /// Answers each request with these bytes.
     Answers(String),
+    /// Answers anonymous requests with the first status, and others with the second.
+    ChecksToken(u16, u16),
     /// Answers one request, then closes.
     AnswersOnce(String),
     /// Answers the first request, and closes after the second.
@@ -292,6 +294,10 @@ impl Server {
         self.accepted.load(Ordering::SeqCst)
     }
 
+    pub(super) fn has_received_token(&self) -> bool {
+        self.requests().concat().contains("authorization")
+    }
+
     pub(super) fn requests(&self) -> Vec<String> {
         self.requests.lock().unwrap().clone()
     }
@@ -313,8 +319,9 @@ async fn perform(
     }
     loop {
         let request = read_request(&mut stream).await?;
+        let has_token = request.contains("authorization");
         received.lock().unwrap().push(request);
-        if !answer(&mut stream, &behaviour).await? {
+        if !answer(&mut stream, &behaviour, has_token).await? {
             return stream.shutdown().await;
         }
     }
@@ -324,12 +331,17 @@ async fn perform(
 async fn answer(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     behaviour: &Behaviour,
+    has_token: bool,
 ) -> io::Result<bool> {
     match behaviour {
         Behaviour::Closes | Behaviour::Sends(_) | Behaviour::ClosesAfterRequest => {
             return Ok(false);
         }
         Behaviour::Answers(answer) => send(stream, answer.as_bytes()).await?,
+        Behaviour::ChecksToken(anonymous, with_token) => {
+            let code = if has_token { with_token } else { anonymous };
+            send(stream, status(*code).as_bytes()).await?;
+        }
         Behaviour::AnswersOnce(answer) => {
             stream.write_all(answer.as_bytes()).await?;
             return Ok(false);

@@ -163,14 +163,14 @@ async fn the_http_2_request_is_the_same_as_that_of_http_1_1() {
     let ca = TestCa::new();
     let server = Server::start(
         ca.server(&["kubernetes"], VALID).tls(),
-        Behaviour::Answers(200),
+        Behaviour::Answers(401),
     )
     .await;
     let fixture = Fixture::with_ca(&ca).with_token("secret");
-    assert_eq!(fixture.outcome(server.endpoint).await, answered(200));
+    assert_eq!(fixture.outcome(server.endpoint).await, answered(401));
     let requests = server.requests.lock().unwrap();
-    let [(uri, headers)] = &*requests.asked else {
-        panic!("one request")
+    let [_anonymous, (uri, headers)] = &*requests.asked else {
+        panic!("two requests")
     };
     assert_eq!(*uri, format!("https://{}/readyz", server.endpoint));
     assert_eq!(headers["authorization"], "Bearer secret");

@@ -215,21 +215,21 @@ async fn unsupported_forms_are_unverified_unless_another_ca_signed_them() {
     let ours = TestCa::new();
     let fixture = Fixture::with_ca(&ours).with_token("secret");
     for (set, what) in forms {
-        let server =
-            Server::tls(ours.server_with(set).tls(), Behaviour::Answers(status(200))).await;
+        let server = Server::tls(
+            ours.server_with(set).tls(),
+            Behaviour::ChecksToken(401, 200),
+        )
+        .await;
         let outcome = fixture.outcome(server.endpoint).await;
         let ProbeOutcome::Unverified {
-            code: 200,
+            code: 401,
             reason: UnverifiedReason::Algorithm(named),
         } = &outcome
         else {
             panic!("{what}: {outcome:?}")
         };
         assert!(named.contains(what), "{named}");
-        assert!(
-            !server.requests()[0].contains("authorization"),
-            "{what}: no token"
-        );
+        assert!(!server.has_received_token(), "{what}: no token");
         let other = Server::tls(
             TestCa::named("another").server_with(set).tls(),
             Behaviour::Answers(status(200)),
@@ -255,14 +255,14 @@ async fn a_certificate_of_an_expired_ca_counts_as_expired() {
     for (ca, expired) in [(&old, true), (&new, false)] {
         let server = Server::tls(
             ca.server(&["kubernetes"], VALID).tls(),
-            Behaviour::Answers(status(200)),
+            Behaviour::Answers(status(401)),
         )
         .await;
         assert_eq!(
             fixture.outcome(server.endpoint).await,
-            ProbeOutcome::Status { code: 200, expired }
+            ProbeOutcome::Status { code: 401, expired }
         );
-        assert_eq!(server.requests()[0].contains("authorization"), !expired);
+        assert_eq!(server.has_received_token(), !expired);
     }
 }
 

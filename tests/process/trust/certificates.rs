@@ -214,10 +214,13 @@ async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
     let expired = env
         .start_apiserver_with(11, |options| {
             (options.certificate, options.log_requests) = (certificate, true);
+            options.readyz_status = 401;
         })
         .await?;
     let valid = env
-        .start_apiserver_with(12, |options| options.log_requests = true)
+        .start_apiserver_with(12, |options| {
+            (options.readyz_status, options.log_requests) = (401, true);
+        })
         .await?;
     let agent = with_token(&env, env.agent())?
         .endpoints(&[11, 12])
@@ -250,7 +253,9 @@ impl RogueSetup {
         let env = TestEnv::new().await?;
         env.create_keyring()?;
         let apiserver = env
-            .start_apiserver_with(11, |options| options.log_requests = true)
+            .start_apiserver_with(11, |options| {
+                (options.readyz_status, options.log_requests) = (401, true);
+            })
             .await?;
         let (other_ca, rogue) = env.start_foreign_apiserver(12).await?;
         let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 12)

@@ -1,0 +1,69 @@
+//! Decides which probes carry the token: only those to an endpoint that has refused an anonymous
+//! probe.
+//!
+//! The first refused probe is repeated at once with the token, and later probes carry the token from
+//! the start. While an endpoint refuses both, probes alternate. So a revoked token neither doubles
+//! the probes nor hides that anonymous requests are allowed again.
+//!
+//! An apiserver looks a service account's token up in its informers, so the token also works while
+//! etcd is lost. Only the first use on each day (UTC) waits for etcd, to label the token's Secret.
+//! Such probes time out, which counts as not ready. See `patchSecretWithLastUsedDate` in
+//! <https://github.com/kubernetes/kubernetes/blob/v1.34.0/pkg/serviceaccount/legacy.go>.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use tokio::time::Instant;
+
+use crate::engine::Endpoint;
+
+/// The last refusal of an anonymous probe by each endpoint.
+#[derive(Default)]
+pub(super) struct Refusals(BTreeMap<Endpoint, Refusal>);
+
+struct Refusal {
+    at: Instant,
+    status: StatusCode,
+    is_token_refused: bool,
+}
+
+impl Refusals {
+    /// Whether the next probe of this endpoint should carry the token.
+    pub(super) fn wants_token(&self, endpoint: Endpoint) -> bool {
+        let refusal = self.0.get(&endpoint);
+        refusal.is_some_and(|refusal| !refusal.is_token_refused)
+    }
+
+    /// Records the answer to an anonymous probe. Returns whether to repeat the probe with the token.
+    pub(super) fn record_anonymous(&mut self, endpoint: Endpoint, status: StatusCode) -> bool {
+        if !matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            self.forget(endpoint);
+            return false;
+        }
+        let refusal = Refusal {
+            at: Instant::now(),
+            status,
+            is_token_refused: false,
+        };
+        let previous = self.0.insert(endpoint, refusal);
+        previous.is_none_or(|previous| !previous.is_token_refused)
+    }
+
+    pub(super) fn record_with_token(&mut self, endpoint: Endpoint, status: StatusCode) {
+        if let Some(refusal) = self.0.get_mut(&endpoint) {
+            // An apiserver that starts answers 403 until it has read its roles. If it has answered
+            // an anonymous probe with 401, the token is still the better choice.
+            refusal.is_token_refused =
+                status == StatusCode::UNAUTHORIZED || status == refusal.status;
+        }
+    }
+
+    pub(super) fn forget(&mut self, endpoint: Endpoint) {
+        self.0.remove(&endpoint);
+    }
+
+    pub(super) fn expire(&mut self, lifetime: Duration) {
+        self.0.retain(|_, refusal| refusal.at.elapsed() < lifetime);
+    }
+}
