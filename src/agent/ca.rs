@@ -18,8 +18,6 @@ use crate::world::Store;
 
 /// How often a missing CA file is looked for.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The copy's name in the state directory.
-const FILE: &str = "ca-in-force";
 
 /// The state of the cluster's CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -93,5 +91,5 @@ pub(super) async fn remember(store: &dyn Store, config: &Config, trust: &Trust) 
 }
 
 pub(crate) fn copy_path(config: &Config) -> PathBuf {
-    config.state_dir.join(FILE)
+    config.state_dir.join(state_files::CA)
 }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::state_files;
+use super::state_files::{self, ENDPOINTS, PEERS};
 use crate::engine::event::CachedEndpoint;
 use crate::engine::{Endpoint, Event, NodeId};
 use crate::gossip::crypto::{open_file, seal_file};
@@ -29,10 +29,6 @@ use crate::gossip::{Keyring, SavedState};
 use crate::support::supervise::Supervised;
 use crate::world::{Store, WallClock};
 
-/// The file, in the state directory.
-const FILE: &str = "peers";
-/// The copy of the endpoints: JSON with the name of the cluster, its size, and the endpoints.
-const UNSEALED_FILE: &str = "endpoints";
 const MAX_FILE: usize = 1024 * 1024;
 /// Minimum time between two writes, unless the keys or the set of endpoints have changed.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
@@ -89,7 +85,7 @@ impl PeerCache {
         PeerCache {
             store,
             wall,
-            file: state_dir.join(FILE),
+            file: state_dir.join(PEERS),
             cluster: cluster.to_owned(),
             inputs: watch::Sender::default(),
             gossip: watch::Sender::default(),
@@ -161,7 +157,7 @@ impl PeerCache {
         if has_gossip {
             self.is_empty.cancelled().await;
         }
-        let file = state_files::read(&self.file.with_file_name(UNSEALED_FILE)).await;
+        let file = state_files::read(&self.file.with_file_name(ENDPOINTS)).await;
         let mut content = Content::default();
         if let Ok((cluster, size, endpoints)) =
             serde_json::from_slice::<(String, _, _)>(&file.unwrap_or_default())
@@ -175,10 +171,7 @@ impl PeerCache {
 
     /// Keeps the unsealed endpoints up to date. Never completes.
     pub(super) async fn write_unsealed(&self) {
-        let (mut inputs, file) = (
-            self.inputs.subscribe(),
-            self.file.with_file_name(UNSEALED_FILE),
-        );
+        let (mut inputs, file) = (self.inputs.subscribe(), self.file.with_file_name(ENDPOINTS));
         loop {
             let latest = inputs.borrow_and_update().clone();
             if let Some((size, endpoints)) = latest.cluster_size.zip(latest.endpoints)
@@ -381,7 +374,7 @@ mod tests {
         }
 
         fn on_disk(&self, keyring: &Keyring) -> Option<Content> {
-            open_file(&self.disk.file(FILE)?, keyring, CLUSTER).ok()
+            open_file(&self.disk.file(PEERS)?, keyring, CLUSTER).ok()
         }
 
         /// Saves one endpoint, and returns the port of the one that is on disk 100 ms later.
@@ -555,7 +548,7 @@ mod tests {
             ),
         ];
         for (what, file, cluster_size) in files {
-            machine.disk.put(FILE, file);
+            machine.disk.put(PEERS, file);
             assert_eq!(
                 machine.start().await.2,
                 Event::Cached {
@@ -591,7 +584,8 @@ mod tests {
         for release in released_samples() {
             let read = |name| std::fs::read(release.join(name)).unwrap();
             let keyring = Keyring::parse(&read("reader-keyring")).unwrap();
-            let Content { endpoints, gossip } = open_file(&read(FILE), &keyring, "sample").unwrap();
+            let Content { endpoints, gossip } =
+                open_file(&read(PEERS), &keyring, "sample").unwrap();
             assert_eq!(
                 (endpoints[0].endpoint.to_string(), endpoints[0].node),
                 ("10.0.0.11:6443".into(), Some(NodeId::of("cp-1")))

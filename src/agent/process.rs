@@ -69,7 +69,8 @@ pub enum StartError {
     Ended(String),
 }
 
-/// Runs an agent until SIGTERM or SIGINT stops it, or SIGUSR1 has it hand over its connections.
+/// Runs an agent until SIGTERM or SIGINT stops it, or SIGUSR1 has it hand over its connections. It
+/// also hands over when the root service has changed the node's cluster or role.
 ///
 /// `loaded` is the configuration, and `files` the snapshot through which it was loaded. `sources`
 /// are loaded again on SIGHUP and when a file has changed. `inherited` are sockets from the service
@@ -302,7 +303,7 @@ impl Process<'_> {
         tokio::select! {
             () = self.follow_endpoints(has_gossip) => Ok(Stop::Drain),
             stop = self.follow_signals(signals) => Ok(stop),
-            () = self.follow_files(files) => Ok(Stop::Drain),
+            () = self.follow_files(files) => Ok(Stop::HandOver),
             () = self.feed_watchdog() => Ok(Stop::Drain),
             () = service_manager::retry_notifications() => Ok(Stop::Drain),
             reason = self.agent.ended() => Err(StartError::Ended(reason)),
@@ -358,14 +359,21 @@ impl Process<'_> {
         std::future::pending::<()>().await;
     }
 
-    /// Reloads when a file has changed or SIGHUP asks for it. Never completes.
+    /// Reloads when a file has changed or SIGHUP asks for it. Completes when the agent has to restart.
     async fn follow_files(&self, mut state: FileState) {
-        let started = self.agent.config().state_dir.join(state_files::STARTED);
-        state_files::write(&*self.agent.backend.store, &started, b"").await;
+        let config = self.agent.config();
+        let started = config.state_dir.join(state_files::STARTED);
+        state_files::write(
+            &*self.agent.backend.store,
+            &started,
+            config.cluster.as_bytes(),
+        )
+        .await;
         self.remember_ca().await;
         loop {
-            let is_waiting = !self.agent.backend.conditions.lock().waiting.is_empty();
-            let pause = if is_waiting {
+            // A file of the root service may be missing for ever.
+            let expected = state.missing.iter().filter(|one| one.is_expected).count();
+            let pause = if self.agent.backend.conditions.lock().waiting.len() > expected {
                 MISSING_FILE_CHECK_INTERVAL
             } else {
                 FILE_CHECK_INTERVAL
@@ -377,14 +385,17 @@ impl Process<'_> {
             state.sources.refresh_hostname();
             let config = self.agent.config();
             let files = Arc::new(Snapshot::new(self.world.store.clone()));
-            if requested {
-                service_manager::reloading();
-            }
             let has_failed = self.agent.backend.conditions.lock().reload_error.is_some();
             // The machine has just got a hostname, for which gossip has been waiting.
             let named = config.is_unnamed() && state.sources.has_hostname() && !has_failed;
             let changed =
                 requested || named || config.fingerprint(&*files).await != state.fingerprint;
+            if changed && self.has_to_restart(&state.sources, &files).await {
+                return;
+            }
+            if requested {
+                service_manager::reloading();
+            }
             // The cause of a failed reload may be gone although no watched file has changed: a
             // mode, an owner, or a file that only the new configuration names.
             if changed || has_failed {
@@ -397,6 +408,22 @@ impl Process<'_> {
                 service_manager::ready();
             }
         }
+    }
+
+    /// Whether the settings are valid and need a new agent. The files that they name do not count:
+    /// the keyring may be gone, or fit only the new role, and a start survives a wrong file.
+    async fn has_to_restart(&self, sources: &Sources, files: &Snapshot) -> bool {
+        if let Ok((settings, _)) = sources.merge(files).await
+            && let Ok(new) = Config::parse(&settings, sources)
+            && let Some(setting) = self.agent.config().restarts_for(&new)
+        {
+            info!(
+                setting,
+                "the setting has changed: prismesh ends, to be started again"
+            );
+            return true;
+        }
+        false
     }
 
     /// Starts the admin port and gossip as soon as they have what they lacked at the start.
@@ -441,6 +468,8 @@ impl Process<'_> {
                 },
                 Secrets { trust, keyring },
             )) => {
+                // Gossip goes on with its last keys if the root service has removed the keyring.
+                let keyring = keyring.or_else(|| state.keyring.clone());
                 let mut changed = state.log_changes(effective, keyring.as_ref());
                 for setting in reload.needs_restart {
                     warn!(
@@ -512,7 +541,7 @@ impl Process<'_> {
     }
 
     /// Loads configuration, trust and keyring. A file that was there at the last load must still be
-    /// there.
+    /// there, unless the root service has removed it.
     async fn load(
         &self,
         state: &FileState,
@@ -526,7 +555,11 @@ impl Process<'_> {
                 .iter()
                 .any(|before| before.setting == one.setting)
         };
-        if let Some(gone) = loaded.missing.iter().find(|one| !was_missing(one)) {
+        if let Some(gone) = loaded
+            .missing
+            .iter()
+            .find(|one| !one.is_expected && !was_missing(one))
+        {
             return Err(gone.error.clone().into());
         }
         let reload = before.reload(loaded.config);
@@ -547,20 +580,25 @@ impl Process<'_> {
 
     /// Reports what the agent waits for: once in the log, and in `status`, the metrics and
     /// `systemctl status` for as long as the wait lasts. A missing file is normal before the first
-    /// start, and an error if the agent `has_run_before`.
+    /// start, and an error if the agent `has_run_before` and the file is the operator's.
     fn report(&self, state: &mut FileState, has_run_before: bool) {
         let mut waiting = state.late.unbound.clone();
-        for MissingFile { setting, error } in &state.missing {
-            match *setting {
-                "keyring" => waiting.insert(
-                    WaitingFor::Keyring,
-                    format!("gossip waits for its keyring: {error}"),
-                ),
-                _ => waiting.insert(
+        let mut expected = Vec::new();
+        for file in &state.missing {
+            let (what, effect) = match file.setting {
+                "keyring" if state.keyring.is_some() => continue,
+                "keyring" => (WaitingFor::Keyring, "gossip waits for its keyring"),
+                _ => (
                     WaitingFor::ProbeCredentials,
-                    format!("probes are sent without credentials: {error}"),
+                    "probes are sent without credentials",
                 ),
             };
+            if file.is_expected {
+                expected.push(what);
+                waiting.insert(what, format!("{effect}: the root service has none"));
+            } else {
+                waiting.insert(what, format!("{effect}: {}", file.error));
+            }
         }
         if state.late.gossip.is_some() && self.agent.config().is_unnamed() {
             let name = &self.agent.config().node;
@@ -577,6 +615,7 @@ impl Process<'_> {
         waiting.retain(|what, _| !before.contains_key(what));
         for (what, note) in waiting {
             match what {
+                _ if expected.contains(&what) => info!("{note}"),
                 WaitingFor::AdminPort | WaitingFor::GossipPort | WaitingFor::ProxyPort => {
                     error!("{note}");
                 }

@@ -78,10 +78,26 @@ async fn serve(
     for warning in &inherited.warnings {
         tracing::warn!("{warning}");
     }
+    if loaded.start != Start::First {
+        forget_other_cluster(&loaded.config).await;
+    }
     process::run(loaded, files, sources, inherited, signals, |engine| {
         Box::new(engine)
     })
     .await
+}
+
+/// If the previous agent served another cluster, its CA and addresses must not direct clients there.
+async fn forget_other_cluster(config: &Config) {
+    let marker = config.state_dir.join(state_files::STARTED);
+    let previous = state_files::read(&marker).await.unwrap_or_default();
+    if previous.is_empty() || previous == config.cluster.as_bytes() {
+        return;
+    }
+    match state_files::forget_cluster(&config.state_dir).await {
+        Ok(()) => tracing::info!("the previous cluster is forgotten"),
+        Err(error) => tracing::error!(%error, "cannot remove the state of the previous cluster"),
+    }
 }
 
 /// Loads the configuration. Waits while its file is missing or cannot be read.

@@ -7,10 +7,16 @@ use std::path::Path;
 use crate::config::{MAX_FILE_BYTES, access};
 use crate::world::{Store, real};
 
-/// An empty file, which shows that an agent has run with this state directory.
+/// Shows that an agent has run with this state directory, and holds the name of its cluster.
 pub(super) const STARTED: &str = "started";
 /// The addresses of the configured names, as JSON.
 pub(super) const NAMES: &str = "names";
+/// The last good CA.
+pub(super) const CA: &str = "ca-in-force";
+/// The peer cache, which is sealed.
+pub(super) const PEERS: &str = "peers";
+/// The copy of its endpoints: JSON with the name of the cluster, its size, and the endpoints.
+pub(super) const ENDPOINTS: &str = "endpoints";
 /// The copy of a CA can have a longer encoding than the original.
 const MAX_COPY: usize = 2 * MAX_FILE_BYTES;
 
@@ -29,6 +35,18 @@ pub(super) async fn write(store: &dyn Store, path: &Path, bytes: &[u8]) {
         // The agent's store reports and repeats a failed write.
         let _ = store.write(path, bytes).await;
     }
+}
+
+/// Removes what earlier agents have learnt about their cluster. The generation of gossip stays,
+/// because the node may return to that cluster.
+pub(super) async fn forget_cluster(directory: &Path) -> io::Result<()> {
+    for name in [CA, NAMES, PEERS, ENDPOINTS] {
+        match real::Files.remove(&directory.join(name)).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -28,6 +28,14 @@ const CA_FROM_ROOT: &str = "/var/lib/prismesh-root/ca.crt";
 pub struct MissingFile {
     pub setting: &'static str,
     pub error: ConfigError,
+    /// The root service has no such file, which is normal: a cluster may never get keys or a token.
+    pub is_expected: bool,
+}
+
+/// Whether the root service writes this file.
+pub(crate) fn is_roots_file(path: &Path) -> bool {
+    path.parent()
+        .is_some_and(|directory| directory.ends_with("prismesh-root"))
 }
 
 /// Reads a file that may be the CA. If this user may not read the default CA, root's copy stands in
@@ -140,12 +148,17 @@ impl Files<'_> {
         path: &Path,
         error: &io::Error,
     ) -> Result<(), ConfigError> {
+        let is_expected = error.kind() == io::ErrorKind::NotFound && is_roots_file(path);
         let (problem, fix) = reason(error);
         let error = self.error(setting, path, &problem, fix).unreadable(error);
         if !error.is_missing_file {
             return Err(error);
         }
-        self.missing.push(MissingFile { setting, error });
+        self.missing.push(MissingFile {
+            setting,
+            error,
+            is_expected,
+        });
         Ok(())
     }
 

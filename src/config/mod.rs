@@ -26,7 +26,7 @@ mod yaml;
 
 pub(crate) use bundle::{Bundle, to_pem};
 pub use error::ConfigError;
-pub(crate) use files::{DEFAULT_CA, MAX_FILE_BYTES, MissingFile, read_ca};
+pub(crate) use files::{DEFAULT_CA, MAX_FILE_BYTES, MissingFile, is_roots_file, read_ca};
 pub use load::Loaded;
 pub(crate) use load::Start;
 pub(crate) use reload::Reload;

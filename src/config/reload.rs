@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use sha2::{Digest, Sha256};
 
-use super::files::{DEFAULT_CA, default_ca_exists, read_ca};
+use super::files::{DEFAULT_CA, default_ca_exists, is_roots_file, read_ca};
 use super::types::{Config, GossipConfig, ProbeCredentials};
 use crate::world::Store;
 
@@ -55,6 +55,26 @@ impl Config {
         Reload {
             config,
             needs_restart,
+        }
+    }
+
+    /// The setting for which an agent with this configuration ends, to be started again with `new`.
+    ///
+    /// The root service changes these settings as the node joins, leaves or changes its role, when
+    /// no operator is there to restart the agent. An agent with another file may have no supervisor.
+    pub(crate) fn restarts_for(&self, new: &Config) -> Option<&'static str> {
+        if !self.file.as_deref().is_some_and(is_roots_file) {
+            None
+        } else if self.cluster != new.cluster {
+            Some("cluster")
+        } else if self.apiservers != new.apiservers {
+            Some("apiservers")
+        } else if self.gossip.is_some() != new.gossip.is_some() {
+            Some("gossip-listen")
+        } else if self.redirect_pods != new.redirect_pods {
+            Some("redirect-pods")
+        } else {
+            None
         }
     }
 

@@ -48,7 +48,7 @@ pub(crate) fn check(Check { json, settings }: Check) -> Result<(), Failure> {
     }
     let loaded = runtime.block_on(Config::load(&sources, &files))?;
     // `run` waits for a missing file; here it is an error.
-    if let Some(missing) = loaded.missing.first() {
+    if let Some(missing) = loaded.missing.iter().find(|one| !one.is_expected) {
         return Err(missing.error.clone().into());
     }
     let secrets = runtime.block_on(Secrets::load(

@@ -66,6 +66,7 @@ mod lifecycle {
     mod kernel;
     mod listening;
     mod logging;
+    mod membership;
     mod next_start;
     mod panics;
     mod reload;

@@ -12,7 +12,9 @@ use zeroize::Zeroizing;
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::agent::ca_copy_path;
-use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Sources, access};
+use crate::config::{
+    Config, MAX_FILE_BYTES, OPERATOR_FILE, ProbeCredentials, Sources, access, is_roots_file,
+};
 use crate::gossip::Keyring;
 use crate::probe::{PreviousCa, Trust};
 use crate::report::user::NOT_ENABLED;
@@ -159,6 +161,11 @@ async fn keyring_file(facts: &mut Facts, user: &str) -> Finding {
         .ok_or_else(|| skipped("gossip is off"))?
         .keyring
         .clone();
+    if is_roots_file(&path) && matches!(path.try_exists(), Ok(false)) {
+        return Err(skipped(
+            "the root service has no keys, so gossip does not run",
+        ));
+    }
     let name = path.display();
     let unreadable = |reason| {
         error(format!(
@@ -201,7 +208,11 @@ fn keyring_kind(facts: &Facts) -> Finding {
 }
 
 async fn ca_file(facts: &mut Facts) -> Finding {
-    let config = facts.config()?.clone();
+    let mut config = facts.config()?.clone();
+    // The agent does without the root service's token.
+    config.probe_credentials.take_if(
+        |it| matches!(it, ProbeCredentials::Token(path) if is_roots_file(path) && !path.exists()),
+    );
     let previous = if ca_copy_path(&config).exists() {
         PreviousCa::EarlierRun(&[])
     } else {

@@ -79,6 +79,11 @@ impl ServiceManager {
     /// Sends the signal of a restart, and returns what is stored when the agent has ended.
     pub async fn end(&self, agent: &mut Process) -> Result<Option<OwnedFd>> {
         agent.signal(Signal::USR1)?;
+        self.wait_for_handover(agent).await
+    }
+
+    /// Returns what is stored when the agent has ended.
+    pub async fn wait_for_handover(&self, agent: &mut Process) -> Result<Option<OwnedFd>> {
         let mut stored = None;
         loop {
             match self.receive_with_descriptor().await? {

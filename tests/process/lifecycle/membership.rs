@@ -1,0 +1,197 @@
+//! An agent follows the root service's files while its node joins, changes its role and leaves. The
+//! tests write these files themselves.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use lab::agent::CLUSTER;
+use lab::service_manager::ServiceManager;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::commands::doctor::{checks, expect};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster};
+use crate::support::raw_client::{check_all_kept, connect_nine};
+use crate::support::*;
+
+const HOST: u8 = 43;
+const RELOADED: &str = "configuration reloaded";
+
+struct Node {
+    directory: PathBuf,
+    settings: Value,
+    manager: ServiceManager,
+}
+
+impl Node {
+    /// A worker without a keyring.
+    fn new(env: &TestEnv) -> Result<Node> {
+        let directory = env.path("prismesh-root");
+        fs::create_dir(&directory)?;
+        let agent = env
+            .agent()
+            .node("node", HOST)
+            .without_flag("--cluster")
+            .without_flag("--gossip-listen")
+            .without_flag("--ca")
+            .flag("--config", directory.join("agent.yaml"));
+        let settings = json!({
+            "cluster": CLUSTER,
+            "ca": env.ca.cert_file(),
+            "keyring": directory.join("keyring"),
+            "gossip-listen": env.gossip_addr(HOST),
+            "seeds": [env.gossip_addr(CONTROL_PLANE)],
+        });
+        Ok(Node {
+            directory,
+            settings,
+            manager: ServiceManager::new(agent)?,
+        })
+    }
+
+    fn write(&self, name: &str, content: &[u8]) -> Result<()> {
+        let file = tempfile::NamedTempFile::new_in(&self.directory)?;
+        fs::write(&file, content)?;
+        file.persist(self.directory.join(name))?;
+        Ok(())
+    }
+
+    fn write_settings(&self) -> Result<()> {
+        self.write("agent.yaml", self.settings.to_string().as_bytes())
+    }
+
+    fn write_keyring(&self, from: &Path) -> Result<()> {
+        self.write("keyring", &fs::read(from)?)
+    }
+
+    /// Writes the settings, waits until the agent has ended by itself, and starts the next agent.
+    async fn restart(&self, agent: &mut Agent) -> Result<()> {
+        self.write_settings()?;
+        agent.process.signal(Signal::HUP)?;
+        let stored = self.manager.wait_for_handover(&mut agent.process).await?;
+        let stored = stored.context("nothing is stored")?;
+        *agent = self
+            .manager
+            .agent
+            .spawn_with_sockets(&[("handover", &stored)])?;
+        self.manager.wait_until_taken_over().await?;
+        agent.wait_for_status().await
+    }
+}
+
+/// Waits until an agent lists the node once, as live and with this role, and its view agrees.
+async fn wait_for_role(observer: &Agent, is_core: bool) -> Result<()> {
+    let has_role = async || {
+        let status = observer.status().await.unwrap_or_default();
+        let peers = status["peers"].as_array().into_iter().flatten();
+        let entries: Vec<_> = peers.filter(|peer| peer["name"] == "node").collect();
+        matches!(entries[..], [peer] if peer["alive"] == true && peer["core"] == is_core)
+    };
+    observer
+        .wait_until("the new role", START_TIMEOUT, has_role)
+        .await?;
+    let admin = observer.admin.to_string();
+    let view = unwrapped(&run_prismesh(&["status", "--cluster", "--admin", &admin])?.1);
+    ensure!(view.contains("3 of 3 nodes"), "{view}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_worker_becomes_a_core_member_and_a_worker_again() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, [full, reader, _]) = (&cluster.env, cluster.keyrings()?);
+    let mut node = Node::new(env)?;
+    node.write_keyring(&reader)?;
+    node.write_settings()?;
+    let mut agent = node.manager.agent.start_ready(&[11]).await?;
+    let mut clients = connect_nine(env, &agent).await?;
+
+    let mut apiserver = env.start_apiserver(12).await?;
+    node.write_keyring(&full)?;
+    node.settings["apiservers"] = json!([env.endpoint(12)]);
+    node.restart(&mut agent).await?;
+    wait_for_role(&cluster.control_plane, true).await?;
+    let worker = &cluster.worker;
+    worker
+        .wait_for_state(env.endpoint(12), "ready", START_TIMEOUT)
+        .await?;
+
+    // The running agent would reject this keyring.
+    apiserver.kill();
+    node.write_keyring(&reader)?;
+    node.settings["apiservers"] = json!([]);
+    node.restart(&mut agent).await?;
+    wait_for_role(&cluster.control_plane, false).await?;
+    let is_forgotten = async || worker.does_not_know(env.endpoint(12)).await;
+    worker
+        .wait_until("the apiserver is forgotten", START_TIMEOUT, is_forgotten)
+        .await?;
+    agent.reload(RELOADED).await?;
+    check_all_kept(&mut clients, &agent).await
+}
+
+#[tokio::test]
+async fn a_node_that_leaves_forgets_its_cluster() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, [_, reader, _]) = (&cluster.env, cluster.keyrings()?);
+    let mut node = Node::new(env)?;
+    node.settings["redirect"] = json!("localhost.:1");
+    node.write_keyring(&reader)?;
+    node.write_settings()?;
+    let mut agent = node.manager.agent.start_ready(&[11]).await?;
+    let _clients = connect_nine(env, &agent).await?;
+    let state = env.path("node-state");
+    let files = ["ca-in-force", "endpoints", "names", "peers"].map(|name| state.join(name));
+    let is_stored = async || files.iter().all(|file| file.exists());
+    agent
+        .wait_until("the state is stored", TIMEOUT, is_stored)
+        .await?;
+
+    node.write("agent.yaml", b"cluster: other\nseeds: ['no seed']")?;
+    agent.reload("reload failed").await?;
+    env.check_serves(&agent).await?;
+
+    fs::remove_file(node.directory.join("keyring"))?;
+    node.settings = json!({"cluster": "none", "gossip-listen": "off"});
+    node.restart(&mut agent).await?;
+    agent.reload(RELOADED).await?;
+    ensure!(fs::read(state.join("running"))?.is_empty(), "a crash");
+    // The old apiserver still runs, and has inherited connections.
+    ensure!(env.client(&agent, "/")?.get(secs(1)).await.is_err());
+    for file in files {
+        ensure!(!file.exists(), "{} is left", file.display());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn keyring_and_token_of_the_root_service_may_be_missing() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let mut node = Node::new(&env)?;
+    node.settings["probe-token-file"] = json!(node.directory.join("probe-token"));
+    node.write_settings()?;
+    let builder = node.manager.agent.clone().after_shell("true");
+    let mut agent = builder.start().await?;
+    agent.reload(RELOADED).await?;
+    agent.stop().await?;
+    let mut agent = builder.start().await?;
+    agent.check_logged(2, &["INFO", "gossip waits for its keyring"])?;
+    let mut check = lab::process::command(&env.prismesh);
+    lab::process::output(check.args(["config", "check"]).args(builder.settings()))?;
+    let found = checks(&[], &builder)?;
+    expect(&found, "keyring-file", "skipped", "no keys")?;
+    expect(&found, "ca-file", "ok", "")?;
+
+    env.create_keyring()?;
+    node.write_keyring(&env.keyring())?;
+    node.write("probe-token", b"a.token")?;
+    agent.reload("gossip started").await?;
+
+    fs::remove_file(node.directory.join("keyring"))?;
+    fs::remove_file(node.directory.join("probe-token"))?;
+    node.settings["static-endpoints"] = json!([env.endpoint(11)]);
+    node.write_settings()?;
+    agent.reload(RELOADED).await?;
+    agent.wait_for_endpoint(env.endpoint(11), TIMEOUT).await?;
+    agent.check_logged(0, &["ERROR"])
+}
