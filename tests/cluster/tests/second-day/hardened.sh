@@ -1,0 +1,66 @@
+# The part of second-day.sh in which the apiservers refuse anonymous requests.
+# shellcheck disable=SC2154 # The script that sources this file sets the variables.
+source "$here/pods.sh"
+
+hardened() {
+    local node victim
+    step "The apiservers refuse anonymous requests, and the agents still know their readiness"
+    # The health checks of HAProxy and kubelet are anonymous too.
+    on lb "sed -i.before '/httpchk/d' /etc/haproxy/haproxy.cfg; systemctl restart haproxy"
+    for node in $control_planes; do
+        edit_apiserver "$node" 's/^    - kube-apiserver$/&\n    - --anonymous-auth=false/; s/failureThreshold: 24$/&00/'
+        prints 401 curl --silent --insecure "https://$(address "$node"):6443/readyz"
+    done
+    recover
+    for node in $protected; do within 30 readiness_is_unknown "$node" false; done
+
+    quietly kubectl create clusterrolebinding leaders --clusterrole cluster-admin --serviceaccount default:default
+    kubectl create token default >token
+    each "worker-1 worker-2" start_leaders_on_host
+    choose_victim "etcd is frozen on one node for 20 s"
+    on "$victim" pkill -STOP -x etcd
+    sleep 20
+    # The apiserver's cache of tokens has expired by now.
+    prints not-ready state_of worker-1 "$(address "$victim"):6443"
+    prints 'resets_total.*etcd_lost.* [1-9]' on worker-1 curl --silent http://127.0.0.1:7446/metrics
+    echo "        leases lost without prismesh: $(lost_leases worker-2), with prismesh: $(lost_leases worker-1)"
+    has_lost_more worker-2 0
+    all_lead worker-1 6
+    on "$victim" pkill -CONT -x etcd
+    each "worker-1 worker-2" on "systemctl stop 'leader-*'; rm -r /run/secrets"
+    within 60 kubectl delete --ignore-not-found clusterrolebinding leaders
+    within 60 kubectl delete leases --all
+
+    step "With a revoked token the apiservers stay in use, and enable makes a new token"
+    quietly kubectl -n kube-system delete secret prismesh-probe
+    within 60 readiness_is_unknown worker-1 true
+    quietly on cp-1 prismesh enable
+    within 60 readiness_is_unknown worker-1 false
+
+    for node in $control_planes; do edit_apiserver "$node" '/--anonymous-auth=false/d; s/failureThreshold: 2400$/failureThreshold: 24/'; done
+    on lb 'mv /etc/haproxy/haproxy.cfg{.before,}; systemctl restart haproxy'
+    recover
+}
+
+# edit_apiserver NODE SED_SCRIPT: changes the manifest, and waits for the new apiserver. A graceful shutdown would take a minute.
+edit_apiserver() {
+    on "$1" "systemctl stop kubelet; sed -i '$2' /etc/kubernetes/manifests/kube-apiserver.yaml; pkill -KILL -x kube-apiserver; systemctl start kubelet"
+    within 180 kubectl --server "https://$(address "$1"):6443" --request-timeout 5s get --raw /readyz
+}
+
+# readiness_is_unknown NODE true|false: this holds for all three apiservers, and all are in use.
+readiness_is_unknown() {
+    on "$1" prismesh status --json |
+        jq -e "[.upstreams[] | select(.sources != [\"load_balancer\"] and .state == \"ready\" and .readiness_unknown == $2)] | length == 3"
+}
+
+# Six leaders that connect to the load balancer's address. Each names its lease after a hostname of its own.
+start_leaders_on_host() {
+    local name
+    on "$1" install -D -t /run/secrets/kubernetes.io/serviceaccount /shared/{token,ca.crt}
+    for name in leader-"$1"-{1..6}; do
+        on "$1" "systemd-run --quiet --collect --unit $name --setenv KUBERNETES_SERVICE_HOST=10.88.0.10 --setenv KUBERNETES_SERVICE_PORT=6443 \
+            unshare --uts sh -c 'hostname $name && exec /opt/kubernetes/leader 2>/shared/$name.log'"
+    done
+    within 60 all_lead "$1" 6
+}
