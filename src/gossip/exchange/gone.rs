@@ -5,6 +5,9 @@
 //! record on all nodes. If each node dropped the record by its own timer instead, nodes that have
 //! started later would hand it back without end.
 //!
+//! A silent member that has joined again as a worker is gone after [`MIN_MEMBER_SILENCE`]. Otherwise
+//! its record would hide the worker, and show a dead apiserver, for a day.
+//!
 //! Guarantees:
 //! - No clocks are compared. Only the time counts in which this agent runs and an apiserver is
 //!   ready. The sum is in the peer cache.
@@ -24,6 +27,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::worker_table::WorkerTable;
 use super::{Catalog, HealthState, LocalNode, NodeId, Record};
 use crate::engine::policy::{GONE_TIMEOUT, MAX_SILENT_MEMBERS, MIN_MEMBER_SILENCE};
 use crate::gossip::wire::TOMBSTONE_VERSION;
@@ -66,6 +70,7 @@ impl Silences {
         now: Instant,
         me: &LocalNode,
         catalog: &Catalog,
+        workers: &WorkerTable,
         silent_members: &[(NodeId, &Record)],
     ) -> Vec<Record> {
         let mut elapsed = now.saturating_duration_since(self.checked);
@@ -79,7 +84,8 @@ impl Silences {
             let silence = before.map_or(Duration::ZERO, |before| before.saturating_add(elapsed));
             silent.insert(node, silence);
             if silence >= MIN_MEMBER_SILENCE {
-                candidates.push((silence, record));
+                let is_worker = workers.has_successor_of(node, record);
+                candidates.push((if is_worker { GONE_TIMEOUT } else { silence }, record));
             }
         }
         *self = Silences::new(now, silent);

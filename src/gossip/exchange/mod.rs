@@ -687,9 +687,9 @@ impl Exchange {
             .other_records()
             .filter(|(node, _)| !self.answers(now, *node))
             .collect();
-        let due = self
-            .silences
-            .due_tombstones(now, &self.me, &self.catalog, &silent);
+        let due =
+            self.silences
+                .due_tombstones(now, &self.me, &self.catalog, &self.workers, &silent);
         for tombstone in due {
             let signed =
                 Item::Record(tombstone).sign(self.catalog.keyring(), &self.me.config.cluster);

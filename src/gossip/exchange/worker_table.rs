@@ -18,7 +18,7 @@ use crate::engine::event::Observation;
 use crate::engine::policy;
 use crate::engine::redirect::RedirectState;
 use crate::gossip::SavedWorker;
-use crate::gossip::wire::{AgentInfo, Code as _, MAX_REPORTING_NODES, Report};
+use crate::gossip::wire::{AgentInfo, Code as _, MAX_REPORTING_NODES, Record, Report};
 
 /// Maximum number of entries. Existing entries stay; further nodes get answers, but no entry.
 const MAX_WORKERS: usize = MAX_REPORTING_NODES as usize;
@@ -362,6 +362,15 @@ impl WorkerTable {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Worker> {
         self.entries.values()
+    }
+
+    /// Whether the node of this record has become a worker. Any holder of a reader keyring can use
+    /// the name, so the worker must also receive its cookies at an address that the record names.
+    pub(super) fn has_successor_of(&self, node: NodeId, record: &Record) -> bool {
+        record.gossip.iter().any(|addr| {
+            let worker = self.entries.get(&(node, *addr));
+            worker.is_some_and(|worker| worker.version.0 > record.generation)
+        })
     }
 
     pub(super) fn len(&self) -> usize {
