@@ -179,7 +179,7 @@ impl Agents {
     fn exchange_heartbeats(&mut self) {
         self.round += 1;
         let (now, round, mut core) = (self.net.now, self.round, self.running());
-        core.retain(|host| *host < WORKERS[0]);
+        core.retain(|host| self.net.exchange(*host).me.config.core);
         for &host in &core {
             let mut members = BTreeMap::new();
             for &other in &core {

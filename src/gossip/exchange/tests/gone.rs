@@ -203,3 +203,20 @@ fn old_removals_and_ended_drains_give_way_to_new_ones() {
     }
     assert_eq!(net.exchange(1).catalog.items().count(), 1 + 2 * 256);
 }
+
+#[test]
+fn a_member_is_gone_soon_if_it_reports_as_a_worker_from_its_address() {
+    for (host, is_gone) in [(3, true), (WORKERS[1], false)] {
+        let mut cluster = Agents::new();
+        cluster.node(3).up = false;
+        cluster.apiservers.retain(|host| *host != 3);
+        let reader = cluster.net.reader.clone();
+        cluster
+            .net
+            .start_as(name(3), host, false, reader, 1_000, &[1]);
+        cluster.run(ms(15_000));
+        for other in [1, 2, WORKERS[0]] {
+            assert_eq!(cluster.listed(other).contains(&node(3)), !is_gone);
+        }
+    }
+}

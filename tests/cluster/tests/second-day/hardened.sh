@@ -1,5 +1,6 @@
 # The part of second-day.sh in which the apiservers refuse anonymous requests.
 # shellcheck disable=SC2154 # The script that sources this file sets the variables.
+# shellcheck source=/dev/null
 source "$here/pods.sh"
 
 hardened() {
@@ -15,7 +16,7 @@ hardened() {
     for node in $protected; do within 30 readiness_is_unknown "$node" false; done
 
     quietly kubectl create clusterrolebinding leaders --clusterrole cluster-admin --serviceaccount default:default
-    kubectl create token default >token
+    kubectl create token default >/run/shared/token
     each "worker-1 worker-2" start_leaders_on_host
     choose_victim "etcd is frozen on one node for 20 s"
     on "$victim" pkill -STOP -x etcd
