@@ -35,13 +35,13 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum CliCommand {
-    /// Turn prismesh on for this node of a kubeadm cluster. Begin with a control-plane node.
+    /// Turn prismesh on for this node.
     ///
-    /// Finds all settings, gets the keyring through the Kubernetes API, starts the agent, redirects
-    /// the load balancer's address to the agent, and tests that with a request. If the test fails,
-    /// all changes are undone. No file of Kubernetes changes. Can be repeated: the last line begins
-    /// with `changed:` or `unchanged:`. Without the package, also installs this program, its units
-    /// and its user.
+    /// Finds all settings with kubelet's kubeconfig, starts the agent, redirects the load balancer's
+    /// address to the agent, and prints the node's verdict. If the node is unprotected, its changes are
+    /// undone and the exit code is 1. With an administrator's kubeconfig, also creates or repairs the
+    /// keys and the nodes' rights. Can be repeated: the last line begins with `changed:` or
+    /// `unchanged:`. Without the package, also installs this program, its units and its user.
     Enable(enable::Enable),
     /// Undo `enable` on this node.
     Disable(disable::Disable),
@@ -85,7 +85,7 @@ enum CliCommand {
     ///
     /// The unit prismesh-root and the Helm chart run this command. It makes
     /// /var/lib/prismesh-root/agent.yaml from /etc/prismesh/config.yaml, the choices of `enable` and
-    /// the cluster's Secret. While one of these is wrong, the agent keeps its last valid files.
+    /// the API. While one of these is wrong, the agent keeps its last valid files.
     RootService(service::Service),
     /// Inspect the configuration.
     #[command(subcommand)]

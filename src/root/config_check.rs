@@ -83,16 +83,17 @@ async fn read_as_root_service(
     is_default_file: bool,
     files: &Snapshot,
 ) -> anyhow::Result<()> {
-    let membership = pass::membership()?;
-    if let Some(membership) = &membership {
-        sources.found = found_settings(membership);
-    }
+    let node = pass::node().await?;
+    sources.found = found_settings(
+        &node,
+        &pass::read_settings(OPERATOR_FILE).unwrap_or_default(),
+    );
     if !is_default_file || sources.file != Some(AGENT_FILE.into()) {
         return Ok(());
     }
     let user = service_user(sources).await.unwrap_or(0);
-    if let Some(problem) = desired(pass::observe(membership, user).await).problem {
-        return Err(problem);
+    if let Some(problem) = desired(pass::observe(node, user).await).problem {
+        pass::ignore_finding(problem)?;
     }
     // The snapshot keeps the file, which the agent's user need not be able to read.
     let exists = files

@@ -7,12 +7,14 @@
 pub(crate) mod bundle;
 mod client_file;
 mod clients;
+mod cluster;
 pub(crate) mod config_check;
 mod control_plane;
 pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod enrolment;
 pub(crate) mod forget;
+mod installers;
 pub(crate) mod keys;
 mod kubernetes;
 mod redirect;

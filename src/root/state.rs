@@ -3,9 +3,10 @@
 //! Everything that the service learns from the operator or from the API is stored here first. A
 //! pass of the service therefore needs no network, also after a reboot during an outage.
 
+use std::ffi::OsStr;
 use std::fs::{self, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
-use std::net::SocketAddr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,8 +31,12 @@ pub(crate) enum File {
     Enrolment,
     /// The last valid content of the cluster's Secret.
     Secret,
-    /// The cluster's CA on a node that has not joined. kubeadm refuses to join if its own file exists.
-    JoinCa,
+    /// The apiservers and the endpoint, as last learned: see `root::cluster`.
+    Cluster,
+    /// Exists once the node has joined. Holds the path of the node's CA file.
+    Joined,
+    /// The token with which the agent probes apiservers that refuse anonymous requests.
+    ProbeToken,
     /// In the chart's pods on control-plane nodes: the key that opens the full keyring.
     SealingKey,
     /// The last valid content of the operator's file.
@@ -39,30 +44,31 @@ pub(crate) enum File {
     /// The validated configuration from which the agent runs.
     Agent,
     Keyring,
-    /// The certificates in kubeadm's CA file, for an agent that may not read that file.
+    /// The CA of the node's kubeconfig. For an agent that is configured by hand, kubeadm's CA.
     Ca,
     /// What the service cannot do at the moment, one line each. The agent shows these lines.
     Problems,
 }
 
 impl File {
-    pub(super) const ALL: [File; 9] = [
-        File::Enrolment,
+    /// What a node forgets when it leaves its cluster. [`File::Joined`] is last, so that the next
+    /// pass completes a removal that was interrupted.
+    pub(super) const LEARNED: [File; 6] = [
+        File::Cluster,
         File::Secret,
-        File::JoinCa,
-        File::SealingKey,
-        File::Accepted,
-        File::Agent,
         File::Keyring,
+        File::ProbeToken,
         File::Ca,
-        File::Problems,
+        File::Joined,
     ];
 
     pub(super) fn path(self) -> String {
         let name = match self {
             File::Enrolment => "enrolment.json",
             File::Secret => "secret.json",
-            File::JoinCa => "join-ca.crt",
+            File::Cluster => "cluster.json",
+            File::Joined => "joined",
+            File::ProbeToken => "probe-token",
             File::SealingKey => "sealing-key",
             File::Accepted => "accepted.yaml",
             File::Agent => return AGENT_FILE.to_owned(),
@@ -76,7 +82,7 @@ impl File {
     fn mode(self) -> u32 {
         match self {
             File::Secret | File::SealingKey | File::Accepted => 0o600,
-            File::Keyring => 0o640,
+            File::Keyring | File::ProbeToken => 0o640,
             _ => 0o644,
         }
     }
@@ -142,31 +148,39 @@ impl Writer {
     }
 }
 
-/// What `enable` has recorded: the operator's choices, and this node's place in its cluster. In a
-/// pod of the chart, the service records its own arguments.
+/// The operator's choices, as `enable` has recorded them. They outlast the node's membership in a
+/// cluster. In a pod of the chart, the service records its own arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Enrolment {
     pub(super) access: Access,
-    /// Where other nodes reach this node's apiserver; [`None`] on a worker.
-    pub(super) apiserver: Option<SocketAddr>,
-    /// The load balancer as `HOST:PORT`, if its clients are redirected.
-    pub(super) redirect: Option<String>,
-    /// The ClusterIP, if its clients are redirected.
-    pub(super) redirect_pods: Option<SocketAddr>,
+    #[serde(default)]
+    pub(super) choices: Choices,
     /// The agent ran with the operator's settings alone before `enable`, and does so again after
     /// `disable`.
     pub(super) was_configured_by_hand: bool,
 }
 
-/// How a node gets to the cluster's Secret.
+/// The flags of `enable` with these names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub(crate) struct Choices {
+    pub(super) no_redirect: bool,
+    pub(super) pods: bool,
+    pub(super) dedicated_port: bool,
+    pub(super) control_plane: bool,
+    pub(super) service_account_key: Option<PathBuf>,
+}
+
+/// How a node gets to the API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
 pub(crate) enum Access {
-    /// With a kubeconfig, which does not exist before the node has joined.
+    /// With kubelet's kubeconfig, which does not exist before the node has joined.
     Machine { kubeconfig: PathBuf },
-    /// With the pod's service account. The Secret is in the pod's namespace.
-    Pod { secret: String },
+    /// With the pod's service account. The Secret is in the pod's namespace. Only the accounts of
+    /// core pods may write the Secret, and read the sealing key.
+    Pod { secret: String, is_core: bool },
 }
 
 impl Enrolment {
@@ -183,12 +197,26 @@ impl Enrolment {
         matches!(self.access, Access::Pod { .. })
     }
 
-    pub(super) fn has_joined(&self) -> bool {
+    pub(super) fn has_credentials(&self) -> bool {
         match &self.access {
-            Access::Machine { kubeconfig } => kubeconfig.exists(),
+            Access::Machine { kubeconfig } => !is_deleted(kubeconfig),
             Access::Pod { .. } => true,
         }
     }
+
+    /// Whether the node had joined, and its kubeconfig and CA were deleted since, as by `kubeadm
+    /// reset`. Operators delete the kubeconfig alone to renew an expired certificate.
+    pub(super) fn has_left(&self) -> bool {
+        let Ok(Some(ca_file)) = File::Joined.read() else {
+            return false;
+        };
+        !self.has_credentials() && is_deleted(OsStr::from_bytes(&ca_file).as_ref())
+    }
+}
+
+/// A file that merely cannot be examined, or a link to a missing file system, is not deleted.
+pub(super) fn is_deleted(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// The sources of the agent's configuration, with this process's environment.

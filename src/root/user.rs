@@ -1,5 +1,6 @@
 //! Root, the agent's account, and how root acts as another user.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
@@ -27,20 +28,36 @@ pub(super) fn check_is_root() -> Result<()> {
     Ok(())
 }
 
-/// Fails if another user can change this file, its directory, or a link on the way to them.
+/// Fails if another user can change this file, or a directory or link on the way to it.
 pub(super) async fn check_only_root_can_write(file: &Path) -> Result<()> {
     const WRITABLE_BY_OTHERS: u32 = 0o022;
-    for path in file.ancestors().take(2) {
-        let access = real::Files.access(path).await;
+    const STICKY: u32 = 0o1000;
+    let cannot_examine = || format!("cannot examine {}", file.display());
+    let target = file.canonicalize().with_context(cannot_examine)?;
+    for (depth, path) in file
+        .ancestors()
+        .enumerate()
+        .chain(target.ancestors().enumerate())
+    {
+        let found = path.metadata().with_context(cannot_examine)?;
+        // In a directory such as /tmp, users cannot replace a directory of root's.
+        let is_safe =
+            found.mode() & WRITABLE_BY_OTHERS == 0 || (depth > 1 && found.mode() & STICKY != 0);
         let path = path.display();
-        let access = access.with_context(|| format!("cannot examine {path}"))?;
         ensure!(
-            access.owner == 0
-                && access.mode & WRITABLE_BY_OTHERS == 0
-                && access.link_owners.iter().all(|owner| *owner == 0),
+            found.uid() == 0 && is_safe,
             "a user other than root can change {path}; run `chown root {path}; chmod go-w {path}`"
         );
     }
+    let access = real::Files
+        .access(file)
+        .await
+        .with_context(cannot_examine)?;
+    ensure!(
+        access.link_owners.iter().all(|owner| *owner == 0),
+        "a user other than root can change a link on the way to {}",
+        file.display()
+    );
     Ok(())
 }
 

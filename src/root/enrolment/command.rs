@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 
 use super::systemd::{AGENT, ROOT_SERVICE, stop, systemctl};
 use crate::report::output::{Failure, print};
+use crate::root::service::hosts;
 use crate::root::user::check_is_root;
 use crate::root::{redirect, state};
 use crate::support::text::list;
@@ -22,7 +23,8 @@ pub(super) async fn begin() -> Result<File> {
 pub(super) fn turn_off() -> Result<()> {
     stop(AGENT)?;
     stop(ROOT_SERVICE)?;
-    redirect::unload().map(drop)
+    redirect::unload()?;
+    hosts::remove()
 }
 
 /// Prints the last line, whose first word tools such as Ansible read.

@@ -7,6 +7,8 @@ mod command;
 pub(crate) mod disable;
 pub(crate) mod enable;
 mod install;
+mod options;
+mod plan;
 mod proof;
 mod publish;
 mod systemd;

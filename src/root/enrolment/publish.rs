@@ -1,89 +1,255 @@
-//! What `enable` writes to the API, on a control-plane node.
+//! What `enable` writes to the API if it has an administrator's kubeconfig. Nodes only ever read.
 
-use anyhow::{Result, bail, ensure};
+use std::fmt::Debug;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use hyper::StatusCode;
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
-use kube::api::{ObjectMeta, PostParams};
+use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
+use kube::{Resource, ResourceExt as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::gossip::crypto::Keyring;
-use crate::root::keys::secret::{Shared, own_seed};
-use crate::root::keys::store::{self, NAME, NAMESPACE, SecretStore};
-use crate::root::kubernetes::{Client, Stored};
-use crate::root::state::{Enrolment, agent_status};
+use crate::root::keys::secret::Shared;
+use crate::root::keys::store::{self, SecretStore};
+use crate::root::kubernetes::objects::{NAME, NAMESPACE};
+use crate::root::kubernetes::{Client, Stored, explain, is_refused};
+use crate::root::state::Enrolment;
 
 /// How often the Secret is written while other control-plane nodes write it too.
 const MAX_WRITES: usize = 8;
-/// The groups that may read the Secret: kubelets, and the bootstrap tokens of kubeadm.
-const READERS: [&str; 2] = [
-    "system:nodes",
-    "system:bootstrappers:kubeadm:default-node-token",
+/// The account without bindings whose token the agents send in probes, and that token's Secret.
+const PROBE: &str = "prismesh-probe";
+/// The namespace, API group, resource and name of each object that nodes read.
+const READ: [[&str; 4]; 6] = [
+    [
+        "default",
+        "discovery.k8s.io",
+        "endpointslices",
+        "kubernetes",
+    ],
+    ["default", "", "services", "kubernetes"],
+    ["kube-public", "", "configmaps", "cluster-info"],
+    [NAMESPACE, "", "configmaps", "kube-proxy"],
+    [NAMESPACE, "", "secrets", NAME],
+    [NAMESPACE, "", "secrets", PROBE],
 ];
 
-/// Lets nodes read the Secret. Returns whether that changed anything. Existing objects stay, so that
-/// an operator can take the right away from a group.
-pub(super) async fn grant_access(client: &Client) -> Result<bool> {
-    let metadata = ObjectMeta {
-        name: Some(NAME.into()),
-        ..ObjectMeta::default()
-    };
-    let role = Role {
-        metadata: metadata.clone(),
-        rules: Some(vec![PolicyRule {
-            api_groups: Some(vec![String::new()]),
-            resources: Some(vec!["secrets".into()]),
-            resource_names: Some(vec![NAME.into()]),
-            verbs: vec!["get".into(), "watch".into()],
-            non_resource_urls: None,
-        }]),
-    };
-    let subjects = READERS.map(|group| Subject {
-        kind: "Group".into(),
-        name: group.into(),
-        ..Subject::default()
-    });
-    let binding = RoleBinding {
-        metadata,
-        role_ref: RoleRef {
-            kind: "Role".into(),
-            name: NAME.into(),
-            ..RoleRef::default()
-        },
-        subjects: Some(subjects.into()),
-    };
-    let parameters = PostParams::default();
-    let role = Stored::of(client.api(NAMESPACE).create(&parameters, &role).await)?;
-    let binding = Stored::of(client.api(NAMESPACE).create(&parameters, &binding).await)?;
-    Ok(role == Stored::Written || binding == Stored::Written)
+pub(super) struct Publisher<'a> {
+    pub(super) client: &'a Client,
+    pub(super) node: &'a Enrolment,
+    /// The setting `cluster` and the keyring of a cluster that was set up by hand.
+    pub(super) cluster: Option<&'a str>,
+    pub(super) by_hand: Option<&'a Keyring>,
+    pub(super) is_dry_run: bool,
 }
 
-/// Makes the Secret from `planned` if it is missing, and adds this node to its seeds. Returns whether
-/// that changed anything.
-///
-/// The first node that writes the Secret decides the keys, so nodes can be enabled at the same time.
-pub(super) async fn secret(
-    client: &Client,
-    node: &Enrolment,
-    planned: &Shared,
-    by_hand: Option<&Keyring>,
-) -> Result<bool> {
-    let seed = own_seed(&agent_status().await?);
-    let store = SecretStore::new(client, &node.access);
-    for _ in 0..MAX_WRITES {
-        let secret = store.get().await?;
-        let mut shared = store::repaired(&secret, node)?.unwrap_or(planned.clone());
-        check_keys_are_kept(by_hand, &shared)?;
-        shared.cluster_ip = planned.cluster_ip;
-        shared.seeds.extend(seed);
-        match store.put(&secret, &shared).await? {
-            Stored::Conflict => {}
-            stored => return Ok(stored == Stored::Written),
+impl Publisher<'_> {
+    /// Creates or repairs the Secret. Returns the Secret, and whether it has changed.
+    ///
+    /// The first node that writes keys decides them, so nodes can be enabled at the same time.
+    pub(super) async fn secret(&self) -> Result<(Secret, bool)> {
+        let store = SecretStore::new(self.client, &self.node.access);
+        let mut data = None;
+        for _ in 0..MAX_WRITES {
+            let old = store.get().await?;
+            let (exists, is_immutable) = (old.metadata.name.is_some(), old.immutable == Some(true));
+            // If the last attempt has deleted the Secret, its content comes back.
+            if exists || data.is_none() {
+                data = self.content(&old)?.data;
+            }
+            if exists && !is_immutable && old.data == data {
+                return Ok((old, false));
+            }
+            let new = Secret {
+                data: data.clone(),
+                ..old
+            };
+            let stored = if self.is_dry_run {
+                Stored::Written
+            } else if is_immutable {
+                delete(&store, &new).await?;
+                continue;
+            } else if exists {
+                store.replace(&new).await?
+            } else {
+                self.create(Secret {
+                    metadata: metadata(NAMESPACE, NAME),
+                    ..new.clone()
+                })
+                .await?
+            };
+            if stored == Stored::Written {
+                return Ok((new, true));
+            }
+        }
+        bail!("other nodes keep changing the Secret")
+    }
+
+    /// A node without the service-account key can neither make keys nor judge them.
+    fn content(&self, old: &Secret) -> Result<Secret> {
+        let Some(key) = store::sealing_key(self.node)? else {
+            return Ok(old.clone());
+        };
+        let repaired = store::repaired(old, &key).context(
+            "check --service-account-key. If no node has the keys any more, delete the Secret kube-system/prismesh",
+        )?;
+        let shared = match (repaired, self.by_hand) {
+            (Some(shared), _) => shared,
+            (None, Some(keyring)) if keyring.is_full() => Shared::new(self.cluster, keyring, &key)?,
+            (None, _) => Shared::new(self.cluster, &Keyring::random(), &key)?,
+        };
+        check_keys_are_kept(self.by_hand, Some(&shared))?;
+        Ok(shared.to_secret())
+    }
+
+    /// Creates the probes' account, and lets nodes read. Returns whether that changed anything.
+    /// Existing objects stay, so that an operator can take a right away.
+    pub(super) async fn rights(&self) -> Result<bool> {
+        let account = ServiceAccount {
+            metadata: metadata(NAMESPACE, PROBE),
+            automount_service_account_token: Some(false),
+            // The list `secrets` stays empty: Kubernetes deletes the tokens in that list after a year
+            // without use.
+            ..ServiceAccount::default()
+        };
+        let mut token = Secret {
+            metadata: metadata(NAMESPACE, PROBE),
+            type_: Some("kubernetes.io/service-account-token".into()),
+            ..Secret::default()
+        };
+        token
+            .annotations_mut()
+            .insert("kubernetes.io/service-account.name".into(), PROBE.into());
+        let mut results = vec![self.create(account).await?, self.create(token).await?];
+
+        // `default` is last: a node that may read the EndpointSlice then has all its rights.
+        for namespace in ["kube-public", NAMESPACE, "default"] {
+            for reader in [Reader::BootstrapToken, Reader::Kubelet] {
+                let (role, binding) = reader.role(namespace);
+                results.extend([self.create(role).await?, self.create(binding).await?]);
+            }
+        }
+        Ok(results.contains(&Stored::Written))
+    }
+
+    async fn create<K>(&self, object: K) -> Result<Stored>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
+            + Clone
+            + Debug
+            + Serialize
+            + DeserializeOwned,
+    {
+        let parameters = PostParams {
+            dry_run: self.is_dry_run,
+            ..PostParams::default()
+        };
+        let api = self.client.api(&object.namespace().unwrap_or_default());
+        match Stored::of(api.create(&parameters, &object).await) {
+            // A dry run has not created the Role that a RoleBinding names.
+            Err(error) if self.is_dry_run && is_refused(&error, StatusCode::NOT_FOUND) => {
+                Ok(Stored::Written)
+            }
+            stored => stored.with_context(|| {
+                format!("cannot create the {} {}", K::kind(&()), object.name_any())
+            }),
         }
     }
-    bail!("other nodes keep changing the Secret")
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Reader {
+    Kubelet,
+    /// Gets nothing that would outlast the token: neither a watch, nor the probes' token.
+    BootstrapToken,
+}
+
+impl Reader {
+    fn role(self, namespace: &str) -> (Role, RoleBinding) {
+        let (name, group, verbs) = match self {
+            Reader::Kubelet => (NAME, "system:nodes", vec!["get".into(), "watch".into()]),
+            Reader::BootstrapToken => (
+                "prismesh-join",
+                "system:bootstrappers:kubeadm:default-node-token",
+                vec!["get".into()],
+            ),
+        };
+        let mut rules = Vec::new();
+        for [place, api_group, resource, object] in READ {
+            if place == namespace && (object != PROBE || self == Reader::Kubelet) {
+                rules.push(PolicyRule {
+                    api_groups: Some(vec![api_group.into()]),
+                    resources: Some(vec![resource.into()]),
+                    resource_names: Some(vec![object.into()]),
+                    verbs: verbs.clone(),
+                    non_resource_urls: None,
+                });
+            }
+        }
+        let binding = RoleBinding {
+            metadata: metadata(namespace, name),
+            role_ref: RoleRef {
+                kind: "Role".into(),
+                name: name.into(),
+                ..RoleRef::default()
+            },
+            subjects: Some(vec![Subject {
+                kind: "Group".into(),
+                name: group.into(),
+                ..Subject::default()
+            }]),
+        };
+        (
+            Role {
+                metadata: metadata(namespace, name),
+                rules: Some(rules),
+            },
+            binding,
+        )
+    }
+}
+
+fn metadata(namespace: &str, name: &str) -> ObjectMeta {
+    ObjectMeta {
+        namespace: Some(namespace.into()),
+        name: Some(name.into()),
+        labels: Some([("app.kubernetes.io/managed-by".into(), NAME.into())].into()),
+        ..ObjectMeta::default()
+    }
+}
+
+/// Deletes this Secret, unless another node has deleted or replaced it already.
+async fn delete(store: &SecretStore, secret: &Secret) -> Result<()> {
+    let parameters = DeleteParams::default().preconditions(Preconditions {
+        uid: secret.uid(),
+        resource_version: None,
+    });
+    match store
+        .api
+        .delete(&store.name, &parameters)
+        .await
+        .map_err(explain)
+    {
+        Err(error)
+            if !is_refused(&error, StatusCode::NOT_FOUND)
+                && !is_refused(&error, StatusCode::CONFLICT) =>
+        {
+            Err(error.context("cannot replace the immutable Secret"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Fails if the Secret's keys would cut this node off from the nodes that use the operator's keyring.
-pub(super) fn check_keys_are_kept(by_hand: Option<&Keyring>, shared: &Shared) -> Result<()> {
-    let Some(by_hand) = by_hand else {
+pub(super) fn check_keys_are_kept(
+    by_hand: Option<&Keyring>,
+    shared: Option<&Shared>,
+) -> Result<()> {
+    let (Some(by_hand), Some(shared)) = (by_hand, shared) else {
         return Ok(());
     };
     let published = shared.keyring(None)?.key_ids();

@@ -1,22 +1,25 @@
 //! `prismesh key rotate`: the three steps of a rotation, through the Secret.
 //!
-//! The Secret names the new key, and its keyring shows which steps are done. Any control-plane node
-//! can therefore continue a rotation that was interrupted.
+//! A run never continues an earlier run, whose key may have been stolen since. It ends with only a key
+//! that it has made itself.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::readiness::{not_ready, warn_of_absent_nodes};
+use super::secret::SealingKey;
 use super::store::{self, SecretStore};
 use crate::agent::runtime::runtime;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::report::output::{Failure, Text, print};
+use crate::root::cluster::Cluster;
+use crate::root::kubernetes::{Client, Kubeconfig, Stored};
 use crate::root::state::{Enrolment, agent_status};
 use crate::root::user::check_is_root;
-use crate::support::text::list;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `--force` waits in each step. A node that works needs about 6 s.
@@ -27,6 +30,9 @@ pub(crate) struct Rotate {
     /// Go on without the nodes that have not followed a step within 30 s
     #[arg(long)]
     force: bool,
+    /// A kubeconfig that may write the Secret [default: the installer's, such as admin.conf]
+    #[arg(long, value_name = "FILE")]
+    admin_kubeconfig: Option<PathBuf>,
 }
 
 impl Rotate {
@@ -40,40 +46,37 @@ impl Rotate {
 
     async fn rotate(&self, node: &Enrolment) -> Result<(), Failure> {
         let key = store::sealing_key(node)?.context("run this command on a control-plane node")?;
-        let mut own_rotation = None;
-        loop {
-            let store = SecretStore::open(&node.access).await?;
-            let secret = store.get().await?;
-            let mut shared = store::repaired(&secret, node)?
-                .context("the Secret is missing; run `prismesh enable`")?;
-            let keyring = shared.keyring(Some(&key))?;
-            let ids = keyring.key_ids();
-            let rotation = shared.rotation.filter(|new| ids.contains(new));
-            if let Some(new) = own_rotation.filter(|new| rotation != Some(*new)) {
-                // This command or another one has ended the rotation, or etcd was restored.
-                if ids.first() != Some(&new) || (ids.len() > 1 && rotation.is_none()) {
-                    return Err(anyhow!("the Secret was replaced; run this command again").into());
-                }
-                return print(&format!("The rotation is complete. Keys: {}\n", list(ids)));
-            }
-            own_rotation = rotation;
-            if let Some(new) = rotation {
-                print(&match ids[..] {
-                    [_] => format!("Step 3 of 3: nodes accept only the key {new}.\n"),
-                    [first, ..] if first == new => {
-                        format!("Step 2 of 3: nodes use the key {new}.\n")
-                    }
-                    _ => format!("Step 1 of 3: nodes accept the new key {new}.\n"),
-                })?;
-                self.wait_for_nodes(&ids).await?;
-            }
-            let (next, rotation) = next_step(&keyring, rotation)?;
-            shared.rotation = rotation;
-            shared.set_keyring(&next, &key)?;
-            // After a conflict, the next pass repeats this step.
-            let stored = store.put(&secret, &shared).await;
-            stored.context("run this command again to continue")?;
+        let own = Kubeconfig::of(&node.access).await?;
+        let admin = own.administrator(self.admin_kubeconfig.as_deref()).await?;
+        let client = Client::new(&admin, &Cluster::last_known().apiservers())?;
+        let store = SecretStore::new(&client, &node.access);
+        let secret = store.get().await?;
+        store::check_can_change(&secret, &store.name).context(store::remedy(node))?;
+        let shared = store::repaired(&secret, &key)?.context(store::remedy(node))?;
+        let mut current = shared.keyring(Some(&key))?;
+
+        // The first step drops the other keys of an interrupted run, so no node may still use them.
+        if current.keys().len() > 1 {
+            print("An earlier rotation was interrupted. Its key is replaced too.\n")?;
+            self.wait_for_nodes(&current.key_ids()).await?;
         }
+        let (new, keyrings) = steps(&current)?;
+        let titles = [
+            "1 of 3: nodes accept the new",
+            "2 of 3: nodes use the",
+            "3 of 3: nodes accept only the",
+        ];
+        for (title, next) in titles.into_iter().zip(keyrings) {
+            advance(&store, &key, &current, &next)
+                .await
+                .context("the rotation is not complete")?;
+            print(&format!("Step {title} key {new}.\n"))?;
+            self.wait_for_nodes(&next.key_ids()).await?;
+            current = next;
+        }
+        // With --force, the last wait also ends if the Secret has other keys by now.
+        advance(&store, &key, &current, &current).await?;
+        print(&format!("The rotation is complete. Keys: {new}\n"))
     }
 
     /// Waits until every live node reports these keys in this order.
@@ -113,28 +116,43 @@ fn print_progress(prose: &str) -> Result<(), Failure> {
     text.print()
 }
 
-/// The keyring and the rotation's key after the next step.
-fn next_step(keyring: &Keyring, rotation: Option<KeyId>) -> Result<(Keyring, Option<KeyId>)> {
-    let mut text = keyring.to_text();
-    let rotation = match (rotation, &keyring.key_ids()[..]) {
-        (None, _) => {
-            let added = Keyring::append(text.as_bytes())?;
-            text = added.text;
-            Some(added.key)
+/// Replaces the keyring `from` in the Secret by the keyring `to`.
+async fn advance(
+    store: &SecretStore,
+    key: &SealingKey,
+    from: &Keyring,
+    to: &Keyring,
+) -> Result<()> {
+    loop {
+        let secret = store.get().await?;
+        let mut shared = store::repaired(&secret, key)?.context("the Secret has no keys")?;
+        let found = shared.keyring(Some(key))?;
+        if found != *to {
+            ensure!(
+                found == *from,
+                "another command has changed the keys, or etcd was restored; run this command again"
+            );
+            shared.set_keyring(to, key)?;
         }
-        (Some(_), [_]) => None,
-        (Some(new), [first, old @ ..]) if *first == new => {
-            for id in old {
-                text = Keyring::remove(text.as_bytes(), *id)?.text;
-            }
-            rotation
+        if store.put(&secret, &shared).await? != Stored::Conflict {
+            return Ok(());
         }
-        (Some(_), _) => {
-            text = Keyring::promote(text.as_bytes(), rotation)?.text;
-            rotation
-        }
-    };
-    Ok((Keyring::parse(text.as_bytes())?, rotation))
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// A new key, and the keyring of each step.
+fn steps(current: &Keyring) -> Result<(KeyId, [Keyring; 3])> {
+    let mut text = current.to_text();
+    for unused in current.key_ids().into_iter().skip(1) {
+        text = Keyring::remove(text.as_bytes(), unused)?.text;
+    }
+    let added = Keyring::append(text.as_bytes())?;
+    let promoted = Keyring::promote(added.text.as_bytes(), Some(added.key))?;
+    let alone = Keyring::remove(promoted.text.as_bytes(), current.primary().id())?;
+    let [first, second, third] =
+        [&added, &promoted, &alone].map(|step| Keyring::parse(step.text.as_bytes()));
+    Ok((added.key, [first?, second?, third?]))
 }
 
 #[cfg(test)]
@@ -142,23 +160,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_new_key_is_added_then_used_and_then_the_only_one() {
-        // An unfinished rotation by hand has left a second key.
-        let two = Keyring::append(Keyring::generate().as_bytes()).unwrap();
-        let [a, b] = two.left[..] else { panic!() };
-        let mut state = (Keyring::parse(two.text.as_bytes()).unwrap(), None);
-        let mut steps = Vec::new();
-        for _ in 0..4 {
-            state = next_step(&state.0, state.1).unwrap();
-            steps.push((state.0.key_ids(), state.1.is_some()));
+    fn a_run_ends_with_only_its_own_key_wherever_the_last_run_stopped() {
+        for interrupted in steps(&Keyring::random()).unwrap().1 {
+            let old = interrupted.primary().id();
+            let (new, keyrings) = steps(&interrupted).unwrap();
+            assert!(!interrupted.key_ids().contains(&new));
+            assert_eq!(
+                keyrings.map(|keyring| keyring.key_ids()),
+                [vec![old, new], vec![new, old], vec![new]]
+            );
         }
-        let new = state.0.primary().id();
-        let expected = [
-            (vec![a, b, new], true),
-            (vec![new, a, b], true),
-            (vec![new], true),
-            (vec![new], false),
-        ];
-        assert_eq!(steps, expected);
     }
 }

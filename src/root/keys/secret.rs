@@ -3,8 +3,6 @@
 //! Every kubelet can read the Secret. The full keyring in it is therefore encrypted with a *sealing
 //! key* that only control-plane nodes have and that is not in the Secret.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -15,13 +13,11 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use sha2::Sha256;
 
-use crate::admin::Status;
-use crate::gossip::crypto::{KeyId, Keyring};
+use crate::config::Settings;
+use crate::gossip::crypto::Keyring;
 
 /// The name of a cluster whose first node has no setting `cluster`.
-const DEFAULT_CLUSTER: &str = "kubernetes";
-/// More seeds would only repeat what gossip tells.
-pub(crate) const MAX_SEEDS: usize = 16;
+pub(crate) const DEFAULT_CLUSTER: &str = "kubernetes";
 const NONCE_BYTES: usize = 24;
 /// A sealing key of fewer characters could be guessed.
 const MIN_SEALING_KEY_BYTES: usize = 32;
@@ -30,11 +26,6 @@ const MIN_SEALING_KEY_BYTES: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shared {
     pub(crate) cluster: String,
-    pub(crate) seeds: BTreeSet<SocketAddr>,
-    /// For nodes that have not joined, and cannot read the Service `kubernetes`.
-    pub(crate) cluster_ip: Option<SocketAddr>,
-    /// The new key of a rotation that is under way.
-    pub(crate) rotation: Option<KeyId>,
     reader: Keyring,
     sealed: Vec<u8>,
 }
@@ -46,15 +37,18 @@ impl Shared {
         if reader.is_empty() {
             return Ok(None);
         }
-        let mut seeds = BTreeSet::new();
-        for seed in text(secret, "seeds").split_whitespace().take(MAX_SEEDS) {
-            seeds.insert(seed.parse().context("the Secret's seeds are invalid")?);
-        }
+        let cluster = String::from_utf8_lossy(bytes(secret, "cluster")).into_owned();
+        let settings = Settings {
+            cluster: Some(cluster.clone()),
+            gossip_listen: Some("off".into()),
+            ..Settings::default()
+        };
+        ensure!(
+            settings.validate(None).is_ok(),
+            "the cluster's name in the Secret is invalid"
+        );
         Ok(Some(Shared {
-            cluster: text(secret, "cluster"),
-            seeds,
-            cluster_ip: text(secret, "cluster-ip").parse().ok(),
-            rotation: text(secret, "rotation").parse().ok(),
+            cluster,
             reader: Keyring::parse(reader).context("the Secret's reader keyring is invalid")?,
             sealed: bytes(secret, "sealed-keyring").to_vec(),
         }))
@@ -62,15 +56,8 @@ impl Shared {
 
     /// A Secret with this content, and without metadata.
     pub(crate) fn to_secret(&self) -> Secret {
-        let seeds = self.seeds.iter().take(MAX_SEEDS);
-        let seeds: String = seeds.map(|seed| format!("{seed}\n")).collect();
-        let cluster_ip = self.cluster_ip.map(|ip| ip.to_string());
-        let rotation = self.rotation.map(|id| id.to_string());
         let data = [
             ("cluster", self.cluster.clone().into()),
-            ("seeds", seeds.into()),
-            ("cluster-ip", cluster_ip.unwrap_or_default().into()),
-            ("rotation", rotation.unwrap_or_default().into()),
             ("reader-keyring", self.reader.reader_text().into()),
             ("sealed-keyring", self.sealed.clone()),
         ];
@@ -96,33 +83,37 @@ impl Shared {
         let cluster = cluster.unwrap_or(DEFAULT_CLUSTER);
         Ok(Shared {
             cluster: cluster.to_owned(),
-            seeds: BTreeSet::new(),
-            cluster_ip: None,
-            rotation: None,
             reader: reader_of(keyring)?,
             sealed: key.seal(keyring, cluster)?,
         })
     }
 
-    /// Makes the reader keyring fit the full keyring. If the seal does not open, the Secret was
-    /// forged or the sealing key was replaced, and the node's own cluster name and keyring count.
+    /// What the Secret should hold, by the knowledge of a control-plane node whose `own` keys these
+    /// are. [`None`] if neither the Secret nor the node has keys.
     ///
     /// # Errors
-    /// The node can neither open the full keyring nor has one.
-    pub(crate) fn repair(
-        &mut self,
+    /// The node can neither open the Secret's full keyring nor has one.
+    pub(crate) fn repaired(
+        secret: &Secret,
         key: &SealingKey,
         own: Option<(String, Keyring)>,
-    ) -> Result<()> {
-        match (self.keyring(Some(key)), own) {
-            (Ok(keyring), _) => self.reader = reader_of(&keyring)?,
-            (Err(_), Some((cluster, keyring))) => {
-                self.cluster = cluster;
-                self.set_keyring(&keyring, key)?;
+    ) -> Result<Option<Shared>> {
+        if let Ok(Some(mut shared)) = Shared::parse(secret) {
+            match shared.keyring(Some(key)) {
+                Ok(keyring) => {
+                    shared.reader = reader_of(&keyring)?;
+                    return Ok(Some(shared));
+                }
+                // This node's sealing key may be the wrong one.
+                Err(error) if own.is_none() => return Err(error),
+                // The Secret was forged, or the sealing key was replaced.
+                Err(_) => {}
             }
-            (Err(error), None) => return Err(error),
         }
-        Ok(())
+        let Some((cluster, keyring)) = own else {
+            return Ok(None);
+        };
+        Shared::new(Some(&cluster), &keyring, key).map(Some)
     }
 
     /// The keyring for a node with or without the sealing key.
@@ -139,21 +130,12 @@ impl Shared {
     }
 }
 
-/// The agent's gossip address; [`None`] while the agent knows only the wildcard on which it listens.
-pub(crate) fn own_seed(status: &Status) -> Option<SocketAddr> {
-    status.gossip.filter(|own| !own.ip().is_unspecified())
-}
-
 /// A missing key counts as empty.
 fn bytes<'a>(secret: &'a Secret, key: &str) -> &'a [u8] {
     match secret.data.as_ref().and_then(|data| data.get(key)) {
         Some(ByteString(value)) => value,
         None => &[],
     }
-}
-
-fn text(secret: &Secret, key: &str) -> String {
-    String::from_utf8_lossy(bytes(secret, key)).into_owned()
 }
 
 fn reader_of(keyring: &Keyring) -> Result<Keyring> {
@@ -196,9 +178,8 @@ impl SealingKey {
             None => None,
         };
         let text = text.context(
-            "the full keyring in the Secret was sealed with another key than this node's sa.key, or the chart's \
-             sealing key. A control-plane node that has the keyring seals it anew within a minute; if there is none, \
-             delete the Secret",
+            "the full keyring in the Secret was sealed with another key than this node's service-account key, or the \
+             chart's sealing key",
         )?;
         Ok(Keyring::parse_for(&text, true)?)
     }
@@ -213,10 +194,7 @@ mod tests {
     }
 
     fn published(keyring: &Keyring) -> Shared {
-        let mut shared = Shared::new(None, keyring, &key(b'a')).unwrap();
-        shared.seeds.insert("[fd00::1]:7447".parse().unwrap());
-        shared.cluster_ip = "10.96.0.1:443".parse().ok();
-        shared.rotation = Some(keyring.primary().id());
+        let shared = Shared::new(None, keyring, &key(b'a')).unwrap();
         let read =
             Shared::parse(&serde_json::from_slice(&shared.to_json().unwrap()).unwrap()).unwrap();
         assert_eq!(read, Some(shared.clone()));
@@ -243,9 +221,10 @@ mod tests {
         let keyring = Keyring::random();
         let correct = published(&keyring);
         let other = Shared::new(None, &Keyring::random(), &key(b'b')).unwrap();
-        let forgeries: [&dyn Fn(&mut Shared); 4] = [
+        let forgeries: [&dyn Fn(&mut Shared); 5] = [
             &|_| {},
             &|shared| shared.reader = other.reader.clone(),
+            &|shared| shared.cluster.clear(),
             &|shared| shared.cluster = "other".to_owned(),
             &|shared| (shared.reader, shared.sealed) = (other.reader.clone(), other.sealed.clone()),
         ];
@@ -253,7 +232,9 @@ mod tests {
             let mut shared = correct.clone();
             forge(&mut shared);
             let own = (correct.cluster.clone(), keyring.clone());
-            shared.repair(&key(b'a'), Some(own)).unwrap();
+            let shared = Shared::repaired(&shared.to_secret(), &key(b'a'), Some(own))
+                .unwrap()
+                .unwrap();
             assert_eq!(shared.keyring(Some(&key(b'a'))).unwrap(), keyring);
             assert_eq!(
                 (&shared.cluster, &shared.reader),
@@ -262,6 +243,6 @@ mod tests {
             // A new seal has a new nonce, and would wake all nodes.
             assert_eq!(shared == correct, number < 2);
         }
-        assert!(other.clone().repair(&key(b'a'), None).is_err());
+        assert!(Shared::repaired(&other.to_secret(), &key(b'a'), None).is_err());
     }
 }

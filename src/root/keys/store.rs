@@ -1,24 +1,17 @@
 //! Where the cluster's keys are kept: the Secret in the API, and this node's copy of it.
 
-use std::net::SocketAddr;
+use std::path::Path;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use kube::api::PostParams;
 
 use super::secret::{SealingKey, Shared};
-use crate::config::Settings;
 use crate::gossip::crypto::Keyring;
-use crate::root::kubernetes::{Client, Stored, explain};
-use crate::root::state::{Access, Enrolment, File};
-
-/// The place of the Secret, its Role and its RoleBinding, unless the chart has made them.
-pub(crate) const NAMESPACE: &str = "kube-system";
-pub(crate) const NAME: &str = "prismesh";
-pub(crate) const CONTROL_PLANE_FIRST: &str = "run `prismesh enable` on a control-plane node first";
-/// All control-plane nodes of a kubeadm cluster have this key, also with an external CA.
-const SERVICE_ACCOUNT_KEY: &str = "/etc/kubernetes/pki/sa.key";
+use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
+use crate::root::kubernetes::{Client, Stored, explain, objects};
+use crate::root::state::{Access, Enrolment, File, is_deleted};
 
 /// The cluster's Secret in the API.
 pub(crate) struct SecretStore {
@@ -27,20 +20,9 @@ pub(crate) struct SecretStore {
 }
 
 impl SecretStore {
-    /// Reads the node's credentials anew.
-    pub(crate) async fn open(access: &Access) -> Result<SecretStore> {
-        Ok(SecretStore::new(&Client::of(access).await?, access))
-    }
-
     pub(crate) fn new(client: &Client, access: &Access) -> SecretStore {
-        let (namespace, name) = match access {
-            Access::Machine { .. } => (NAMESPACE, NAME),
-            Access::Pod { secret } => (client.namespace(), secret.as_str()),
-        };
-        SecretStore {
-            api: client.api(namespace),
-            name: name.to_owned(),
-        }
+        let (api, name) = objects::secrets(client, access);
+        SecretStore { api, name }
     }
 
     /// A Secret that does not exist is returned as an empty object without a name.
@@ -52,22 +34,46 @@ impl SecretStore {
 
     /// Gives the Secret this content, unless the Secret has changed since `old` was read.
     pub(crate) async fn put(&self, old: &Secret, shared: &Shared) -> Result<Stored> {
-        if Shared::parse(old)?.as_ref() == Some(shared) {
+        let data = shared.to_secret().data;
+        if old.data == data {
             return Ok(Stored::Unchanged);
         }
-        let mut new = Secret {
-            data: shared.to_secret().data,
+        self.replace(&Secret {
+            data,
             ..old.clone()
-        };
-        let response = if old.metadata.name.is_some() {
-            self.api
-                .replace(&self.name, &PostParams::default(), &new)
-                .await
-        } else {
-            new.metadata.name = Some(self.name.clone());
-            self.api.create(&PostParams::default(), &new).await
-        };
-        Stored::of(response).context("cannot write the Secret")
+        })
+        .await
+    }
+
+    pub(crate) async fn replace(&self, secret: &Secret) -> Result<Stored> {
+        check_can_change(secret, &self.name)?;
+        let response = self
+            .api
+            .replace(&self.name, &PostParams::default(), secret)
+            .await;
+        Stored::of(response).with_context(|| format!("cannot write the Secret {}", self.name))
+    }
+}
+
+/// Fails if the Secret does not exist, or is immutable.
+pub(crate) fn check_can_change(secret: &Secret, name: &str) -> Result<()> {
+    ensure!(
+        secret.metadata.name.is_some(),
+        "the Secret {name} is deleted"
+    );
+    ensure!(
+        secret.immutable != Some(true),
+        "the Secret {name} is immutable"
+    );
+    Ok(())
+}
+
+/// What an operator does about a Secret that is deleted, immutable or wrong.
+pub(crate) fn remedy(node: &Enrolment) -> &'static str {
+    if node.is_pod() {
+        "if the core pods have not repaired the Secret after a minute, delete it and run `helm upgrade --reuse-values`"
+    } else {
+        "run `prismesh enable` on a control-plane node, with an administrator's kubeconfig"
     }
 }
 
@@ -76,53 +82,42 @@ pub(crate) fn copy() -> Result<Option<Shared>> {
     Shared::parse(&File::Secret.read_json()?.unwrap_or_default())
 }
 
+/// The content that may replace this node's copy; [`None`] if the cluster has never had keys.
+pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>> {
+    let Some(shared) = Shared::parse(secret)? else {
+        if File::Secret.exists() {
+            bail!("the Secret has no keys");
+        }
+        return Ok(None);
+    };
+    // A core member keeps the copy from which it can repair a forged Secret.
+    if full_keyring().is_some() {
+        shared.keyring(sealing_key(node)?.as_ref())?;
+    }
+    Ok(Some(shared))
+}
+
 /// The keyring that the agent has now, if that is a full keyring.
 pub(crate) fn full_keyring() -> Option<Keyring> {
     Keyring::parse_for(&File::Keyring.read().ok()??, true).ok()
 }
 
-/// The key that opens the full keyring; [`None`] on a worker.
+/// The key that opens the full keyring; [`None`] if this node has no such key.
 pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
-    if node.apiserver.is_none() {
-        return Ok(None);
-    }
-    let path = match node.access {
-        Access::Machine { .. } => SERVICE_ACCOUNT_KEY.to_owned(),
-        Access::Pod { .. } => File::SealingKey.path(),
+    let in_pod = File::SealingKey.path();
+    let path = match &node.choices.service_account_key {
+        _ if node.is_pod() => Some(Path::new(&in_pod)),
+        Some(path) => Some(path.as_path()),
+        None => first_existing(SERVICE_ACCOUNT_KEYS),
     };
-    SealingKey::read(path.as_ref()).map(Some)
+    match path {
+        Some(path) if !is_deleted(path) => SealingKey::read(path).map(Some),
+        _ => Ok(None),
+    }
 }
 
-/// The content of the Secret, after [`Shared::repair`] if this is a control-plane node; [`None`] if
-/// the Secret has no keyring.
-pub(crate) fn repaired(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>> {
-    let Some(mut shared) = Shared::parse(secret)? else {
-        return Ok(None);
-    };
-    if let Some(key) = sealing_key(node)? {
-        let cluster = copy().ok().flatten().map(|copy| copy.cluster);
-        shared.repair(&key, cluster.zip(full_keyring()))?;
-    }
-    Ok(Some(shared))
-}
-
-/// The content of a new Secret, with `keyring` if that is a full keyring, or else with new keys.
-pub(crate) fn first_content(
-    node: &Enrolment,
-    cluster: Option<&str>,
-    keyring: Option<Keyring>,
-) -> Result<Shared> {
-    let (Some(key), Some(apiserver)) = (sealing_key(node)?, node.apiserver) else {
-        bail!("{CONTROL_PLANE_FIRST}");
-    };
-    let keyring = keyring
-        .filter(Keyring::is_full)
-        .unwrap_or_else(Keyring::random);
-    let mut shared = Shared::new(cluster, &keyring, &key)?;
-    for gossip in Settings::default_addresses("gossip-listen") {
-        shared
-            .seeds
-            .insert(SocketAddr::new(apiserver.ip(), gossip.port()));
-    }
-    Ok(shared)
+/// [`Shared::repaired`] with this node's keys.
+pub(crate) fn repaired(secret: &Secret, key: &SealingKey) -> Result<Option<Shared>> {
+    let cluster = copy().ok().flatten().map(|copy| copy.cluster);
+    Shared::repaired(secret, key, cluster.zip(full_keyring()))
 }

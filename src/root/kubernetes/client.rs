@@ -3,85 +3,60 @@
 //! Unlike a probe, this client carries secrets. It accepts only a certificate that the cluster's CA
 //! verifies completely, whatever the kubeconfig says.
 
-use std::path::Path;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use hyper::{Request, StatusCode, Uri};
+use hyper::StatusCode;
 use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReview};
+use kube::api::PostParams;
 use kube::client::ConfigExt as _;
-use kube::config::Kubeconfig;
 use kube::{Api, Config, Resource};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use secrecy::ExposeSecret as _;
-use tokio::net::TcpStream;
 use tower::{BoxError, ServiceBuilder};
 
+use super::kubeconfig::Kubeconfig;
 use super::transport::Transport;
-use crate::config::HostPort;
 use crate::probe::with_identity;
-use crate::root::state::Access;
-use crate::root::user::check_only_root_can_write;
 
 pub(crate) struct Client {
-    pub(crate) server: HostPort,
-    /// The cluster's CA, PEM.
-    pub(crate) ca: Vec<u8>,
-    transport: Transport,
     kube: kube::Client,
 }
 
 impl Client {
-    /// Reads the credentials anew, because certificates and tokens are renewed.
-    pub(crate) async fn of(access: &Access) -> Result<Client> {
-        match access {
-            Access::Pod { .. } => Client::new(&Config::incluster()?),
-            Access::Machine { kubeconfig } => Client::of_kubeconfig(kubeconfig)
-                .await
-                .with_context(|| kubeconfig.display().to_string()),
-        }
+    /// The client asks `apiservers` if the kubeconfig's server does not answer.
+    pub(crate) fn new(kubeconfig: &Kubeconfig, apiservers: &[SocketAddr]) -> Result<Client> {
+        Client::with_tls(kubeconfig, apiservers, tls(&kubeconfig.config)?)
     }
 
-    async fn of_kubeconfig(path: &Path) -> Result<Client> {
-        let kubeconfig = match Kubeconfig::read_from(path) {
-            // The parser's message quotes the file, which may hold a private key.
-            Err(kube::config::KubeconfigError::Parse(_)) => Err(anyhow!("it is not a kubeconfig"))?,
-            read => read?,
-        };
-        let config = Config::try_from(kubeconfig)?;
-        let user = &config.auth_info;
-        // Such a file makes root run a program, or send the content of another file to a server.
-        if user.exec.is_some() || user.auth_provider.is_some() || user.token_file.is_some() {
-            check_only_root_can_write(path).await?;
-        }
-        Client::new(&config)
-    }
-
-    pub(super) fn new(config: &Config) -> Result<Client> {
-        Client::with_tls(config, tls(config)?)
-    }
-
-    pub(super) fn with_tls(config: &Config, tls: ClientConfig) -> Result<Client> {
-        let server = host_port(&config.cluster_url).context("its server is invalid")?;
+    pub(super) fn with_tls(
+        kubeconfig: &Kubeconfig,
+        apiservers: &[SocketAddr],
+        tls: ClientConfig,
+    ) -> Result<Client> {
+        let Kubeconfig { server, config, .. } = kubeconfig;
         let name = match &config.tls_server_name {
             Some(name) if !name.is_empty() => name.clone(),
             _ => server.host.to_string(),
         };
-        let transport = Transport::new(server.clone(), name, tls);
-        let sender = transport.clone();
+        let transport = Arc::new(Transport::new(
+            server.clone(),
+            name,
+            apiservers.to_vec(),
+            tls,
+        ));
         let service = ServiceBuilder::new()
             .layer(config.base_uri_layer())
             .option_layer(config.auth_layer()?)
             .map_err(|error: anyhow::Error| BoxError::from(format!("{error:#}")))
-            .service_fn(move |request| sender.clone().send(request));
+            .service_fn(move |request| transport.clone().send(request));
         Ok(Client {
-            server,
-            ca: crate::config::to_pem(config.root_cert.iter().flatten()).into(),
-            transport,
             kube: kube::Client::new(service, &config.default_namespace),
         })
     }
@@ -99,27 +74,31 @@ impl Client {
         self.kube.default_namespace()
     }
 
-    /// Checks that an apiserver with a certificate for `name` answers over this connection. The
-    /// request has no token, so a refusal is an answer too.
-    pub(crate) async fn try_connection(&self, stream: TcpStream, name: &str) -> Result<()> {
-        let request = Request::get(format!("https://{}/version", self.server));
-        let request = request.body(Default::default())?;
-        let response = self.transport.send_over(stream, name, request).await?;
-        let status = response.status();
-        ensure!(
-            matches!(
-                status,
-                StatusCode::OK | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
-            ),
-            "the API answers {status}"
-        );
-        Ok(())
+    pub(super) async fn is_openshift(&self) -> bool {
+        self.kube
+            .list_api_group_resources("config.openshift.io/v1")
+            .await
+            .is_ok()
     }
-}
 
-pub(super) fn host_port(url: &Uri) -> Option<HostPort> {
-    let port = url.port_u16().unwrap_or(443);
-    format!("{}:{port}", url.host()?).parse().ok()
+    /// Whether the credentials may create Roles in this namespace.
+    pub(crate) async fn may_grant_rights(&self, namespace: &str) -> Result<bool> {
+        let mut review = SelfSubjectAccessReview::default();
+        review.spec.resource_attributes = Some(ResourceAttributes {
+            verb: Some("create".into()),
+            group: Some("rbac.authorization.k8s.io".into()),
+            resource: Some("roles".into()),
+            namespace: Some(namespace.into()),
+            ..ResourceAttributes::default()
+        });
+        let answer = Api::all(self.kube.clone())
+            .create(&PostParams::default(), &review)
+            .await;
+        Ok(answer
+            .map_err(explain)?
+            .status
+            .is_some_and(|status| status.allowed))
+    }
 }
 
 fn tls(config: &Config) -> Result<ClientConfig> {
@@ -205,6 +184,7 @@ pub(crate) fn explain(error: kube::Error) -> anyhow::Error {
             message: status.message
         }),
         kube::Error::Service(cause) => anyhow!(cause),
+        kube::Error::ReadEvents(_) => anyhow!("the connection has broken"),
         other => anyhow!("{other}"),
     }
 }
@@ -219,7 +199,7 @@ pub(crate) fn is_refused(error: &anyhow::Error, status: StatusCode) -> bool {
 /// The pauses between attempts. They double from 1 s, and are up to half longer at random, so that
 /// nodes that have failed together do not return together.
 #[derive(Default)]
-pub(crate) struct Backoff(Duration);
+pub(crate) struct Backoff(pub(crate) Duration);
 
 impl Backoff {
     pub(crate) fn has_reached(&self, pause: Duration) -> bool {
@@ -255,23 +235,11 @@ mod tests {
         );
     }
 
-    #[test]
-    fn a_server_without_a_port_or_with_ipv6_is_understood() {
-        for (server, expected) in [
-            ("api.example", "api.example:443"),
-            ("[fd00::1]:6443/", "[fd00::1]:6443"),
-        ] {
-            assert_eq!(
-                host_port(&config(server).cluster_url),
-                expected.parse().ok()
-            );
-        }
-    }
-
     #[tokio::test]
     async fn a_request_whose_connection_breaks_is_repeated_once() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = Client::new(&config(&listener.local_addr().unwrap().to_string())).unwrap();
+        let config = config(&listener.local_addr().unwrap().to_string());
+        let client = Client::new(&Kubeconfig::new(config).unwrap(), &[]).unwrap();
         let mut connections = 0;
         let close_each = async {
             while let Ok(_connection) = listener.accept().await {

@@ -1,48 +1,52 @@
 //! The public ConfigMap `cluster-info`, in which kubeadm names the cluster's endpoint and its CA.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Config;
-use kube::config::{Cluster, Kubeconfig};
+use kube::config::Cluster;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use sha2::{Digest as _, Sha256};
 
-use super::client::{Client, explain, host_port};
+use super::client::{Client, explain};
+use super::kubeconfig::Kubeconfig;
 use crate::config::HostPort;
 use crate::probe::Trust;
 use crate::world::real;
 
-/// The address that nodes are told to join at.
-pub(crate) async fn endpoint(client: &Client) -> Result<HostPort> {
-    let server = read(client).await?.server.unwrap_or_default();
-    let endpoint = server.parse().ok().and_then(|url| host_port(&url));
-    endpoint.context("the ConfigMap cluster-info names no load balancer")
-}
-
-/// A client with a bootstrap token. As `kubeadm join` does, it trusts the published CA if the hash of
-/// its public key is one of `pins`. The token goes only to a server that this CA has signed.
-pub(crate) async fn discover(server: &HostPort, token: &str, pins: &[String]) -> Result<Client> {
+/// A kubeconfig with a bootstrap token. As `kubeadm join` does, it trusts the published CA if the hash
+/// of its public key is one of `pins`. The token goes only to a server that this CA has signed.
+pub(crate) async fn discover(
+    server: &HostPort,
+    apiservers: &[SocketAddr],
+    token: &str,
+    pins: &[String],
+) -> Result<Kubeconfig> {
     let mut config = Config::new(format!("https://{server}").parse()?);
     let unverified = Trust::config_without_verification(&(Arc::new(real::SystemClock) as _))?;
-    let cluster = read(&Client::with_tls(&config, unverified)?).await?;
+    let client = Client::with_tls(&Kubeconfig::new(config.clone())?, apiservers, unverified)?;
+    let config_map = client
+        .api("kube-public")
+        .get("cluster-info")
+        .await
+        .map_err(explain)?;
+    let cluster = cluster_in(&config_map).context("the ConfigMap cluster-info is invalid")?;
     let ca = BASE64_STANDARD.decode(cluster.certificate_authority_data.unwrap_or_default())?;
     config.root_cert = Some(pinned(&ca, pins)?);
     config.auth_info.token = Some(token.trim().into());
-    Client::new(&config)
+    Kubeconfig::new(config)
 }
 
-async fn read(client: &Client) -> Result<Cluster> {
-    const INVALID: &str = "the ConfigMap cluster-info is invalid";
-    let config_maps = client.api::<ConfigMap>("kube-public");
-    let config_map = config_maps.get("cluster-info").await.map_err(explain)?;
-    let text = config_map.data.unwrap_or_default().remove("kubeconfig");
-    let kubeconfig = Kubeconfig::from_yaml(&text.context(INVALID)?).context(INVALID)?;
-    let first = kubeconfig.clusters.into_iter().next();
-    first.and_then(|named| named.cluster).context(INVALID)
+/// The cluster of the kubeconfig in `cluster-info`, or in kube-proxy's ConfigMap.
+pub(super) fn cluster_in(config_map: &ConfigMap) -> Option<Cluster> {
+    let data = config_map.data.as_ref()?;
+    let text = data.get("kubeconfig").or(data.get("kubeconfig.conf"))?;
+    let kubeconfig = kube::config::Kubeconfig::from_yaml(text).ok()?;
+    kubeconfig.clusters.into_iter().next()?.cluster
 }
 
 /// The certificates in `pem` that have a pinned key, as DER. Any server could have added the others.

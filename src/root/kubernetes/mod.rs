@@ -2,6 +2,10 @@
 
 mod client;
 pub(super) mod cluster_info;
+mod kubeconfig;
+pub(super) mod objects;
 mod transport;
 
 pub(super) use client::{Backoff, Client, Stored, explain, is_refused};
+pub(super) use kubeconfig::Kubeconfig;
+pub(super) use transport::APISERVER_NAME;

@@ -1,13 +1,14 @@
-//! Carries the requests of `kube`, each over a new HTTP/2 connection.
+//! Carries the requests of `kube`, all over one HTTP/2 connection.
 //!
 //! The library's own transport speaks only HTTP/1.1, and agents move only HTTP/2 connections off an
 //! apiserver that is drained or has lost etcd. That transport also resolves names with
 //! `getaddrinfo`, whose NSS modules can crash a statically linked program.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use http_body_util::{Full, Limited};
 use hyper::body::Incoming;
@@ -15,39 +16,56 @@ use hyper::client::conn::http2;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use rand::seq::SliceRandom as _;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::config::HostPort;
 use crate::root::resolve::resolve;
 
-/// Limit for a dial, for the head of a response, and for the answer to a ping.
+/// Every apiserver's certificate covers this name, and that of a load balancer has no reason to.
+pub(crate) const APISERVER_NAME: &str = "kubernetes.default.svc";
+/// Limit for the head of a response, and for the answer to a ping. A new connection gets half.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter than the idle timeouts of common load balancers, so that a watch lasts.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 /// The API's limit for a Secret is 1 MiB, before base64. A watch that reaches this limit is renewed.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-#[derive(Clone)]
+type Connection = http2::SendRequest<Full<Bytes>>;
+
 pub(super) struct Transport {
     server: HostPort,
     /// The name that the server's certificate must cover.
     server_name: String,
+    /// Asked if the server does not answer.
+    apiservers: Vec<SocketAddr>,
     tls: TlsConnector,
+    /// The connection over which the last response has come.
+    connection: Mutex<Option<Connection>>,
 }
 
 impl Transport {
-    pub(super) fn new(server: HostPort, server_name: String, mut tls: ClientConfig) -> Transport {
+    pub(super) fn new(
+        server: HostPort,
+        server_name: String,
+        mut apiservers: Vec<SocketAddr>,
+        mut tls: ClientConfig,
+    ) -> Transport {
         tls.alpn_protocols = vec![b"h2".to_vec()];
         // A resumed session would skip the check of the certificate.
         tls.resumption = rustls::client::Resumption::disabled();
+        apiservers.shuffle(&mut rand::rng());
         Transport {
             server,
             server_name,
+            apiservers,
             tls: Arc::new(tls).into(),
+            connection: Mutex::default(),
         }
     }
 
@@ -56,10 +74,12 @@ impl Transport {
     /// A request without a response is repeated once, because a redirect that becomes active resets
     /// its connection. The API refuses a repeated write with 409 if the first attempt has arrived.
     pub(super) async fn send(
-        self,
+        self: Arc<Self>,
         request: Request<kube::client::Body>,
     ) -> Result<Response<Limited<Incoming>>> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        let program = HeaderValue::from_static(concat!("prismesh/", env!("CARGO_PKG_VERSION")));
+        head.headers.insert(USER_AGENT, program);
         let request = Request::from_parts(head, Full::new(body.collect_bytes().await?));
         let response = match self.attempt(request.clone()).await {
             Ok(response) => response,
@@ -69,45 +89,59 @@ impl Transport {
     }
 
     async fn attempt(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
+        let mut kept = self.connection.lock().await;
+        let mut connection = match kept.take() {
+            Some(connection) if !connection.is_closed() => connection,
+            _ => self.connect().await?,
+        };
+        let response = timeout(TIMEOUT, connection.send_request(request))
+            .await
+            .ok();
+        let response = response
+            .with_context(|| format!("the API at {} does not answer", self.server))?
+            .with_context(|| format!("a request to the API at {} has failed", self.server))?;
+        *kept = Some(connection);
+        Ok(response)
+    }
+
+    async fn connect(&self) -> Result<Connection> {
         let mut problem = anyhow!("its name cannot be resolved");
         for address in resolve(&self.server).await {
-            match timeout(TIMEOUT, TcpStream::connect(address)).await {
-                Ok(Ok(stream)) => return self.send_over(stream, &self.server_name, request).await,
-                Ok(Err(error)) => problem = error.into(),
-                Err(_) => problem = anyhow!("no answer"),
+            match self.connect_to(address, &self.server_name).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => problem = error,
+            }
+        }
+        for address in &self.apiservers {
+            if let Ok(connection) = self.connect_to(*address, APISERVER_NAME).await {
+                return Ok(connection);
             }
         }
         Err(problem.context(format!("cannot connect to the API at {}", self.server)))
     }
 
-    /// Sends a request over this connection, as a client that expects a certificate for `name`.
-    pub(super) async fn send_over(
-        &self,
-        stream: TcpStream,
-        name: &str,
-        mut request: Request<Full<Bytes>>,
-    ) -> Result<Response<Incoming>> {
-        let peer = stream.peer_addr()?;
-        let program = HeaderValue::from_static(concat!("prismesh/", env!("CARGO_PKG_VERSION")));
-        request.headers_mut().insert(USER_AGENT, program);
-        let exchange = async {
-            let name = ServerName::try_from(name.to_owned())?;
-            let stream = self.tls.connect(name, stream).await?;
-            let (mut sender, connection) = http2::Builder::new(TokioExecutor::new())
+    async fn connect_to(&self, address: SocketAddr, name: &str) -> Result<Connection> {
+        let handshakes = async {
+            let stream = TcpStream::connect(address).await?;
+            let stream = self
+                .tls
+                .connect(ServerName::try_from(name.to_owned())?, stream)
+                .await?;
+            let (connection, driver) = http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
                 .keep_alive_interval(PING_INTERVAL)
                 .keep_alive_timeout(TIMEOUT)
-                // Otherwise hyper takes a connection without a sender for idle, even during a watch.
+                // Otherwise hyper can take a connection for idle during a watch.
                 .keep_alive_while_idle(true)
                 .handshake(TokioIo::new(stream))
                 .await?;
-            // The connection ends when the response is dropped.
-            tokio::spawn(connection);
-            anyhow::Ok(sender.send_request(request).await?)
+            // The task ends when the connection and all its responses are dropped.
+            tokio::spawn(driver);
+            anyhow::Ok(connection)
         };
-        let Ok(response) = timeout(TIMEOUT, exchange).await else {
-            bail!("the API at {peer} does not answer");
-        };
-        response.with_context(|| format!("a request to the API at {peer} has failed"))
+        timeout(TIMEOUT / 2, handshakes)
+            .await
+            .ok()
+            .context("no answer")?
     }
 }

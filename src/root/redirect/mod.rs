@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::config::redirect::Redirect;
-use crate::config::{Config, Host, HostPort, Listen};
+use crate::config::{Config, Host, HostPort, Listen, Settings};
 use crate::engine::policy::MAX_CONNECTIONS_PER_POD;
 use crate::names::Resolved;
 use crate::report::user::check_is_dedicated;
@@ -19,10 +19,9 @@ use crate::root::resolve::resolve;
 use crate::world::address::{POD_LISTENERS, pod_listener};
 use crate::world::real;
 use crate::world::real::netlink;
-use crate::world::real::socket_table::{Protocol, holders_of, peer_user};
+use crate::world::real::socket_table::{Protocol, holders_of, listening_users, peer_user};
 
 mod nftables;
-pub(super) mod options;
 mod rules;
 
 /// An agent that works accepts a connection within milliseconds.
@@ -83,6 +82,24 @@ pub(crate) fn is_in_use(config: &Config) -> bool {
 /// Whether the rules can lead to other listeners without ending a redirect that works.
 pub(crate) fn can_move_to(listeners: &[Listen]) -> bool {
     elements(rules::ACTIVE).is_empty() || listeners.iter().all(is_bound)
+}
+
+/// Fails if a user other than the `expected` users listens where the agent will. The package and the
+/// chart would otherwise replace each other's rules.
+pub(crate) fn check_no_other_agent(operator: &Settings, expected: &[u32]) -> Result<()> {
+    for listener in Settings::fixed_defaults()
+        .overlay(operator)
+        .values("listen")
+    {
+        for user in listener.parse().map(listening_users).unwrap_or_default() {
+            ensure!(
+                expected.contains(&user),
+                "user {user} listens at {listener} already. If that is prismesh, use either the package or the Helm \
+                 chart on this node; otherwise change the setting `listen`"
+            );
+        }
+    }
+    Ok(())
 }
 
 fn is_bound(listener: &Listen) -> bool {

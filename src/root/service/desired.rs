@@ -3,11 +3,18 @@
 //! One rule covers all failures: a file whose inputs are wrong or missing keeps its content. A
 //! mistake therefore changes nothing for the agent, now or after a reboot.
 
-use anyhow::{Context as _, Error, Result, anyhow};
+use std::net::SocketAddr;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::PathBuf;
 
-use crate::config::{Bundle, ConfigError, HostPort, OPERATOR_FILE, Settings, to_pem};
-use crate::root::keys::secret::{SealingKey, Shared};
-use crate::root::state::{Enrolment, File};
+use anyhow::{Error, Result, anyhow};
+
+use crate::config::{Bundle, ConfigError, OPERATOR_FILE, Settings, to_pem};
+use crate::engine::verdict::Finding;
+use crate::gossip::crypto::Keyring;
+use crate::root::cluster::{Cluster, ClusterEndpoint};
+use crate::root::keys::secret::{DEFAULT_CLUSTER, SealingKey, Shared};
+use crate::root::state::File;
 
 /// The inputs of a pass.
 pub(crate) struct Observed {
@@ -15,20 +22,38 @@ pub(crate) struct Observed {
     pub(crate) operator: Result<Vec<u8>>,
     /// The last valid content of the operator's file.
     pub(crate) accepted: Option<Vec<u8>>,
-    /// [`None`] if the agent is configured by hand.
-    pub(crate) membership: Option<Membership>,
-    /// kubeadm's CA file; [`None`] if it does not exist.
-    pub(crate) ca: Result<Option<Vec<u8>>>,
+    pub(crate) node: Node,
 }
 
-/// The inputs that only an enabled node has.
+pub(crate) enum Node {
+    /// Not enabled. `ca` is kubeadm's CA file; [`None`] if it does not exist.
+    ConfiguredByHand {
+        ca: Result<Option<Vec<u8>>>,
+    },
+    Member(Box<Membership>),
+    /// Enabled, but the node has left its cluster, and knows no other cluster yet.
+    Outside,
+}
+
 pub(crate) struct Membership {
-    pub(crate) enrolment: Enrolment,
-    pub(crate) secret: Shared,
+    pub(crate) cluster: Cluster,
+    /// [`None`] before the join, and while the kubeconfig cannot be read.
+    pub(crate) ca: Option<NodeCa>,
+    pub(crate) has_pods: bool,
+    pub(crate) has_probe_token: bool,
+    /// [`None`] while the cluster has no keys.
+    pub(crate) secret: Option<Shared>,
     /// [`None`] on a worker.
     pub(crate) sealing_key: Result<Option<SealingKey>>,
-    /// `enable` has stored the cluster's CA, and the node has not joined since.
-    pub(crate) is_before_join: bool,
+    /// The full keyring that the agent has now.
+    pub(crate) full_keyring: Option<Keyring>,
+}
+
+/// The CA of the node's kubeconfig.
+pub(crate) struct NodeCa {
+    pub(crate) pem: Vec<u8>,
+    /// The file that is deleted when the node leaves.
+    pub(crate) file: PathBuf,
 }
 
 #[derive(Default)]
@@ -42,16 +67,28 @@ pub(crate) struct Desired {
 
 pub(crate) fn desired(observed: Observed) -> Desired {
     let mut desired = Desired::default();
-    desired.files.push((File::Ca, copy_of_ca(observed.ca)));
+    let node = &observed.node;
+    match node {
+        Node::ConfiguredByHand { ca } => desired.files.push((File::Ca, copy_of_ca(ca))),
+        Node::Member(member) => {
+            if let Some(ca) = &member.ca {
+                desired.files.push((File::Ca, Some(ca.pem.clone())));
+                desired.files.push((
+                    File::Joined,
+                    Some(ca.file.clone().into_os_string().into_vec()),
+                ));
+            }
+        }
+        Node::Outside => {}
+    }
 
-    let membership = observed.membership.as_ref();
     let current = observed
         .operator
-        .and_then(|text| Ok((agent_file(&text, membership)?, text)));
-    let agent = match current {
-        Ok((agent, text)) => {
+        .and_then(|text| Ok((agent_settings(&text, node)?, text)));
+    let settings = match current {
+        Ok((settings, text)) => {
             desired.files.push((File::Accepted, Some(text)));
-            agent
+            settings
         }
         Err(error) => {
             let Some(accepted) = observed.accepted else {
@@ -61,109 +98,199 @@ pub(crate) fn desired(observed: Observed) -> Desired {
             desired.problem = Some(error.context(format!(
                 "{OPERATOR_FILE} is rejected, and its last valid content stays in force"
             )));
-            // Keys and seeds go on following the Secret while the operator's file is wrong.
-            match agent_file(&accepted, membership) {
-                Ok(agent) => agent,
+            // Keys and apiservers go on following the cluster while the operator's file is wrong.
+            match agent_settings(&accepted, node) {
+                Ok(settings) => settings,
                 Err(_) => return desired,
             }
         }
     };
+    let agent = format!(
+        "# Written by the root service of prismesh. Make your changes in {OPERATOR_FILE}.\n{}",
+        settings.to_yaml()
+    );
 
-    // The agent's file must never name a keyring or a CA that is not there.
-    match membership.map(keyring) {
-        Some(Ok(keyring)) => desired.files.push((File::Keyring, Some(keyring))),
-        Some(Err(error)) => desired.problem = desired.problem.or(Some(error)),
-        None => {}
+    // A file is written before the agent's file names it, and removed afterwards.
+    let mut removed: &[File] = &[];
+    match node {
+        Node::Member(member) => {
+            let keyring = match settings.apiservers.as_deref() {
+                Some([_, ..]) => member.core_keyring(),
+                _ => member
+                    .secret
+                    .as_ref()
+                    .and_then(|secret| secret.keyring(None).ok()),
+            };
+            desired.files.push((
+                File::Keyring,
+                keyring.map(|keyring| keyring.to_text().into()),
+            ));
+            desired.problem = desired.problem.or(member.problem_of_role(&settings));
+        }
+        Node::ConfiguredByHand { .. } => removed = &[File::Keyring],
+        Node::Outside => removed = &File::LEARNED,
     }
     desired.files.push((File::Agent, Some(agent.into())));
-    if membership.is_none() {
-        desired.files.push((File::Keyring, None));
-    }
-    if !membership.is_some_and(|membership| membership.is_before_join) {
-        desired.files.push((File::JoinCa, None));
-    }
+    desired
+        .files
+        .extend(removed.iter().map(|file| (*file, None)));
     desired
 }
 
 /// The copy has only certificates, because some installers keep the CA's key in the same file.
-fn copy_of_ca(ca: Result<Option<Vec<u8>>>) -> Option<Vec<u8>> {
+fn copy_of_ca(ca: &Result<Option<Vec<u8>>>) -> Option<Vec<u8>> {
     // An empty copy tells the agent that the cluster has no CA yet. Without a copy the agent knows
     // that it cannot read the CA, and keeps the CA that it has.
-    let Some(pem) = ca.ok()? else {
+    let Some(pem) = ca.as_ref().ok()? else {
         return Some(Vec::new());
     };
-    Some(to_pem(&Bundle::parse(&pem).ok()?.certificates).into())
+    Some(to_pem(&Bundle::parse(pem).ok()?.certificates).into())
 }
 
-/// The full keyring on a control-plane node, and the reader keyring on a worker.
-fn keyring(membership: &Membership) -> Result<Vec<u8>> {
-    let keyring = match &membership.sealing_key {
-        Ok(key) => membership.secret.keyring(key.as_ref()),
-        Err(error) => Err(anyhow!("{error:#}")),
-    };
-    Ok(keyring
-        .context("the keyring is not updated")?
-        .to_text()
-        .into())
-}
-
-/// The operator's settings on top of the found settings, validated, as YAML.
-fn agent_file(operator: &[u8], membership: Option<&Membership>) -> Result<String, ConfigError> {
+/// The operator's settings on top of the found settings, validated.
+fn agent_settings(operator: &[u8], node: &Node) -> Result<Settings, ConfigError> {
     let mut settings = Settings::from_yaml(OPERATOR_FILE.as_ref(), operator)?;
-    if let Some(membership) = membership {
-        let cluster = &membership.secret.cluster;
-        if settings.cluster.as_ref().is_some_and(|own| own != cluster) {
-            let problem = format!("the Secret names the cluster {cluster}");
-            return Err(settings.error("cluster", problem, "remove this setting"));
+    match node {
+        Node::ConfiguredByHand { .. } => {}
+        Node::Member(member) => {
+            if let (Some(own), Some(secret)) = (&settings.cluster, &member.secret)
+                && *own != secret.cluster
+            {
+                let problem = format!("the Secret names the cluster {}", secret.cluster);
+                return Err(settings.error("cluster", problem, "remove this setting"));
+            }
+            // A keyring that was made by hand would miss the next rotation.
+            settings.keyring = None;
+            settings = found_settings(node, &settings).overlay(&settings);
         }
-        // A keyring that was made by hand would miss the next rotation.
-        settings.keyring = None;
-        settings = found_settings(membership).overlay(&settings);
+        // Even the operator's addresses would lead the next join to the old cluster.
+        Node::Outside => {
+            settings = Settings {
+                apiservers: None,
+                local_apiserver: None,
+                load_balancers: None,
+                static_endpoints: None,
+                service_endpoints: None,
+                redirect: None,
+                redirect_pods: None,
+                ..settings.clone().overlay(&found_settings(node, &settings))
+            };
+        }
     }
-    let config = settings.validate(None)?;
-    if config.is_core() && membership.is_some_and(|node| node.enrolment.apiserver.is_none()) {
-        return Err(ConfigError::new(
-            OPERATOR_FILE,
-            "it makes this node a core member, but only control-plane nodes get the full keyring",
-            "remove the settings apiservers and gossip-core",
-        ));
-    }
-    Ok(format!(
-        "# Written by the root service of prismesh. Make your changes in {OPERATOR_FILE}.\n{}",
-        settings.to_yaml()
-    ))
+    settings.validate(None)?;
+    Ok(settings)
 }
 
-/// What `enable` and the Secret say.
-pub(crate) fn found_settings(membership: &Membership) -> Settings {
-    let Membership {
-        enrolment, secret, ..
-    } = membership;
-    // An agent whose only seed is its own address would report that it is isolated.
-    let own_ip = enrolment.apiserver.map(|apiserver| apiserver.ip());
-    let others = secret.seeds.iter().filter(|seed| Some(seed.ip()) != own_ip);
-    let mut seeds: Vec<String> = others.map(ToString::to_string).collect();
-    // Seeds come from agents. An invalid seed must not keep the next keys from this node.
-    seeds.retain(|seed| seed.parse::<HostPort>().is_ok());
-
-    Settings {
-        cluster: Some(secret.cluster.clone()),
+/// The settings that the root service has found, for a node whose `operator` has written these.
+pub(crate) fn found_settings(node: &Node, operator: &Settings) -> Settings {
+    let member = match node {
+        Node::Member(member) => member,
+        Node::ConfiguredByHand { .. } => return Settings::default(),
+        Node::Outside => {
+            return Settings {
+                cluster: Some("none".into()),
+                gossip_listen: Some("off".into()),
+                ..Settings::default()
+            };
+        }
+    };
+    let cluster = &member.cluster;
+    let name = member
+        .secret
+        .as_ref()
+        .map_or(DEFAULT_CLUSTER, |secret| &secret.cluster);
+    let mut found = Settings {
+        cluster: Some(name.to_owned()),
         keyring: Some(File::Keyring.path()),
-        seeds: Some(seeds),
-        apiservers: enrolment.apiserver.map(|own| vec![own.to_string()]),
-        redirect: enrolment.redirect.clone(),
-        redirect_pods: enrolment.redirect_pods.map(|address| address.to_string()),
-        // After the join the agent uses kubeadm's file, which follows a rotation of the CA.
-        ca: membership.is_before_join.then(|| File::JoinCa.path()),
+        seeds: Some(seeds(cluster, operator)),
+        service_endpoints: Some(
+            cluster
+                .apiservers()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+        ),
+        redirect: cluster.endpoint.redirect().map(str::to_owned),
+        ca: Some(File::Ca.path()),
         ..Settings::default()
+    };
+    // A node with the sealing key takes its role before the cluster has keys, because a new role needs
+    // a restart of the agent.
+    let awaits_keys = member.secret.is_none() && matches!(member.sealing_key, Ok(Some(_)));
+    if let Some(own) = cluster.own_apiserver
+        && (awaits_keys || member.core_keyring().is_some())
+    {
+        found.apiservers = Some(vec![own.to_string()]);
+    }
+    if member.has_pods && !matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
+        found.redirect_pods = cluster.cluster_ip.map(|address| address.to_string());
+    }
+    if member.has_probe_token && operator.probe_cert.is_none() {
+        found.probe_token_file = Some(File::ProbeToken.path());
+    }
+    found
+}
+
+/// The other apiservers' nodes, at the port on which this node gossips.
+fn seeds(cluster: &Cluster, operator: &Settings) -> Vec<String> {
+    let listen = operator
+        .gossip_listen
+        .clone()
+        .or(Settings::fixed_defaults().gossip_listen);
+    let Ok(listen) = listen.unwrap_or_default().parse::<SocketAddr>() else {
+        return Vec::new();
+    };
+    let mut others = cluster.apiservers();
+    // An agent whose only seed is its own address would report that it is isolated.
+    others.retain(|apiserver| Some(*apiserver) != cluster.own_apiserver);
+    others
+        .iter()
+        .map(|other| SocketAddr::new(other.ip(), listen.port()).to_string())
+        .collect()
+}
+
+impl Membership {
+    /// The full keyring from the Secret, or else the full keyring that the agent has.
+    fn core_keyring(&self) -> Option<Keyring> {
+        if let (Some(secret), Ok(Some(key))) = (&self.secret, &self.sealing_key)
+            && let Ok(keyring) = secret.keyring(Some(key))
+        {
+            return Some(keyring);
+        }
+        self.full_keyring.clone()
+    }
+
+    /// Why a control-plane node cannot follow the Secret's full keyring.
+    fn problem_of_role(&self, settings: &Settings) -> Option<Error> {
+        const REMEDY: &str = "give `prismesh enable` the apiserver's --service-account-signing-key-file as \
+                              --service-account-key, or give this node the chart's controlPlaneLabel";
+        // A node that has joined again as a worker may have found its former apiserver still listed.
+        let is_listed = self
+            .cluster
+            .own_apiserver
+            .is_some_and(|own| self.cluster.listed.contains(&own));
+        if !is_listed && settings.apiservers.is_none() {
+            return None;
+        }
+        let reason = match &self.sealing_key {
+            Ok(Some(key)) => self.secret.as_ref()?.keyring(Some(key)).err()?.to_string(),
+            Ok(None) if self.full_keyring.is_some() => {
+                "the key that opens the full keyring is gone".to_owned()
+            }
+            Ok(None) => {
+                let reason = "this control-plane node has no key that opens the full keyring, so other nodes learn later \
+                              that its apiserver has failed";
+                return Some(anyhow!(Finding::warning(reason, REMEDY)));
+            }
+            Err(error) => format!("{error:#}"),
+        };
+        Some(anyhow!(Finding::degraded(reason, REMEDY)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::crypto::Keyring;
-    use crate::root::state::Access;
 
     const BY_HAND: &str = "cluster: own\nkeyring: /k\nredirect: lb:6443\n";
 
@@ -172,46 +299,37 @@ mod tests {
     }
 
     fn worker() -> Membership {
-        let mut secret = Shared::new(Some("prod"), &Keyring::random(), &sealing_key(b'a')).unwrap();
-        secret.seeds = ["10.0.0.1:7447", "10.0.0.2:7447", "0.0.0.0:0"]
-            .map(|seed| seed.parse().unwrap())
-            .into();
         Membership {
-            enrolment: Enrolment {
-                access: Access::Machine {
-                    kubeconfig: "/kubelet.conf".into(),
-                },
-                apiserver: None,
-                redirect: Some("lb:6443".into()),
-                redirect_pods: None,
-                was_configured_by_hand: false,
+            cluster: Cluster {
+                listed: ["10.0.0.1:6443".parse().unwrap()].into(),
+                departed: [("10.0.0.2:6443".parse().unwrap(), 0)].into(),
+                endpoint: ClusterEndpoint::Redirected("lb:6443".into()),
+                ..Cluster::default()
             },
-            secret,
+            ca: None,
+            has_pods: false,
+            has_probe_token: true,
+            secret: Shared::new(Some("prod"), &Keyring::random(), &sealing_key(b'a')).ok(),
             sealing_key: Ok(None),
-            is_before_join: false,
+            full_keyring: None,
         }
     }
 
-    fn control_plane(key: Result<u8>) -> Membership {
+    fn control_plane(key: Result<Option<u8>>) -> Membership {
         let mut node = worker();
-        node.enrolment.apiserver = "10.0.0.1:6443".parse().ok();
-        node.sealing_key = key.map(|letter| Some(sealing_key(letter)));
+        node.cluster.own_apiserver = "10.0.0.1:6443".parse().ok();
+        node.sealing_key = key.map(|letter| letter.map(sealing_key));
         node
-    }
-
-    fn joining() -> Membership {
-        Membership {
-            is_before_join: true,
-            ..worker()
-        }
     }
 
     fn pass(membership: Option<Membership>, operator: &str, accepted: Option<&str>) -> Desired {
         desired(Observed {
             operator: Ok(operator.into()),
             accepted: accepted.map(Vec::from),
-            membership,
-            ca: Ok(None),
+            node: match membership {
+                Some(member) => Node::Member(member.into()),
+                None => Node::ConfiguredByHand { ca: Ok(None) },
+            },
         })
     }
 
@@ -238,10 +356,14 @@ mod tests {
             (Some(worker()), "seeds: [cp:7447]", "seeds", "cp:7447"),
             (Some(worker()), "keyring: /k", "keyring", "/var/lib/prismesh-root/keyring"),
             (Some(worker()), "", "node", ""),
-            (Some(worker()), "", "ca", ""),
-            (Some(joining()), "", "ca", "/var/lib/prismesh-root/join-ca.crt"),
-            (Some(control_plane(Ok(b'a'))), "", "apiservers", "10.0.0.1:6443"),
-            (Some(control_plane(Ok(b'a'))), "", "seeds", "10.0.0.2:7447"),
+            (Some(worker()), "", "ca", "/var/lib/prismesh-root/ca.crt"),
+            (Some(worker()), "", "service-endpoints", "10.0.0.1:6443 10.0.0.2:6443"),
+            (Some(worker()), "gossip-listen: 0.0.0.0:8000", "seeds", "10.0.0.1:8000 10.0.0.2:8000"),
+            (Some(worker()), "", "probe-token-file", "/var/lib/prismesh-root/probe-token"),
+            (Some(worker()), "{probe-cert: /c, probe-key: /k}", "probe-token-file", ""),
+            (Some(Membership { secret: None, ..worker() }), "", "redirect", "lb:6443"),
+            (Some(control_plane(Ok(Some(b'a')))), "", "apiservers", "10.0.0.1:6443"),
+            (Some(control_plane(Ok(Some(b'a')))), "", "seeds", "10.0.0.2:7447"),
         ];
         for (membership, operator, key, expected) in table {
             let desired = pass(membership, operator, None);
@@ -265,7 +387,6 @@ mod tests {
             (true, "rebalance: true", "max-conections: 1", "max-connections"),
             (true, "rebalance: true", "\nadmin: nowhere", "config.yaml:2"),
             (true, "", "cluster: test", "the Secret names the cluster prod"),
-            (true, "", "gossip-core: true", "only control-plane nodes"),
         ];
         for (is_enabled, accepted, wrong, reason) in table {
             let before = pass(is_enabled.then(worker), accepted, None);
@@ -290,33 +411,62 @@ mod tests {
 
     #[test]
     fn only_the_sealing_key_gives_the_full_keyring_and_its_loss_keeps_it() {
-        for (node, expected) in [
-            (worker(), "prismesh-reader"),
-            (control_plane(Ok(b'a')), "prismesh-full"),
-            (control_plane(Ok(b'b')), "kept"),
-            (control_plane(Err(anyhow!("unreadable"))), "kept"),
+        for (key, had_full_keyring, gets_full_keyring, has_problem) in [
+            (Ok(Some(b'a')), false, true, false),
+            (Ok(None), false, false, true),
+            (Ok(Some(b'b')), false, false, true),
+            (Ok(None), true, true, true),
+            (Ok(Some(b'b')), true, true, true),
+            (Err(anyhow!("unreadable")), true, true, true),
         ] {
+            let mut node = control_plane(key);
+            node.full_keyring = had_full_keyring.then(Keyring::random);
             let desired = pass(Some(node), "", None);
-            assert!(desired.text(File::Keyring).contains(expected), "{expected}");
-            assert_eq!(desired.problem.is_some(), expected == "kept");
+            assert_eq!(
+                desired.text(File::Keyring).contains("prismesh-full"),
+                gets_full_keyring
+            );
+            assert_eq!(
+                desired.text(File::Agent).contains("apiservers"),
+                gets_full_keyring
+            );
+            assert_eq!(desired.problem.is_some(), has_problem);
         }
     }
 
     #[test]
-    fn the_agents_file_never_names_a_file_that_is_not_there() {
-        let files = pass(Some(worker()), "", None).files;
-        let order: Vec<File> = files.into_iter().map(|(file, _)| file).collect();
-        assert!(order.ends_with(&[File::Keyring, File::Agent, File::JoinCa]));
-        assert_eq!(pass(Some(joining()), "", None).text(File::JoinCa), "kept");
-        let order = pass(None, BY_HAND, None).files;
-        assert!(order.ends_with(&[(File::Keyring, None), (File::JoinCa, None)]));
+    fn a_node_that_has_left_forgets_its_cluster_and_redirects_nothing() {
+        let old = "redirect: lb:6443\nstatic-endpoints: [cp:6443]\n";
+        for (operator, accepted) in [(old, None), ("typo: 1", Some(old.into()))] {
+            let desired = desired(Observed {
+                operator: Ok(operator.into()),
+                accepted,
+                node: Node::Outside,
+            });
+            let agent = desired.text(File::Agent);
+            assert!(agent.contains("none") && !agent.contains("6443"), "{agent}");
+            assert!(
+                desired
+                    .files
+                    .ends_with(&File::LEARNED.map(|file| (file, None)))
+            );
+        }
+    }
+
+    #[test]
+    fn a_kubeconfig_that_cannot_be_read_keeps_the_ca_and_the_membership() {
+        let desired = pass(Some(worker()), "", None);
+        assert_eq!(
+            [File::Ca, File::Joined, File::Cluster].map(|file| desired.text(file)),
+            ["kept"; 3]
+        );
     }
 
     #[test]
     fn the_secret_cannot_add_a_setting() {
         for name in ["a\nadmin: 10.0.0.9:22", "a\"\nadmin: \"10.0.0.9:22", ""] {
             let mut node = worker();
-            node.secret.cluster = name.into();
+            node.secret.as_mut().unwrap().cluster = name.into();
             assert!(
                 !pass(Some(node), "", Some(""))
                     .text(File::Agent)
@@ -335,7 +485,7 @@ mod tests {
             (Ok(Some("no certificate".into())), None),
             (Err(anyhow!("unreadable")), None),
         ] {
-            assert_eq!(copy_of_ca(found), expected.map(Vec::from));
+            assert_eq!(copy_of_ca(&found), expected.map(Vec::from));
         }
     }
 }

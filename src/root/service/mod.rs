@@ -2,7 +2,7 @@
 //!
 //! The service is a controller. Each [`pass`] observes files, asks the pure function in [`desired`]
 //! what should be, and applies the difference to the agent's files and to the nftables rules. A pass
-//! never waits for the network. Beside the passes, [`watch`] copies the cluster's Secret to a file.
+//! never waits for the network. Beside the passes, [`watch`] copies what the API says to files.
 //!
 //! A key thus travels from the Secret through `secret.json` to `keyring`, which the agent reloads.
 //! The agent can ask nothing of the service. Files and rules outlive the service, so its death or
@@ -11,18 +11,20 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
+use self::pass::PASS_INTERVAL;
 use self::problems::{Problems, Topic};
-use super::redirect;
-use super::state::Enrolment;
+use super::cluster::Cluster;
+use super::state::{Enrolment, File};
 use super::user::{Account, check_is_root};
+use super::{control_plane, redirect};
 use crate::agent::runtime::runtime;
+use crate::engine::verdict::Finding;
 use crate::names::{Names, SystemResolver};
 use crate::report::output::{Failure, print_error};
 
@@ -31,9 +33,6 @@ pub(super) mod pass;
 mod pod;
 mod problems;
 mod watch;
-
-/// The longest time until an edit of a file is applied, or a removed table returns.
-const PASS_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Service {
@@ -55,7 +54,9 @@ impl Service {
             None => Account::of_agent()?,
         };
         if self.once {
-            return Ok(runtime()?.block_on(pass::write_files(agent))?);
+            return Ok(runtime()?
+                .block_on(pass::write_files(agent))
+                .or_else(pass::ignore_finding)?);
         }
         Ok(runtime()?.block_on(self.run(agent))?)
     }
@@ -65,10 +66,12 @@ impl Service {
         self.pod.enrol(agent).await?;
         let problems = Problems::default();
         tokio::select! {
-            never = reconcile(agent, &problems) => match never {},
-            never = self.follow_api(agent, &problems) => match never {},
-            _ = terminate.recv() => {}
-        }
+                    never = reconcile(agent, &problems) => match never {},
+                    never = follow_api(agent, &problems) => match never {},
+        never = path_check::run(agent, &problems) => match never {},
+        never = hosts::run(agent, &problems) => match never {},
+                    _ = terminate.recv() => {}
+                }
 
         // Rules must stay for the connections of a running agent. If the agent was stopped first, the
         // package or the pod is being removed, and nothing else would remove the rules.
@@ -78,19 +81,49 @@ impl Service {
             && redirect::unload()?
         {
             print_error("has removed the rules, because the agent has stopped");
+            hosts::remove()?;
         }
         Ok(())
     }
+}
 
-    /// `enable` restarts the service when it changes the enrolment.
-    async fn follow_api(&self, agent: Account, problems: &Problems) -> Infallible {
-        match Enrolment::read() {
-            Ok(Some(node)) if node.is_pod() => self.pod.follow_api(&node, agent, problems).await,
-            Ok(Some(node)) => watch::run(&node, agent, problems).await,
-            // An agent that is configured by hand needs no API. The passes report a damaged file.
-            Ok(None) | Err(_) => pending().await,
-        }
+/// `enable` restarts the service when it changes the enrolment.
+async fn follow_api(agent: Account, problems: &Problems) -> Infallible {
+    match Enrolment::read() {
+        Ok(Some(node)) => watch::run(&node, agent, problems).await,
+        // An agent that is configured by hand needs no API. The passes report a damaged file.
+        Ok(None) | Err(_) => pending().await,
     }
+}
+
+/// Reports what the last known state of the cluster means for this node.
+fn assess(node: &Enrolment, problems: &Problems) {
+    let cluster = Cluster::last_known();
+    let finding = if File::Cluster.exists() {
+        cluster
+            .endpoint
+            .finding(node.choices.pods && cluster.cluster_ip.is_some())
+    } else if node.has_credentials() {
+        Some(Finding::unprotected(
+            "the API has not yet told this node its apiservers",
+            "wait until the API answers",
+        ))
+    } else {
+        Some(Finding::unprotected(
+            "this node has left its cluster: kubelet's kubeconfig and the CA are deleted",
+            "join a cluster, which prismesh then follows, or run `prismesh disable`",
+        ))
+    };
+    problems.update(
+        Topic::Endpoint,
+        &finding.map_or(Ok(()), |finding| Err(finding.into())),
+    );
+
+    let mut own_clients = Ok(());
+    if node.choices.control_plane && cluster.own_apiserver.is_some() && node.has_credentials() {
+        own_clients = control_plane::check(cluster.endpoint.server().as_ref());
+    }
+    problems.update(Topic::ControlPlane, &own_clients);
 }
 
 async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
@@ -126,6 +159,9 @@ async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
             problems.update(Topic::Rules, &loaded);
         }
 
+        if let Ok(Some(node)) = Enrolment::read() {
+            assess(&node, problems);
+        }
         problems.publish(agent).await;
         let _ = timeout(PASS_INTERVAL, names.resolved.changed()).await;
     }

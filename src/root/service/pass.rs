@@ -1,17 +1,24 @@
 //! Reads the inputs of [`desired`], and writes its results.
 
 use std::path::Path;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 
-use super::desired::{Membership, Observed, desired};
+use super::desired::{Membership, Node, NodeCa, Observed, desired};
 use crate::config::{Bundle, Config, DEFAULT_CA, MAX_FILE_BYTES, OPERATOR_FILE, Settings, access};
+use crate::engine::verdict::Finding;
 use crate::gossip::crypto::Keyring;
 use crate::report::output::print_error;
+use crate::root::cluster::Cluster;
 use crate::root::keys::store;
+use crate::root::kubernetes::Kubeconfig;
 use crate::root::state::{self, Enrolment, File, Writer};
 use crate::root::user::{Account, check_only_root_can_write};
 use crate::world::{Store as _, real};
+
+/// The longest time until an edit of a file is applied, or a removed table returns.
+pub(super) const PASS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Brings the agent's files up to date.
 ///
@@ -19,7 +26,7 @@ use crate::world::{Store as _, real};
 /// An input is wrong, or a file cannot be written. The agent's files are valid nevertheless.
 pub(super) async fn write_files(agent: Account) -> Result<()> {
     let writer = Writer::lock(agent.group).await?;
-    let desired = desired(observe(membership()?, agent.user).await);
+    let desired = desired(observe(node().await?, agent.user).await);
     for (file, content) in &desired.files {
         if writer.write(*file, content.as_deref())? {
             let verb = if content.is_some() {
@@ -33,51 +40,87 @@ pub(super) async fn write_files(agent: Account) -> Result<()> {
     desired.problem.map_or(Ok(()), Err)
 }
 
-/// [`None`] if the node is not enabled.
-pub(crate) fn membership() -> Result<Option<Membership>> {
-    let Some(enrolment) = Enrolment::read()? else {
-        return Ok(None);
-    };
-    Ok(Some(Membership {
-        secret: store::copy()?.context("this node has no keys from the Secret yet")?,
-        sealing_key: store::sealing_key(&enrolment),
-        is_before_join: File::JoinCa.exists() && !enrolment.has_joined(),
-        enrolment,
-    }))
-}
-
-/// `user` runs the agent.
-pub(crate) async fn observe(membership: Option<Membership>, user: u32) -> Observed {
-    let accepted = File::Accepted.read().ok().flatten();
-    let is_pod = membership
-        .as_ref()
-        .is_some_and(|node| node.enrolment.is_pod());
-    let ca = match real::Files.read(DEFAULT_CA.as_ref(), MAX_FILE_BYTES).await {
-        Ok(pem) => Ok(Some(pem)),
-        // A link that leads nowhere stands for a CA that cannot be read at the moment.
-        Err(error)
-            if error.kind() == std::io::ErrorKind::NotFound
-                && !Path::new(DEFAULT_CA).is_symlink() =>
-        {
-            Ok(None)
-        }
-        Err(error) => Err(error.into()),
-    };
-    Observed {
-        operator: read_operator_file(accepted.as_deref(), is_pod, user).await,
-        accepted,
-        membership,
-        ca,
+/// Drops a problem that only belongs in the verdict, and is no mistake in the configuration.
+pub(crate) fn ignore_finding(problem: anyhow::Error) -> Result<()> {
+    if problem.is::<Finding>() {
+        Ok(())
+    } else {
+        Err(problem)
     }
 }
 
-async fn read_operator_file(accepted: Option<&[u8]>, is_pod: bool, user: u32) -> Result<Vec<u8>> {
+pub(crate) async fn node() -> Result<Node> {
+    let Some(enrolment) = Enrolment::read()? else {
+        return Ok(Node::ConfiguredByHand {
+            ca: read_kubeadm_ca().await,
+        });
+    };
+    if enrolment.has_left() {
+        return Ok(Node::Outside);
+    }
+    match File::Cluster.read_json()? {
+        Some(cluster) => {
+            let mut member = membership(&enrolment, cluster).await;
+            member.secret = store::copy()?;
+            Ok(Node::Member(member.into()))
+        }
+        None if enrolment.is_pod() || File::Joined.exists() => {
+            bail!("the root service has not yet read the cluster from the API")
+        }
+        None => Ok(Node::Outside),
+    }
+}
+
+/// A member of this cluster, as yet without the Secret.
+pub(crate) async fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membership {
+    // The watch reports a kubeconfig that cannot be read.
+    let ca = Kubeconfig::of(&enrolment.access)
+        .await
+        .ok()
+        .map(|kubeconfig| NodeCa {
+            pem: kubeconfig.ca,
+            // kubeadm embeds the CA in the kubeconfig, and keeps this file beside it.
+            file: kubeconfig.ca_file.unwrap_or(DEFAULT_CA.into()),
+        });
+    Membership {
+        cluster,
+        ca,
+        has_pods: enrolment.choices.pods,
+        has_probe_token: File::ProbeToken.exists(),
+        secret: None,
+        sealing_key: store::sealing_key(enrolment),
+        full_keyring: store::full_keyring(),
+    }
+}
+
+async fn read_kubeadm_ca() -> Result<Option<Vec<u8>>> {
+    if state::is_deleted(DEFAULT_CA.as_ref()) {
+        return Ok(None);
+    }
+    Ok(Some(
+        real::Files
+            .read(DEFAULT_CA.as_ref(), MAX_FILE_BYTES)
+            .await?,
+    ))
+}
+
+/// `user` runs the agent.
+pub(crate) async fn observe(node: Node, user: u32) -> Observed {
+    let accepted = File::Accepted.read().ok().flatten();
+    Observed {
+        operator: read_operator_file(accepted.as_deref(), user).await,
+        accepted,
+        node,
+    }
+}
+
+async fn read_operator_file(accepted: Option<&[u8]>, user: u32) -> Result<Vec<u8>> {
     let text = state::read(OPERATOR_FILE)?.unwrap_or_default();
     if text.is_empty() || accepted == Some(&text) {
         return Ok(text);
     }
     // The file decides the rules. kubelet's volumes have the mode 1777, but are mounted read-only.
-    if !is_pod {
+    if !matches!(Enrolment::read(), Ok(Some(node)) if node.is_pod()) {
         check_only_root_can_write(OPERATOR_FILE.as_ref()).await?;
     }
     // A first configuration may name files that come later, and the agent waits for those.

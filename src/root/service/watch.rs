@@ -1,272 +1,274 @@
-//! Keeps this node's copy of the Secret current.
+//! Keeps the files current that hold what the API says: the cluster, the Secret and the probe token.
 //!
-//! One watch lasts for 20 to 30 minutes, so a change arrives at once and an idle node makes no other
-//! request. Control-plane nodes also correct the Secret. They do that only once a minute, and never
-//! in answer to an event: two nodes that disagree must not keep each other busy.
+//! A *session* reads all objects, and then watches them for 20 to 30 minutes. So a change arrives at
+//! once, and an idle node makes no other request. Without the rights to watch, a session ends after the
+//! reads, and the next session begins about a minute later.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::path::Path;
+use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::TryStreamExt as _;
 use hyper::StatusCode;
-use k8s_openapi::api::core::v1::Secret;
-use kube::api::{WatchEvent, WatchParams};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::pass::{self, PASS_INTERVAL};
+use super::pod;
 use super::problems::{Problems, Topic};
-use crate::admin::Status;
+use crate::config::OPERATOR_FILE;
+use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
-use crate::root::keys::secret::{MAX_SEEDS, Shared, own_seed};
+use crate::root::cluster::{Cluster, Inputs};
 use crate::root::keys::store::{self, SecretStore};
-use crate::root::kubeconfig::APISERVER_MANIFEST;
-use crate::root::kubernetes::{Backoff, Stored, explain, is_refused};
-use crate::root::state::{Enrolment, File, Writer, agent_status};
+use crate::root::kubernetes::objects::Objects;
+use crate::root::kubernetes::{Backoff, Client, Kubeconfig, is_refused};
+use crate::root::state::{self, Access, Enrolment, File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
 
-/// The duration of a watch in seconds. Nodes that start together do not stay in step.
-const WATCH_SECONDS: std::ops::Range<u32> = 1_200..1_800;
-/// How often a control-plane node compares the Secret with what its agent knows.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// A watch first sends the existing Secret. Without an event in this time, there is no Secret.
-const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(2);
-const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest pause after the API has refused the credentials, which only an operator can mend.
-/// After other failures the longest pause is [`CHECK_INTERVAL`].
-const MAX_PAUSE: Duration = Duration::from_secs(600);
+/// How often the files are worked out without an event, and the longest backoff between sessions.
+/// [`Cluster::count_minute`] relies on this value.
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(super) async fn run(node: &Enrolment, agent: Account, problems: &Problems) -> Infallible {
-    let mut backoff = Backoff::default();
+    let mut watcher = Watcher {
+        node,
+        agent,
+        problems,
+        next_check: Instant::now() + CHECK_INTERVAL,
+    };
     loop {
-        if !node.has_joined() {
-            print_error(
-                "waiting until this node has joined; after `kubeadm reset`, run `prismesh disable`",
-            );
-        }
-        while !node.has_joined() {
-            sleep(JOIN_POLL_INTERVAL).await;
-        }
-
-        let began = Instant::now();
-        let ended = watch(node, agent, problems)
-            .await
-            .context("the watch of the Secret has ended");
-        let mut limit = CHECK_INTERVAL;
-        if began.elapsed() > CHECK_INTERVAL {
-            backoff = Backoff::default();
-        }
-        if let Err(error) = &ended {
-            if is_refused(error, StatusCode::UNAUTHORIZED)
-                || is_refused(error, StatusCode::FORBIDDEN)
-            {
-                limit = MAX_PAUSE;
+        // A new server, CA, credential or setting begins a new session at once.
+        let before = local_inputs(node);
+        let changed = async {
+            while local_inputs(node) == before {
+                sleep(PASS_INTERVAL).await;
             }
-            // A watch breaks whenever its apiserver fails or the redirect begins. That is a problem
-            // only if the next attempts fail too.
-            if backoff.has_reached(CHECK_INTERVAL) || limit == MAX_PAUSE {
-                problems.update(Topic::Secret, &ended);
-            } else {
-                print_error(&format!("{error:#}"));
-            }
+        };
+        tokio::select! {
+            () = changed => {}
+            never = watcher.repeat_sessions() => match never {},
         }
-        sleep(backoff.next(limit)).await;
     }
 }
 
-async fn watch(node: &Enrolment, agent: Account, problems: &Problems) -> Result<()> {
-    let store = SecretStore::open(&node.access).await?;
-    let parameters = WatchParams::default()
-        .fields(&format!("metadata.name={}", store.name))
-        .timeout(rand::random_range(WATCH_SECONDS))
-        .disable_bookmarks();
-    // Without a resource version the watch begins with the latest Secret. With "0", an apiserver that
-    // has lost etcd could bring back old keys.
-    let mut events = pin!(store.api.watch(&parameters, "").await.map_err(explain)?);
-    let mut secret = Secret::default();
-    let mut last = Correction::default();
-    let mut next_check = Instant::now() + FIRST_EVENT_TIMEOUT;
-    loop {
-        let mut corrected = Ok(());
-        if let Ok(event) = timeout_at(next_check, events.try_next()).await {
-            secret = match event.map_err(explain)? {
-                Some(WatchEvent::Added(new) | WatchEvent::Modified(new)) => new,
-                Some(WatchEvent::Deleted(_)) => Secret::default(),
-                Some(WatchEvent::Bookmark(_)) => continue,
-                Some(WatchEvent::Error(status)) => bail!("the API has sent: {}", status.message),
-                None => return Ok(()),
-            };
-        } else {
-            next_check = Instant::now() + CHECK_INTERVAL;
-            corrected = correct(node, &secret, &mut last).await;
-        }
-        let copied = copy(node, &secret, agent).await;
-        problems.update(Topic::Secret, &corrected.and(copied));
+/// The content of the files on which a session depends.
+fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
+    let mut paths = vec![File::Ca.path(), File::Accepted.path()];
+    if let Access::Machine { kubeconfig } = &node.access {
+        paths.push(kubeconfig.display().to_string());
     }
-}
-
-/// Stores the Secret for the next pass, unless this node could not use its content.
-async fn copy(node: &Enrolment, secret: &Secret, agent: Account) -> Result<()> {
-    let Some(shared) = Shared::parse(secret)? else {
-        bail!(
-            "the Secret has no keys; they come from `prismesh enable` or the chart's pod on a control-plane node"
-        );
-    };
-    shared.keyring(store::sealing_key(node)?.as_ref())?;
-    let writer = Writer::lock(agent.group).await?;
-    if writer.write(File::Secret, Some(&shared.to_json()?))? {
-        print_error(&format!(
-            "has copied the Secret, with the keys {} and the seeds {}",
-            list(shared.keyring(None)?.key_ids()),
-            list(&shared.seeds)
-        ));
-    }
-    Ok(())
-}
-
-/// What this node knew when it last corrected the seeds.
-#[derive(Default)]
-struct Correction {
-    live: BTreeSet<SocketAddr>,
-    /// The seeds that the Secret had before.
-    seeds: BTreeSet<SocketAddr>,
-}
-
-impl Correction {
-    /// A node corrects the seeds only if it has news, so that nodes that disagree come to rest. A
-    /// new seed is news too: its node may have come and gone between two checks.
-    fn is_news_after(&self, last: &Correction) -> bool {
-        self.live != last.live || !self.seeds.is_subset(&(&last.live | &last.seeds))
-    }
-}
-
-/// On a control-plane node, repairs the Secret's keyrings and updates its seeds.
-async fn correct(node: &Enrolment, secret: &Secret, last: &mut Correction) -> Result<()> {
-    if node.apiserver.is_none() {
-        ensure!(
-            node.is_pod() || !Path::new(APISERVER_MANIFEST).exists(),
-            "this node has become a control-plane node, and its apiserver is not announced; run `prismesh enable` again"
-        );
-        return Ok(());
-    }
-    let mut shared = match store::repaired(secret, node)? {
-        Some(shared) => shared,
-        None if node.is_pod() => store::first_content(node, None, store::full_keyring())?,
-        // After `kubeadm reset` the keys of this machine belong to another cluster.
-        None => return Ok(()),
-    };
-
-    let status = agent_status().await.ok();
-    let next = Correction {
-        live: status.as_ref().map(live_core_members).unwrap_or_default(),
-        seeds: shared.seeds.clone(),
-    };
-    let has_news = next.is_news_after(last) || secret.data.is_none();
-    if has_news && let Some(status) = &status {
-        update_seeds(&mut shared.seeds, status);
-    }
-
-    let store = SecretStore::open(&node.access).await?;
-    match store.put(secret, &shared).await? {
-        Stored::Unchanged => {}
-        Stored::Written => print_error(&format!(
-            "has written the Secret, with the seeds {}",
-            list(&shared.seeds)
-        )),
-        // The watch delivers the newer Secret before the next check.
-        Stored::Conflict => return Ok(()),
-    }
-    if has_news {
-        *last = next;
-    }
-    Ok(())
-}
-
-/// A node that hears no other core member may be the one that is cut off, and removes no seed.
-fn update_seeds(seeds: &mut BTreeSet<SocketAddr>, status: &Status) {
-    let live = live_core_members(status);
-    if live.len() > 1 || seeds.len() >= MAX_SEEDS {
-        seeds.clear();
-    }
-    seeds.extend(live);
-}
-
-/// The gossip addresses of the core members that run, by the agent's knowledge.
-fn live_core_members(status: &Status) -> BTreeSet<SocketAddr> {
-    let peers = status.peers.iter().filter(|peer| peer.core && peer.alive);
-    peers
-        .map(|peer| peer.address)
-        .chain(own_seed(status))
+    paths
+        .iter()
+        .map(|path| state::read(path).ok().flatten())
         .collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::admin::PeerStatus;
-    use crate::engine::event::Role;
-    use crate::report::admin::testing::{peer, status};
+struct Watcher<'a> {
+    node: &'a Enrolment,
+    agent: Account,
+    problems: &'a Problems,
+    next_check: Instant,
+}
 
-    #[test]
-    fn seeds_follow_the_live_core_members_unless_this_node_hears_none() {
-        let at = |host: u8| SocketAddr::from(([10, 0, 0, host], 7447));
-        let member = |host, role, alive| PeerStatus {
-            address: at(host),
-            alive,
-            ..peer("other", role)
-        };
-        let after = |peers| {
-            let mut seeds = BTreeSet::from([at(2), at(3)]);
-            let gossip = Some(at(1));
-            update_seeds(
-                &mut seeds,
-                &Status {
-                    gossip,
-                    ..status(peers)
+impl Watcher<'_> {
+    async fn repeat_sessions(&mut self) -> Infallible {
+        if !self.node.has_credentials() && !File::Joined.exists() {
+            print_error("waiting until this node has joined a cluster");
+            for topic in [Topic::Membership, Topic::Api, Topic::Rights, Topic::Secret] {
+                self.problems.update(topic, &Ok(()));
+            }
+            return pending().await;
+        }
+        let mut backoff = Backoff::default();
+        loop {
+            let kubeconfig = Kubeconfig::of(&self.node.access).await;
+            self.problems.update(Topic::Membership, &kubeconfig);
+            let ended = match kubeconfig {
+                Ok(kubeconfig) => self.session(&kubeconfig, &mut backoff).await,
+                Err(_) => Ok(()),
+            };
+            if let Err(error) = ended {
+                // One refused watch beside working watches must not cause a session every second.
+                if is_refused(&error, StatusCode::FORBIDDEN) {
+                    backoff = Backoff(CHECK_INTERVAL);
+                }
+                self.report_failure(error.context("cannot follow the API"), &backoff)
+                    .await;
+            }
+            sleep(backoff.next(CHECK_INTERVAL)).await;
+        }
+    }
+
+    async fn report_failure(&self, error: anyhow::Error, backoff: &Backoff) {
+        // A watch breaks whenever its apiserver fails or the redirect begins. That is a problem only if
+        // the next attempts fail too.
+        let is_first = !File::Cluster.exists();
+        let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
+        if is_first || is_refusal || backoff.has_reached(CHECK_INTERVAL / 2) {
+            self.problems.update::<()>(Topic::Api, &Err(error));
+        } else {
+            print_error(&format!("{error:#}"));
+        }
+        // The pod's agent starts nevertheless, so that its verdict can give the reason.
+        if is_first
+            && self.node.is_pod()
+            && let Ok(writer) = Writer::lock(self.agent.group).await
+        {
+            let _ = writer.write(File::Cluster, Some(b"{}"));
+        }
+    }
+
+    async fn session(&mut self, kubeconfig: &Kubeconfig, backoff: &mut Backoff) -> Result<()> {
+        let client = Client::new(kubeconfig, &Cluster::last_known().apiservers())?;
+        let mut objects = Objects::fetch(&client, &self.node.access).await?;
+        self.problems
+            .update(Topic::Rights, &self.check_rights(&objects));
+        let mut repair = self.repair_secret(&client, &objects, true).await;
+        if !objects.has_rights() {
+            return self.store(kubeconfig, &client, &objects).await;
+        }
+
+        let mut changes = pin!(objects.watch(&client, &self.node.access).await?);
+        loop {
+            self.store(kubeconfig, &client, &objects).await?;
+            match timeout_at(self.next_check, changes.try_next()).await {
+                Ok(change) => match change?.flatten() {
+                    Some(change) => {
+                        // The first event shows that the watches work.
+                        *backoff = Backoff::default();
+                        objects.apply(change);
+                    }
+                    None => return Ok(()),
                 },
+                // Never in answer to an event: two pods that disagree must not keep each other busy.
+                Err(_) => repair = self.repair_secret(&client, &objects, repair.is_err()).await,
+            }
+        }
+    }
+
+    fn check_rights(&self, objects: &Objects) -> Result<()> {
+        if objects.has_rights() {
+            return Ok(());
+        }
+        let remedy = if self.node.is_pod() {
+            "run `helm upgrade --reuse-values`, which restores the Roles"
+        } else {
+            "run `prismesh enable` once on a control-plane node, or on any node with --admin-kubeconfig"
+        };
+        bail!(Finding::degraded(
+            "this node has no rights to watch the list of apiservers and to read the keys, and polls the list once a minute",
+            remedy,
+        ))
+    }
+
+    /// Only core pods write to the API.
+    async fn repair_secret(
+        &self,
+        client: &Client,
+        objects: &Objects,
+        needs_key: bool,
+    ) -> Result<()> {
+        let (Access::Pod { is_core: true, .. }, Some(secret)) =
+            (&self.node.access, &objects.secret)
+        else {
+            return Ok(());
+        };
+        let repair = async {
+            if needs_key {
+                pod::fetch_sealing_key(client, self.node, self.agent).await?;
+            }
+            pod::fill_secret(client, self.node, secret).await
+        };
+        let result = repair.await.map_err(|error| self.about_secret(&error));
+        self.problems.update(Topic::Repair, &result);
+        result
+    }
+
+    /// Writes what the objects say, for the next pass.
+    async fn store(
+        &mut self,
+        kubeconfig: &Kubeconfig,
+        client: &Client,
+        objects: &Objects,
+    ) -> Result<()> {
+        // A pod has accepted no file before its first pass.
+        let operator = if File::Accepted.exists() {
+            pass::read_settings(&File::Accepted.path())?
+        } else {
+            pass::read_settings(OPERATOR_FILE)?
+        };
+        let mut cluster = Cluster::last_known();
+        let before = cluster.listed.clone();
+        cluster
+            .update(&Inputs {
+                enrolment: self.node,
+                kubeconfig,
+                operator: &operator,
+                objects,
+            })
+            .await;
+        if Instant::now() >= self.next_check {
+            self.next_check = Instant::now() + CHECK_INTERVAL;
+            cluster.count_minute(&kubeconfig.ca).await;
+        }
+
+        let writer = Writer::lock(self.agent.group).await?;
+        // A pass may have ended the membership meanwhile, and must not find the old cluster again.
+        ensure!(self.node.has_credentials(), "the kubeconfig is deleted");
+        writer.write(File::Cluster, Some(&cluster.to_json()?))?;
+        if cluster.listed != before {
+            print_error(&format!(
+                "the Service lists the apiservers [{}]",
+                list(&cluster.listed)
+            ));
+        }
+        // An old token stays. If the apiservers refuse that token, the agent reports it.
+        if let Some(token) = objects.probe_token() {
+            writer.write(File::ProbeToken, Some(&token))?;
+        }
+        let copied = self.copy_secret(&writer, client, objects);
+        self.problems.update(
+            Topic::Secret,
+            &copied.map_err(|error| self.about_secret(&error)),
+        );
+        self.problems.update(Topic::Api, &Ok(()));
+        Ok(())
+    }
+
+    fn copy_secret(&self, writer: &Writer, client: &Client, objects: &Objects) -> Result<()> {
+        let Some(secret) = &objects.secret else {
+            return Ok(());
+        };
+        let usable = store::usable(secret, self.node);
+        if let Ok(Some(shared)) = &usable
+            && writer.write(File::Secret, Some(&shared.to_json()?))?
+        {
+            print_error(&format!(
+                "has copied the Secret, with the keys {}",
+                list(shared.keyring(None)?.key_ids())
+            ));
+        }
+        store::check_can_change(secret, &SecretStore::new(client, &self.node.access).name)?;
+        // Only a core member can tell that the workers get other keys than the core.
+        if let Some(shared) = usable.context("the Secret is rejected")?
+            && let Ok(Some(key)) = store::sealing_key(self.node)
+            && let Ok(Some(repaired)) = store::repaired(secret, &key)
+        {
+            ensure!(
+                repaired == shared,
+                "the Secret's reader keyring does not fit its full keyring"
             );
-            Vec::from_iter(seeds)
-        };
-        let (gone, worker) = (
-            member(2, Role::ControlPlane, false),
-            member(9, Role::Worker, true),
-        );
-        let new = member(4, Role::ControlPlane, true);
-        assert_eq!(
-            after(vec![gone.clone(), worker.clone(), new]),
-            [at(1), at(4)]
-        );
-        assert_eq!(after(vec![gone, worker]), [at(1), at(2), at(3)]);
+        }
+        Ok(())
     }
 
-    #[test]
-    fn a_seed_that_came_and_went_is_news_and_a_disagreement_is_not() {
-        let at = |hosts: &[u8]| {
-            let address = |host: &u8| SocketAddr::from(([10, 0, 0, *host], 7447));
-            hosts.iter().map(address).collect()
-        };
-        let known = |live, seeds| Correction {
-            live: at(live),
-            seeds: at(seeds),
-        };
-        let last = known(&[1, 2], &[1, 2, 3]);
-        assert!(known(&[1, 2], &[1, 2, 4]).is_news_after(&last));
-        assert!(known(&[1, 2, 3], &[1, 2]).is_news_after(&last));
-        assert!(!known(&[1, 2], &[2, 3]).is_news_after(&last));
-    }
-
-    #[test]
-    fn an_agent_whose_gossip_has_not_started_is_no_seed() {
-        let mut seeds = BTreeSet::new();
-        let starting = Status {
-            gossip: "[::]:7447".parse().ok(),
-            ..status(Vec::new())
-        };
-        update_seeds(&mut seeds, &starting);
-        assert_eq!(seeds, BTreeSet::new());
+    fn about_secret(&self, error: &anyhow::Error) -> anyhow::Error {
+        anyhow!(Finding::degraded(
+            format!("{error:#}; this node keeps its keys"),
+            store::remedy(self.node)
+        ))
     }
 }

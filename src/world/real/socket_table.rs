@@ -45,6 +45,15 @@ pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSe
     (!found.is_empty()).then(|| holders(&found))
 }
 
+/// The owners of the TCP sockets that listen at this address. Unlike their processes, the owners are
+/// also visible from a container.
+pub(crate) fn listening_users(addr: SocketAddr) -> BTreeSet<u32> {
+    let found = sockets(Protocol::Tcp, |local, remote| {
+        covers(local, addr) && remote.port() == 0
+    });
+    found.into_values().collect()
+}
+
 /// The number of UDP sockets that share this address, in any process.
 pub(super) fn udp_sockets_at(addr: SocketAddr) -> usize {
     sockets_at(Protocol::Udp, addr).len()

@@ -1,0 +1,101 @@
+//! Checks that a redirect would help the clients of an endpoint, and would break none.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use crate::config::HostPort;
+use crate::probe::{Inspection, Trust};
+use crate::root::kubernetes::APISERVER_NAME;
+use crate::support::text::list;
+use crate::world::real::{RealNet, SystemClock};
+
+/// A reason, and what the operator can do.
+pub(super) type Refusal = (String, &'static str);
+
+/// Fails if the load balancer at these addresses terminates TLS. A load balancer that does not answer
+/// passes, so that a node can be enabled during an outage.
+pub(super) async fn load_balancer(
+    ca: &[u8],
+    endpoint: &HostPort,
+    addresses: &[SocketAddr],
+) -> Result<(), Refusal> {
+    let name = endpoint.host.to_string();
+    let inspections = join_all(addresses.iter().map(|address| inspect(ca, *address, &name))).await;
+    let Some(inspection) = inspections.into_iter().flatten().next() else {
+        return Ok(());
+    };
+    if !inspection.names.contains(APISERVER_NAME) {
+        let reason = format!(
+            "the certificate at {endpoint} is not an apiserver's, so the load balancer terminates TLS. Redirected \
+             clients would get another certificate, and lose what the load balancer adds to requests"
+        );
+        return Err((
+            reason,
+            "let the load balancer pass TLS through, or give --no-redirect",
+        ));
+    }
+    if let Some(problem) = inspection.rejection {
+        let reason = format!("the certificate at {endpoint} is rejected: {problem}");
+        return Err((
+            reason,
+            "check that this endpoint belongs to the node's cluster",
+        ));
+    }
+    Ok(())
+}
+
+/// Fails if none of these apiservers answers, or if a client of `endpoint` would reject one of them.
+pub(super) async fn apiservers(
+    ca: &[u8],
+    endpoint: &HostPort,
+    addresses: &[SocketAddr],
+) -> Result<(), Refusal> {
+    let answers = join_all(addresses.iter().map(|address| is_apiserver(ca, *address))).await;
+    if !answers.contains(&true) {
+        let reason = format!(
+            "no apiserver answers at the addresses of the Service `kubernetes` ({}), as with a firewall or a hosted \
+             control plane",
+            list(addresses)
+        );
+        return Err((
+            reason,
+            "let this node reach the apiservers directly, or name them in the setting static-endpoints",
+        ));
+    }
+    for (address, has_answered) in addresses.iter().zip(answers) {
+        // A server that is down, or belongs to another cluster, gets no clients anyway.
+        if has_answered
+            && let Some(as_client) = inspect(ca, *address, &endpoint.host.to_string()).await
+            && let Some(problem) = as_client.rejection
+        {
+            let reason =
+                format!("clients of {endpoint} would reject the apiserver at {address}: {problem}");
+            return Err((
+                reason,
+                "add the name to its certificate, or give --no-redirect",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Whether an apiserver of the cluster answers at this address.
+pub(super) async fn is_apiserver(ca: &[u8], address: SocketAddr) -> bool {
+    inspect(ca, address, APISERVER_NAME)
+        .await
+        .is_some_and(|found| found.rejection.is_none())
+}
+
+async fn inspect(ca: &[u8], address: SocketAddr, name: &str) -> Option<Inspection> {
+    let trust = Trust::of_client(
+        Arc::new(SystemClock),
+        "the cluster's CA".as_ref(),
+        ca,
+        None,
+        name,
+    )
+    .ok()?;
+    trust.inspect(&RealNet, address, None).await.ok()
+}

@@ -1,0 +1,266 @@
+//! What a node knows of its cluster: the apiservers, its own role, and the endpoint to redirect.
+//!
+//! `enable` and the root service work this out in the same way, from kubelet's kubeconfig and the API.
+//! What cannot be read keeps its last value, and the result is kept on disk for an outage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use self::checks::Refusal;
+pub(crate) use self::endpoint::ClusterEndpoint;
+use self::endpoint::{Location, Server};
+use crate::config::{HostPort, Settings};
+use crate::root::keys::secret::Shared;
+use crate::root::kubernetes::Kubeconfig;
+use crate::root::kubernetes::objects::Objects;
+use crate::root::resolve::{is_own_address, resolve};
+use crate::root::state::{Enrolment, File};
+use crate::world::address::covers;
+
+mod checks;
+mod endpoint;
+
+/// The limit of the setting `service-endpoints`.
+const MAX_APISERVERS: usize = 32;
+/// An apiserver leaves the Service's list seconds after it stops or loses etcd, and may be the first to
+/// return after an outage. So its address is kept until it has been silent for this long.
+const MAX_SILENT_MINUTES: u32 = 60;
+/// 5,000 nodes then make about eight connections a second to an unlisted apiserver.
+const MINUTES_BETWEEN_CHECKS: u32 = 10;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub(crate) struct Cluster {
+    pub(crate) listed: BTreeSet<SocketAddr>,
+    /// The addresses that have left the list, with the minutes for which they have been silent.
+    pub(crate) departed: BTreeMap<SocketAddr, u32>,
+    /// [`None`] on a worker. A node keeps its role while its apiserver is down.
+    pub(crate) own_apiserver: Option<SocketAddr>,
+    pub(crate) cluster_ip: Option<SocketAddr>,
+    pub(crate) endpoint: ClusterEndpoint,
+}
+
+/// What a [`Cluster`] is worked out from.
+pub(crate) struct Inputs<'a> {
+    pub(crate) enrolment: &'a Enrolment,
+    pub(crate) kubeconfig: &'a Kubeconfig,
+    pub(crate) operator: &'a Settings,
+    pub(crate) objects: &'a Objects,
+}
+
+impl Cluster {
+    /// Empty if the file is missing or damaged.
+    pub(crate) fn last_known() -> Cluster {
+        File::Cluster.read_json().ok().flatten().unwrap_or_default()
+    }
+
+    pub(crate) fn to_json(&self) -> Result<Vec<u8>> {
+        Ok(serde_json::to_vec_pretty(self)?)
+    }
+
+    /// Sorted, so that the agent's configuration stays the same when an apiserver leaves the list.
+    pub(crate) fn apiservers(&self) -> Vec<SocketAddr> {
+        let all = self.listed.iter().chain(self.departed.keys());
+        Vec::from_iter(BTreeSet::from_iter(all.copied()))
+    }
+
+    pub(crate) async fn update(&mut self, inputs: &Inputs<'_>) {
+        self.set_listed(&inputs.objects.listed);
+        let mut candidates = self.listed.iter().copied().chain(self.own_apiserver);
+        self.own_apiserver = candidates.find(|address| is_own_address(*address));
+        self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
+        self.endpoint = match self.find_endpoint(inputs).await {
+            Ok(endpoint) => endpoint,
+            Err((reason, remedy)) => ClusterEndpoint::Refused {
+                reason,
+                remedy: remedy.to_owned(),
+            },
+        };
+    }
+
+    fn set_listed(&mut self, listed: &BTreeSet<SocketAddr>) {
+        self.departed
+            .extend(self.listed.iter().map(|address| (*address, 0)));
+        self.listed = listed.iter().copied().take(MAX_APISERVERS).collect();
+        self.departed
+            .retain(|address, _| !self.listed.contains(address));
+        while self.listed.len() + self.departed.len() > MAX_APISERVERS {
+            self.departed.pop_last();
+        }
+    }
+
+    /// To be called once a minute while the API answers. Minutes are counted, and not read from a
+    /// clock, so that neither an outage nor a wrong time of day removes an address.
+    pub(crate) async fn count_minute(&mut self, ca: &[u8]) {
+        self.age(async |address| checks::is_apiserver(ca, address).await)
+            .await;
+    }
+
+    async fn age(&mut self, answers: impl AsyncFn(SocketAddr) -> bool) {
+        if self.listed.is_empty() {
+            return;
+        }
+        for (address, minutes) in &mut self.departed {
+            *minutes += 1;
+            if minutes.is_multiple_of(MINUTES_BETWEEN_CHECKS) && answers(*address).await {
+                *minutes = 0;
+            }
+        }
+        self.departed
+            .retain(|_, minutes| *minutes < MAX_SILENT_MINUTES);
+    }
+
+    async fn find_endpoint(&self, inputs: &Inputs<'_>) -> Result<ClusterEndpoint, Refusal> {
+        let Inputs {
+            enrolment,
+            kubeconfig,
+            operator,
+            objects,
+        } = inputs;
+        // The API group alone ends no redirect, because some operators install it in other clusters.
+        if objects.is_openshift && self.endpoint.redirect().is_none() && operator.redirect.is_none()
+        {
+            let reason = "this is OpenShift, whose apiservers have another certificate and CA for each name, and whose \
+                          nodes only its own operators may change";
+            return Err((reason.into(), "do not use prismesh in this cluster"));
+        }
+        if let Some(server) = &operator.redirect {
+            return Ok(ClusterEndpoint::Redirected(server.clone()));
+        }
+
+        let mut kubelet = None;
+        if !enrolment.is_pod() {
+            kubelet = Some(self.locate(kubeconfig.server.clone(), operator).await);
+        }
+        if enrolment.choices.no_redirect && matches!(kubelet, Some((_, Location::Listener))) {
+            return Ok(ClusterEndpoint::Listener);
+        }
+        let mut published = None;
+        if let Some(server) = objects.published_server().or(self.endpoint.server()) {
+            published = Some(self.locate(server, operator).await);
+        }
+        match endpoint::choose(kubelet, published, self.own_apiserver.is_some()) {
+            Ok(_) | Err(ClusterEndpoint::Unknown) if enrolment.choices.no_redirect => {
+                Ok(ClusterEndpoint::Declined)
+            }
+            Ok(server) => self.approve(&server, inputs).await,
+            Err(other) => Ok(other),
+        }
+    }
+
+    async fn locate(&self, server: HostPort, operator: &Settings) -> Server {
+        let addresses = resolve(&server).await;
+        let listeners = Settings::fixed_defaults()
+            .overlay(operator)
+            .values("listen");
+        let mut listeners = listeners.iter().flat_map(|listener| listener.parse());
+        let location = match addresses[..] {
+            [first, ..] if first.ip().is_loopback() => {
+                if listeners.any(|listener| covers(listener, first)) {
+                    Location::Listener
+                } else {
+                    Location::Loopback
+                }
+            }
+            [only] if Some(only) == self.own_apiserver => Location::OwnApiserver,
+            [only] if is_own_address(only) => Location::OwnAddress,
+            _ => Location::Remote,
+        };
+        (server, location)
+    }
+
+    /// Checks a server before it is redirected for the first time.
+    async fn approve(
+        &self,
+        server: &HostPort,
+        inputs: &Inputs<'_>,
+    ) -> Result<ClusterEndpoint, Refusal> {
+        let (addresses, apiservers) = (resolve(server).await, self.apiservers());
+        let operator = inputs.operator;
+        let relies_on_list =
+            operator.static_endpoints.is_none() && operator.service_endpoints.is_none();
+        let is_only_apiserver =
+            relies_on_list && matches!(apiservers[..], [only] if addresses.contains(&only));
+
+        if self.endpoint.redirect() != Some(&server.to_string()) {
+            // Only a control-plane node can make keys. So a cluster with keys is not hosted, and may
+            // just not have its second apiserver yet.
+            let has_keys = matches!(
+                inputs.objects.secret.as_ref().map(Shared::parse),
+                Some(Ok(Some(_)))
+            );
+            if is_only_apiserver && !has_keys {
+                let reason = format!(
+                    "the Service `kubernetes` lists only the endpoint {server} itself, as with a hosted control plane or \
+                     a single apiserver, so clients have nowhere else to go"
+                );
+                return Err((
+                    reason,
+                    "if this node can reach other apiservers, name them in the setting static-endpoints",
+                ));
+            }
+            if relies_on_list {
+                checks::apiservers(&inputs.kubeconfig.ca, server, &apiservers).await?;
+            }
+            if server.port == 443 && !inputs.enrolment.choices.dedicated_port {
+                let reason = format!(
+                    "other sites may share port 443 of {server}, and their clients on this node would reach an apiserver"
+                );
+                return Err((
+                    reason,
+                    "if the address serves only this cluster, give --dedicated-port (the chart's dedicatedPort)",
+                ));
+            }
+            checks::load_balancer(&inputs.kubeconfig.ca, server, &addresses).await?;
+        }
+        if is_only_apiserver {
+            return Ok(ClusterEndpoint::OnlyApiserver(server.to_string()));
+        }
+        Ok(ClusterEndpoint::Redirected(server.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(host: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, host], 6443))
+    }
+
+    #[tokio::test]
+    async fn an_unlisted_address_stays_until_it_has_been_silent_for_an_hour() {
+        // Only the address 2 answers.
+        let table: [(&[u8], u32, &[u8]); 4] = [
+            (&[1], 59, &[1, 2, 3]),
+            (&[1], 60, &[1, 2]),
+            (&[4], 600, &[2, 4]),
+            (&[], 600, &[1, 2, 3]),
+        ];
+        for (listed, minutes, expected) in table {
+            let mut cluster = Cluster::default();
+            cluster.set_listed(&[1, 2, 3].map(at).into());
+            for _ in 0..minutes {
+                cluster.set_listed(&listed.iter().copied().map(at).collect());
+                cluster.age(async |address| address == at(2)).await;
+                cluster = serde_json::from_slice(&cluster.to_json().unwrap()).unwrap();
+            }
+            assert_eq!(
+                cluster.apiservers(),
+                Vec::from_iter(expected.iter().copied().map(at))
+            );
+        }
+    }
+
+    #[test]
+    fn departed_addresses_never_displace_a_listed_address() {
+        let mut cluster = Cluster::default();
+        cluster.set_listed(&(1..100).map(at).collect());
+        cluster.set_listed(&[at(200)].into());
+        assert_eq!(cluster.apiservers().len(), MAX_APISERVERS);
+        assert!(cluster.apiservers().contains(&at(200)));
+    }
+}

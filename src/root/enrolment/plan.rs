@@ -1,0 +1,273 @@
+//! What `enable` finds out and checks, before it changes the node.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use hyper::StatusCode;
+
+use super::options::Options;
+use super::publish::{Publisher, check_keys_are_kept};
+use super::systemd::{self, AGENT};
+use crate::config::{HostPort, OPERATOR_FILE, Settings};
+use crate::engine::verdict::Level;
+use crate::gossip::crypto::Keyring;
+use crate::root::clients::kubelet_file;
+use crate::root::cluster::{Cluster, Inputs};
+use crate::root::keys::secret::Shared;
+use crate::root::keys::{read_keyring, store};
+use crate::root::kubernetes::objects::{NAMESPACE, Objects};
+use crate::root::kubernetes::{Client, Kubeconfig, cluster_info, is_refused};
+use crate::root::redirect::check_no_other_agent;
+use crate::root::service::desired::{Node, desired};
+use crate::root::service::pass;
+use crate::root::state::{Access, Enrolment, File};
+use crate::root::user::Account;
+
+pub(super) type Files = Vec<(File, Option<Vec<u8>>)>;
+
+pub(super) struct Plan {
+    node: Enrolment,
+    operator: Settings,
+    /// The keyring that the operator has put on this node.
+    by_hand: Option<Keyring>,
+    kubeconfig: Kubeconfig,
+    /// Has an administrator's credentials, if any were found.
+    client: Client,
+    objects: Objects,
+    cluster: Cluster,
+}
+
+impl Plan {
+    /// # Errors
+    /// The node would be unprotected, or a redirect would break clients.
+    pub(super) async fn new(options: &Options) -> Result<Plan> {
+        let operator = pass::read_settings(OPERATOR_FILE)?;
+        // systemd holds the listeners as root. Without a package the account does not exist yet.
+        check_no_other_agent(
+            &operator,
+            &[0, Account::of_agent().unwrap_or_default().user],
+        )?;
+        let (node, path) = enrolment(options);
+        let mut cluster = Cluster::last_known();
+        let mut apiservers = cluster.apiservers();
+        apiservers.extend(options.apiserver);
+
+        let kubeconfig = match (&options.endpoint, &options.token) {
+            _ if node.has_credentials() => Kubeconfig::of(&node.access).await?,
+            (Some(endpoint), Some(token)) => {
+                // These arguments may be those of another cluster than the node has known.
+                cluster = Cluster::default();
+                cluster_info::discover(endpoint, &apiservers, token, &options.pins).await?
+            }
+            _ => bail!(
+                "this machine is not a node of a cluster: {} does not exist. Join it first, or give the arguments of \
+                 `kubeadm join`, or name its kubeconfig with --kubeconfig",
+                path.display()
+            ),
+        };
+        let admin = kubeconfig
+            .administrator(options.admin_kubeconfig.as_deref())
+            .await?;
+        // On a control-plane node, kubelet's server is the node's own apiserver.
+        apiservers.extend(
+            kubeconfig
+                .server
+                .to_string()
+                .parse::<std::net::SocketAddr>(),
+        );
+        let mut client = Client::new(&admin, &apiservers)?;
+        let mut objects = Objects::fetch(&client, &node.access).await;
+        // The certificate in an installer's admin.conf may have expired.
+        if options.admin_kubeconfig.is_none()
+            && matches!(&objects, Err(error) if is_refused(error, StatusCode::UNAUTHORIZED))
+        {
+            client = Client::new(&kubeconfig, &apiservers)?;
+            objects = Objects::fetch(&client, &node.access).await;
+        }
+        let objects = objects.map_err(|error| add_advice(error, &node))?;
+
+        cluster
+            .update(&Inputs {
+                enrolment: &node,
+                kubeconfig: &kubeconfig,
+                operator: &operator,
+                objects: &objects,
+            })
+            .await;
+        // A cluster that was set up by hand keeps its keys. After the first `enable`, that file is
+        // out of date.
+        let by_hand = match &operator.keyring {
+            Some(path) if !File::Enrolment.exists() => read_keyring(path.as_ref()).ok(),
+            _ => None,
+        };
+        let plan = Plan {
+            node,
+            operator,
+            by_hand,
+            kubeconfig,
+            client,
+            objects,
+            cluster,
+        };
+        plan.check(options).await?;
+        Ok(plan)
+    }
+
+    async fn check(&self, options: &Options) -> Result<()> {
+        let (choices, cluster) = (&self.node.choices, &self.cluster);
+        if let Some(finding) = cluster.endpoint.finding(choices.pods)
+            && finding.level == Level::Unprotected
+        {
+            bail!(finding);
+        }
+        ensure!(
+            !choices.pods || cluster.cluster_ip.is_some(),
+            "--pods needs the ClusterIP, which is unknown"
+        );
+        if cluster.own_apiserver.is_none() {
+            ensure!(
+                !options.control_plane,
+                "--control-plane is for control-plane nodes, and the Service `kubernetes` lists no address of this node"
+            );
+        } else if choices.control_plane {
+            ensure!(
+                cluster.endpoint.redirect().is_some(),
+                "--control-plane needs a working redirect, and this node would have none; give --no-control-plane"
+            );
+        }
+        check_keys_are_kept(self.by_hand.as_ref(), self.secret().as_ref())?;
+        self.changed_files().await.map(drop)
+    }
+
+    /// Creates or repairs the objects in the API, if the credentials allow that. Returns what changed.
+    pub(super) async fn publish(&mut self, options: &Options) -> Result<Vec<String>> {
+        let mut changed = Vec::new();
+        if !self.client.may_grant_rights(NAMESPACE).await? {
+            ensure!(
+                options.admin_kubeconfig.is_none(),
+                "the user of --admin-kubeconfig may not create Roles"
+            );
+            return Ok(changed);
+        }
+        let publisher = Publisher {
+            client: &self.client,
+            node: &self.node,
+            cluster: self.operator.cluster.as_deref(),
+            by_hand: self.by_hand.as_ref(),
+            is_dry_run: options.dry_run,
+        };
+        let (secret, has_changed) = publisher.secret().await?;
+        if has_changed {
+            changed.push("the Secret".to_owned());
+        }
+        if publisher.rights().await? {
+            changed.push("the Roles".to_owned());
+        }
+        self.objects.secret = Some(secret);
+        Ok(changed)
+    }
+
+    /// The endpoint at which the control plane's own clients should be pointed.
+    pub(super) fn control_plane_server(&self) -> Option<HostPort> {
+        if self.node.choices.control_plane && self.cluster.own_apiserver.is_some() {
+            return self.cluster.endpoint.server();
+        }
+        None
+    }
+
+    /// The Secret's keys, or else the keys that this node has.
+    fn secret(&self) -> Option<Shared> {
+        if let Some(secret) = &self.objects.secret
+            && let Ok(shared) = store::usable(secret, &self.node)
+        {
+            return shared;
+        }
+        store::copy().ok().flatten()
+    }
+
+    /// The files that `enable` writes for the root service.
+    pub(super) fn inputs(&self) -> Result<Files> {
+        let mut files = vec![
+            (File::Ca, Some(self.kubeconfig.ca.clone())),
+            (
+                File::Secret,
+                self.secret().as_ref().map(Shared::to_json).transpose()?,
+            ),
+            (File::Cluster, Some(self.cluster.to_json()?)),
+        ];
+        if let Some(token) = self.objects.probe_token() {
+            files.push((File::ProbeToken, Some(token)));
+        }
+        if !self.node.has_credentials() {
+            files.extend([(File::Joined, None), (File::ProbeToken, None)]);
+        }
+        files.push((
+            File::Enrolment,
+            Some(self.node.to_json().context("cannot record the choices")?),
+        ));
+        Ok(files)
+    }
+
+    /// Which of the enrolment, the keyring and the agent's configuration will change, and how.
+    ///
+    /// # Errors
+    /// The root service would reject the operator's file.
+    pub(super) async fn changed_files(&self) -> Result<Files> {
+        let mut member = pass::membership(&self.node, self.cluster.clone()).await;
+        member.secret = self.secret();
+        member.has_probe_token |= self.objects.probe_token().is_some();
+        let agent = Account::of_agent().unwrap_or_default();
+        let desired = desired(pass::observe(Node::Member(member.into()), agent.user).await);
+        desired.problem.map_or(Ok(()), pass::ignore_finding)?;
+        let mut files = [self.inputs()?, desired.files].concat();
+        files.retain(|(file, content)| {
+            matches!(file, File::Enrolment | File::Keyring | File::Agent)
+                && !file.holds(content.as_deref(), agent.group)
+        });
+        Ok(files)
+    }
+}
+
+/// The recorded enrolment with these options on top, and the path of its kubeconfig.
+fn enrolment(options: &Options) -> (Enrolment, PathBuf) {
+    // A damaged file is replaced.
+    let previous = Enrolment::read().ok().flatten();
+    let found = kubelet_file();
+    let kubeconfig = match (
+        &options.kubeconfig,
+        previous.as_ref().map(|node| &node.access),
+    ) {
+        (Some(given), _) => given.clone(),
+        (None, Some(Access::Machine { kubeconfig })) if kubeconfig.exists() || !found.exists() => {
+            kubeconfig.clone()
+        }
+        (None, _) => found,
+    };
+    let node = Enrolment {
+        access: Access::Machine {
+            kubeconfig: kubeconfig.clone(),
+        },
+        was_configured_by_hand: match &previous {
+            Some(previous) => previous.was_configured_by_hand,
+            None => File::Agent.exists() && (systemd::is_enabled() || systemd::is_active(AGENT)),
+        },
+        choices: options.choices(previous.map(|node| node.choices).unwrap_or_default()),
+    };
+    (node, kubeconfig)
+}
+
+/// Explains the usual reasons why the API cannot be read.
+fn add_advice(error: anyhow::Error, node: &Enrolment) -> anyhow::Error {
+    let text = format!("{error:#}");
+    let advice = if text.contains("system:anonymous") {
+        "The client certificate has not arrived: the load balancer terminates TLS"
+    } else if is_refused(&error, StatusCode::FORBIDDEN) && !node.has_credentials() {
+        "A token gets this right from one `prismesh enable` with an administrator's kubeconfig. Until then, join this \
+         node first"
+    } else if text.contains("cannot connect") {
+        "If the load balancer is down, give --apiserver IP:PORT"
+    } else {
+        return error;
+    };
+    anyhow::anyhow!("{text}. {advice}")
+}

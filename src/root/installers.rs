@@ -1,0 +1,43 @@
+//! Where installers keep their files. These paths are only defaults: each list has a flag of `enable`.
+
+use std::path::Path;
+
+/// For a kubelet that is stopped, or is part of another program.
+pub(super) const KUBELET_KUBECONFIGS: &[&str] = &[
+    // kubeadm, and the installers that use it.
+    "/etc/kubernetes/kubelet.conf",
+    // kOps.
+    "/var/lib/kubelet/kubeconfig",
+    "/var/lib/k0s/kubelet.conf",
+    "/var/lib/rancher/k3s/agent/kubelet.kubeconfig",
+    "/var/lib/rancher/rke2/agent/kubelet.kubeconfig",
+    "/var/snap/microk8s/current/credentials/kubelet.config",
+];
+
+pub(super) const ADMIN_KUBECONFIGS: &[&str] = &[
+    "/etc/kubernetes/admin.conf",
+    "/var/lib/k0s/pki/admin.conf",
+    "/etc/rancher/k3s/k3s.yaml",
+    "/etc/rancher/rke2/rke2.yaml",
+    "/var/snap/microk8s/current/credentials/client.config",
+];
+
+/// The apiserver's `--service-account-signing-key-file`. All control-plane nodes of a cluster have
+/// the same key, also with an external CA.
+pub(super) const SERVICE_ACCOUNT_KEYS: &[&str] = &[
+    "/etc/kubernetes/pki/sa.key",
+    // kOps.
+    "/srv/kubernetes/kube-apiserver/service-account.key",
+    "/var/lib/k0s/pki/sa.key",
+    "/var/lib/rancher/k3s/server/tls/service.key",
+    "/var/lib/rancher/rke2/server/tls/service.key",
+    "/var/snap/microk8s/current/certs/serviceaccount.key",
+];
+
+pub(super) fn first_existing(paths: &[&'static str]) -> Option<&'static Path> {
+    paths
+        .iter()
+        .copied()
+        .map(Path::new)
+        .find(|path| path.exists())
+}

@@ -1,0 +1,151 @@
+//! A server, its CA and credentials, from a file or from a pod's service account.
+
+use std::env;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use hyper::Uri;
+use kube::Config;
+use kube::config::KubeconfigError;
+
+use crate::config::{HostPort, to_pem};
+use crate::root::installers::{ADMIN_KUBECONFIGS, first_existing};
+use crate::root::state::Access;
+use crate::root::user::check_only_root_can_write;
+
+#[derive(Clone)]
+pub(crate) struct Kubeconfig {
+    pub(crate) server: HostPort,
+    /// PEM. It has only certificates, although some installers keep the CA's key in the same file.
+    pub(crate) ca: Vec<u8>,
+    /// [`None`] if the CA is embedded.
+    pub(crate) ca_file: Option<PathBuf>,
+    pub(super) config: Config,
+}
+
+impl Kubeconfig {
+    pub(super) fn new(config: Config) -> Result<Kubeconfig> {
+        Ok(Kubeconfig {
+            server: host_port(&config.cluster_url).context("its server is invalid")?,
+            ca: to_pem(config.root_cert.iter().flatten()).into(),
+            ca_file: None,
+            config,
+        })
+    }
+
+    /// The node's own credentials. They are read anew, because certificates and tokens are renewed.
+    pub(crate) async fn of(access: &Access) -> Result<Kubeconfig> {
+        match access {
+            Access::Pod { .. } => Kubeconfig::new(Config::incluster()?),
+            Access::Machine { kubeconfig } => Kubeconfig::read(kubeconfig).await,
+        }
+    }
+
+    /// Reads a file that only root can write. The file decides what root redirects, trusts and runs.
+    pub(crate) async fn read(path: &Path) -> Result<Kubeconfig> {
+        check_only_root_can_write(path).await?;
+        let kubeconfig = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
+        let user = &kubeconfig.config.auth_info;
+        ensure!(
+            user.auth_provider.is_none(),
+            "{} has an auth-provider; use `exec` instead",
+            path.display()
+        );
+        if let Some(command) = user.exec.as_ref().and_then(|exec| exec.command.as_ref()) {
+            check_only_root_can_write(&find_program(command)?).await?;
+        }
+        Ok(kubeconfig)
+    }
+
+    /// An administrator of the same cluster: from the `given` file, or else from an installer's file.
+    /// Without either, these credentials themselves may be an administrator's.
+    pub(crate) async fn administrator(&self, given: Option<&Path>) -> Result<Kubeconfig> {
+        // The operator trusts this file for one command, as with `sudo kubectl --kubeconfig`.
+        if let Some(path) = given {
+            let admin = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
+            ensure!(
+                admin.shares_a_ca_with(self),
+                "{} has another CA than this node's cluster",
+                path.display()
+            );
+            return Ok(admin);
+        }
+        if let Some(path) = first_existing(ADMIN_KUBECONFIGS)
+            && let Ok(admin) = Kubeconfig::read(path).await
+            && admin.shares_a_ca_with(self)
+        {
+            return Ok(admin);
+        }
+        Ok(self.clone())
+    }
+
+    fn shares_a_ca_with(&self, other: &Kubeconfig) -> bool {
+        let others = other.config.root_cert.as_deref().unwrap_or_default();
+        self.config
+            .root_cert
+            .iter()
+            .flatten()
+            .any(|ca| others.contains(ca))
+    }
+
+    fn parse(path: &Path) -> Result<Kubeconfig> {
+        let file = match kube::config::Kubeconfig::read_from(path) {
+            // The parser's message quotes the file, which may hold a private key.
+            Err(KubeconfigError::Parse(_)) => bail!("it is not a kubeconfig"),
+            read => read?,
+        };
+        let ca_file = ca_file(&file);
+        let kubeconfig = Kubeconfig::new(Config::try_from(file)?)?;
+        ensure!(
+            !kubeconfig.ca.is_empty(),
+            "it names no certificate-authority"
+        );
+        Ok(Kubeconfig {
+            ca_file,
+            ..kubeconfig
+        })
+    }
+}
+
+fn ca_file(file: &kube::config::Kubeconfig) -> Option<PathBuf> {
+    let current = file.current_context.as_ref()?;
+    let context = file.contexts.iter().find(|named| named.name == *current)?;
+    let name = &context.context.as_ref()?.cluster;
+    let cluster = file.clusters.iter().find(|named| named.name == *name)?;
+    Some(
+        cluster
+            .cluster
+            .as_ref()?
+            .certificate_authority
+            .as_ref()?
+            .into(),
+    )
+}
+
+fn find_program(command: &str) -> Result<PathBuf> {
+    // An absolute path replaces the directory that it is joined to.
+    env::split_paths(&env::var_os("PATH").unwrap_or_default())
+        .map(|directory| directory.join(command))
+        .find(|path| path.is_file())
+        .with_context(|| format!("the kubeconfig's program {command} does not exist"))
+}
+
+pub(super) fn host_port(url: &Uri) -> Option<HostPort> {
+    let port = url.port_u16().unwrap_or(443);
+    format!("{}:{port}", url.host()?).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_without_a_port_or_with_ipv6_is_understood() {
+        for (server, expected) in [
+            ("https://api.example", "api.example:443"),
+            ("https://[fd00::1]:6443/", "[fd00::1]:6443"),
+        ] {
+            assert_eq!(host_port(&server.parse().unwrap()), expected.parse().ok());
+        }
+    }
+}

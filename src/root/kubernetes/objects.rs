@@ -1,0 +1,224 @@
+//! All that a node reads from the API. Each object is read by its name, so no right to list is needed.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use anyhow::{Context as _, Result};
+use futures_util::stream::{self, LocalBoxStream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use hyper::StatusCode;
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::Api;
+use kube::api::{WatchEvent, WatchParams};
+use serde::de::DeserializeOwned;
+
+use super::client::{Client, explain, is_refused};
+use super::cluster_info::cluster_in;
+use super::kubeconfig::host_port;
+use crate::config::HostPort;
+use crate::root::state::Access;
+
+/// The namespace and the name of the Secret, unless the chart has made it.
+pub(crate) const NAMESPACE: &str = "kube-system";
+pub(crate) const NAME: &str = "prismesh";
+/// The duration of a watch in seconds. Nodes that start together do not stay in step.
+const WATCH_SECONDS: Range<u32> = 1_200..1_800;
+
+/// An object is [`None`] if the node may not read it, and empty if it does not exist.
+#[derive(Default)]
+pub(crate) struct Objects {
+    /// The apiservers that the Service `kubernetes` lists now.
+    pub(crate) listed: BTreeSet<SocketAddr>,
+    pub(crate) cluster_ip: Option<SocketAddr>,
+    pub(crate) secret: Option<Secret>,
+    pub(crate) is_openshift: bool,
+    may_read_slice: bool,
+    probe_token: Option<Secret>,
+    kube_proxy: Option<ConfigMap>,
+    cluster_info: Option<ConfigMap>,
+}
+
+/// The new state of an object.
+pub(crate) enum Change {
+    Slice(EndpointSlice),
+    Secret(Secret),
+    ProbeToken(Secret),
+    KubeProxy(ConfigMap),
+}
+
+impl Objects {
+    pub(crate) async fn fetch(client: &Client, access: &Access) -> Result<Objects> {
+        let slice = get(&client.api("default"), "kubernetes").await?;
+        let listed = match &slice {
+            Some(slice) => addresses_in_slice(slice),
+            // Every kubelet may get this deprecated object, but may not watch it.
+            None => {
+                let endpoints = client
+                    .api("default")
+                    .get_opt("kubernetes")
+                    .await
+                    .map_err(explain);
+                addresses_in_endpoints(
+                    &endpoints
+                        .context("cannot read the list of apiservers")?
+                        .unwrap_or_default(),
+                )
+            }
+        };
+        let (secrets, name) = secrets(client, access);
+        Ok(Objects {
+            listed,
+            may_read_slice: slice.is_some(),
+            cluster_ip: get(&client.api("default"), "kubernetes")
+                .await?
+                .and_then(cluster_ip),
+            secret: get(&secrets, &name).await?,
+            probe_token: get(&secrets, &format!("{name}-probe")).await?,
+            kube_proxy: get(&client.api("kube-system"), "kube-proxy").await?,
+            cluster_info: get(&client.api("kube-public"), "cluster-info").await?,
+            is_openshift: client.is_openshift().await,
+        })
+    }
+
+    /// Whether an administrator has granted the rights for [`Objects::watch`].
+    pub(crate) fn has_rights(&self) -> bool {
+        self.may_read_slice && self.secret.is_some()
+    }
+
+    /// Watches the objects that the node may read. The item [`None`] says that a watch has ended.
+    pub(crate) async fn watch(
+        &self,
+        client: &Client,
+        access: &Access,
+    ) -> Result<impl Stream<Item = Result<Option<Change>>> + use<>> {
+        let (secrets, name) = secrets(client, access);
+        let mut watches = vec![
+            watch(client.api("default"), "kubernetes", Change::Slice).await?,
+            watch(secrets.clone(), &name, Change::Secret).await?,
+        ];
+        if self.probe_token.is_some() {
+            watches.push(watch(secrets, &format!("{name}-probe"), Change::ProbeToken).await?);
+        }
+        if self.kube_proxy.is_some() {
+            watches.push(watch(client.api("kube-system"), "kube-proxy", Change::KubeProxy).await?);
+        }
+        Ok(stream::select_all(watches))
+    }
+
+    pub(crate) fn apply(&mut self, change: Change) {
+        match change {
+            Change::Slice(slice) => self.listed = addresses_in_slice(&slice),
+            Change::Secret(secret) => self.secret = Some(secret),
+            Change::ProbeToken(secret) => self.probe_token = Some(secret),
+            Change::KubeProxy(config_map) => self.kube_proxy = Some(config_map),
+        }
+    }
+
+    /// kube-proxy's server, or without kube-proxy that of `cluster-info`. Nothing else in these
+    /// kubeconfigs is used. kube-proxy comes first, because kubespray's `cluster-info` names an
+    /// apiserver that no client uses.
+    pub(crate) fn published_server(&self) -> Option<HostPort> {
+        let cluster = match cluster_in(self.kube_proxy.as_ref()?) {
+            Some(cluster) => cluster,
+            None => cluster_in(self.cluster_info.as_ref()?)?,
+        };
+        host_port(&cluster.server?.parse().ok()?)
+    }
+
+    /// [`None`] until the controller manager has filled the Secret.
+    pub(crate) fn probe_token(&self) -> Option<Vec<u8>> {
+        const MAX_TOKEN_BYTES: usize = 8 << 10;
+        let token = &self.probe_token.as_ref()?.data.as_ref()?.get("token")?.0;
+        // The agent would reject its whole configuration for a token that fits in no header.
+        let is_valid =
+            (1..=MAX_TOKEN_BYTES).contains(&token.len()) && token.iter().all(u8::is_ascii_graphic);
+        is_valid.then(|| token.clone())
+    }
+}
+
+/// The Secrets in the namespace of the keys, and the name of the keys' Secret.
+pub(crate) fn secrets(client: &Client, access: &Access) -> (Api<Secret>, String) {
+    match access {
+        Access::Machine { .. } => (client.api(NAMESPACE), NAME.to_owned()),
+        Access::Pod { secret, .. } => (client.api(client.namespace()), secret.clone()),
+    }
+}
+
+async fn get<K>(api: &Api<K>, name: &str) -> Result<Option<K>>
+where
+    K: Clone + Debug + Default + DeserializeOwned,
+{
+    match api.get_opt(name).await.map_err(explain) {
+        Ok(object) => Ok(Some(object.unwrap_or_default())),
+        Err(error) if is_refused(&error, StatusCode::FORBIDDEN) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+async fn watch<K>(
+    api: Api<K>,
+    name: &str,
+    change: fn(K) -> Change,
+) -> Result<LocalBoxStream<'static, Result<Option<Change>>>>
+where
+    K: Clone + Debug + Default + DeserializeOwned + 'static,
+{
+    let parameters = WatchParams::default()
+        .fields(&format!("metadata.name={name}"))
+        .timeout(rand::random_range(WATCH_SECONDS))
+        .disable_bookmarks();
+    // Without a resource version the watch begins with the latest object. With "0", an apiserver that
+    // has lost etcd could bring back old keys.
+    let events = api.watch(&parameters, "").await.map_err(explain)?;
+    let changes = events
+        .map_err(explain)
+        .try_filter_map(move |event| async move {
+            match event {
+                WatchEvent::Added(new) | WatchEvent::Modified(new) => Ok(Some(change(new))),
+                WatchEvent::Deleted(_) => Ok(Some(change(K::default()))),
+                WatchEvent::Bookmark(_) => Ok(None),
+                WatchEvent::Error(status) => Err(explain(kube::Error::Api(status))),
+            }
+        });
+    Ok(changes
+        .map_ok(Some)
+        .chain(stream::iter([Ok(None)]))
+        .boxed_local())
+}
+
+fn addresses_in_slice(slice: &EndpointSlice) -> BTreeSet<SocketAddr> {
+    let Some(port) = slice.ports.iter().flatten().find_map(|port| port.port) else {
+        return BTreeSet::new();
+    };
+    let ips = slice
+        .endpoints
+        .iter()
+        .flat_map(|endpoint| &endpoint.addresses);
+    ips.filter_map(|ip| address(ip, port)).collect()
+}
+
+fn addresses_in_endpoints(endpoints: &Endpoints) -> BTreeSet<SocketAddr> {
+    let mut addresses = BTreeSet::new();
+    for subset in endpoints.subsets.iter().flatten() {
+        if let Some(port) = subset.ports.iter().flatten().next() {
+            let listed = subset.addresses.iter().flatten();
+            addresses.extend(listed.filter_map(|listed| address(&listed.ip, port.port)));
+        }
+    }
+    addresses
+}
+
+fn cluster_ip(service: Service) -> Option<SocketAddr> {
+    let spec = service.spec?;
+    address(&spec.cluster_ip?, spec.ports?.first()?.port)
+}
+
+/// [`None`] for an address that would make the agent's configuration invalid.
+fn address(ip: &str, port: i32) -> Option<SocketAddr> {
+    let address = SocketAddr::new(ip.parse().ok()?, port.try_into().ok()?);
+    let is_valid = address.to_string().parse::<HostPort>().is_ok() && !address.ip().is_loopback();
+    is_valid.then_some(address)
+}
