@@ -13,22 +13,24 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::config::{Host, HostPort};
+use crate::root::installers::{KUBELET_KUBECONFIGS, first_existing};
 
 /// The key of the kubeconfig in kube-proxy's ConfigMap.
 const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
-/// Where kubeadm and most other installers put kubelet's kubeconfig.
-const KUBELET_FILES: [&str; 2] = [
-    "/etc/kubernetes/kubelet.conf",
-    "/var/lib/kubelet/kubeconfig",
-];
 
 /// A process, by its directory in `/proc`. Only root finds these processes.
 pub(crate) struct Process(PathBuf);
 
 impl Process {
-    /// The running kubelet. A container has another root directory, and does not count.
+    /// The running kubelet. A container has another root directory or other processes, and does not
+    /// count. A mount namespace of its own, which systemd may give kubelet, does no harm.
     pub(crate) fn kubelet() -> Option<Process> {
-        Process::all("kubelet").find(|process| is_same_file(&process.0.join("root"), "/".as_ref()))
+        Process::all("kubelet").find(|process| {
+            let own = Path::new("/proc/self");
+            ["root", "ns/pid", "ns/user"]
+                .iter()
+                .all(|file| is_same_file(&process.0.join(file), &own.join(file)))
+        })
     }
 
     /// The process in this node's kube-proxy pod.
@@ -122,10 +124,8 @@ fn kubelet_path(flag: &str, default: &str) -> PathBuf {
 
 /// kubelet's kubeconfig; a usual path if kubelet does not run.
 pub(crate) fn kubelet_file() -> PathBuf {
-    let usual = KUBELET_FILES
-        .into_iter()
-        .find(|path| Path::new(path).exists());
-    kubelet_path("--kubeconfig", usual.unwrap_or(KUBELET_FILES[0]))
+    let usual = first_existing(KUBELET_KUBECONFIGS).and_then(Path::to_str);
+    kubelet_path("--kubeconfig", usual.unwrap_or(KUBELET_KUBECONFIGS[0]))
 }
 
 /// The copy of kube-proxy's kubeconfig that kubelet keeps for its pod. Good for showing and

@@ -127,6 +127,13 @@ impl Cluster {
                           nodes only its own operators may change";
             return Err((reason.into(), "do not use prismesh in this cluster"));
         }
+        if kubeconfig.has_proxy_url && !enrolment.choices.no_redirect {
+            let reason = "kubelet's kubeconfig has a proxy-url, so its connections would bypass the redirect";
+            return Err((
+                reason.into(),
+                "remove proxy-url, or protect only pods with --pods --no-redirect",
+            ));
+        }
         if let Some(server) = &operator.redirect {
             return Ok(ClusterEndpoint::Redirected(server.clone()));
         }

@@ -11,7 +11,7 @@ use super::systemd::{self, AGENT};
 use crate::config::{HostPort, OPERATOR_FILE, Settings};
 use crate::engine::verdict::Level;
 use crate::gossip::crypto::Keyring;
-use crate::root::clients::kubelet_file;
+use crate::root::clients::{Process, kubelet_file};
 use crate::root::cluster::{Cluster, Inputs};
 use crate::root::keys::secret::Shared;
 use crate::root::keys::{read_keyring, store};
@@ -134,6 +134,13 @@ impl Plan {
                 cluster.endpoint.redirect().is_some(),
                 "--control-plane needs a working redirect, and this node would have none; give --no-control-plane"
             );
+        }
+        if let (Some(kubelet), Some(server)) = (Process::kubelet(), cluster.endpoint.server())
+            && server == self.kubeconfig.server
+        {
+            kubelet
+                .check_no_proxy(&server)
+                .context("kubelet would not be protected")?;
         }
         check_keys_are_kept(self.by_hand.as_ref(), self.secret().as_ref())?;
         self.changed_files().await.map(drop)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use hyper::Uri;
 use kube::Config;
-use kube::config::KubeconfigError;
+use kube::config::{Cluster, KubeconfigError};
 
 use crate::config::{HostPort, to_pem};
 use crate::root::installers::{ADMIN_KUBECONFIGS, first_existing};
@@ -20,6 +20,7 @@ pub(crate) struct Kubeconfig {
     pub(crate) ca: Vec<u8>,
     /// [`None`] if the CA is embedded.
     pub(crate) ca_file: Option<PathBuf>,
+    pub(crate) has_proxy_url: bool,
     pub(super) config: Config,
 }
 
@@ -29,6 +30,7 @@ impl Kubeconfig {
             server: host_port(&config.cluster_url).context("its server is invalid")?,
             ca: to_pem(config.root_cert.iter().flatten()).into(),
             ca_file: None,
+            has_proxy_url: false,
             config,
         })
     }
@@ -94,32 +96,26 @@ impl Kubeconfig {
             Err(KubeconfigError::Parse(_)) => bail!("it is not a kubeconfig"),
             read => read?,
         };
-        let ca_file = ca_file(&file);
+        let cluster = current_cluster(&file).unwrap_or_default();
         let kubeconfig = Kubeconfig::new(Config::try_from(file)?)?;
         ensure!(
             !kubeconfig.ca.is_empty(),
             "it names no certificate-authority"
         );
         Ok(Kubeconfig {
-            ca_file,
+            ca_file: cluster.certificate_authority.map(PathBuf::from),
+            has_proxy_url: cluster.proxy_url.is_some_and(|url| !url.is_empty()),
             ..kubeconfig
         })
     }
 }
 
-fn ca_file(file: &kube::config::Kubeconfig) -> Option<PathBuf> {
+fn current_cluster(file: &kube::config::Kubeconfig) -> Option<Cluster> {
     let current = file.current_context.as_ref()?;
     let context = file.contexts.iter().find(|named| named.name == *current)?;
     let name = &context.context.as_ref()?.cluster;
     let cluster = file.clusters.iter().find(|named| named.name == *name)?;
-    Some(
-        cluster
-            .cluster
-            .as_ref()?
-            .certificate_authority
-            .as_ref()?
-            .into(),
-    )
+    cluster.cluster.clone()
 }
 
 fn find_program(command: &str) -> Result<PathBuf> {
