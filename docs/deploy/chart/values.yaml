@@ -14,13 +14,14 @@ redirect: true
 dedicatedPort: false
 # Redirects the ClusterIP of the Service `kubernetes`, which pods use. Apiservers then see the node's address instead of the pod's.
 pods: false
+# Keeps the load balancer's last addresses in each node's /etc/hosts while its name does not resolve. Mounts that file writable.
+hostsFallback: false
 
 # Settings of the agents, as in /etc/prismesh/config.yaml. They replace what the pods find out, such as seeds and redirect.
 config: {}
 
-# Nodes with this label run an apiserver at their node address and this port.
+# The pods on nodes with this label make and hold the full keyring. If no node has the label, the agents run without gossip.
 controlPlaneLabel: node-role.kubernetes.io/control-plane
-apiserverPort: 6443
 # The family of the nodes' primary addresses: IPv4 or IPv6.
 ipFamily: IPv4
 adminPort: 7446

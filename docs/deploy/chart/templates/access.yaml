@@ -1,15 +1,30 @@
 {{- /*
 The chart owns the Secrets and the root services fill them. Every rendering is therefore the same, also without `lookup`,
 no account may create a Secret, and an uninstallation removes the keys.
+
+The suffix "-chart" keeps every name apart from those that `prismesh enable` creates, whatever the release is called.
 */ -}}
 {{- $name := .Release.Name }}
-{{- range list "" "-sealing-key" }}
+{{- range list "-chart" "-chart-sealing-key" }}
 ---
 # Empty on purpose: the pods of the control-plane nodes fill this Secret.
 apiVersion: v1
 kind: Secret
 {{ include "prismesh.metadata" (list $ . dict) }}
 {{- end }}
+---
+# The agents probe with this account's token if the apiservers refuse anonymous requests. Bind no role to this account.
+apiVersion: v1
+kind: ServiceAccount
+{{ include "prismesh.metadata" (list $ "-chart-probe" dict) }}
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: Secret
+type: kubernetes.io/service-account-token
+{{ include "prismesh.metadata" (list $ "-chart-probe" dict) }}
+  annotations:
+    kubernetes.io/service-account.name: {{ $name }}-chart-probe
 {{- range $role := list "core" "worker" }}
 ---
 apiVersion: v1
@@ -21,11 +36,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 {{ include "prismesh.metadata" (list $ (print "-" $role) dict) }}
 rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-chart, {{ $name }}-chart-probe], verbs: [get, watch]}
   {{- if eq $role "core" }}
-  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}], verbs: [get, watch, update]}
-  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-sealing-key], verbs: [get, update]}
-  {{- else }}
-  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}], verbs: [get, watch]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-chart, {{ $name }}-chart-sealing-key], verbs: [get, update]}
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -35,28 +48,35 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-{{ 
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}-{{ $role }}, namespace: {{ $.Release.Namespace }}}
 {{- end }}
-{{- if .Values.redirect }}
+{{- range $namespace := list "default" "kube-system" "kube-public" }}
 ---
-# The root services find the load balancer in this ConfigMap. kubeadm lets only anonymous users read it.
+# The root services find the apiservers and the cluster's endpoint in these objects.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $name }}
-  namespace: kube-public
+  name: {{ $name }}-chart
+  namespace: {{ $namespace }}
   labels:
     {{- include "prismesh.labels" $ | nindent 4 }}
 rules:
+  {{- if eq $namespace "default" }}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], resourceNames: [kubernetes], verbs: [get, watch]}
+  - {apiGroups: [""], resources: [services], resourceNames: [kubernetes], verbs: [get]}
+  {{- else if eq $namespace "kube-system" }}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [kube-proxy], verbs: [get, watch]}
+  {{- else }}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [cluster-info], verbs: [get]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $name }}
-  namespace: kube-public
+  name: {{ $name }}-chart
+  namespace: {{ $namespace }}
   labels:
     {{- include "prismesh.labels" $ | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-chart}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}-core, namespace: {{ .Release.Namespace }}}
-  - {kind: ServiceAccount, name: {{ $name }}-worker, namespace: {{ .Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $name }}-core, namespace: {{ $.Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $name }}-worker, namespace: {{ $.Release.Namespace }}}
 {{- end }}

@@ -1,3 +1,7 @@
+{{- /* The kind is named because some operators install other parts of this API group in other clusters. */}}
+{{- if .Capabilities.APIVersions.Has "config.openshift.io/v1/ClusterVersion" }}
+{{- fail "prismesh does not support OpenShift: its apiservers have another certificate and CA for each name, and only its own operators may change its nodes" }}
+{{- end }}
 {{- $ipv6 := eq .Values.ipFamily "IPv6" }}
 {{- $adminHost := ternary (ternary "[::]" "0.0.0.0" $ipv6) "127.0.0.1" .Values.podMonitor.enabled }}
 {{- $probeHost := ternary "::1" "127.0.0.1" (eq $adminHost "[::]") }}
@@ -9,7 +13,7 @@ kind: ConfigMap
 data:
   config.yaml: |
     {{- with .Values.config }}{{ toYaml . | nindent 4 }}{{ end }}
-    ca: /etc/prismesh/ca.crt
+    hosts-fallback: {{ .Values.hostsFallback }}
     state-dir: /var/lib/prismesh/{{ $user }}
 {{- range $role := list "core" "worker" }}
 ---
@@ -63,11 +67,8 @@ spec:
             - /prismesh
             - root-service
             - --user={{ $user }}
-            - --secret={{ $.Release.Name }}
-            {{- if eq $role "core" }}
-            - "--apiserver={{ ternary "[$(HOST_IP)]" "$(HOST_IP)" $ipv6 }}:{{ $.Values.apiserverPort }}"
-            {{- end }}
-            {{- range $flag, $isSet := dict "pods" $.Values.pods "no-redirect" (not $.Values.redirect) "dedicated-port" (and $.Values.redirect $.Values.dedicatedPort) }}
+            - --secret={{ $.Release.Name }}-chart
+            {{- range $flag, $isSet := dict "core" (eq $role "core") "pods" $.Values.pods "no-redirect" (not $.Values.redirect) "dedicated-port" (and $.Values.redirect $.Values.dedicatedPort) }}
             {{- if $isSet }}
             - --{{ $flag }}
             {{- end }}
@@ -77,13 +78,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: PRISMESH_ADMIN
               value: "{{ $adminHost }}:{{ $.Values.adminPort }}"
-            {{- if eq $role "core" }}
-            - name: HOST_IP
-              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
-            {{- end }}
+          terminationMessagePolicy: FallbackToLogsOnError
           # The agent cannot start before its files exist.
           startupProbe:
-            exec: {command: [/prismesh, key, list, /var/lib/prismesh-root/keyring]}
+            exec: {command: [/prismesh, root-service, --once, "--user={{ $user }}"]}
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 600
@@ -98,6 +96,9 @@ spec:
             - {name: root-service, mountPath: /var/lib/prismesh-root}
             - {name: state, mountPath: /var/lib/prismesh}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- if $.Values.hostsFallback }}
+            - {name: hosts, mountPath: /etc/hosts}
+            {{- end }}
       containers:
         - name: prismesh
           image: {{ $.Values.image.repository }}{{ $version }}
@@ -132,10 +133,11 @@ spec:
             - {name: state, mountPath: /var/lib/prismesh}
       volumes:
         - name: config
-          projected:
-            sources:
-              - configMap: {name: {{ $.Release.Name }}}
-              - configMap: {name: kube-root-ca.crt}
+          configMap: {name: {{ $.Release.Name }}}
+        {{- if $.Values.hostsFallback }}
+        - name: hosts
+          hostPath: {path: /etc/hosts, type: File}
+        {{- end }}
         - name: root-service
           emptyDir: {medium: Memory}
         # Outlasts the pod, so that a rollout keeps the cache.
