@@ -62,13 +62,12 @@ install_agents() {
     within 30 prints "${2##* }" output_of cp-1 manual#check-the-agents
 }
 
-# enable_nodes "WORKER..." [PAGE#ANCHOR]: the two commands of the install guide, on the control-plane nodes and these workers.
+# enable_nodes "WORKER..." [PAGE#ANCHOR]: the two commands of the install guide, on the control-plane nodes and these workers at once.
 enable_nodes() {
     local section=${2-"install#enable-prismesh"}
     step "Install the package, and enable prismesh"
     each "$control_planes $1" install_package
-    each "$control_planes" enable_patiently "$section"
-    each "$1" enable_patiently "$section"
+    each "$control_planes $1" enable_patiently "$section"
 }
 
 # `enable` has time limits, which a busy machine can exceed. It then undoes its changes. redirect.sh demands success at the first attempt.

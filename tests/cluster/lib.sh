@@ -130,6 +130,15 @@ start_pod_network() { on "$1" systemctl --quiet enable --now pod-network; }
 
 kill_load_balancer() { on lb systemctl stop haproxy; }
 
+# serve_name ADDRESS: lb answers for api.cluster.test; with an empty address, that the name does not exist. For parts named `dead-name`.
+serve_name() {
+    on lb "systemctl stop name-server 2>/dev/null || true
+        systemd-run --quiet --collect --unit name-server /opt/kubernetes/dns/usr/sbin/dnsmasq --keep-in-foreground \
+            --no-resolv --no-hosts --local=/test/ ${1:+--host-record=api.cluster.test,$1}"
+}
+
+reaches_name() { quietly on "$1" curl --fail --max-time 10 --cacert /shared/ca.crt https://api.cluster.test:6443/version; }
+
 stop_control_plane() { on "$1" systemctl stop kubelet containerd; }
 
 # As in `kubeadm upgrade`, kubelet stops etcd because its manifest is gone.
@@ -199,6 +208,13 @@ wait_for_apiservers() { within 120 ready_apiservers "$1" 3; }
 
 # state_of MACHINE ENDPOINT: prints the endpoint's health state.
 state_of() { on "$1" prismesh status --json | jq -r ".upstreams[] | select(.endpoint == \"$2\").state"; }
+
+verdict_of() { on "$1" prismesh status --json | jq -r '.verdict | "\(.level): \(.reason) \(.findings)"'; }
+
+# has_verdict MACHINE LEVEL [PATTERN]: the pattern matches a reason or a remedy.
+has_verdict() { prints "^$2: .*${3-}" verdict_of "$1"; }
+
+gets_verdict() { within 120 has_verdict "$@"; }
 
 # finding MACHINE CHECK: prints `RESULT: DETAIL` of one check of `doctor`, whose text output is wrapped.
 finding() { on "$1" prismesh doctor --json | jq -r ".categories[].checks[] | select(.id == \"$2\") | .result + \": \" + .detail"; }

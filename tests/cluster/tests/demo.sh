@@ -33,8 +33,7 @@ for node in worker-1 worker-2; do within 60 new_service_answers $node 5; done
 
 step "prismesh enable --pods, on the control-plane nodes and on $with"
 cp "$PRISMESH_BINARY" prismesh
-for node in $control_planes; do quietly on "$node" /shared/prismesh enable --pods; done
-each "${with#worker-2}" on '/shared/prismesh enable --pods >/dev/null'
+each "$control_planes ${with#worker-2}" on '/shared/prismesh enable --pods >/dev/null'
 on worker-2 /shared/prismesh enable --pods
 within 90 is_redirected worker-2 kube-proxy
 

@@ -22,7 +22,7 @@ all_have_keys() { for node in $protected; do [[ $1 && $(keys_of "$node") == "$1"
 may() { kubectl -n kube-system auth can-i --as "system:serviceaccount:kube-system:prismesh-$1" "${@:2}"; }
 
 privileges() {
-    step "The agent has no capability and no token, and a worker cannot get the full keyring"
+    step "The agent has no capability and not the pod's token, and a worker cannot get the full keyring"
     local agent
     for node in cp-1 worker-1; do
         agent=/proc/$(agent_of $node)
@@ -33,9 +33,12 @@ privileges() {
     agent=/proc/$(agent_of worker-1)
     prints prismesh-reader-1 on worker-1 cat "$agent/root/var/lib/prismesh-root/keyring"
     lacks prismesh-full-1 on worker-1 cat "$agent/root/var/lib/prismesh-root/keyring"
-    quietly may worker get secret/prismesh
-    fails_with '^no\b' may worker update secret/prismesh
-    fails_with '^no\b' may worker get secret/prismesh-sealing-key
+    quietly may worker get secret/prismesh-chart
+    fails_with '^no\b' may worker update secret/prismesh-chart
+    fails_with '^no\b' may worker get secret/prismesh-chart-sealing-key
+    prints '"system:serviceaccount:kube-system:prismesh-chart-probe"' kubectl --kubeconfig /dev/null --server https://10.88.0.11:6443 \
+        --certificate-authority ca.crt --token "$(on worker-1 cat "$agent/root/var/lib/prismesh-root/probe-token")" auth whoami -o json
+    fails_with '^no\b' may chart-probe get secret/prismesh-chart
     for verb in create list; do fails_with '^no\b' may core $verb secrets; done
 }
 
@@ -61,6 +64,26 @@ rollout() {
     each "$protected" is_protected host pods
     all_have_keys "$keys"
     on worker-1 ls "/proc/$(agent_of worker-1)/root/"{$marker,${marker%/*}/peers} >/dev/null
+}
+
+restart_pods() {
+    quietly kubectl -n kube-system rollout restart daemonset "prismesh-$1"
+    quietly kubectl -n kube-system rollout status --timeout 4m daemonset "prismesh-$1"
+}
+
+# A kubelet needs its own server to replace a pod: the load balancer on a worker, and the node's apiserver on a control-plane node.
+rollout-in-outage() {
+    step "While the load balancer is dead, all pods stay Ready, and the core pods are replaced"
+    kill_load_balancer
+    restart_pods core
+    prints '^3$' kubectl -n kube-system get daemonset prismesh-worker -o 'jsonpath={.status.numberReady}'
+    on lb systemctl start haproxy
+    step "While the other machines cannot reach one apiserver, the workers' pods are replaced"
+    local rule="INPUT ! -i lo -p tcp --dport 6443 -j REJECT --reject-with tcp-reset"
+    on cp-3 iptables --insert "$rule"
+    restart_pods worker
+    on cp-3 iptables --delete "$rule"
+    each "$protected" is_protected host
 }
 
 # outage BEGIN MEANWHILE END
@@ -155,7 +178,7 @@ uninstall() {
     lacks prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
 }
 
-(($#)) || set -- diagnosis privileges rollout load-balancer-{silent,killed} control-plane-faults upgrade rotation uninstall
+(($#)) || set -- diagnosis privileges rollout rollout-in-outage load-balancer-{silent,killed} control-plane-faults upgrade rotation uninstall
 create_cluster "$workers"
 start_add_ons "$protected"
 each "$workers" start_client
@@ -165,6 +188,7 @@ state=$(state_of_kubernetes) since=$(ready_since $protected)
 step "helm install"
 follow cp-1 containers#install-with-helm
 each "$protected" is_protected host
+each "$protected" gets_verdict protected
 prints 'is redirected' output_of cp-1 containers#check-the-pods
 for part in "$@"; do
     "$part"

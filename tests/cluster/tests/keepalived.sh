@@ -35,6 +35,7 @@ step "It does the same with prismesh"
 enable_nodes worker-1
 # cp-1 has the virtual address, and so does not redirect it.
 for node in cp-2 cp-3 worker-1; do within 60 redirect_is_active $node host; done
+each "$protected" gets_verdict protected
 within 90 is_redirected worker-1 kubelet
 fail_over_and_back
 within 120 all_ready

@@ -84,7 +84,7 @@ load-balancer-killed() {
     within 120 pod_reaches_api client-worker-2
     within 120 new_service_answers worker-2 5
     within 60 redirect_is_active worker-2 host
-    within 30 prints 'the root service reports: .*max-conections' on worker-2 prismesh status --json
+    within 30 prints '^degraded: .*max-conections' verdict_of worker-2
     on worker-2 rm /etc/prismesh/config.yaml
     within 30 lacks max-conections on worker-2 prismesh status --json
     on lb systemctl start haproxy

@@ -7,10 +7,6 @@ for file in "$here"/tests/second-day/*.sh; do source "$file"; done
 
 protected="$control_planes worker-1"
 
-# has_verdict MACHINE LEVEL [PATTERN]: the pattern matches the reason.
-has_verdict() { prints "^$2: .*${3-}" verdict_of "$1"; }
-verdict_of() { on "$1" prismesh status --json | jq -r '.verdict | "\(.level): \(.reason)"'; }
-
 # Waits until the cluster is as it was before a fault.
 recover() {
     local node

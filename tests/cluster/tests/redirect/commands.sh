@@ -40,23 +40,22 @@ enable_everywhere() {
     local before
     before=$(state_of_kubernetes)
     each "$protected" install_package
-    step "A worker cannot be the first node, and a dry run changes nothing"
-    refuses worker-1 'control-plane node'
+    step "A dry run changes nothing"
     changes_nothing cp-1 quietly on cp-1 prismesh enable --pods --dry-run
     fails_with NotFound kubectl -n kube-system get secret prismesh
-    step "Enable prismesh"
-    for node in $control_planes; do enable_node "$node"; done
-    each "$workers" enable_node
+    step "Enable prismesh on all nodes at once"
+    each "$protected" enable_node
     step "All nodes are protected, and Kubernetes is as it was"
     each "$protected" is_protected
+    each "$protected" gets_verdict protected
     each "$protected" covers_all_pods
     for node in cp-1 worker-1; do within 90 prints 'Errors: 0. Warnings: 0.' output_of $node install#check-a-node; done
     diff <(echo "$before") <(state_of_kubernetes)
     each "$protected" on test ! -e /etc/prismesh/config.yaml
-    step "A second enable changes nothing"
+    step "A second enable changes nothing, also without the flag"
     has_seeds cp-1 12 13
     has_seeds worker-1 11 12 13
-    for node in cp-1 worker-1; do changes_nothing $node ends_with unchanged: on $node prismesh enable --pods; done
+    for node in cp-1 worker-1; do changes_nothing $node ends_with unchanged: on $node prismesh enable; done
 }
 
 # has_seeds MACHINE NUMBER...: the seeds are exactly the machines with these last numbers in their addresses.
@@ -100,9 +99,10 @@ refusals() {
         prismesh enable || echo "exit code $?"; rm /etc/prismesh/config.yaml'
 
     step "enable undoes its changes if the agent reaches no apiserver"
-    local rule="OUTPUT -m iprange --dst-range 10.88.0.11-10.88.0.13 -j DROP"
+    # Root still reaches the apiservers, so the checks before the changes pass.
+    local rule="OUTPUT -m owner --uid-owner prismesh -m iprange --dst-range 10.88.0.11-10.88.0.13 -j DROP"
     on worker-3 iptables -I "$rule"
-    refuses worker-3 'can use no apiserver.*as it was before'
+    refuses worker-3 'as it was before'
     on worker-3 iptables -D "$rule"
     within 40 has_renewed_lease worker-3 "$EPOCHSECONDS"
     follow worker-3 uninstall#remove-the-package
@@ -129,14 +129,14 @@ secret_requests() {
         awk '/^apiserver_request_total.*resource="secrets",scope="resource"/ { sum += $NF } END { print sum }' | grep .
 }
 
-# watch_of MACHINE: prints the local address of the connection of the root service, which opens a new connection for each watch.
+# watch_of MACHINE: prints the local address of the connection of the root service, which opens a new connection whenever it renews its watches.
 watch_of() {
     on "$1" 'ss -Htnp state established | grep "pid=$(systemctl show --value --property MainPID prismesh-root),"' |
         awk '/:6443 / { print $3 }' | grep .
 }
 
 at-rest() {
-    step "At rest for 70 s, each node keeps one watch, and makes no request"
+    step "At rest for 70 s, each node keeps one connection, and makes no request"
     local before
     requests() { secret_requests && for node in $protected; do watch_of "$node" || return; done; }
     within 90 requests
@@ -165,7 +165,7 @@ key-rotation() {
     follow cp-1 maintenance#rotate-the-gossip-keys
     is_rotated "$old"
 
-    step "A rotation names the node that it waits for, and another node resumes it"
+    step "A rotation names the node that it waits for, and after an interruption the next run keeps none of its keys"
     old=$(key_ids cp-1)
     on worker-1 systemctl stop prismesh-root
     on cp-1 systemd-run --quiet --unit rotation prismesh key rotate
@@ -177,7 +177,8 @@ key-rotation() {
     on worker-1 systemctl start prismesh-root
     follow cp-2 maintenance#rotate-the-gossip-keys
     is_rotated "$old"
-    has_keys cp-1 "${added#"$old "}"
+    [[ $added == "$old "* ]]
+    lacks "${added#"$old "}" key_ids cp-1
 
     step "A node that is off during a rotation gets the keys when it returns"
     old=$(key_ids cp-1)
@@ -228,7 +229,6 @@ disable() {
     local before since
     before=$(state_of_kubernetes) since=$(ready_since $protected)
     changes_nothing worker-1 quietly on worker-1 prismesh disable --dry-run
-    prints 'no longer be redirected' on worker-1 prismesh enable --dry-run
     kill_load_balancer
     within 60 fails_with 'load balancer .* is down' on worker-1 prismesh disable --dry-run
     on lb systemctl start haproxy

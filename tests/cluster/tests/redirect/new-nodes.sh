@@ -66,11 +66,11 @@ new-control-plane() {
     within 120 ready_apiservers worker-1 4
     within 120 has_seeds worker-1 11 12 13 14
 
-    step "The seeds follow a control-plane node that leaves"
+    step "A control-plane node leaves. Its address stays known for an hour, but is no longer listed"
     follow cp-4 control-plane-nodes#remove-a-node
     stop_machine cp-4
     within 60 kubectl delete node cp-4
-    within 180 has_seeds worker-1 11 12 13
+    within 180 prints '^10.88.0.14:6443$' on worker-1 "jq -r '.departed | keys[]' /var/lib/prismesh-root/cluster.json"
     within 60 on cp-1 prismesh forget cp-4
     recover
 }

@@ -43,15 +43,6 @@ dead-name() {
     recover
 }
 
-# serve_name ADDRESS: with an empty address, the name does not exist.
-serve_name() {
-    on lb "systemctl stop name-server 2>/dev/null || true
-        systemd-run --quiet --collect --unit name-server /opt/kubernetes/dns/usr/sbin/dnsmasq --keep-in-foreground \
-            --no-resolv --no-hosts --local=/test/ ${1:+--host-record=api.cluster.test,$1}"
-}
-
-reaches_name() { quietly on "$1" curl --fail --max-time 10 --cacert /shared/ca.crt https://api.cluster.test:6443/version; }
-
 use_name() {
     on "$1" 'cat >/etc/systemd/system/resolved.service' <<-EOF
 		[Service]
