@@ -130,12 +130,6 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
         ("admin", old.admin != new.admin),
         ("gossip-listen", gossip_listen(old) != gossip_listen(new)),
         ("gossip-advertise", advertise(old) != advertise(new)),
-        // If a change of `apiservers` is the cause, only that setting is named.
-        (
-            "gossip-core",
-            old.is_core() != new.is_core()
-                && old.apiservers.is_empty() == new.apiservers.is_empty(),
-        ),
         (
             "gossip-allow-cidrs",
             both.is_some_and(|(old, new)| old.allow_cidrs != new.allow_cidrs),

@@ -57,10 +57,6 @@ pub struct Settings {
     /// gossip is off.
     #[arg(long, value_name = "FILE", help_heading = "Gossip")]
     pub keyring: Option<String>,
-    /// Be a core member of gossip without an apiserver. For clusters whose control-plane nodes
-    /// cannot run the agent. Default: true on control-plane nodes, else false.
-    #[arg(long, value_name = "true|false", help_heading = "Gossip")]
-    pub gossip_core: Option<String>,
     /// Networks of the nodes. Reports from elsewhere are answered but do not count. For core
     /// members. Default: any.
     #[arg(

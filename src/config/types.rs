@@ -53,12 +53,9 @@ pub struct Config {
 }
 
 impl Config {
-    /// Whether this node is a core member of gossip, which signs a record of its own. Control-plane
-    /// nodes always are.
+    /// Whether this node is a core member of gossip, which signs a record about its apiserver.
     pub fn is_core(&self) -> bool {
-        self.gossip
-            .as_ref()
-            .map_or(!self.apiservers.is_empty(), |gossip| gossip.is_core)
+        !self.apiservers.is_empty()
     }
 
     /// Whether the machine has no name yet and none is configured, so that this node cannot be told

@@ -219,14 +219,6 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
                    or turn gossip off with --gossip-listen off";
         ConfigError::new("keyring", "not set, and gossip needs its keys", fix)
     })?;
-    let is_control_plane = !given.values("apiservers").is_empty();
-    let is_core = given
-        .optional("gossip-core", parse::boolean)?
-        .unwrap_or(is_control_plane);
-    if is_control_plane && !is_core {
-        let problem = "a node with an apiserver is a core member of gossip";
-        return Err(given.error("gossip-core", problem, "leave it out, or write true"));
-    }
     let names_per_address = given.optional("gossip-names-per-address", parse::names_per_address)?;
     let gossip = GossipConfig {
         listen: Listen {
@@ -236,7 +228,7 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
         advertise,
         seeds,
         keyring,
-        is_core,
+        is_core: !given.values("apiservers").is_empty(),
         allow_cidrs: given.list("gossip-allow-cidrs", parse::network)?,
         names_per_address: names_per_address.unwrap_or(policy::COUNTED_NODES_PER_ADDRESS),
     };

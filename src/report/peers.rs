@@ -54,7 +54,6 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
     } else {
         ""
     };
-    let is_core_worker = peer.core && peer.role == Role::Worker;
     let tone = match (peer.alive, peer.apiserver) {
         (false, _) | (_, Some(ApiserverState::Down)) => Tone::Bad,
         (_, None | Some(ApiserverState::Ready)) if peer.agent != AgentState::Leaving => Tone::Good,
@@ -62,12 +61,7 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
     };
     [
         (&peer.name).into(),
-        if is_core_worker {
-            "core"
-        } else {
-            peer.role.as_str()
-        }
-        .into(),
+        peer.role.as_str().into(),
         peer.address.into(),
         tone.paint(state(peer)),
         optional(peer.version.as_ref()).into(),

@@ -610,7 +610,6 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--gossip-advertise 10.0.0.1:1",
         "--seed x:1",
         "--keyring /token",
-        "--gossip-core true",
         "--gossip-allow-cidr 10.0.0.0/8",
         "--gossip-names-per-address 9",
         "--allow-cidr 10.0.0.0/8",
@@ -806,27 +805,9 @@ fn a_node_is_unnamed_until_its_machine_has_a_hostname() {
 }
 
 #[test]
-fn core_members_are_control_planes_and_nodes_with_gossip_core() {
+fn core_members_are_the_nodes_with_an_apiserver() {
     assert!(!good("").is_core());
     assert!(good("--apiserver 10.0.0.1:6443").is_core());
-    assert!(good("--gossip-core true").is_core());
-    assert!(!good("--gossip-core false").is_core());
-    assert!(
-        rejected("--gossip-core false --apiserver 10.0.0.1:6443")
-            .contains("is a core member of gossip")
-    );
-    let (old, new) = (
-        good(""),
-        good("--gossip-core true --gossip-names-per-address 5 --gossip-allow-cidr 10.0.0.0/8"),
-    );
-    assert_eq!(
-        old.reload(new).needs_restart,
-        [
-            "gossip-core",
-            "gossip-allow-cidrs",
-            "gossip-names-per-address"
-        ]
-    );
 }
 
 #[test]

@@ -206,8 +206,7 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
             .exchange(env.gossip_addr(CONTROL_PLANE), Vec::new())
             .await?;
     }
-    let second = gossip_agent(env, "second", 43)
-        .flag("--gossip-core", "true")
+    let second = control_plane_agent(env, "second", 43, 11)
         .set_flag("--seed", recorder.socket.local_addr()?.to_string());
     let second = second.seed(CONTROL_PLANE).start().await?;
     wait_for_live_peers(&cluster.worker, &["first", "second"]).await?;
