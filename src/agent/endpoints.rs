@@ -16,6 +16,14 @@ pub(super) fn configured(config: &Config, resolved: &Resolved) -> Vec<Configured
             server_name: None,
         });
     }
+    for listed in &config.service_endpoints {
+        configured.push(Configured {
+            endpoint: (*listed).into(),
+            source: Source::Service,
+            by_name: false,
+            server_name: None,
+        });
+    }
     for (source, targets) in [
         (Source::Static, &config.static_endpoints),
         (Source::LoadBalancer, &config.load_balancers),

@@ -42,6 +42,7 @@ impl Config {
             gossip,
             load_balancers: new.load_balancers,
             static_endpoints: new.static_endpoints,
+            service_endpoints: new.service_endpoints,
             rebalance: new.rebalance,
             redirect: new.redirect,
             hosts_fallback: new.hosts_fallback,

@@ -69,8 +69,8 @@ pub struct Settings {
     /// NAT. For core members. Default: 4.
     #[arg(long, value_name = "N", help_heading = "Gossip")]
     pub gossip_names_per_address: Option<String>,
-    /// Networks that endpoints discovered by gossip must be in. Default: any address that a node
-    /// may announce.
+    /// Networks that endpoints from gossip or the Service must be in. Default: any address that a
+    /// node may announce.
     #[arg(long = "allow-cidr", value_name = "CIDR", help_heading = "Gossip")]
     pub allow_cidrs: Option<Vec<String>>,
 
@@ -93,6 +93,14 @@ pub struct Settings {
     /// A kube-apiserver that is used without having been discovered by gossip.
     #[arg(long = "static-endpoint", value_name = ENDPOINT, help_heading = "API servers")]
     pub static_endpoints: Option<Vec<String>>,
+    /// An address that the Service `kubernetes` lists, at most 32. The root service sets these.
+    /// Addresses that only gossip names are then a last resort.
+    #[arg(
+        long = "service-endpoint",
+        value_name = "IP:PORT",
+        help_heading = "API servers"
+    )]
+    pub service_endpoints: Option<Vec<String>>,
     /// Move established HTTP/2 connections when an apiserver returns. A write that is under way can
     /// fail once.
     #[arg(long, value_name = "true|false", help_heading = "API servers")]
@@ -150,6 +158,7 @@ const RELOADABLE: &[&str] = &[
     "allow-cidrs",
     "load-balancers",
     "static-endpoints",
+    "service-endpoints",
     "rebalance",
     "redirect",
     "hosts-fallback",

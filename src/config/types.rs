@@ -26,6 +26,8 @@ pub struct Config {
     pub load_balancers: Vec<ConfiguredEndpoint>,
     /// Apiservers that are used without having been discovered.
     pub static_endpoints: Vec<ConfiguredEndpoint>,
+    /// The addresses that the Service `kubernetes` lists. Empty: the list is unknown.
+    pub service_endpoints: Vec<SocketAddr>,
     /// Whether established HTTP/2 connections are moved to the best endpoints.
     pub rebalance: bool,
     /// The load balancer whose clients on this node are redirected to the agent.
@@ -40,7 +42,7 @@ pub struct Config {
     pub server_name: String,
     /// How probes authenticate.
     pub probe_credentials: Option<ProbeCredentials>,
-    /// Networks that discovered endpoints must be in. Empty: any.
+    /// Networks that discovered and listed endpoints must be in. Empty: any.
     pub allow_cidrs: Vec<IpNet>,
     /// Maximum number of client connections. [`None`]: derived from the limit of descriptors.
     pub max_connections: Option<usize>,

@@ -41,6 +41,7 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
         local_apiserver: local_apiserver(given, &listen, &apiservers)?,
         load_balancers: given.list("load-balancers", endpoint)?,
         static_endpoints: given.list("static-endpoints", endpoint)?,
+        service_endpoints: service_endpoints(given)?,
         rebalance: given.required("rebalance", parse::boolean)?,
         hosts_fallback: given.required("hosts-fallback", parse::boolean)?,
         ca: given.optional("ca", parse::path)?,
@@ -277,6 +278,17 @@ fn apiservers(
         return Err(given.error("apiservers", format!("{} addresses", apiservers.len()), fix));
     }
     Ok(apiservers)
+}
+
+/// An own listener is no error here, because no person wrote this list. The engine ignores it.
+fn service_endpoints(given: &Settings) -> Result<Vec<SocketAddr>, ConfigError> {
+    let listed = given.list("service-endpoints", parse::destination)?;
+    if listed.len() > policy::MAX_SERVICE_ENDPOINTS {
+        let problem = format!("{} addresses", listed.len());
+        let fix = format!("give at most {}", policy::MAX_SERVICE_ENDPOINTS);
+        return Err(given.error("service-endpoints", problem, fix));
+    }
+    Ok(listed)
 }
 
 /// Other nodes reject loopback and link-local addresses in a record.

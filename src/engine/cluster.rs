@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use super::event::{ApiserverState, MemberRecord};
 use super::jitter::{hash, share};
-use super::policy::{CONFIRMING_NODES, SIZE_WINDOW};
+use super::policy::{ASSUMED_CLUSTER_SIZE, CONFIRMING_NODES, SIZE_WINDOW};
 use super::{Endpoint, EndpointTag, Moment, NodeId};
 
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) this_node: NodeId,
+    /// The addresses that the Service `kubernetes` lists, usable or not; empty if unknown.
+    pub(super) listed: BTreeSet<Endpoint>,
     /// Live nodes according to gossip, including this one.
     live: u32,
     records: BTreeMap<NodeId, MemberRecord>,
@@ -28,6 +30,7 @@ impl Cluster {
     pub(super) fn new(this_node: NodeId) -> Cluster {
         Cluster {
             this_node,
+            listed: BTreeSet::new(),
             live: 1,
             records: BTreeMap::new(),
             failing: BTreeSet::new(),
@@ -73,8 +76,27 @@ impl Cluster {
     }
 
     /// The largest number of live nodes within [`SIZE_WINDOW`], including this one; at least 1.
-    pub(super) fn size(&self) -> u32 {
+    pub(super) fn counted_size(&self) -> u32 {
         self.sizes.front().map_or(1, |(_, size)| *size).max(1)
+    }
+
+    /// Whether gossip has never counted another node, although this node belongs to a cluster. An
+    /// agent without the Service's list was configured by hand, and may well be the only one.
+    pub(super) fn is_size_unknown(&self) -> bool {
+        self.has_list() && self.counted_size() == 1
+    }
+
+    /// The number of nodes that share the budgets for probes and moves.
+    pub(super) fn size(&self) -> u32 {
+        if self.is_size_unknown() {
+            ASSUMED_CLUSTER_SIZE
+        } else {
+            self.counted_size()
+        }
+    }
+
+    pub(super) fn has_list(&self) -> bool {
+        !self.listed.is_empty()
     }
 
     /// Whether a record is of another node, and differs from the stored record. Gossip has compared

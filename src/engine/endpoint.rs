@@ -146,6 +146,8 @@ pub enum Source {
     Local,
     /// An apiserver in the configuration.
     Static,
+    /// An apiserver that the Service `kubernetes` lists.
+    Service,
     /// An apiserver in the record of a core member.
     Gossip,
     /// The load balancer in the configuration.
@@ -160,16 +162,22 @@ impl Source {
         match self {
             Source::Local => "local",
             Source::Static => "static",
+            Source::Service => "service",
             Source::Gossip => "gossip",
             Source::LoadBalancer => "load_balancer",
             Source::Cache => "cache",
         }
     }
 
-    /// Whether the configuration is the source. Only such an endpoint may receive connections
-    /// before it is verified.
+    /// Whether the operator has chosen the address. Only such an endpoint may receive connections
+    /// before it is verified, or be outside the allowed networks.
     pub(super) fn is_configured(self) -> bool {
         matches!(self, Source::Local | Source::Static | Source::LoadBalancer)
+    }
+
+    /// Whether a holder of the full keyring can choose the address.
+    pub(super) fn is_discovered(self) -> bool {
+        matches!(self, Source::Gossip | Source::Cache)
     }
 }
 

@@ -90,8 +90,8 @@ pub enum Event {
     /// The CA that probes trust has changed. For each endpoint that has shown a certificate: how
     /// the new CA judges that certificate.
     TrustChanged(BTreeMap<Endpoint, Reverification>),
-    /// Networks in which endpoints from gossip and the cache must be; empty allows all. Must
-    /// precede the events that name endpoints, and is sent again when the list changes.
+    /// Networks in which endpoints from gossip, the cache and the Service must be; empty allows all.
+    /// Must precede the events that name endpoints. After a change, [`Event::Configured`] must follow.
     AllowedNetworks(Vec<IpNet>),
 }
 
@@ -99,7 +99,7 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configured {
     pub endpoint: Endpoint,
-    /// [`Source::Local`], [`Source::Static`] or [`Source::LoadBalancer`].
+    /// [`Source::Local`], [`Source::Static`], [`Source::Service`] or [`Source::LoadBalancer`].
     pub source: Source,
     /// The configuration has a DNS name, so there may be a load balancer behind the address.
     pub by_name: bool,
@@ -297,7 +297,7 @@ pub enum Notice {
     OutageEnded(Duration),
     /// The validity period of an endpoint's certificate has ended or not begun.
     CertificateExpired(Endpoint),
-    /// A record names an endpoint outside the allowed networks.
+    /// A record or the Service names an endpoint outside the allowed networks.
     EndpointNotAllowed(Endpoint),
     /// A record names this endpoint, and no known endpoint can give way yet. Not repeated while
     /// other endpoints wait for room.

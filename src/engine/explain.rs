@@ -11,6 +11,7 @@ use super::selection::{Distance, FailureMode, Locality, Path, Score, rank};
 use super::{Endpoint, Engine, HealthReason, Moment, RemovalReason, Source};
 
 const LOST_ETCD: &str = "its check of etcd fails";
+const UNLISTED: &str = "a last resort: the Service `kubernetes` does not list it";
 
 /// An endpoint as `/status` and `prismesh explain` show it.
 #[derive(Clone, Debug, PartialEq)]
@@ -58,6 +59,7 @@ impl Engine {
                 state: known.health.state(),
                 reason: match known.etcd.lost_since() {
                     Some(_) if known.health.state() == HealthState::NotReady => LOST_ETCD.into(),
+                    _ if known.is_standby && known.health.is_answering() => UNLISTED.into(),
                     _ => known.reason().to_string(),
                 },
                 unreachable: known.unreachable_since().is_some(),
@@ -84,6 +86,7 @@ impl Engine {
                                 .to_owned()
                         }
                     }))
+                    .chain(self.is_unlisted(known).then(|| UNLISTED.to_owned()))
                     .chain(evidence(known, now.max(self.now)))
                     .collect(),
             }
@@ -98,6 +101,9 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
     let exclusion = match (health.rejection(), known.life) {
         (Some(reason), _) => Some(format!("receives no connections: {reason}")),
         (None, Life::Terminating { .. }) => None,
+        _ if known.is_standby => {
+            Some("receives no connections while a listed or configured endpoint is ready".into())
+        }
         _ => (!known.is_eligible()).then(|| "receives no connections until it is verified".into()),
     };
     let removal = match (known.life, known.removal_reason(now)) {

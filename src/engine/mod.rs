@@ -83,8 +83,10 @@ pub struct Engine {
     own_listeners: OwnListeners,
     /// Connections of all nodes by endpoint; [`None`] if gossip is off.
     cluster_connections: Option<BTreeMap<EndpointTag, u32>>,
-    /// Networks in which discovered endpoints must be; empty allows all.
+    /// Networks in which discovered and listed endpoints must be; empty allows all.
     allowed_networks: Vec<IpNet>,
+    /// Own probes find no listed or configured endpoint ready, so unlisted endpoints may be used.
+    needs_unlisted: bool,
     /// Number of clients in the wait queue.
     waiting_clients: u32,
     /// When an upstream last failed a client. That client may still wait at an upstream, and is
@@ -117,6 +119,7 @@ impl Engine {
             own_listeners: OwnListeners::default(),
             cluster_connections: None,
             allowed_networks: Vec::new(),
+            needs_unlisted: false,
             waiting_clients: 0,
             client_unanswered_at: None,
             last_connected: None,
@@ -136,6 +139,7 @@ impl Engine {
     pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
         self.now = self.now.max(now);
         self.cluster.expire_sizes(self.now);
+        let was_size_unknown = self.cluster.is_size_unknown();
         // These are frequent, and can change the ranking only by a health state.
         let is_routine = matches!(
             event,
@@ -181,6 +185,9 @@ impl Engine {
             Event::TrustChanged(certificates) => self.handle_trust_change(&certificates),
             Event::AllowedNetworks(networks) => self.set_allowed_networks(networks),
         }
+        if was_size_unknown && !self.cluster.is_size_unknown() {
+            self.probe_all_within_interval();
+        }
         self.reconcile(is_routine);
         self.assert_invariants();
         std::mem::take(&mut self.effects)
@@ -223,7 +230,7 @@ impl Engine {
 
     /// The largest number of live nodes within [`policy::SIZE_WINDOW`], including this one.
     pub fn cluster_size(&self) -> u32 {
-        self.cluster.size()
+        self.cluster.counted_size()
     }
 
     /// The current interval for this node's periodic probes of one endpoint, without jitter.

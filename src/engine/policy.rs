@@ -252,6 +252,9 @@ pub(crate) const MIN_REPORTING_NODES: usize = 2;
 pub(crate) const CONFIRMING_NODES: u32 = 5;
 /// The cluster's size is the largest number of live nodes within this sliding window.
 pub(crate) const SIZE_WINDOW: Duration = Duration::from_secs(900);
+/// The size that a node assumes if gossip has never told it the size: the largest that Kubernetes
+/// supports.
+pub(crate) const ASSUMED_CLUSTER_SIZE: u32 = 5_000;
 
 // Resets.
 
@@ -364,6 +367,8 @@ pub const COUNTED_NODES_PER_ADDRESS: usize = 4;
 pub const MAX_NODES_PER_ADDRESS: usize = 256;
 /// Endpoints that one core member's record may name.
 pub(crate) const MAX_ENDPOINTS_PER_MEMBER: usize = 8;
+/// Addresses in `service-endpoints`. Half of [`MAX_ENDPOINTS`] remains for other sources.
+pub(crate) const MAX_SERVICE_ENDPOINTS: usize = 32;
 /// Endpoints that are known at once. Configured endpoints are accepted beyond this number.
 pub(crate) const MAX_ENDPOINTS: usize = 64;
 

@@ -184,8 +184,12 @@ impl Path {
     /// The load balancer is the path only to an endpoint that no other source names as an
     /// apiserver.
     fn of(sources: &[Source]) -> Path {
-        let is_direct =
-            |source: &Source| matches!(source, Source::Local | Source::Static | Source::Gossip);
+        let is_direct = |source: &Source| {
+            matches!(
+                source,
+                Source::Local | Source::Static | Source::Service | Source::Gossip
+            )
+        };
         let is_load_balancer =
             sources.contains(&Source::LoadBalancer) && !sources.iter().any(is_direct);
         if is_load_balancer {

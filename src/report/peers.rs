@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::admin::{PeerStatus, Status};
-use crate::engine::event::{AgentState, ApiserverState, Role};
+use crate::engine::event::{AgentState, ApiserverState};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print_json};
 use crate::report::table::{NONE, duration, optional, table};
@@ -94,6 +94,7 @@ fn state(peer: &PeerStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::event::Role;
     use crate::report::admin::testing;
 
     #[test]

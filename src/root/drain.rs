@@ -232,15 +232,21 @@ fn has_other_apiserver(status: &Status, name: &str) -> bool {
     let needs_200 = targets
         .iter()
         .any(|target| target.can_serve() && !target.readiness_unknown);
+    let has_list = status
+        .upstreams
+        .iter()
+        .any(|one| one.sources.contains(&Source::Service));
     for other in others {
         if other.drained || (needs_200 && other.readiness_unknown) {
             continue;
         }
-        // A load balancer may lead to the drained apiserver.
-        let is_direct = other
-            .sources
-            .iter()
-            .any(|source| matches!(source, Source::Local | Source::Static | Source::Gossip));
+        let is_direct = other.sources.iter().any(|source| match source {
+            Source::Local | Source::Static | Source::Service => true,
+            // No node moves clients to an address that the Service does not list.
+            Source::Gossip => !has_list,
+            // A load balancer may lead to the drained apiserver.
+            Source::LoadBalancer | Source::Cache => false,
+        });
         if is_direct && other.state == HealthState::Ready && other.can_serve() {
             return true;
         }
@@ -315,6 +321,15 @@ mod tests {
                 assert!(error.starts_with("no other apiserver"), "{error}");
             }
         }
+    }
+
+    #[test]
+    fn an_unlisted_apiserver_cannot_take_the_clients() {
+        let mut status = status();
+        status.upstreams[0].sources.push(Source::Service);
+        assert!(check_drain(&status, "me").is_err());
+        status.upstreams[1].sources = vec![Source::Service];
+        check_drain(&status, "me").unwrap();
     }
 
     #[test]

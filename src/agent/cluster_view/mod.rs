@@ -120,7 +120,10 @@ fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>>
     );
     // An address that only the cache names matters only while it is in use.
     let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
-    for endpoint in from(Source::Static).chain(in_use) {
+    for endpoint in from(Source::Static)
+        .chain(from(Source::Service))
+        .chain(in_use)
+    {
         add(
             &endpoint.to_string(),
             ColumnKind::Unannounced,

@@ -617,6 +617,7 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--apiserver 10.0.0.9:9 --local-apiserver 10.0.0.1:1",
         "--load-balancer x:1",
         "--static-endpoint x:1",
+        "--service-endpoint 10.0.0.1:1",
         "--rebalance true",
         "--redirect x:1",
         "--redirect-pods 10.96.0.1:443",
@@ -820,4 +821,11 @@ fn written_settings_leave_out_defaults_and_give_the_same_configuration() {
     );
     let again = Settings::from_yaml(Path::new("f"), text.as_bytes()).unwrap();
     assert_eq!(again.validate(Some("host")), Ok(loaded.config));
+}
+
+#[test]
+fn the_service_may_list_an_own_listener_but_not_33_addresses() {
+    let own = "--service-endpoint 127.0.0.1:7445";
+    assert_eq!(good(own).service_endpoints.len(), 1);
+    assert!(rejected(&[own; 33].join(" ")).contains("at most 32"));
 }

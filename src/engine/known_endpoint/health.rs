@@ -140,6 +140,25 @@ impl Health {
         matches!(self.probes, ProbeState::Answering(answer) if answer.readiness == Readiness::Unknown)
     }
 
+    /// Whether this node's own probes find the endpoint ready, whatever traffic and other nodes say;
+    /// [`None`] before the first result, and while a change awaits its confirmation.
+    pub(crate) fn is_ready_by_probes(&self) -> Option<bool> {
+        match self.probes {
+            ProbeState::Answering(answer) => {
+                Some(answer.readiness != Readiness::NotReady && !answer.expired)
+            }
+            ProbeState::Unknown
+            | ProbeState::Recovering { .. }
+            | ProbeState::Failing {
+                was_answering: true,
+                ..
+            } => None,
+            ProbeState::Failing { .. } | ProbeState::Unverifiable(_) | ProbeState::Down(_) => {
+                Some(false)
+            }
+        }
+    }
+
     fn undamped_state(&self) -> HealthState {
         match self.probes {
             ProbeState::Failing {

@@ -46,6 +46,8 @@ pub(super) struct KnownEndpoint {
     pub(super) cached_age: Option<Duration>,
     pub(super) dropped: Option<Dropped>,
     pub(super) life: Life,
+    /// The endpoint is unlisted, and is not needed as a last resort.
+    pub(super) is_standby: bool,
 
     pub(super) health: Health,
     pub(super) latency: Latency,
@@ -157,6 +159,7 @@ impl KnownEndpoint {
             cached_age: None,
             dropped: None,
             life: Life::Active,
+            is_standby: false,
             health: Health::new(),
             latency: Latency::default(),
             schedule: Schedule::new(now),
@@ -220,6 +223,12 @@ impl KnownEndpoint {
         self.configured.is_empty()
     }
 
+    /// Whether the endpoint gets no connections until it is verified, because the operator has not
+    /// chosen its address.
+    pub(super) fn needs_verification(&self) -> bool {
+        !self.configured.iter().any(|one| one.source.is_configured())
+    }
+
     /// Whether neither the configuration nor a record names the endpoint.
     pub(super) fn is_unnamed(&self) -> bool {
         self.is_discovered() && self.members.is_empty()
@@ -250,7 +259,13 @@ impl KnownEndpoint {
 
     /// Whether exactly one apiserver is behind the address, as a record or the configuration shows.
     pub(super) fn is_single_apiserver(&self) -> bool {
-        !self.may_be_load_balancer() || self.is_local() || !self.members.is_empty()
+        !self.may_be_load_balancer()
+            || self.is_local()
+            || !self.members.is_empty()
+            || self
+                .configured
+                .iter()
+                .any(|one| one.source == Source::Service)
     }
 
     /// Whether an answer of this endpoint shows that `failing` is at fault. If `failing` may be a
@@ -266,12 +281,12 @@ impl KnownEndpoint {
             .find_map(|configured| configured.server_name.clone())
     }
 
-    /// Whether the endpoint may receive new connections. A discovered endpoint must have been
-    /// verified first.
+    /// Whether the endpoint may receive new connections.
     pub(super) fn is_eligible(&self) -> bool {
         self.life == Life::Active
             && self.health.rejection().is_none()
-            && (self.health.is_verified() || !self.is_discovered())
+            && !self.is_standby
+            && (self.health.is_verified() || !self.needs_verification())
     }
 
     /// Whether a client would fail: the endpoint is down, is unreachable from this node, or answers

@@ -61,9 +61,12 @@ pub(crate) enum Failure {
 }
 
 impl ProbeAssessment {
-    /// `discovered`: only gossip or the cache names the endpoint. `fresh`: the probe used a new
-    /// connection.
-    pub(crate) fn of(outcome: &ProbeOutcome, discovered: bool, fresh: bool) -> ProbeAssessment {
+    /// `fresh`: the probe used a new connection.
+    pub(crate) fn of(
+        outcome: &ProbeOutcome,
+        needs_verification: bool,
+        fresh: bool,
+    ) -> ProbeAssessment {
         use ProbeAssessment::{Answered, Failed};
         let answered = |readiness: Option<Readiness>, expired, unverified| {
             readiness.map_or(Failed(Failure::Refused), |readiness| {
@@ -76,7 +79,7 @@ impl ProbeAssessment {
         };
         match *outcome {
             ProbeOutcome::Status { code, expired } => answered(Readiness::of(code), expired, false),
-            ProbeOutcome::Unverified { .. } if discovered => Failed(Failure::Unverifiable),
+            ProbeOutcome::Unverified { .. } if needs_verification => Failed(Failure::Unverifiable),
             ProbeOutcome::Unverified { code, .. } => answered(Readiness::of(code), false, true),
             // The TLS handshake succeeded: the process works, but something that it depends on may
             // not.
@@ -91,7 +94,7 @@ impl ProbeAssessment {
             ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) => Failed(Failure::Rejected),
             // A configured endpoint is not rejected for this: it may be a load balancer with a
             // temporary fault.
-            ProbeOutcome::NotTls if discovered => Failed(Failure::Rejected),
+            ProbeOutcome::NotTls if needs_verification => Failed(Failure::Rejected),
             // The server may have closed a kept connection because it was idle.
             ProbeOutcome::Stale if !fresh => Self::NoEvidence,
             ProbeOutcome::LocalError(_) => Self::NoEvidence,

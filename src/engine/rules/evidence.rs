@@ -33,7 +33,7 @@ impl Engine {
             known.etcd.record_probe(now, probe, was_pending);
         }
         let mut assessment =
-            ProbeAssessment::of(&probe.outcome, known.is_discovered(), probe.fresh);
+            ProbeAssessment::of(&probe.outcome, known.needs_verification(), probe.fresh);
         if !was_pending {
             // The probes of an inquiry wait longer than others, so a 200 shows no readiness. A
             // failure must count, or clients would return to the endpoint after their reset.
@@ -211,7 +211,7 @@ impl Engine {
                 // A configured endpoint that does not speak TLS may be a load balancer with a
                 // temporary fault, and stays eligible.
                 let is_distrusted = event == UpstreamEvent::NotTls
-                    && known.is_discovered()
+                    && known.needs_verification()
                     && known.health.is_verified();
                 let reason = HealthReason::Traffic(event);
                 known.health.suspect(now, reason.clone());

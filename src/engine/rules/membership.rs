@@ -23,6 +23,7 @@ use crate::engine::{
 
 impl Engine {
     pub(crate) fn set_configuration(&mut self, all: &[Configured]) {
+        let all = &self.set_listed(all);
         let entries = |endpoint| {
             all.iter()
                 .filter(|one| one.endpoint == endpoint)
@@ -260,7 +261,7 @@ impl Engine {
             return None;
         }
         if !self.endpoints.contains_key(&endpoint) {
-            if !self.make_room(source.is_configured()) {
+            if !self.make_room(!source.is_discovered()) {
                 return None;
             }
             let mut known = KnownEndpoint::new(endpoint, self.now);

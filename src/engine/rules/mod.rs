@@ -13,6 +13,7 @@ mod own_listeners;
 mod publishing;
 mod reconcile;
 mod resets;
+mod service;
 mod state;
 mod termination;
 mod trust;

@@ -54,11 +54,16 @@ impl Engine {
             && known.health.state() == HealthState::Ready
             && !known.is_load_balancer()
             && !self.is_drained(known)
+            && !self.is_unlisted(known)
     }
 
     /// Begins and ends moves, and gives the orders that are due. The routing must be up to date.
     pub(super) fn move_connections(&mut self) {
-        if self.moves.drained.is_empty() && !self.moves.is_rebalancing && !self.moves.has_redirect {
+        if self.moves.drained.is_empty()
+            && !self.moves.is_rebalancing
+            && !self.moves.has_redirect
+            && !self.cluster.has_list()
+        {
             return self.moves.running.clear();
         }
         self.follow_best_group();
@@ -117,9 +122,10 @@ impl Engine {
                 .obeys_drain(known)
                 .then_some((ResetReason::Drain, self.now));
         }
-        // Any ready apiserver is better than the load balancer, so the group need not be stable.
-        if known.is_load_balancer() {
-            let is_wanted = self.moves.is_rebalancing || self.moves.has_redirect;
+        // Any ready apiserver is better than these two, so the group need not be stable.
+        if known.is_load_balancer() || known.is_standby {
+            let is_wanted =
+                known.is_standby || self.moves.is_rebalancing || self.moves.has_redirect;
             return (is_wanted && self.now.since(group.filled) >= REBALANCE_DELAY)
                 .then_some((ResetReason::Rebalance, self.now));
         }

@@ -110,7 +110,7 @@ impl Engine {
             kept.iter()
                 .map(|known| (known.endpoint, known.node))
                 .collect(),
-            self.cluster.size(),
+            self.cluster.counted_size(),
         );
         let is_due = match &self.published.cache {
             Some((then, last)) => *last != content || self.now.since(*then) >= SAVE_INTERVAL,
@@ -130,7 +130,7 @@ impl Engine {
         });
         self.effects.push(Effect::SaveEndpoints {
             endpoints: endpoints.collect(),
-            cluster_size: self.cluster.size(),
+            cluster_size: self.cluster.counted_size(),
         });
         self.published.cache = Some((self.now, content));
     }

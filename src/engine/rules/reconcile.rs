@@ -17,11 +17,13 @@ use crate::engine::{Effect, Endpoint, Engine, Moment, Routing};
 
 impl Engine {
     pub(crate) fn reconcile(&mut self, is_routine: bool) {
+        self.update_standby();
         self.damp_recoveries();
         self.remove_disallowed_endpoints();
         self.remove_obsolete_endpoints();
         self.admit_left_out();
         self.pursue_faults();
+        self.watch_listed_endpoints();
         self.send_due_probes();
         self.log_health_changes();
         self.log_outage();
@@ -72,6 +74,15 @@ impl Engine {
         }
     }
 
+    /// Brings forward the probes that were scheduled for a much larger cluster.
+    pub(crate) fn probe_all_within_interval(&mut self) {
+        let interval = self.probe_interval();
+        for known in self.endpoints.values_mut() {
+            let drawn = share(hash(&[self.settings.seed, known.tag.0.into()]));
+            known.schedule.request(self.now + interval.mul_f64(drawn));
+        }
+    }
+
     fn send_due_probes(&mut self) {
         let (now, max_gap) = (self.now, self.max_probe_gap());
         let some_endpoint_answers = self
@@ -80,11 +91,14 @@ impl Engine {
             .any(|known| known.health.is_answering());
         for known in self.endpoints.values_mut() {
             let seed = hash(&[self.settings.seed, known.tag.0.into()]);
+            // Without gossip, no claim tells of a recovery.
+            let may_recover_unseen =
+                self.cluster.is_size_unknown() && known.health.state() != HealthState::Ready;
             match (known.schedule.last_sent(), max_gap) {
                 (Some(sent), Some(max_gap)) => known
                     .schedule
                     .request(sent + max_gap.min(MAX_NEEDED_PROBE_DELAY)),
-                (Some(sent), None) if known.connections > 0 => {
+                (Some(sent), None) if known.connections > 0 || may_recover_unseen => {
                     // After a failure all nodes move their connections at once. Their probes must
                     // not coincide too.
                     let earliest = now + MAX_PROBE_GAP_IN_USE.mul_f64(share(seed));
@@ -192,12 +206,11 @@ impl Engine {
     /// verified. Their connections last for days, and would stay on the load balancer. So the
     /// clients wait a moment, unless an apiserver answers already.
     fn defer_load_balancers(&mut self) {
-        let is_deferred = self.settings.has_gossip
+        let is_deferred = (self.settings.has_gossip || self.cluster.has_list())
             && self.now.since(Moment::START) < LOAD_BALANCER_START_DELAY
-            && !self
-                .endpoints
-                .values()
-                .any(|known| !known.is_load_balancer() && known.health.is_answering());
+            && !self.endpoints.values().any(|known| {
+                !known.is_load_balancer() && !known.is_standby && known.health.is_answering()
+            });
         for known in self.endpoints.values_mut() {
             if is_deferred && known.is_load_balancer() {
                 known.life = Life::Deferred;

@@ -231,7 +231,8 @@ impl Engine {
             return;
         };
         let is_etcd = reason == ResetReason::EtcdLost;
-        let lost_earlier = self.select(|other| is_etcd && lost_etcd_first(other, failing));
+        let lost_earlier =
+            self.select(|other| is_etcd && !other.is_standby && lost_etcd_first(other, failing));
         let previous = fault.control;
         fault.control = if lost_earlier.is_empty() {
             self.control_answer(failing, reason, &fault)
@@ -412,7 +413,7 @@ impl Engine {
     ) -> impl Iterator<Item = &'e KnownEndpoint> {
         self.endpoints
             .values()
-            .filter(|known| known.is_independent_of(failing))
+            .filter(|known| !known.is_standby && known.is_independent_of(failing))
     }
 
     /// Whether a known apiserver hangs or is silent, and `load_balancer` may have chosen it for
@@ -421,7 +422,7 @@ impl Engine {
     pub(super) fn apiserver_explains_hang(&self, load_balancer: Endpoint) -> bool {
         self.independent_of(&self.endpoints[&load_balancer])
             .any(|known| {
-                (!known.is_discovered() || known.health.was_verified())
+                (!known.needs_verification() || known.health.was_verified())
                     && known.health.may_still_be_chosen(self.now)
             })
     }

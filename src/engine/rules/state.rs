@@ -97,7 +97,7 @@ impl OwnListeners {
     /// Forgets the ignored listeners that the configuration named, and no longer names.
     pub(super) fn retain_configured(&mut self, all: &[Configured]) {
         self.ignored.retain(|endpoint, source| {
-            !source.is_configured() || all.iter().any(|one| one.endpoint == *endpoint)
+            source.is_discovered() || all.iter().any(|one| one.endpoint == *endpoint)
         });
     }
 }

@@ -58,7 +58,7 @@ impl Engine {
         self.reapply_records();
     }
 
-    /// Whether gossip and the peer cache may name this endpoint.
+    /// Whether gossip, the peer cache and the Service may name this endpoint.
     pub(super) fn is_allowed(&self, endpoint: Endpoint) -> bool {
         self.allowed_networks.is_empty()
             || self
@@ -67,12 +67,15 @@ impl Engine {
                 .any(|network| network.contains(&endpoint.addr().ip()))
     }
 
-    /// Removes the discovered endpoints outside the allowed networks and resets their connections.
-    /// Even the last verified endpoint goes.
+    /// Removes the discovered and listed endpoints outside the allowed networks, and resets their
+    /// connections. Even the last verified endpoint goes.
     pub(super) fn remove_disallowed_endpoints(&mut self) {
         // An address that has left the configuration, or the answers of DNS, terminates instead.
         for endpoint in self.select(|known| {
-            known.last_configuration().next().is_none() && !self.is_allowed(known.endpoint)
+            !known
+                .last_configuration()
+                .any(|one| one.source.is_configured())
+                && !self.is_allowed(known.endpoint)
         }) {
             self.effects.push(reset(endpoint));
             self.remove(endpoint, RemovalReason::Disallowed);

@@ -36,6 +36,7 @@ mod recovery;
 mod redirect;
 mod removal;
 mod resets;
+mod service;
 mod stability;
 mod traffic;
 mod trust;

@@ -10,7 +10,7 @@
 //! | an answer that calls for another Report | one at once if the answer had news, else at most three a second |
 //! | an answer with a new cookie | one within N / 10,000 s: the core member has recorded nothing of this node yet |
 //! | an answer that is not full | one within 4 s. If that goes on for 1 s, Reports are padded, and the member counts as not answering |
-//! | no core member answers | to other known addresses, padded every 2 s, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
+//! | no core member answers | to other known addresses, padded every 2 s, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s. If no node has ever answered, it grows to 30 s within 15 minutes |
 //! | a new seed; an answer of a core member without a record | a padded one to that address, within 2 s. Recorded views can make dead members seem to answer |
 //! | time passes | a *retry* of seeds and of live, silent and gone core members: a core member asks all every 30 s, a worker two that do not answer it every 5 minutes |
 //!
@@ -72,6 +72,8 @@ const SEARCH_PAUSE: (Duration, Duration, Duration) = (
     Duration::from_secs(1),
     Duration::from_secs(5),
 );
+/// A node that has never had an answer pauses for the time since its start, divided by this.
+const SEARCH_SLOWDOWN: u32 = 30;
 /// The interval between two retries, and the maximum number of addresses in a retry.
 const CORE_RETRY: (Duration, usize) = (Duration::from_secs(30), 32);
 const WORKER_RETRY: (Duration, usize) = (Duration::from_secs(300), 2);
@@ -213,6 +215,7 @@ pub(super) struct Reporter {
     links: BTreeMap<NodeId, Link>,
     /// [`None`] on a core member that hears another member.
     search: Option<Search>,
+    started: Instant,
     next_padded_search: Instant,
     /// [`None`] before the first generation.
     next_retry: Option<Instant>,
@@ -247,6 +250,7 @@ impl Reporter {
                 due: now,
                 pause: SEARCH_PAUSE.0,
             }),
+            started: now,
             next_padded_search: now,
             next_retry: None,
             clock: None,
@@ -803,8 +807,12 @@ impl Reporter {
         else {
             return Vec::new();
         };
-        let longest = (Duration::from_secs(self.cluster_size.into()) / 200)
+        let mut longest = (Duration::from_secs(self.cluster_size.into()) / 200)
             .clamp(SEARCH_PAUSE.1, SEARCH_PAUSE.2);
+        // A firewall may block gossip for good, and this node may be one of thousands.
+        if self.cluster_size <= 1 && self.last_answer.is_none() {
+            longest = ((now - self.started) / SEARCH_SLOWDOWN).clamp(longest, UNREACHABLE_INTERVAL);
+        }
         let rng = &mut self.rng;
         self.search = Some(Search {
             due: now + jitter(pause, rng),

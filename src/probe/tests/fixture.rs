@@ -469,6 +469,7 @@ impl Fixture {
             local_apiserver: None,
             load_balancers: vec![],
             static_endpoints: vec![],
+            service_endpoints: vec![],
             ca: None,
             server_name: "kubernetes".to_owned(),
             probe_credentials: None,

@@ -103,8 +103,12 @@ async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, V
     for endpoint in known {
         server_names.insert(endpoint.addr(), None);
     }
-    if let Some(addr) = config.local_apiserver {
-        server_names.insert(addr, None);
+    for addr in config
+        .service_endpoints
+        .iter()
+        .chain(&config.local_apiserver)
+    {
+        server_names.insert(*addr, None);
     }
     // Configured endpoints come last, so that their server names win.
     for endpoint in config.load_balancers.iter().chain(&config.static_endpoints) {

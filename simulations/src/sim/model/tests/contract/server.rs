@@ -71,6 +71,7 @@ impl Server {
             local_apiserver: None,
             load_balancers: vec![],
             static_endpoints: vec![],
+            service_endpoints: vec![],
             ca: Some(self.ours.cert_file()),
             server_name: "kubernetes".to_owned(),
             probe_credentials: None,
