@@ -7,6 +7,7 @@
 use prismesh::internal::engine::Routing;
 use prismesh::internal::engine::event::HealthState;
 
+use super::service::{all_leave_slowly, hang_without_udp};
 use crate::sim::judge::expectations::{Expectations, Machines, PlayedStep};
 use crate::sim::judge::limits;
 use crate::sim::judge::queries::state_in;
@@ -34,7 +35,7 @@ macro_rules! sizes {
 
 /// With 5,000 nodes each run takes minutes, so only the events that burden gossip most have that
 /// size, and the faults that leaders must survive.
-pub(super) const BY_EVENT: [&[Scenario]; 11] = [
+pub(super) const BY_EVENT: [&[Scenario]; 12] = [
     sizes!(5 50 200 1000: "workers-join", "One worker in ten joins, all at the same moment.", workers_join, invariants_only),
     sizes!(5 50 200 1000: "apiserver-dies", "The process of an apiserver dies.", apiserver_dies, invariants_only),
     sizes!(5 50 200 1000: "machine-lost", "A control plane loses power.", machine_lost, invariants_only),
@@ -46,6 +47,7 @@ pub(super) const BY_EVENT: [&[Scenario]; 11] = [
     sizes!(5 200 1000 5000: "leaders-lose-etcd", "The apiserver of some leaders loses its etcd.", leaders_lose_etcd, leaders_leave),
     sizes!(5 200 1000 5000: "leaders-hang", "The apiserver of some leaders hangs.", leaders_hang, leaders_leave),
     sizes!(5 200 1000 5000: "leaders-lose-machine", "The control plane of some leaders loses power.", leaders_lose_machine, leaders_leave),
+    sizes!(200 5000: "no-udp", "No gossip ever passes, and an apiserver hangs.", hang_without_udp, no_flood),
 ];
 
 const CONTROL_PLANES: usize = 3;
@@ -175,7 +177,9 @@ fn leaders_leave(run: &Expectations<'_>) {
 
 fn idle_costs(run: &Expectations<'_>, nodes: usize) {
     let running = run.in_service(IDLE_FROM, EVENT_AT - 1);
-    if running.len() <= MAX_NODES_FOR_IDLE_GOSSIP {
+    // Nodes that are cut off are not idle: they search for the core.
+    let is_cut_off = matches!(run.fault(0), Some(Fault::Partition { .. }));
+    if running.len() <= MAX_NODES_FOR_IDLE_GOSSIP && !is_cut_off {
         let bytes_per_second = |node: &MachineId| {
             let seconds = (0..EVENT_AT)
                 .step_by(1_000)
@@ -216,6 +220,15 @@ fn idle_costs(run: &Expectations<'_>, nodes: usize) {
         per_second,
         limits::probes(nodes).map(|max| max as f64),
     );
+}
+
+/// At worst, each of 5,000 nodes uses an apiserver and probes it every 48 s. After the hang, each
+/// node also probes a control endpoint, within 10 s at worst.
+fn no_flood(run: &Expectations<'_>) {
+    all_leave_slowly(run);
+    let all = run.endpoints(&run.named("cp-*"), 0);
+    run.probes_per_second_at_most(105, &all, 10_000..EVENT_AT)
+        .probes_per_second_at_most(605, &(&all - &run.last().endpoints), EVENT_AT..);
 }
 
 fn invariants_only(_: &Expectations<'_>) {}

@@ -18,6 +18,7 @@ mod moves;
 mod network;
 mod nodes;
 mod ranking;
+mod service;
 mod startup;
 mod trust;
 mod zones;
@@ -177,4 +178,6 @@ const ALL: &[Scenario] = &[
     trust::STOLEN_KEYRING,
     trust::REMOVED_AND_REPLAYED,
     trust::HOSTILE_WORKER,
+    service::NO_UDP,
+    service::RELAY,
 ];

@@ -2,7 +2,9 @@
 
 use tokio::io::AsyncReadExt as _;
 
-use crate::support::gossip_cluster::{GossipCluster, control_plane_agent, run_signing};
+use crate::support::gossip_cluster::{
+    GossipCluster, control_plane_agent, gossip_agent, run_signing,
+};
 use crate::support::raw_client::RawClient;
 use crate::support::*;
 
@@ -95,4 +97,44 @@ async fn a_drain_moves_only_http2_connections_and_an_undrain_ends_it() -> Result
     let (succeeded, text) = run(&["undrain", "first"], &full)?;
     ensure!(succeeded && text.contains("is not drained"), "{text}");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_stolen_full_keyring_cannot_drain_clients_to_a_relay() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let env = &cluster.env;
+    let victim = gossip_agent(env, "victim", 44)
+        .flag("--service-endpoint", env.endpoint(11).to_string())
+        .start_ready(&[11])
+        .await?;
+    // A server with a valid certificate looks like a relay to the agent, and tells clients its name.
+    let _relay = env.start_apiserver(13).await?;
+    let thief = control_plane_agent(env, "thief", 43, 13)
+        .start_ready(&[11, 13])
+        .await?;
+    victim
+        .wait_for_state(env.endpoint(13), "ready", START_TIMEOUT)
+        .await?;
+    let text = victim.run_subcommand("explain")?;
+    ensure!(text.contains("does not list it"), "{text}");
+
+    let drain = ["drain", "first", "--timeout", "0s"];
+    let (succeeded, text) = run_signing(&victim, &drain, &env.keyring())?;
+    ensure!(!succeeded && text.contains("no other apiserver"), "{text}");
+    let is_signed =
+        async || run_signing(&thief, &drain, &env.keyring()).is_ok_and(|(done, _)| done);
+    wait_until("the thief has drained", START_TIMEOUT, is_signed).await?;
+    victim
+        .wait_for_metric("prismesh_upstream_drained", START_TIMEOUT, |drained| {
+            drained == 1.0
+        })
+        .await?;
+    for _ in 0..20 {
+        ensure!(env.serving_apiserver(&victim).await? == "api-11");
+    }
+
+    // Without a listed apiserver, the unlisted address is better than none.
+    drop(cluster.apiserver);
+    ensure!(env.serving_apiserver(&victim).await? == "api-13");
+    victim.check_no_panic().await
 }

@@ -335,6 +335,8 @@ pub(crate) enum Fault {
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Hostility {
     ForgedEndpoint,
+    /// The attacker announces a relay to the real apiservers, which passes all probes.
+    Relay,
     ForgedReports,
     /// The attacker reports, several times in each Report, that the apiservers of its own zone are
     /// far away and all others near.

@@ -23,7 +23,8 @@ use super::cluster::LiveCluster;
 use super::hostile_worker::HostileWorker;
 use super::stolen_keyring::KeyringThief;
 use crate::sim::model::addresses::{API_PORT, CLUSTER, GOSSIP_PORT, new_server};
-use crate::sim::model::state::{MachineId, Mode, ProcessState, Server, State};
+use crate::sim::model::programs::load_balancer;
+use crate::sim::model::state::{MachineId, Mode, ProcessState, State};
 use crate::sim::model::wire::UNKNOWN_CA;
 use crate::sim::model::world::host::Host;
 use crate::sim::plan::Hostility;
@@ -57,29 +58,34 @@ pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyh
         .with_context(|| format!("there is no node {node:?}"))?;
     let (attacker, targets) = attacker(live, node, machine)?;
     let own_addr = attacker.own_addr;
-    // The server at its address has no certificate of the cluster's CA.
+    let mut server = new_server(machine, 1, UNKNOWN_CA);
+    if *act == Hostility::Relay {
+        server.backends = Some(attacker.apiservers.clone().into());
+    } else {
+        server.mode = Mode::WrongCertificate;
+    }
     live.faults(
         |state| {
             state.machines[machine].up = true;
-            state.servers.insert(
-                own_addr,
-                Server {
-                    mode: Mode::WrongCertificate,
-                    ..new_server(machine, 1, UNKNOWN_CA)
-                },
-            );
+            state.servers.insert(own_addr, server);
         },
         1,
     );
     let rng = live.draw().stream(&format!("what {node} invents"));
     let mut tasks = JoinSet::new();
     match act {
-        Hostility::ForgedEndpoint => {
-            tasks.spawn(
-                attacker
-                    .clone()
-                    .join_and_stay(0, forged_endpoints(&attacker)),
-            );
+        Hostility::ForgedEndpoint | Hostility::Relay => {
+            if *act == Hostility::Relay {
+                let host = live.plain_host(machine);
+                let listener = host.bind_listener(own_addr)?;
+                tasks.spawn(load_balancer::serve(
+                    host,
+                    listener,
+                    watch::channel(false).1,
+                ));
+            }
+            let published = forged_endpoints(&attacker);
+            tasks.spawn(attacker.join_and_stay(0, published));
         }
         Hostility::ForgedReports => {
             for member in 0..MEMBERS {
