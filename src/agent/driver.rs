@@ -417,7 +417,7 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             }
         }
         Notice::EndpointNotAllowed(endpoint) => {
-            warn!(%endpoint, "endpoint left out: it was discovered, and is outside allow-cidrs");
+            warn!(%endpoint, "endpoint left out: it is outside allow-cidrs");
         }
         Notice::NoRoom(endpoint) => {
             warn!(%endpoint, "endpoint left out until another one fails: too many are known");

@@ -39,6 +39,13 @@ impl Engine {
                 }
             }
         }
+        // The root service may have added a probe token, and the next probe may be minutes away.
+        if self.cluster.has_list() {
+            for endpoint in self.select(|known| known.health.is_readiness_unknown()) {
+                let deadline = self.now + self.prompt_delay(endpoint);
+                self.known(endpoint).schedule.request(deadline);
+            }
+        }
         self.own_listeners.retain_configured(all);
         for one in all {
             if let Some(known) = self.admit(one.endpoint, one.source) {

@@ -92,8 +92,9 @@ impl Engine {
         for known in self.endpoints.values_mut() {
             let seed = hash(&[self.settings.seed, known.tag.0.into()]);
             // Without gossip, no claim tells of a recovery.
-            let may_recover_unseen =
-                self.cluster.is_size_unknown() && known.health.state() != HealthState::Ready;
+            let may_recover_unseen = self.cluster.is_size_unknown()
+                && (known.health.state() != HealthState::Ready
+                    || known.health.is_readiness_unknown());
             match (known.schedule.last_sent(), max_gap) {
                 (Some(sent), Some(max_gap)) => known
                     .schedule

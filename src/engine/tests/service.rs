@@ -228,3 +228,19 @@ fn without_gossip_or_clients_the_end_of_an_outage_is_found_in_10_s() {
     set_all(&mut harness, &Server::Status(200));
     harness.run_until(secs(11), |it| it.engine.routing().has_available_apiserver());
 }
+
+#[test]
+fn without_gossip_a_new_probe_token_takes_effect_in_10_s() {
+    let mut harness = listed(1);
+    set_all(&mut harness, &Server::Status(401));
+    harness.run_for(secs(1));
+    set_all(&mut harness, &Server::Status(200));
+    harness.handle(Event::Configured(harness.engine.last_configuration()));
+    harness.run_for(secs(11));
+    assert!(
+        harness
+            .explain_all()
+            .iter()
+            .all(|one| !one.readiness_unknown)
+    );
+}
