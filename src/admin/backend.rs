@@ -16,7 +16,8 @@ pub(crate) trait Backend: Send + Sync {
     /// Checks that the agent's main loops respond.
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
 
-    /// Whether an apiserver answers.
+    /// Whether an apiserver answers. With the root service's file: whether the node has protected
+    /// its clients at some time since the start.
     fn ready(&self) -> Result<(), Unavailable>;
 
     /// The answer to `/status`.
@@ -53,6 +54,9 @@ pub enum Unavailable {
     HealthTimedOut,
     #[error("no upstream answers")]
     NoUpstream,
+    /// With the verdict.
+    #[error("{0}")]
+    NotYetProtected(String),
     #[error("gossip does not run on this node")]
     NoGossip,
     /// With the names of the core members.

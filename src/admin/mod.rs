@@ -187,7 +187,7 @@ async fn serve_request(
         .await
 }
 
-const HELP: &str = "prismesh: /healthz (the agent works), /readyz (an apiserver answers), /metrics (Prometheus), \
+const HELP: &str = "prismesh: /healthz (the agent works), /readyz (it serves clients), /metrics (Prometheus), \
     /status (JSON), /cluster (a page), /cluster.json; POST /forget and /drain take signed items\n";
 
 /// The path, the content type and the content.

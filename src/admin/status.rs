@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::redirect::Clients;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
 pub(crate) use crate::engine::redirect::RedirectState;
+use crate::engine::verdict::{Finding, Verdict};
 use crate::engine::{Endpoint, Source};
 
 /// A node, the endpoints that it knows and the other nodes that it knows.
@@ -47,16 +48,11 @@ pub(crate) struct Status {
     /// The addresses whose clients the configuration leads to this agent.
     #[serde(default)]
     pub redirects: Vec<RedirectStatus>,
-    /// Problems that an operator should know of, a sentence each.
-    pub notes: Vec<String>,
+    #[serde(default)]
+    pub verdict: Verdict,
 }
 
 impl Status {
-    /// Whether a new connection of a client can succeed.
-    pub(crate) fn can_serve(&self) -> bool {
-        self.upstreams.iter().any(UpstreamStatus::can_serve)
-    }
-
     pub(crate) fn active_redirects(&self) -> impl Iterator<Item = &RedirectStatus> {
         (self.redirects.iter()).filter(|one| one.state == RedirectState::Active)
     }
@@ -104,6 +100,12 @@ pub(crate) struct UpstreamStatus {
 }
 
 impl UpstreamStatus {
+    /// The root service keeps an apiserver that has left the cluster for an hour, so its failure is
+    /// no finding.
+    pub(crate) fn may_be_removed(&self) -> bool {
+        self.state == HealthState::Down && self.sources == [Source::Service]
+    }
+
     pub(crate) fn can_serve(&self) -> bool {
         self.eligible && !self.unreachable && self.state != HealthState::Down
     }
@@ -129,10 +131,24 @@ pub(crate) struct RedirectStatus {
 }
 
 impl RedirectStatus {
-    /// A sentence for the operator, if the state is a problem of the redirect itself.
-    pub(crate) fn note(&self) -> Option<String> {
-        use RedirectState::{NoHeartbeat, NoListener, NoRoom};
-        matches!(self.state, NoHeartbeat | NoListener | NoRoom).then(|| self.to_string())
+    /// Fails unless the redirect is active; [`None`] if by design the address is not redirected.
+    pub(crate) fn path(&self) -> Option<Result<(), Finding>> {
+        let remedy = match self.state {
+            RedirectState::Active => return Some(Ok(())),
+            RedirectState::Local => return None,
+            RedirectState::Starting | RedirectState::Stopping | RedirectState::HeldDown => {
+                "if this lasts, read the agent's log"
+            }
+            RedirectState::NoApiserver => "run `prismesh explain`",
+            RedirectState::NoHeartbeat => {
+                "check the root service and the route, and allow TCP to port 7445 on the loopback interface"
+            }
+            RedirectState::NoListener => {
+                "add an address of that family to `listen`, or stop the program that has its port"
+            }
+            RedirectState::NoRoom => "find the client with `ss -tnp`, or raise `max-connections`",
+        };
+        Some(Err(Finding::unprotected(self.to_string(), remedy)))
     }
 }
 
@@ -147,17 +163,15 @@ impl fmt::Display for RedirectStatus {
 }
 
 /// Why a redirect is not active.
-pub(crate) fn why_inactive(state: RedirectState) -> Option<&'static str> {
+fn why_inactive(state: RedirectState) -> Option<&'static str> {
     Some(match state {
         RedirectState::Active => return None,
-        RedirectState::Starting => "no heartbeat has arrived yet, or its name does not resolve",
+        RedirectState::Starting => "no heartbeat has arrived yet",
         RedirectState::Stopping => "the agent stops",
         RedirectState::HeldDown => "it waits 30 s after a crash or a time without apiservers",
         RedirectState::Local => "this node has that address itself",
         RedirectState::NoApiserver => "no apiserver answers the agent directly",
-        RedirectState::NoHeartbeat => {
-            "heartbeats do not arrive. Check the root service (prismesh-root), the route and the firewall"
-        }
+        RedirectState::NoHeartbeat => "heartbeats do not arrive",
         RedirectState::NoListener => "the agent has no listener for it",
         RedirectState::NoRoom => {
             "in the last 30 s, max-connections was reached, or half of it for pods"

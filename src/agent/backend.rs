@@ -9,7 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::ca::CaStatus;
@@ -18,13 +18,14 @@ use super::cluster_view;
 use super::counters::Counters;
 use super::driver::{Command, EngineStatus};
 use super::retrying_store::RetryingStore;
+use super::root_problems::RootReport;
 use super::timeline::Timeline;
 use crate::admin::cluster::ClusterView;
 use crate::admin::status::{DrainStatus, PeerStatus, RedirectStatus, Status, UpstreamStatus};
 use crate::admin::{self, PostError, Unavailable};
-use crate::agent::log;
-use crate::config::{Config, Listen};
+use crate::config::{Config, Listen, is_roots_file};
 use crate::engine::event::{HealthState, Role};
+use crate::engine::verdict::{Finding, Level};
 use crate::engine::{Explanation, Moment, Routing};
 use crate::gossip::{AcceptedRemoval, Gossip, KnownDrain, MemberStatus, SubmitError};
 use crate::names::Unresolved;
@@ -73,7 +74,9 @@ pub(super) struct Conditions {
     /// What the agent waits for, each with a sentence for the operator.
     pub(super) waiting: BTreeMap<WaitingFor, String>,
     pub(super) redirects: Vec<RedirectStatus>,
-    pub(super) root_problems: Vec<String>,
+    pub(super) root: RootReport,
+    /// The verdict, until the node protects its clients for the first time.
+    pub(super) not_yet_protected: Option<String>,
 }
 
 impl Conditions {
@@ -89,27 +92,27 @@ impl Conditions {
             reload_error: None,
             waiting: BTreeMap::new(),
             redirects: Vec::new(),
-            root_problems: Vec::new(),
+            root: RootReport::default(),
+            not_yet_protected: Some("the agent is starting".to_owned()),
         }
     }
 
-    /// A sentence for a rejected configuration, for each thing that the agent waits for, for each
-    /// problem of the root service, and for each redirect that fails.
-    pub(super) fn notes(&self) -> Vec<String> {
-        let rejected = self.reload_error.iter().map(|error| {
-            format!("the configuration was rejected, and the last good configuration is in force, except for a valid new CA: {error}")
-        });
-        let redirects = self.redirects.iter().filter_map(RedirectStatus::note);
-        let waiting = self.waiting.values().cloned();
-        let root = self
-            .root_problems
-            .iter()
-            .map(|problem| format!("the root service reports: {problem}"));
-        rejected
-            .chain(waiting)
-            .chain(root)
-            .chain(redirects)
-            .collect()
+    /// The problems of the root service, a rejected configuration, and what the agent waits for.
+    /// The keyring is left out, because a cluster may have no keys.
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.root.findings.clone();
+        if let Some(error) = &self.reload_error {
+            findings.push(Finding::degraded(
+                format!("the configuration was rejected, and the last good configuration is in force, except for a valid new CA: {error}"),
+                "correct the file, and the agent loads it again",
+            ));
+        }
+        for (what, reason) in &self.waiting {
+            if *what != WaitingFor::Keyring {
+                findings.push(Finding::degraded(reason, "run `prismesh doctor`"));
+            }
+        }
+        findings
     }
 }
 
@@ -126,6 +129,8 @@ pub(super) struct AdminBackend {
     pub(super) counters: Arc<Counters>,
     pub(super) timeline: Arc<Mutex<Timeline>>,
     pub(super) conditions: Mutex<Conditions>,
+    /// Brings the next reading of the root service's report, and the next verdict, forward.
+    pub(super) verdict_wanted: Notify,
     pub(super) rejections: Arc<admin::Rejections>,
     pub(super) store: Arc<RetryingStore>,
     pub(super) cache: Arc<PeerCache>,
@@ -193,31 +198,6 @@ impl AdminBackend {
             &self.cache.task,
         ])
     }
-
-    /// Problems that an operator should know of, a sentence each.
-    fn notes(&self) -> Vec<String> {
-        let mut notes: Vec<String> = self.supervised().filter_map(Supervised::note).collect();
-        notes.extend(log::problem());
-        let conditions = self.conditions.lock();
-        notes.extend(conditions.notes());
-        notes.extend(self.missing_addresses());
-        notes.extend(self.store.notes());
-        notes.extend(self.gossip.get().into_iter().flat_map(Gossip::notes));
-        let looped = self.proxy.stats().looped_connections;
-        if looped > 0 {
-            notes.push(format!(
-                "{looped} connections came back to this agent: one of its endpoints leads to it through another agent"
-            ));
-        }
-        let names: &BTreeMap<String, String> = &self.unresolved.borrow().names;
-        notes.extend(
-            names
-                .iter()
-                .map(|(name, reason)| format!("{name} cannot be resolved: {reason}")),
-        );
-        notes.extend(conditions.ca.note());
-        notes
-    }
 }
 
 impl admin::Backend for AdminBackend {
@@ -233,7 +213,19 @@ impl admin::Backend for AdminBackend {
     }
 
     fn ready(&self) -> Result<(), Unavailable> {
-        if self.routing.borrow().has_available_upstream() {
+        if self
+            .config
+            .load()
+            .file
+            .as_deref()
+            .is_some_and(is_roots_file)
+        {
+            // A pod that has been ready stays so, or an outage would block the rollout of its repair.
+            match self.conditions.lock().not_yet_protected.clone() {
+                Some(verdict) => Err(Unavailable::NotYetProtected(verdict)),
+                None => Ok(()),
+            }
+        } else if self.routing.borrow().has_available_upstream() {
             Ok(())
         } else {
             Err(Unavailable::NoUpstream)
@@ -244,8 +236,9 @@ impl admin::Backend for AdminBackend {
         Box::pin(async {
             let engine = self.engine_status().await?;
             let config = self.config.load();
-            let mut notes = engine.notes;
-            notes.extend(self.notes());
+            let verdict = self.verdict(&engine);
+            // The answer must not wait for a disk, so only a caller that asks again sees a newer report.
+            self.verdict_wanted.notify_one();
             Ok(Status {
                 node: config.node.clone(),
                 role: role(&config),
@@ -299,7 +292,7 @@ impl admin::Backend for AdminBackend {
                     .map(drain_status)
                     .collect(),
                 redirects: self.conditions.lock().redirects.clone(),
-                notes,
+                verdict,
             })
         })
     }
@@ -312,9 +305,18 @@ impl admin::Backend for AdminBackend {
                 let names = gossip.members().into_iter().map(|member| member.name);
                 return Err(Unavailable::NotCore(names.collect()));
             }
-            let endpoints = self.engine_status().await?.endpoints;
+            let engine = self.engine_status().await?;
+            let verdict = self.verdict(&engine);
+            gossip.set_verdict(verdict.level);
             let (timeline, now) = (self.timeline.lock(), self.world.clock.now());
-            Ok(gossip.survey(|survey| cluster_view::build(survey, &endpoints, &timeline, now)))
+            let mut view = gossip
+                .survey(|survey| cluster_view::build(survey, &engine.endpoints, &timeline, now));
+            // Gossip carries only levels. This node's reason is often that of the others too.
+            if verdict.level != Level::Protected {
+                let text = format!("{} is {}", config.node, verdict.headline());
+                view.findings.push(admin::cluster::Finding::problem(text));
+            }
+            Ok(view.judged())
         })
     }
 

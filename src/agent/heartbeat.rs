@@ -110,10 +110,10 @@ impl Heartbeat {
                 .iter_mut()
                 .map(|(redirect, schedule)| self.beat(&backend, redirect, schedule));
             let statuses = join_all(beats).await;
-            if let Some(gossip) = backend.gossip.get() {
-                gossip.set_redirect(overall_state(&config, &statuses));
+            if backend.conditions.lock().redirects != statuses {
+                backend.conditions.lock().redirects = statuses;
+                backend.verdict_wanted.notify_one();
             }
-            backend.conditions.lock().redirects = statuses;
             self.state.lock().expected.clear();
             if config.has_redirect() || reloads.changed().await.is_err() {
                 sleep_until(backend.world.clock.next_beat(HEARTBEAT_INTERVAL)).await;
@@ -166,10 +166,13 @@ impl Heartbeat {
             clients: redirect.clients,
             state: schedule.state(),
         };
-        match status.note() {
+        match (status.state, status.path()) {
             _ if status.state == before => {}
-            Some(note) => warn!("{note}"),
-            None => info!("{status}"),
+            (
+                RedirectState::NoHeartbeat | RedirectState::NoListener | RedirectState::NoRoom,
+                Some(Err(finding)),
+            ) => warn!("{finding}"),
+            _ => info!("{status}"),
         }
         status
     }
@@ -251,14 +254,4 @@ impl Listener for ClientListener {
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
         self.0.try_accept()
     }
-}
-
-/// One state for all redirects of this node: that of the first one that is inactive.
-fn overall_state(config: &Config, statuses: &[RedirectStatus]) -> Option<RedirectState> {
-    let is_unresolved =
-        config.redirect.is_some() && !statuses.iter().any(|one| one.clients == Clients::Host);
-    let states = statuses.iter().map(|one| one.state);
-    states
-        .chain(is_unresolved.then_some(RedirectState::Starting))
-        .min_by_key(|state| state.is_as_intended())
 }

@@ -12,10 +12,9 @@ use super::WaitingFor;
 use super::backend::AdminBackend;
 use super::counters::Counters;
 use super::driver::EngineStatus;
-use crate::admin::Backend as _;
-use crate::admin::status::RedirectState;
 use crate::agent::log;
 use crate::engine::event::{HealthState, ResetReason};
+use crate::engine::verdict::Level;
 use crate::engine::{Endpoint, Explanation};
 use crate::gossip;
 use crate::proxy::forward::{PIPES, PipeStats};
@@ -62,10 +61,13 @@ impl AdminBackend {
             ["version"],
             [(version, 1_u64)],
         );
-        metrics.gauge(
-            "prismesh_ready",
-            "1 if an endpoint answers, even if it is not ready",
-            self.ready().is_ok(),
+        let verdict = self.verdict(engine).level;
+        metrics.add(
+            Kind::Gauge,
+            "prismesh_verdict",
+            "1 for the level of the node's verdict, 0 for the other levels",
+            ["level"],
+            Level::ALL.map(|level| ([level.as_str().to_owned()], level == verdict)),
         );
         let help = "Nodes in the cluster, this one included, as far as this node knows";
         metrics.gauge(
@@ -100,28 +102,6 @@ impl AdminBackend {
             "1 for each thing that the agent waits for while it serves",
             ["for"],
             waiting,
-        );
-        metrics.add(
-            Kind::Gauge,
-            "prismesh_redirect_active",
-            "1 if connections to the address go to the agent. An address of this node has no series",
-            ["address", "clients"],
-            (conditions.redirects.iter())
-                .filter(|one| one.state != RedirectState::Local)
-                .map(|one| {
-                    let labels = [one.address.to_string(), one.clients.as_str().to_owned()];
-                    (labels, one.state == RedirectState::Active)
-                }),
-        );
-        metrics.gauge(
-            "prismesh_configuration_rejected",
-            "1 if the agent has rejected its configuration or a file that it names",
-            conditions.reload_error.is_some(),
-        );
-        metrics.gauge(
-            "prismesh_root_service_problems",
-            "Problems that the root service reports",
-            conditions.root_problems.len() as u64,
         );
         let help = "Reloads of the configuration that failed";
         metrics.counter(
@@ -406,6 +386,7 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::admin::Backend as _;
     use crate::agent::{Agent, CaStatus, Sockets};
     use crate::config::{Config, Settings, Sources};
     use crate::engine::Source;
@@ -598,10 +579,9 @@ pub(super) mod tests {
                 env!("CARGO_PKG_VERSION"),
                 "\"} 1"
             ),
-            "prismesh_ready 0",
+            "prismesh_verdict{level=\"protected\"} 0",
             "prismesh_ca_missing 1",
             "prismesh_ca_unreadable 1",
-            "prismesh_configuration_rejected 1",
             "prismesh_reload_failures_total 1",
             "prismesh_upstreams_without_room 0",
             "prismesh_waiting{for=\"keyring\"} 0",

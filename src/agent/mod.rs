@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, info};
@@ -45,7 +45,7 @@ mod own_listeners;
 pub(crate) mod policy_engine;
 pub(crate) mod process;
 mod retrying_store;
-mod root_problems;
+pub(crate) mod root_problems;
 pub(crate) mod runtime;
 pub(crate) mod secrets;
 pub(crate) mod service_manager;
@@ -55,6 +55,7 @@ mod state_files;
 #[cfg(test)]
 mod tests;
 mod timeline;
+mod verdict;
 
 use backend::{Addresses, AdminBackend, Conditions, WaitingFor, role};
 pub use ca::CaStatus;
@@ -195,6 +196,7 @@ impl Agent {
             counters,
             timeline,
             conditions: Mutex::new(Conditions::new(&config)),
+            verdict_wanted: Notify::new(),
             rejections: Arc::default(),
             store,
             cache,

@@ -30,7 +30,7 @@ use crate::gossip::crypto::Keyring;
 use crate::names::SystemResolver;
 use crate::probe::{PreviousCa, TlsProber};
 use crate::proxy::forward::PIPES;
-use crate::support::text::list;
+use crate::support::text::{list, printable};
 use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
 /// How often files are checked for changes. SIGHUP checks at once.
@@ -143,7 +143,6 @@ pub async fn run(
     }
     let ca = CaStatus::of(&prober.trust());
     report_start(&agent, &start, ca).await;
-    super::root_problems::refresh(&agent.backend).await;
     service_manager::ready();
     let process = Process {
         agent: &agent,
@@ -305,6 +304,7 @@ impl Process<'_> {
             stop = self.follow_signals(signals) => Ok(stop),
             () = self.follow_files(files) => Ok(Stop::HandOver),
             () = self.feed_watchdog() => Ok(Stop::Drain),
+            never = self.agent.backend.follow_verdict() => match never {},
             () = service_manager::retry_notifications() => Ok(Stop::Drain),
             reason = self.agent.ended() => Err(StartError::Ended(reason)),
         }
@@ -402,7 +402,6 @@ impl Process<'_> {
                 state.fingerprint = self.reload(&mut state, &files, changed).await;
             }
             self.start_late(&mut state).await;
-            super::root_problems::refresh(&self.agent.backend).await;
             self.report(&mut state, false);
             if requested {
                 service_manager::ready();
@@ -625,7 +624,9 @@ impl Process<'_> {
                 _ => warn!("{note}"),
             }
         }
-        let status = conditions.notes().join("; ");
+        let reasons = conditions.findings().into_iter().map(|one| one.reason);
+        let keyring = conditions.waiting.get(&WaitingFor::Keyring).cloned();
+        let status = printable(&Vec::from_iter(reasons.chain(keyring)).join("; "));
         if status != state.status {
             service_manager::status(&status);
             state.status = status;

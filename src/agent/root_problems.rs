@@ -1,33 +1,84 @@
-//! The problems of the root service. The service has no port of its own, so it writes them to a
-//! file beside the agent's configuration, and the agent shows them in its status and metrics.
+//! The report of the root service. The service has no port of its own, so it writes the report to a
+//! file beside the agent's configuration.
+//!
+//! The file outlives the service and a reboot. It therefore says when, and for which configuration,
+//! the clients' path was checked.
 
-use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
-use super::backend::AdminBackend;
-use crate::support::text::printable;
+use serde::{Deserialize, Serialize};
 
-const MAX_FILE_BYTES: usize = 64 << 10;
-const MAX_PROBLEMS: usize = 16;
-const MAX_LINE_BYTES: usize = 1_000;
+use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, is_roots_file};
+use crate::engine::verdict::{Check, Finding, Paths};
+use crate::world::Store;
+use crate::world::real::Uptime;
 
-/// Reads the problems again, if the root service has written this agent's configuration.
-pub(super) async fn refresh(backend: &AdminBackend) {
-    let path = match &backend.config.load().file {
-        Some(file) if file.ends_with("agent.yaml") => file.with_file_name("problems"),
-        _ => return,
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RootReport {
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) check: Option<PathCheck>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PathCheck {
+    at: Uptime,
+    subject: String,
+    paths: Paths,
+}
+
+impl PathCheck {
+    /// A check that has just ended; [`None`] without `/proc`.
+    pub(crate) fn new(config: &Config, paths: Paths) -> Option<PathCheck> {
+        Some(PathCheck {
+            at: Uptime::now()?,
+            subject: subject(config),
+            paths,
+        })
+    }
+}
+
+impl RootReport {
+    /// A file that is missing, or was cut short by a power loss, gives a report without a check.
+    pub(super) async fn read(config: &Config, store: &dyn Store) -> RootReport {
+        let Some(path) = path(config) else {
+            return RootReport::default();
+        };
+        let json = store.read(&path, MAX_FILE_BYTES).await;
+        serde_json::from_slice(&json.unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// What the report proves now, for an agent with this configuration.
+    pub(super) fn check_for(&self, config: &Config) -> Check {
+        if path(config).is_none() {
+            Check::NotNeeded
+        } else if let Some(check) = &self.check
+            && check.subject == subject(config)
+            && let Some(age) = check.at.elapsed()
+        {
+            Check::Made {
+                age,
+                paths: check.paths.clone(),
+            }
+        } else {
+            Check::Missing
+        }
+    }
+}
+
+fn path(config: &Config) -> Option<PathBuf> {
+    let beside = match config.file.as_deref() {
+        Some(file) if is_roots_file(file) => file,
+        // Only the root service loads rules, wherever the agent's settings come from.
+        _ if config.has_redirect() => Path::new(AGENT_FILE),
+        _ => return None,
     };
-    let text = match backend.world.store.read(&path, MAX_FILE_BYTES).await {
-        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        Err(error) => format!(
-            "see {}, which the agent cannot read: {error}",
-            path.display()
-        ),
-    };
-    backend.conditions.lock().root_problems = text
-        .lines()
-        .filter(|line| !line.trim().is_empty())
-        .take(MAX_PROBLEMS)
-        .map(|line| printable(&line[..line.floor_char_boundary(MAX_LINE_BYTES)]))
-        .collect();
+    Some(beside.with_file_name("problems"))
+}
+
+/// The settings that say which clients are to be protected.
+fn subject(config: &Config) -> String {
+    let mut words = vec![config.cluster.clone()];
+    words.extend(config.redirect.as_ref().map(ToString::to_string));
+    words.extend(config.redirect_pods.map(|pods| format!("pods={pods}")));
+    words.join(" ")
 }

@@ -50,8 +50,7 @@ enum CliCommand {
     /// Show this node's agent and the endpoints that it knows, best first.
     ///
     /// `*` marks the endpoints that get new connections first. CONNS counts the connections
-    /// from this node, CLUSTER those from all nodes. Exits with 1 if no endpoint can take
-    /// connections.
+    /// from this node, CLUSTER those from all nodes. Exits with 1 if the node is unprotected.
     Status(status::Status),
     /// Show the other nodes.
     ///

@@ -1,5 +1,5 @@
-//! Puts the engine's state into words, for the log, `/status` and `prismesh explain`. No other file
-//! of the engine has sentences for people, and no decision depends on this one.
+//! Puts the engine's state into words, for the log, `/status` and `prismesh explain`. No decision
+//! depends on this file.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;

@@ -44,6 +44,7 @@ pub(crate) mod selection;
 #[cfg(test)]
 mod tests;
 pub(crate) mod time;
+pub(crate) mod verdict;
 
 pub use endpoint::{Endpoint, EndpointTag, NodeId, Source};
 pub use event::{Effect, Event};

@@ -441,6 +441,9 @@ pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
 /// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer does not answer, because its connections
 /// have nothing to lose. A load balancer that returns with its apiserver answers within this time.
 pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
+/// How often the root service takes the path of a client. Each check may cost a DNS query. After three
+/// intervals without a check, the node no longer counts as protected.
+pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The redirect for pods rests while this percentage of `max-connections` is in use.
 pub(crate) const MAX_USAGE_TO_REDIRECT_PODS: usize = 50;
 /// Pods still arrive until their redirect has expired, and are rejected from this percentage on. The

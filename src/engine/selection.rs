@@ -104,7 +104,7 @@ impl Upstream {
     }
 
     pub(crate) fn is_load_balancer(&self) -> bool {
-        Path::of(&self.sources) == Path::LoadBalancer
+        is_load_balancer(&self.sources)
     }
 
     /// How long a pending dial to this upstream keeps load balancers out of the race.
@@ -178,6 +178,10 @@ pub(crate) enum Locality {
 pub(crate) enum Path {
     Direct,
     LoadBalancer,
+}
+
+pub(super) fn is_load_balancer(sources: &[Source]) -> bool {
+    Path::of(sources) == Path::LoadBalancer
 }
 
 impl Path {

@@ -55,7 +55,7 @@ pub(crate) use self::types::{AcceptedRemoval, KnownDrain, MemberStatus, SavedWor
 pub use self::types::{DEAD_MEMBER_GRACE, INTERVAL, LocalState, SavedState, Seeds, Settings};
 use crate::engine::Event;
 use crate::engine::event::LocalHealth;
-use crate::engine::redirect::RedirectState;
+use crate::engine::verdict::{Finding, Level};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::Supervised;
 use crate::world::World;
@@ -127,9 +127,9 @@ impl Gossip {
         self.signal(TaskSignal::Changed);
     }
 
-    /// Passes the state of this node's redirect to the core members, if it has changed.
-    pub(crate) fn set_redirect(&self, state: Option<RedirectState>) {
-        if self.state.exchange().set_redirect(Instant::now(), state) {
+    /// Passes this node's verdict to the core members, if it has changed.
+    pub(crate) fn set_verdict(&self, level: Level) {
+        if self.state.exchange().set_verdict(Instant::now(), level) {
             self.signal(TaskSignal::Changed);
         }
     }
@@ -195,14 +195,20 @@ impl Gossip {
         Arc::clone(&self.state.stats)
     }
 
-    /// Notes for `prismesh status`: an isolation and its cause, a name conflict, this node's
-    /// removal.
-    pub fn notes(&self) -> Vec<String> {
-        let isolated = self.state.isolated.lock().as_ref().map(ToString::to_string);
-        isolated
-            .into_iter()
-            .chain(self.state.exchange().notes())
-            .collect()
+    /// Why this node is isolated, if it is.
+    pub(crate) fn isolation(&self) -> Option<String> {
+        self.state.isolated.lock().as_ref().map(ToString::to_string)
+    }
+
+    /// A name conflict, and this node's removal.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        self.state.exchange().findings().collect()
+    }
+
+    #[cfg(test)]
+    fn notes(&self) -> Vec<String> {
+        let findings = self.findings().into_iter().map(|one| one.to_string());
+        self.isolation().into_iter().chain(findings).collect()
     }
 
     pub fn task(&self) -> &Supervised {

@@ -342,7 +342,7 @@ pub(crate) mod testing {
             peers,
             drains: Vec::new(),
             redirects: Vec::new(),
-            notes: Vec::new(),
+            verdict: crate::engine::verdict::Verdict::default(),
         }
     }
 }

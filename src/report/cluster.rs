@@ -36,7 +36,8 @@ pub(crate) struct ClusterOptions {
     #[arg(long, requires = "is_chosen")]
     wait: bool,
 
-    /// With --cluster: the cluster is all right only if at least N nodes are live
+    /// With --cluster: the cluster is all right only if at least N nodes are live. If exactly N are,
+    /// silent workers count as deleted
     #[arg(long, requires = "is_chosen", value_name = "N")]
     nodes: Option<usize>,
 
@@ -207,7 +208,7 @@ cp-3       ready  10 min   33% (10)
 problem  cp-2 is down: the reason
 problem  cp-2 is ready for 1 node, unlike for 4 nodes
          reported by worker-2
-note     No gossip for over 5 minutes from 1 node, probably deleted
+problem  No gossip from 1 node: isolated or stopped. If deleted, give --nodes
          worker-3
 "
         );

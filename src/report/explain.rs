@@ -48,9 +48,9 @@ fn text(status: &Status) -> Text {
             text.item("   -", 5, reason);
         }
     }
-    // A note may explain why a configured endpoint is missing above.
-    for note in &status.notes {
-        text.item(Tone::Warning.paint("note"), 5, note);
+    // A finding may explain why a configured endpoint is missing above.
+    for finding in &status.verdict.findings {
+        text.item(Tone::Warning.paint(finding.label()), 8, &finding.reason);
     }
     text
 }

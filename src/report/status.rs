@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use clap::Args;
 
 use crate::admin;
 use crate::admin::status::UpstreamStatus;
 use crate::engine::Source;
 use crate::engine::event::HealthState;
+use crate::engine::verdict::Level;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
 use crate::report::table::{duration, milliseconds, optional, state, table};
@@ -43,10 +43,9 @@ impl Status {
         } else {
             text(&answer.parsed).print()
         };
-        if answer.parsed.can_serve() {
-            printed
-        } else {
-            Err(anyhow!("no endpoint can take connections").into())
+        match answer.parsed.verdict.level {
+            Level::Protected | Level::Degraded => printed,
+            Level::Unprotected => Err(Failure::Reported(1)),
         }
     }
 
@@ -97,12 +96,13 @@ fn text(status: &admin::Status) -> Text {
             .gossip
             .map_or("off".into(), |gossip| gossip.to_string()),
     );
-    for redirect in status.redirects.iter().filter(|one| one.note().is_none()) {
-        let tone = match redirect.state.is_as_intended() {
-            true => Tone::Good,
-            false => Tone::Warning,
-        };
-        field(tone.paint("redirect"), redirect.to_string());
+    // The verdict has the other redirects.
+    for redirect in status
+        .redirects
+        .iter()
+        .filter(|one| one.state.is_as_intended())
+    {
+        field("redirect".into(), redirect.to_string());
     }
     for drain in status.drains.iter().filter(|drain| drain.seconds_left > 0) {
         let (name, left) = (&drain.name, drain.connections);
@@ -112,8 +112,14 @@ fn text(status: &admin::Status) -> Text {
             format!("{name}, for another {time}; connections left in the cluster: {left}"),
         );
     }
-    for note in &status.notes {
-        field(Tone::Warning.paint("note"), note.clone());
+    let tone = match status.verdict.level {
+        Level::Protected => Tone::Good,
+        Level::Degraded => Tone::Warning,
+        Level::Unprotected => Tone::Bad,
+    };
+    field(tone.paint("verdict"), status.verdict.headline());
+    for finding in status.verdict.findings.iter().skip(1) {
+        field(Tone::Warning.paint(finding.label()), finding.to_string());
     }
     text.paragraph("");
     let row = |upstream: &UpstreamStatus| -> [Span; 7] {

@@ -5,24 +5,14 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="prismesh"}', values: 0+0x30}
-      - {series: 'prismesh_ready', values: 0+0x30}
+      - {series: 'prismesh_verdict{level="protected"}', values: 0+0x30}
       - {series: 'prismesh_client_rejections_total{reason="queue_timeout"}', values: 0+5x30}
-      - {series: 'prismesh_ca_missing', values: 1+0x30}
       - {series: 'prismesh_gossip_dropped_total{reason="forged"}', values: 0+5x30}
       - {series: 'prismesh_upstream_certificate_expiry_timestamp_seconds', values: 500000+0x30}
       - {series: 'prismesh_upstream_state{state="ready"}', values: 0+0x30}
-      - {series: 'prismesh_gossip_isolated', values: 1+0x30}
-      - {series: 'prismesh_ca_unreadable', values: 1+0x30}
       - {series: 'prismesh_client_hello_replays_total', values: 0+5x30}
       - {series: 'prismesh_client_rejections_total{reason="evicted"}', values: 0+5x30}
-      - {series: 'prismesh_waiting', values: 1+0x30}
-      - {series: 'prismesh_redirect_active{clients="host"}', values: 1+0x30}
-      - {series: 'prismesh_redirect_active{clients="pods"}', values: 0+0x30}
-      - {series: 'prismesh_configuration_rejected', values: 1+0x30}
-      - {series: 'prismesh_root_service_problems', values: 1+0x30}
-      - {series: 'prismesh_state_write_failing', values: 1+0x30}
       - {series: 'prismesh_names_unresolved', values: 1+0x30}
-      - {series: 'prismesh_gossip_name_conflict', values: 1+0x30}
       - {series: 'prismesh_gossip_workers_with_full_keyring', values: 1+0x30}
       - {series: 'prismesh_panics_total', values: 0+5x30}
       - {series: 'prismesh_upstream_resets_total', values: 0+5x30}
@@ -33,23 +23,14 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="PrismeshAgentDown"}', value: 1}
-          - {labels: '{alertname="PrismeshNoApiserver"}', value: 1}
+          - {labels: '{alertname="PrismeshNotProtected"}', value: 1}
           - {labels: '{alertname="PrismeshClientsFailing"}', value: 1}
-          - {labels: '{alertname="PrismeshCaMissing"}', value: 1}
           - {labels: '{alertname="PrismeshForgedGossip"}', value: 1}
           - {labels: '{alertname="PrismeshCertificateExpiring"}', value: 1}
           - {labels: '{alertname="PrismeshEndpointNotReady"}', value: 1}
-          - {labels: '{alertname="PrismeshIsolated"}', value: 1}
-          - {labels: '{alertname="PrismeshCaUnreadable"}', value: 1}
           - {labels: '{alertname="PrismeshSlowApiserver"}', value: 1}
           - {labels: '{alertname="PrismeshTooManyConnections"}', value: 1}
-          - {labels: '{alertname="PrismeshWaiting"}', value: 1}
-          - {labels: '{alertname="PrismeshRedirectInactive"}', value: 1}
-          - {labels: '{alertname="PrismeshReloadFailed"}', value: 1}
-          - {labels: '{alertname="PrismeshRootServiceProblem"}', value: 1}
-          - {labels: '{alertname="PrismeshStateNotWritable"}', value: 1}
           - {labels: '{alertname="PrismeshNameUnresolved"}', value: 1}
-          - {labels: '{alertname="PrismeshNameConflict"}', value: 1}
           - {labels: '{alertname="PrismeshFullKeyringOnWorker"}', value: 1}
           - {labels: '{alertname="PrismeshPanicked"}', value: 1}
           - {labels: '{alertname="PrismeshConnectionsReset"}', value: 1}
@@ -60,29 +41,20 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="prismesh"}', values: 1+0x30}
-      - {series: 'prismesh_ready', values: 1+0x30}
+      - {series: 'prismesh_verdict{level="protected"}', values: 1+0x30}
       - {series: 'prismesh_client_rejections_total{reason="queue_timeout"}', values: 7+0x30}
-      - {series: 'prismesh_ca_missing', values: 0+0x30}
       - {series: 'prismesh_gossip_dropped_total{reason="forged"}', values: 7+0x30}
       - {series: 'prismesh_upstream_certificate_expiry_timestamp_seconds', values: 700000+0x30}
       - {series: 'prismesh_upstream_state{state="ready"}', values: 1+0x30}
-      - {series: 'prismesh_gossip_isolated', values: 0+0x30}
-      - {series: 'prismesh_ca_unreadable', values: 0+0x30}
       - {series: 'prismesh_client_hello_replays_total', values: 7+0x30}
       - {series: 'prismesh_client_rejections_total{reason="evicted"}', values: 7+0x30}
-      - {series: 'prismesh_waiting', values: 0+0x30}
-      - {series: 'prismesh_redirect_active', values: 0 1 1 0 0 1+0x30}
-      - {series: 'prismesh_configuration_rejected', values: 0+0x30}
-      - {series: 'prismesh_root_service_problems', values: 0+0x30}
-      - {series: 'prismesh_state_write_failing', values: 0+0x30}
       - {series: 'prismesh_names_unresolved', values: 0+0x30}
-      - {series: 'prismesh_gossip_name_conflict', values: 0+0x30}
       - {series: 'prismesh_gossip_workers_with_full_keyring', values: 0+0x30}
       - {series: 'prismesh_panics_total', values: 7+0x30}
       - {series: 'prismesh_upstream_resets_total', values: 7+0x30}
       - {series: 'prismesh_admin_rejections_total', values: 7+0x30}
       - {series: 'prismesh_log_lines_dropped_total', values: 7+0x30}
-      - {series: 'prismesh_ready{instance="short gap"}', values: 1 1 0 1+0x30}
+      - {series: 'prismesh_verdict{level="protected",instance="short gap"}', values: 1 1 0 1+0x30}
       - {series: 'prismesh_client_rejections_total{reason="shutdown"}', values: 0+5x30}
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertstate="firing"}[30m])

@@ -56,6 +56,7 @@ mod commands {
     mod messages;
     mod node;
     mod other_users;
+    mod verdict;
 }
 
 mod lifecycle {

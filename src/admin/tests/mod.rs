@@ -174,7 +174,7 @@ fn a_status() -> Status {
             connections: Some(3),
             away_s: None,
         }],
-        notes: vec![],
+        verdict: crate::engine::verdict::Verdict::default(),
     }
 }
 
@@ -339,7 +339,6 @@ async fn the_status_is_json_with_the_documented_fields() {
         "keys",
         "listen",
         "node",
-        "notes",
         "peers",
         "redirects",
         "role",
@@ -347,6 +346,7 @@ async fn the_status_is_json_with_the_documented_fields() {
         "server_name",
         "started_s_ago",
         "upstreams",
+        "verdict",
         "version",
     ];
     assert_eq!(fields, documented);

@@ -4,33 +4,28 @@
 //! is a *note*, so that it does not keep `--wait` from ending.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use super::column::{Column, ColumnKind, sentence};
 use crate::admin::cluster::{Finding, Nodes};
-use crate::admin::status::{RedirectState, why_inactive};
 use crate::engine::event::HealthState;
 use crate::engine::policy::MAX_OBSERVATIONS;
+use crate::engine::verdict::Level;
 use crate::gossip::{Survey, SurveyedNode};
-
-/// Gossip cannot tell a deleted worker from an isolated worker. After this time, for which
-/// Kubernetes too tolerates an unreachable node, the worker counts as deleted.
-const AWAY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Why nodes are in a group. The findings have this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Trait {
+    Unprotected,
+    Degraded,
+    NoVerdict,
     NoApiserver,
     /// Whether the nodes find the apiserver in this column ready.
     Finds(usize, bool),
     CoreAway,
     WorkerAway,
     Namesake,
-    Redirect(RedirectState),
     OtherVersion,
     OtherKeys,
-    NoRedirect,
-    Deleted,
 }
 
 pub(super) struct Findings<'a> {
@@ -46,7 +41,6 @@ impl<'a> Findings<'a> {
             let reason = match node.away {
                 None => continue,
                 _ if node.is_core => Trait::CoreAway,
-                _ if is_deleted(node) => Trait::Deleted,
                 _ => Trait::WorkerAway,
             };
             groups.entry(reason).or_default().add(node.name, false);
@@ -81,16 +75,18 @@ impl<'a> Findings<'a> {
         });
         if votes.clone().any(|(_, is_ready)| is_ready) {
             votes.for_each(|(place, is_ready)| add(Trait::Finds(place, is_ready)));
-        } else {
+        } else if node.verdict == Some(Level::Protected) {
+            // Observations travel at once, and the verdict may follow some seconds later.
             add(Trait::NoApiserver);
         }
         if node.has_namesake {
             add(Trait::Namesake);
         }
-        match node.redirect {
-            None => add(Trait::NoRedirect),
-            Some(state) if !state.is_as_intended() => add(Trait::Redirect(state)),
-            Some(_) => {}
+        match node.verdict {
+            Some(Level::Protected) => {}
+            Some(Level::Degraded) => add(Trait::Degraded),
+            Some(Level::Unprotected) => add(Trait::Unprotected),
+            None => add(Trait::NoVerdict),
         }
         if let Some((theirs, own)) = node.info.zip(self.survey.nodes[0].info) {
             if theirs.version != own.version {
@@ -104,7 +100,7 @@ impl<'a> Findings<'a> {
 
     pub(super) fn finish(self) -> Vec<Finding> {
         let Survey { awaited, .. } = *self.survey;
-        let mut all: Vec<_> = self.survey.notes.iter().map(Finding::problem).collect();
+        let mut all = Vec::new();
         if self.survey.is_isolated {
             all.push(Finding::problem(
                 "This node is isolated; see `prismesh status`",
@@ -117,34 +113,25 @@ impl<'a> Findings<'a> {
                 ..Finding::problem(text)
             });
         }
-        all.extend(self.columns.iter().filter_map(|one| self.judge_column(one)));
+        all.extend(self.columns.iter().filter_map(Self::judge_column));
         all.extend(self.groups.iter().filter_map(|(reason, nodes)| {
             Some(Finding {
-                problem: *reason < Trait::NoRedirect,
+                problem: true,
                 text: self.describe(*reason, nodes.count)?,
                 nodes: nodes.clone(),
-                absent_workers: matches!(reason, Trait::WorkerAway | Trait::Deleted),
+                absent_workers: *reason == Trait::WorkerAway,
             })
         }));
         all
     }
 
-    fn judge_column(&self, column: &Column<'_>) -> Option<Finding> {
+    fn judge_column(column: &Column<'_>) -> Option<Finding> {
         let (name, state) = (&column.name, column.state());
-        let answers_200 = |one: &Column<'_>| {
-            let best = one.best.filter(|_| !one.is_load_balancer());
-            best.is_some_and(|best| best.state == HealthState::Ready && !best.readiness_unknown)
-        };
         let (is_problem, text) = match column.best {
             None => (true, sentence(name, state, "this node ignores its address")),
             Some(best) if state != HealthState::Ready => {
                 (true, sentence(name, state, &best.reason))
             }
-            // If no apiserver answers 200, the cluster just rejects anonymous requests.
-            Some(best) if best.readiness_unknown && self.columns.iter().any(answers_200) => (
-                true,
-                format!("{name} answers 401 or 403, unlike others: it may be starting"),
-            ),
             Some(best) if best.drained => (false, format!("{name} is drained by an administrator")),
             Some(_) => return None,
         };
@@ -158,6 +145,9 @@ impl<'a> Findings<'a> {
     fn describe(&self, reason: Trait, size: usize) -> Option<String> {
         let nodes = count(size);
         let text = match reason {
+            Trait::Unprotected => format!("{nodes} unprotected; `prismesh status` there says why"),
+            Trait::Degraded => format!("{nodes} degraded; `prismesh status` there says why"),
+            Trait::NoVerdict => format!("No verdict yet from {nodes}"),
             Trait::NoApiserver => format!("No apiserver is ready for {nodes}"),
             Trait::Finds(place, is_ready) => {
                 let others = self.groups.get(&Trait::Finds(place, !is_ready))?.count;
@@ -179,33 +169,17 @@ impl<'a> Findings<'a> {
                 )
             }
             Trait::WorkerAway => {
-                format!("No gossip from {nodes}: isolated, stopped or just deleted")
+                format!("No gossip from {nodes}: isolated or stopped. If deleted, give --nodes")
             }
             Trait::Namesake => format!("Two machines share the name of {nodes}; set `node`"),
-            Trait::Redirect(state) => {
-                // The advice after the first sentence is for the node itself.
-                let why = why_inactive(state)?.split('.').next()?;
-                format!("Redirect inactive on {nodes}: {why}")
-            }
             Trait::OtherVersion => {
                 let own = &self.survey.nodes[0].info?.version;
                 format!("Another version than this node's {own} on {nodes}")
             }
             Trait::OtherKeys => format!("Other keys than this node's on {nodes}"),
-            Trait::NoRedirect => {
-                self.survey.nodes.iter().find_map(|node| node.redirect)?;
-                format!("No redirect is configured on {nodes}, unlike on others")
-            }
-            Trait::Deleted => {
-                format!("No gossip for over 5 minutes from {nodes}, probably deleted")
-            }
         };
         Some(text)
     }
-}
-
-pub(super) fn is_deleted(node: &SurveyedNode<'_>) -> bool {
-    !node.is_core && node.away >= Some(AWAY_TIMEOUT)
 }
 
 fn count(nodes: usize) -> String {

@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use self::column::{Column, ColumnKind, sentence};
-use self::findings::{Findings, is_deleted};
+use self::findings::Findings;
 use super::timeline::Timeline;
 use crate::admin::cluster::{Apiserver, Change, ClusterView, Nodes, Opinion, OpinionKind};
 use crate::engine::event::HealthState;
@@ -33,7 +33,7 @@ pub(super) fn build(
     let places: BTreeMap<EndpointTag, usize> = (columns.iter().enumerate())
         .flat_map(|(place, column)| column.endpoints.iter().map(move |one| (one.tag(), place)))
         .collect();
-    let mut nodes: Vec<_> = survey.nodes.iter().filter(|one| !is_deleted(one)).collect();
+    let mut nodes: Vec<_> = survey.nodes.iter().collect();
     let is_small = nodes.len() <= MAX_OPINIONS;
     if is_small {
         nodes.sort_by_key(|node| (!node.is_core, node.name));
@@ -120,10 +120,12 @@ fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>>
     );
     // An address that only the cache names matters only while it is in use.
     let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
-    for endpoint in from(Source::Static)
-        .chain(from(Source::Service))
-        .chain(in_use)
-    {
+    // The root service keeps an apiserver that has left the cluster for an hour.
+    let listed = known
+        .iter()
+        .filter(|one| one.sources.contains(&Source::Service) && one.state != HealthState::Down)
+        .map(|one| one.endpoint);
+    for endpoint in from(Source::Static).chain(listed).chain(in_use) {
         add(
             &endpoint.to_string(),
             ColumnKind::Unannounced,

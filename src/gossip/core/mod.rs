@@ -1,8 +1,8 @@
 //! Gossip between core members: one run of chitchat, and what core members publish by it.
 //!
 //! chitchat gets only messages that were sealed with the core key. A core member publishes its
-//! signed record, its observations of endpoints, its agent's version and keys, the state of its
-//! redirect, and the removals that it holds. Which core members are live, only chitchat tells.
+//! signed record, its observations of endpoints, its agent's version and keys, its
+//! verdict, and the removals that it holds. Which core members are live, only chitchat tells.
 
 mod fragment;
 mod message;
@@ -35,7 +35,7 @@ use crate::engine::{Beat, NodeId};
 /// generation.
 const OBSERVATIONS: &str = "o";
 const INFO: &str = "i";
-const REDIRECT: &str = "r";
+const VERDICT: &str = "r";
 /// Present, and empty, while another machine uses the member's name.
 const NAMESAKE: &str = "n";
 const ITEM: &str = "s";
@@ -266,7 +266,7 @@ pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String>
         (OBSERVATIONS.to_owned(), encode(&observations)),
         (INFO.to_owned(), encode(&exchange.info())),
     ];
-    let redirect = exchange.me().redirect;
+    let verdict = exchange.me().verdict;
     let items = exchange.catalog().items_to_publish();
     items
         .map(|(node, generation, item)| {
@@ -281,7 +281,7 @@ pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String>
                 .has_namesake()
                 .then(|| (NAMESAKE.to_owned(), String::new())),
         )
-        .chain(redirect.map(|state| (REDIRECT.to_owned(), encode(&state.code()))))
+        .chain(verdict.map(|level| (VERDICT.to_owned(), encode(&level.code()))))
         .collect()
 }
 
@@ -312,8 +312,8 @@ fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published
                 .take(crate::engine::policy::MAX_OBSERVATIONS)
                 .collect(),
             info: state.get(INFO).and_then(decode).filter(AgentInfo::is_valid),
-            redirect: state
-                .get(REDIRECT)
+            verdict: state
+                .get(VERDICT)
                 .and_then(decode)
                 .and_then(Code::from_code),
             has_namesake: state.get(NAMESAKE).is_some(),

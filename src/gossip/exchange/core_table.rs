@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::worker_table::Observed;
 use super::{AgentInfo, Catalog, NodeId};
 use crate::engine::event::Observation;
-use crate::engine::redirect::RedirectState;
+use crate::engine::verdict::Level;
 
 #[derive(Clone, Debug)]
 pub(crate) struct CoreMember {
@@ -22,7 +22,7 @@ pub(crate) struct CoreMember {
     pub(crate) heard: Option<Instant>,
     pub(crate) observations: Vec<Observation>,
     pub(crate) info: Option<AgentInfo>,
-    pub(crate) redirect: Option<RedirectState>,
+    pub(crate) verdict: Option<Level>,
     /// The member says that another machine uses its name.
     pub(crate) has_namesake: bool,
 }

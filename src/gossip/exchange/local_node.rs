@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use ipnet::IpNet;
 
 use crate::engine::NodeId;
-use crate::engine::redirect::RedirectState;
+use crate::engine::verdict::Level;
 use crate::gossip::LocalState;
 
 /// The part of [`Settings`](crate::gossip::Settings) that the protocol needs.
@@ -22,8 +22,8 @@ pub(crate) struct LocalNode {
     pub(super) config: ExchangeConfig,
     pub(super) node: NodeId,
     pub(crate) state: LocalState,
-    /// [`None`] if no redirect is configured.
-    pub(crate) redirect: Option<RedirectState>,
+    /// [`None`] before the first verdict.
+    pub(crate) verdict: Option<Level>,
     /// 0 while this node does not announce itself.
     pub(crate) generation: u64,
     /// Other nodes know this node by this generation, or have removed it up to this generation. The

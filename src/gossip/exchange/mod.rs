@@ -69,7 +69,7 @@ use super::wire::{
 };
 use super::{AcceptedRemoval, DropReason, KnownDrain, LocalState, SavedState, Stats, SubmitError};
 use crate::engine::event::{AgentState, HealthState, LocalHealth};
-use crate::engine::redirect::RedirectState;
+use crate::engine::verdict::{Finding, Level};
 use crate::engine::{Endpoint, Event, NodeId, policy};
 
 /// A generation that is further ahead of this node's own cannot be genuine. The limit is 1,000
@@ -83,7 +83,6 @@ const FORGERY_MEMORY: Duration = Duration::from_secs(10);
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 /// The addresses of so many gone core members are asked again.
 const RETRIED_TOMBSTONES: usize = 8;
-const REMOVED: &str = "this node was removed from the cluster by an administrator: it no longer announces itself; start it again to return";
 
 /// A sealed datagram and its destination.
 type Transmit = (SocketAddr, Vec<u8>);
@@ -125,7 +124,7 @@ impl Exchange {
                 config,
                 node,
                 state,
-                redirect: None,
+                verdict: None,
                 generation: 0,
                 generation_floor: 0,
                 is_removed: false,
@@ -211,9 +210,9 @@ impl Exchange {
             .update_within(now, summary::FAILURE_SUMMARY_INTERVAL);
     }
 
-    /// Returns whether the state has changed. Core members then get a Report soon.
-    pub(crate) fn set_redirect(&mut self, now: Instant, state: Option<RedirectState>) -> bool {
-        let has_changed = std::mem::replace(&mut self.me.redirect, state) != state;
+    /// Returns whether the level has changed. Core members then get a Report soon.
+    pub(crate) fn set_verdict(&mut self, now: Instant, level: Level) -> bool {
+        let has_changed = self.me.verdict.replace(level) != Some(level);
         if has_changed {
             self.reporter.report_change(now);
         }
@@ -525,7 +524,7 @@ impl Exchange {
                 self.raise_floor(*generation);
                 // The removal of a higher generation was meant for another machine with this name.
                 if self.me.generation > 0 && *generation == self.me.generation {
-                    error!("{REMOVED}");
+                    error!("{}", removed());
                     (self.me.is_removed, self.me.generation) = (true, 0);
                     (self.core, self.save_due) = (CoreTable::default(), now);
                 }
@@ -621,11 +620,11 @@ impl Exchange {
         self.names.conflict().is_some()
     }
 
-    /// Sentences about a name conflict and about this node's removal.
-    pub(crate) fn notes(&self) -> impl Iterator<Item = String> + use<> {
+    /// A name conflict, and this node's removal.
+    pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> + use<> {
         self.name_conflict()
             .into_iter()
-            .chain(self.me.is_removed.then(|| REMOVED.to_owned()))
+            .chain(self.me.is_removed.then(removed))
     }
 
     /// Whether a core member has a record, and its agent or its apiserver answers. On a core member,
@@ -1040,7 +1039,7 @@ impl Exchange {
             info: due.with_info.then(|| self.info()),
             items: due.items,
             acknowledges: due.acknowledges,
-            redirect: self.me.redirect.map_or(0, Code::code),
+            verdict: self.me.verdict.map_or(0, Code::code),
             ..Report::new(self.me.node, self.me.generation, due.sequence)
         };
         // The list may be cut. The receiver needs to know only the members that are live.
@@ -1303,10 +1302,18 @@ impl Exchange {
         }
     }
 
-    fn name_conflict(&self) -> Option<String> {
+    fn name_conflict(&self) -> Option<Finding> {
         let (name, ours, theirs) = (&self.me.config.name, self.me.addr?, self.names.conflict()?);
-        Some(format!(
-            "two machines have the name {name}: this one at {ours}, the other at {theirs}; rename one, or run `prismesh forget {name}` if the other is gone"
+        Some(Finding::degraded(
+            format!("two machines have the name {name}: this one at {ours}, the other at {theirs}"),
+            format!("rename one, or run `prismesh forget {name}` if the other is gone"),
         ))
     }
+}
+
+fn removed() -> Finding {
+    Finding::degraded(
+        "this node was removed from the cluster by an administrator: it no longer announces itself",
+        "start it again to return",
+    )
 }

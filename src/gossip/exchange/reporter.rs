@@ -4,7 +4,7 @@
 //! |---|---|
 //! | none | one to each core member every T = N / 125 s for N nodes, at least 4/3 s for each core member, 4 to 30 s; ± 20% |
 //! | this node is behind a NAT that may forget it | T is at most 20 s |
-//! | this node's observations or the state of its redirect change | one within N / 2,000 s, at most one a second |
+//! | this node's observations or its verdict change | one within N / 2,000 s, at most one a second |
 //! | no answer | repeated after 300, 600 and 1,200 ms; then the core member counts as unreachable and is asked every 30 s |
 //! | a push with news | an ack at once, which in most cases gets no answer |
 //! | an answer that calls for another Report | one at once if the answer had news, else at most three a second |

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::worker_table::Worker;
-use super::{AgentInfo, AgentState, Endpoint, Exchange, RedirectState};
+use super::{AgentInfo, AgentState, Endpoint, Exchange, Level};
 use crate::engine::event::Observation;
 
 /// All nodes that a core member knows, each name once.
@@ -18,8 +18,6 @@ pub(crate) struct Survey<'a> {
     /// The number of workers that reported to the previous agent, and not yet to this agent.
     pub(crate) awaited: usize,
     pub(crate) is_isolated: bool,
-    /// Sentences about a name conflict of this node, and about its removal.
-    pub(crate) notes: Vec<String>,
 }
 
 #[derive(Default)]
@@ -33,8 +31,8 @@ pub(crate) struct SurveyedNode<'a> {
     pub(crate) away: Option<Duration>,
     pub(crate) observations: &'a [Observation],
     pub(crate) info: Option<&'a AgentInfo>,
-    pub(crate) redirect: Option<RedirectState>,
-    /// Another machine uses the same name. For this node, [`Survey::notes`] says so instead.
+    pub(crate) verdict: Option<Level>,
+    /// Another machine uses the same name. For this node, its verdict says so instead.
     pub(crate) has_namesake: bool,
 }
 
@@ -54,7 +52,7 @@ impl<'a> Survey<'a> {
             away: None,
             observations: &me.state.health.observations,
             info: Some(info),
-            redirect: me.redirect,
+            verdict: me.verdict,
             has_namesake: false,
         }];
         nodes.extend(catalog.other_records().map(|(node, record)| {
@@ -67,7 +65,7 @@ impl<'a> Survey<'a> {
                 away: is_away.then(|| now - member.and_then(|one| one.heard).unwrap_or(now)),
                 observations: member.map_or(&[], |one| &one.observations),
                 info: member.and_then(|one| one.info.as_ref()),
-                redirect: member.and_then(|one| one.redirect),
+                verdict: member.and_then(|one| one.verdict),
                 has_namesake: member.is_some_and(|one| one.has_namesake),
             }
         }));
@@ -83,7 +81,7 @@ impl<'a> Survey<'a> {
             away: is_away.then(|| now - worker.heard),
             observations: &worker.observations,
             info: worker.info.as_ref(),
-            redirect: worker.redirect,
+            verdict: worker.verdict,
             has_namesake: worker.has_namesake,
             ..SurveyedNode::default()
         }));
@@ -92,7 +90,6 @@ impl<'a> Survey<'a> {
             nodes,
             awaited: workers.former().count(),
             is_isolated: exchange.stats.isolated.get() > 0,
-            notes: exchange.notes().collect(),
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{DropReason, NodeId};
 use crate::engine::event::Observation;
 use crate::engine::policy;
-use crate::engine::redirect::RedirectState;
+use crate::engine::verdict::Level;
 use crate::gossip::SavedWorker;
 use crate::gossip::wire::{AgentInfo, Code as _, MAX_REPORTING_NODES, Record, Report};
 
@@ -101,7 +101,7 @@ pub(super) struct Worker {
     /// The low 32 bits of the number of this core member's last view that the worker holds.
     pub(super) view: u32,
     pub(super) info: Option<AgentInfo>,
-    pub(super) redirect: Option<RedirectState>,
+    pub(super) verdict: Option<Level>,
     /// The worker has announced that it leaves.
     pub(super) left: bool,
     pub(super) behind_nat: bool,
@@ -238,7 +238,7 @@ impl WorkerTable {
             digest: report.digest,
             view: report.view,
             info,
-            redirect: RedirectState::from_code(report.redirect),
+            verdict: Level::from_code(report.verdict),
             left: report.next_within_s == 0,
             behind_nat: report.behind_nat,
             has_namesake: namesake.is_some(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::super::testing::{Lan, Machine, Node, at};
 use crate::engine::event::Role;
-use crate::engine::redirect::RedirectState::{self, Active, NoHeartbeat};
+use crate::engine::verdict::Level;
 use crate::gossip::crypto::Keyring;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -24,19 +24,19 @@ async fn cluster() -> ([Machine; 3], Keyring, Vec<Node>) {
     (machines, keyring, nodes)
 }
 
-fn redirects(node: &Node) -> Vec<Option<RedirectState>> {
-    (node.gossip).survey(|survey| survey.nodes.iter().map(|node| node.redirect).collect())
+fn verdicts(node: &Node) -> Vec<Option<Level>> {
+    (node.gossip).survey(|survey| survey.nodes.iter().map(|node| node.verdict).collect())
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_changed_redirect_reaches_the_core_before_the_next_regular_report() {
+async fn a_changed_verdict_reaches_the_core_before_the_next_regular_report() {
     let (_machines, _, mut nodes) = cluster().await;
-    for state in [Some(Active), Some(NoHeartbeat), None, Some(Active)] {
+    for level in Level::ALL {
         for node in &nodes {
-            node.gossip.set_redirect(state);
+            node.gossip.set_verdict(level);
         }
         nodes[0].idle(SECOND + SECOND / 2).await;
-        assert_eq!(redirects(&nodes[0]), [state; 3]);
+        assert_eq!(verdicts(&nodes[0]), [Some(level); 3]);
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::engine::endpoint::EndpointTag;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Observation, Role};
-use crate::engine::redirect::RedirectState;
+use crate::engine::verdict::Level;
 
 /// A value that travels as one byte.
 pub(crate) trait Code: Copy {
@@ -35,10 +35,8 @@ codes!(Role { ControlPlane = 1, Worker = 2 });
 codes!(AgentState { Running = 1, Leaving = 2 });
 codes!(ApiserverState { Ready = 1, NotReady = 2, Down = 3, ReadinessUnknown = 4, WithoutEtcd = 5 });
 codes!(HealthState { Ready = 1, NotReady = 2, Unverified = 3, Suspect = 4, Down = 5 });
-codes!(RedirectState {
-    Active = 1, Starting = 2, Stopping = 3, HeldDown = 4, Local = 5, NoApiserver = 6, NoHeartbeat = 7,
-    NoListener = 8, NoRoom = 9
-});
+// Earlier builds used the codes 1 to 9 of this byte for something else.
+codes!(Level { Protected = 10, Degraded = 11, Unprotected = 12 });
 
 impl Code for Option<ApiserverState> {
     fn code(self) -> u8 {

@@ -64,8 +64,8 @@ pub struct Report {
     pub items: Vec<Vec<u8>>,
     /// Acknowledges a push. An ack is answered only if the receiver holds other items.
     pub acknowledges: bool,
-    /// The code of the state of the sender's redirect. 0, for no redirect, is not sent.
-    pub redirect: u8,
+    /// The code of the sender's verdict. 0, for no verdict, is not sent.
+    pub verdict: u8,
 }
 
 /// What a node tells about its agent once in each generation.
@@ -133,7 +133,7 @@ impl Report {
             info: None,
             items: Vec::new(),
             acknowledges: false,
-            redirect: 0,
+            verdict: 0,
         }
     }
 
@@ -147,7 +147,7 @@ impl Report {
         cut.unreachable.truncate(MAX_UNREACHABLE);
         cut.info.take_if(|info| !info.is_valid());
         let mut bytes = codec::encode(&cut).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)?;
-        bytes.pop_if(|redirect| *redirect == 0);
+        bytes.pop_if(|verdict| *verdict == 0);
         let min = if self.cookie == UNSET {
             MAX_PLAINTEXT
         } else {
@@ -160,7 +160,7 @@ impl Report {
     /// [`None`] if it is malformed, or if a list exceeds its limit. An [`AgentInfo`] with the name
     /// of another node is left out.
     pub fn decode(bytes: &[u8]) -> Option<Report> {
-        // The appended byte stands for a `redirect` that was not sent. Otherwise it is padding.
+        // The appended byte stands for a `verdict` that was not sent. Otherwise it is padding.
         let mut report: Report = codec::decode(&[bytes, &[0]].concat())?;
         report
             .info
@@ -286,7 +286,7 @@ mod tests {
             echo: [9; 8],
             digest: u64::MAX,
             view: 1_000_000,
-            redirect: 1,
+            verdict: 1,
             observations: (1..5).map(|n| EncodedObservation::from(&seen(n))).collect(),
             ..Report::new(NodeId::of("worker-1"), 1_800_000_000_000, 100_000)
         }
@@ -333,9 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn a_report_without_a_redirect_has_no_byte_for_it() {
+    fn a_report_without_a_verdict_has_no_byte_for_it() {
         let report = Report {
-            redirect: 0,
+            verdict: 0,
             ..idle()
         };
         let bytes = report.encode().unwrap();

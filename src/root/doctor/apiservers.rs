@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use futures_util::future::join_all;
 
 use super::Facts;
-use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
+use super::diagnosis::{Category, Finding, Level, none_of, skipped, warning};
 use crate::engine::Endpoint;
 use crate::engine::event::HealthState;
 use crate::probe::{Inspection, Trust};
@@ -133,6 +133,7 @@ async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, V
             Ok(inspection) => {
                 found.insert(name, inspection);
             }
+            Err(_) if facts.may_be_removed(addr.ip()) => {}
             Err(reason) => failures.push(format!("{name} does not answer: {reason:#}")),
         }
     }
@@ -152,7 +153,7 @@ fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Findi
     };
     none_of(level, failures)?;
     if found.is_empty() {
-        return none_of(level, ["no endpoint is known".to_owned()]);
+        return none_of(level, ["no endpoint that answers is known".to_owned()]);
     }
     Ok(list(found.keys()))
 }
@@ -246,15 +247,11 @@ fn ready(facts: &Facts) -> Finding {
     let status = facts.status()?;
     let mut not_ready = Vec::new();
     for upstream in &status.upstreams {
-        if upstream.state != HealthState::Ready {
+        if upstream.state != HealthState::Ready && !upstream.may_be_removed() {
             let name = named(Some(status), upstream.endpoint.addr());
             let state = upstream.state;
             not_ready.push(format!("{name} is {state}: {}", upstream.reason));
         }
     }
-    if status.can_serve() {
-        return none_of(Level::Warning, not_ready);
-    }
-    none_of(Level::Error, not_ready)?;
-    Err(error("no endpoint can take connections"))
+    none_of(Level::Warning, not_ready)
 }

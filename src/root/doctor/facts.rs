@@ -1,5 +1,7 @@
 //! The inputs of the checks. A check is skipped if one of its inputs is missing.
 
+use std::net::IpAddr;
+
 use super::diagnosis::{Problem, skipped};
 use crate::admin::{PeerStatus, Status};
 use crate::config::Config;
@@ -37,6 +39,12 @@ impl Facts {
             Setup::DaemonSet(_) => Err(skipped("the agent runs as a DaemonSet")),
             _ => Ok(()),
         }
+    }
+
+    /// Whether the control-plane node with this address may have left the cluster.
+    pub(super) fn may_be_removed(&self, ip: IpAddr) -> bool {
+        let mut known = self.status.iter().flat_map(|status| &status.upstreams);
+        known.any(|one| one.endpoint.addr().ip() == ip && one.may_be_removed())
     }
 
     pub(super) fn status(&self) -> Result<&Status, Problem> {

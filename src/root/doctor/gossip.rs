@@ -133,18 +133,18 @@ fn seeds_answer(facts: &Facts, seeds: &[Answers]) -> Finding {
     }
     let silent: Vec<SocketAddr> = seeds
         .iter()
-        .filter(|answers| !answers.small)
+        .filter(|answers| !answers.small && !facts.may_be_removed(answers.addr.ip()))
         .map(|answers| answers.addr)
         .collect();
     let problem = format!(
         "no answer from {}: no agent there, blocked UDP, or another keyring or `cluster`",
         list(&silent)
     );
-    // One control-plane node has to be the first.
-    let may_be_first = facts.is_before_start && facts.config()?.is_core();
+    // One control-plane node has to be the first. For a running agent, the verdict says what silence costs.
+    let needs_seed = facts.is_before_start && !facts.config()?.is_core();
     match silent.len() {
         0 => Ok(String::new()),
-        count if count == seeds.len() && !may_be_first => Err(error(problem)),
+        count if count == seeds.len() && needs_seed => Err(error(problem)),
         _ => Err(warning(problem)),
     }
 }
@@ -174,7 +174,7 @@ fn udp(facts: &Facts, core: &[Answers]) -> Finding {
         return Err(skipped("gossip is off"));
     }
     if status.isolated {
-        return Err(error("no control-plane node answers the agent"));
+        return Err(warning("no control-plane node answers the agent"));
     }
     if facts.keyring.is_none() {
         return Err(skipped("needs a keyring"));

@@ -25,7 +25,6 @@ mod configuration;
 mod diagnosis;
 mod facts;
 mod gossip;
-mod redirect;
 mod service;
 
 #[derive(Debug, Args)]
@@ -84,7 +83,6 @@ pub(crate) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnos
     drop(assumed);
     let mut categories = vec![configuration, service, gossip, apiservers];
     if !is_before_start {
-        categories.push(redirect::check(&facts, facts.agent_users[2]).await);
         categories.push(clients::check(&facts).await);
     }
     let advice = match facts.setup {

@@ -2,7 +2,9 @@
 
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
+use crate::engine::verdict::Level::{Degraded, Protected, Unprotected};
 use crate::report::admin::AdminClient;
+use crate::root::redirect::bypassing_pods;
 use crate::support::text::list;
 use crate::world::real::socket_table::{Holder, Protocol, holders_of};
 
@@ -14,13 +16,7 @@ pub(super) async fn check(facts: &mut Facts, agent: &AdminClient) -> Category {
     if !facts.is_before_start {
         checks.extend([
             ("agent", "the agent answers", ask(facts, agent).await),
-            (
-                "notes",
-                "the agent reports no problem",
-                facts
-                    .status()
-                    .and_then(|one| none_of(Level::Warning, one.notes.clone())),
-            ),
+            ("verdict", "the node is protected", verdict(facts)),
             (
                 "descriptors",
                 "the agent may open enough files",
@@ -57,6 +53,26 @@ async fn ask(facts: &mut Facts, agent: &AdminClient) -> Finding {
         )));
     }
     Ok(format!("{} at {}", status.role.as_str(), status.admin))
+}
+
+fn verdict(facts: &Facts) -> Finding {
+    let verdict = &facts.status()?.verdict;
+    match verdict.level {
+        Protected if verdict.findings.is_empty() => Ok(verdict.reason.clone() + &uncovered_pods()),
+        Protected | Degraded => Err(warning(verdict)),
+        Unprotected => Err(error(verdict)),
+    }
+}
+
+/// This is no finding, because a NetworkPolicy may keep these pods from the API on purpose.
+fn uncovered_pods() -> String {
+    const MAX_NAMED: usize = 5;
+    let pods = bypassing_pods();
+    let named = list(pods.iter().take(MAX_NAMED));
+    match pods.len() {
+        0 => String::new(),
+        count => format!("; pods on kube-proxy's path: {count}, such as {named}"),
+    }
 }
 
 async fn descriptors(agent: &AdminClient) -> Finding {

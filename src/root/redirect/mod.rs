@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -15,7 +15,6 @@ use crate::config::{Config, Host, HostPort, Listen, Settings};
 use crate::engine::policy::MAX_CONNECTIONS_PER_POD;
 use crate::names::Resolved;
 use crate::report::user::check_is_dedicated;
-use crate::root::resolve::resolve;
 use crate::world::address::{POD_LISTENERS, pod_listener};
 use crate::world::real;
 use crate::world::real::netlink;
@@ -26,16 +25,6 @@ mod rules;
 
 /// An agent that works accepts a connection within milliseconds.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The redirects of a configuration. Fails if the load balancer's name has no address.
-pub(crate) async fn redirects(config: &Config) -> Result<Vec<Redirect>> {
-    let Some(host) = &config.redirect else {
-        return Ok(config.redirects(&[]));
-    };
-    let addresses = real::routable(resolve(host).await);
-    ensure!(!addresses.is_empty(), "{host} cannot be resolved");
-    Ok(config.redirects(&addresses))
-}
 
 /// Makes the kernel's rules fit the configuration of an agent that runs as `user`. Returns whether
 /// that changed anything. `names` has the addresses of the load balancer's name, if any are known.
@@ -130,6 +119,13 @@ fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
         .filter(|ip| config.redirect_pods.is_none_or(|pods| pods.ip() != *ip))
         .map(|ip| SocketAddr::new(ip, port))
         .collect()
+}
+
+/// The addresses that the kernel redirects now, sorted.
+pub(crate) fn active_addresses() -> Vec<IpAddr> {
+    let mut addresses = elements(rules::ACTIVE);
+    addresses.sort();
+    addresses
 }
 
 /// The addresses of the pods that take kube-proxy's path. Only root can read them.

@@ -30,6 +30,7 @@ use crate::report::output::{Failure, print_error};
 
 pub(super) mod desired;
 pub(super) mod pass;
+mod path_check;
 mod pod;
 mod problems;
 mod watch;

@@ -1,64 +1,117 @@
-//! What the service cannot do at the moment. Each problem is logged once, and the agent shows it in
-//! `status` and in a metric for as long as it lasts.
+//! What the service cannot do at the moment. Each problem is logged once, and is part of the node's
+//! verdict for as long as it lasts.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
 use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use tokio::sync::Notify;
 
+use crate::agent::root_problems::{PathCheck, RootReport};
 use crate::agent::service_manager::is_logging_to_journal;
+use crate::engine::verdict::{Finding, Level};
 use crate::report::output::print_error;
 use crate::root::state::{File, Writer};
 use crate::root::user::Account;
 use crate::support::text::printable;
+
+/// An error may quote a long answer of a server.
+const MAX_REASON_BYTES: usize = 1_000;
 
 /// A part of the service's work. Each part has at most one problem.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
     Files,
     Rules,
+    Membership,
+    Api,
+    Rights,
     Secret,
-    SealingKey,
-    LoadBalancer,
+    ProbeToken,
+    Endpoint,
+    Hosts,
+    ControlPlane,
     Publishing,
 }
 
 #[derive(Default)]
-pub(super) struct Problems(RefCell<BTreeMap<Topic, String>>);
+pub(super) struct Problems {
+    findings: RefCell<BTreeMap<Topic, Finding>>,
+    check: RefCell<Option<PathCheck>>,
+    pass_ended: Notify,
+}
 
 impl Problems {
-    /// Records the result of the latest attempt.
+    /// Records the result of the latest attempt. An error that is no [`Finding`] makes the node
+    /// degraded.
     pub(super) fn update<T>(&self, topic: Topic, result: &Result<T>) {
-        let mut problems = self.0.borrow_mut();
+        let mut findings = self.findings.borrow_mut();
         let Err(error) = result else {
-            if let Some(problem) = problems.remove(&topic) {
-                print_error(&format!("resolved: {problem}"));
+            if let Some(finding) = findings.remove(&topic) {
+                print_error(&format!("resolved: {}", finding.reason));
             }
             return;
         };
-        let problem = printable(&format!("{error:#}"));
-        if problems.get(&topic) != Some(&problem) {
-            // The journal reads the priority "error" from this prefix: see sd-daemon(3).
-            let priority = if is_logging_to_journal() { "<3>" } else { "" };
-            let _ = writeln!(io::stderr(), "{priority}prismesh: {problem}");
-            problems.insert(topic, problem);
+        let Finding {
+            level,
+            reason,
+            remedy,
+        } = match error.downcast_ref::<Finding>() {
+            Some(finding) => finding.clone(),
+            None => Finding::degraded(
+                format!("{error:#}"),
+                "correct this, and the root service tries again",
+            ),
+        };
+        let reason = printable(&reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]);
+        let finding = Finding::new(level, reason, printable(&remedy));
+        if findings.get(&topic) != Some(&finding) {
+            // The journal reads the priorities "warning" and "error" from this prefix: see sd-daemon(3).
+            let priority = match level {
+                _ if !is_logging_to_journal() => "",
+                Level::Protected => "<4>",
+                Level::Degraded | Level::Unprotected => "<3>",
+            };
+            let _ = writeln!(io::stderr(), "{priority}prismesh: {finding}");
+            findings.insert(topic, finding);
         }
     }
 
-    /// Writes the problems to the file that the agent reads.
+    /// Writes the report that the agent reads. To be called after each pass.
     pub(super) async fn publish(&self, agent: Account) {
-        let mut lines = String::new();
-        for problem in self.0.borrow().values() {
-            lines.extend([problem, "\n"]);
+        self.update(Topic::Publishing, &self.write(agent).await);
+        self.pass_ended.notify_one();
+    }
+
+    /// Waits for the end of a pass. Only one task may wait.
+    pub(super) async fn next_pass(&self) {
+        self.pass_ended.notified().await;
+    }
+
+    pub(super) async fn publish_check(&self, agent: Account, check: Option<PathCheck>) {
+        self.check.replace(check);
+        self.update(Topic::Publishing, &self.write(agent).await);
+    }
+
+    /// Does not wait for the disk, which etcd may share: the report changes with each check, and
+    /// is worthless after a reboot.
+    async fn write(&self, agent: Account) -> Result<()> {
+        let _lock = Writer::lock(agent.group).await?;
+        let json = serde_json::to_vec(&RootReport {
+            findings: self.findings.borrow().values().cloned().collect(),
+            check: self.check.borrow().clone(),
+        })?;
+        if matches!(File::Problems.read(), Ok(Some(old)) if old == json) {
+            return Ok(());
         }
-        let content = if lines.is_empty() {
-            None
-        } else {
-            Some(lines.as_bytes())
-        };
-        let writer = Writer::lock(agent.group).await;
-        let written = writer.and_then(|writer| writer.write(File::Problems, content));
-        self.update(Topic::Publishing, &written);
+        let path = File::Problems.path();
+        let draft = format!("{path}.new");
+        fs::write(&draft, json)
+            .and_then(|()| fs::set_permissions(&draft, Permissions::from_mode(0o644)))
+            .and_then(|()| fs::rename(&draft, &path))
+            .with_context(|| format!("cannot write {path}"))
     }
 }

@@ -8,6 +8,7 @@ mod process;
 pub(crate) mod socket_table;
 mod store;
 mod tcp_info;
+mod uptime;
 mod wall;
 
 pub(crate) use datagram::routable;
@@ -20,5 +21,6 @@ pub use store::Files;
 pub(crate) use store::open_regular;
 #[cfg(test)]
 pub(crate) use tcp_info::ack_state;
+pub(crate) use uptime::Uptime;
 pub(crate) use wall::BEATS;
 pub use wall::SystemClock;

@@ -23,9 +23,8 @@ within 120 has_renewed "$before"
 within 60 kubectl run new --image shell:1 --overrides '{"spec": {"nodeName": "worker-1", "hostNetwork": true}}' --command -- sleep infinity
 within 120 kubectl wait --for condition=Ready --timeout 5s pod/new node/worker-1
 
-step "The cluster is all right without its load balancer, and all nodes have a redirect"
+step "The cluster is all right without its load balancer"
 cluster_is_all_right
-lacks 'No redirect' on cp-1 prismesh status --cluster --wait --nodes 4 --timeout 5m
 
 step "A bundle has the rules, and the log of the root service"
 on worker-1 prismesh bundle --output - >bundle.txt

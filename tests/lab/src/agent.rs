@@ -287,12 +287,25 @@ impl Agent {
         )?)
     }
 
-    /// The notes in `/status`, as JSON text; empty if the agent does not answer.
+    /// The verdict's findings, as JSON text; empty if the agent does not answer.
     pub async fn notes(&self) -> String {
         self.status()
             .await
-            .map(|status| status["notes"].to_string())
+            .map(|status| status["verdict"]["findings"].to_string())
             .unwrap_or_default()
+    }
+
+    /// Waits for a verdict of this level, whose reason contains this text.
+    pub async fn wait_for_verdict(&self, level: &str, reason: &str) -> Result<()> {
+        let mut verdict = Value::Null;
+        let is_reached = async || {
+            verdict = self.status().await.unwrap_or_default()["verdict"].take();
+            verdict["level"] == level && verdict["reason"].to_string().contains(reason)
+        };
+        let waited = self
+            .wait_until(&format!("{level}: {reason}"), START_TIMEOUT, is_reached)
+            .await;
+        waited.map(drop).context(verdict)
     }
 
     /// Checks that a note contains this text now.

@@ -11,7 +11,7 @@ use super::{Directory, admin, error_line, out};
 /// The status of a control-plane node whose worker has a foreign key.
 const WITH_WORKER: &str = r#"{"node":"cp1","role":"control-plane","core":true,"cluster":"prod","cluster_size":2,"version":"0.1.0","listen":[],
 "admin":"127.0.0.1:7446","gossip":"10.0.0.1:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
-"started_s_ago":3.5,"notes":[],"upstreams":[],"peers":[
+"started_s_ago":3.5,"upstreams":[],"peers":[
 {"node":"abcdefgh","name":"w-1","core":false,"generation":1,"endpoints":[],"role":"worker","agent":"running","address":"10.0.0.21:7447","alive":true,"keys":["00000000"]}]}"#;
 
 fn mode(path: &Path) -> u32 {

@@ -7,7 +7,8 @@ use super::{Directory, admin, error_line, out};
 
 const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
 "admin":"127.0.0.1:7446","gossip":"[::]:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
-"started_s_ago":3.5,"notes":["no CA"],"upstreams":[
+"started_s_ago":3.5,"verdict":{"level":"degraded","reason":"no CA","remedy":"set one","checked_s_ago":null,
+"findings":[{"level":"degraded","reason":"no CA","remedy":"set one"}]},"upstreams":[
 {"endpoint":"10.0.0.11:6443","state":"ready","reason":"","unreachable":false,"sources":["gossip","load_balancer"],"rtt_ms":0.4123,"cluster_connections":12,"connections":3,"best":true,"eligible":true,"reasons":["near: 0.4 ms"]},
 {"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","unreachable":false,"eligible":false,"sources":["cache"],"rtt_ms":null,"cluster_connections":null,"connections":0,"best":false,"reasons":["two probes \u001b[2Jfailed","refused"]}],
 "peers":[{"node":"abcdefgh","name":"cp1","core":true,"generation":1,"endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
@@ -22,7 +23,7 @@ cluster  prod, 5 nodes
 listen   127.0.0.1:7445
 admin    127.0.0.1:7446
 gossip   [::]:7447
-note     no CA
+verdict  degraded: no CA; set one
 
   ENDPOINT        NODE     STATE  RTT      CONNS  CLUSTER  REASON
 * 10.0.0.11:6443  cp1      ready  0.41 ms  3      12       -
@@ -56,7 +57,7 @@ fn explain_lists_reasons_and_replaces_control_characters() {
    - two probes \u{fffd}[2Jfailed
    - refused
    - known from cache
-note no CA
+problem no CA
 ";
     assert_eq!(shown, expected);
 }

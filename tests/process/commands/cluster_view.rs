@@ -109,7 +109,7 @@ async fn the_view_names_each_fault_and_wait_ends_with_the_last() -> Result<()> {
     wait_for(
         &cluster,
         false,
-        &["Redirect inactive on 1 node", "reported by worker-1"],
+        &["1 node unprotected", "reported by worker-1"],
     )
     .await?;
 
@@ -193,6 +193,8 @@ async fn add_workers(env: &TestEnv, cluster: &Cluster) -> Result<()> {
             let is_answered = async || {
                 let report = Report {
                     info: Some(info.clone()),
+                    // The code of "protected".
+                    verdict: 10,
                     ..attacker.report(&seen, Vec::new())
                 };
                 matches!(timeout(secs(1), attacker.ask(to, &report)).await, Ok(Ok(_)))

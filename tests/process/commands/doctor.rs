@@ -226,7 +226,7 @@ async fn a_bundle_has_the_agents_state_and_no_key() -> Result<()> {
         let (succeeded, text) = run(&["bundle", "-o", "-"], &agent)?;
         ensure!(
             succeeded
-                && ["prismesh_ready 1", "\"upstreams\"", "\"categories\""]
+                && ["prismesh_verdict{", "\"upstreams\"", "\"categories\""]
                     .iter()
                     .all(|part| text.contains(part)),
             "{text}"

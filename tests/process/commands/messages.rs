@@ -11,7 +11,8 @@ async fn a_total_outage_is_one_error_one_rejection_line_and_one_info() -> Result
     let client = env.client(&agent, "/")?;
     join_all((0..5).map(|_| client.get(START_TIMEOUT))).await;
     let (succeeded, text) = run_prismesh(&["status", "--admin", &agent.admin.to_string()])?;
-    ensure!(!succeeded && text.matches("refused").count() == 2, "{text}");
+    // In the verdict, and for each endpoint.
+    ensure!(!succeeded && text.matches("refused").count() == 3, "{text}");
     let _apiserver = env.start_apiserver(11).await?;
     agent
         .wait_for_log(&["INFO", "can be reached again"], TIMEOUT)

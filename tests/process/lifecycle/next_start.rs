@@ -17,7 +17,7 @@ use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent}
 use crate::support::name_server::Etc;
 use crate::support::*;
 
-const REJECTED: &str = "prismesh_configuration_rejected";
+const DEGRADED: &str = "prismesh_verdict{level=\"degraded\"}";
 const TOKEN: &str = "a.secret.token";
 
 struct Setup {
@@ -118,7 +118,7 @@ async fn check_recovers(agent: &Agent) -> Result<()> {
     agent
         .wait_until("no note is left", TIMEOUT, is_well)
         .await?;
-    ensure!(agent.metric(REJECTED).await? + agent.metric("prismesh_waiting").await? == 0.0);
+    ensure!(agent.metric(DEGRADED).await? + agent.metric("prismesh_waiting").await? == 0.0);
     agent.check_no_panic().await
 }
 
@@ -238,7 +238,7 @@ async fn the_state_directory_holds_no_secret() -> Result<()> {
     };
     let setup = Setup::start(with_token).await?;
     setup
-        .check_file("token", GARBLE, REJECTED, "ca-file")
+        .check_file("token", GARBLE, DEGRADED, "ca-file")
         .await?;
     let keyring = fs::read_to_string(setup.env.path("reader"))?;
     let key = keyring.trim().rsplit(':').next().context("a key")?;
@@ -270,7 +270,7 @@ async fn no_single_file_of_the_state_directory_is_needed() -> Result<()> {
     set_mode(&state, 0o777)?;
     let agent = setup.restart(&setup.worker).await?;
     setup
-        .check_reported(&agent, "written by others", REJECTED, "state-directory")
+        .check_reported(&agent, "written by others", DEGRADED, "state-directory")
         .await
 }
 

@@ -62,33 +62,18 @@ async fn a_notification_is_repeated_if_the_socket_was_full() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_problems_of_the_root_service_are_shown_while_they_last() -> Result<()> {
-    const GAUGE: &str = "prismesh_root_service_problems ";
+async fn systemd_shows_the_problems_of_the_root_service() -> Result<()> {
+    const REPORT: &str =
+        r#"{"findings": [{"level": "degraded", "reason": "no rules", "remedy": ""}]}"#;
     let env = TestEnv::new().await?;
-    let problems = env.write("problems", "no rules\n\nno \u{1b}[2Jkeys\n")?;
-    let config = env.write("agent.yaml", "max-connections: 100\n")?;
+    std::fs::create_dir(env.path("prismesh-root"))?;
+    env.write("prismesh-root/problems", REPORT)?;
+    let config = env.write("prismesh-root/agent.yaml", "max-connections: 100\n")?;
     let systemd = ServiceManager::new(env.agent().endpoint(11).flag("--config", config))?;
     let mut agent = systemd.agent.start().await?;
-    let status = "STATUS=the root service reports: no rules";
-    while !systemd.receive().await?.starts_with(status) {}
-    agent.check_note("reports: no \u{fffd}[2Jkeys").await?;
-    ensure!(agent.metric(GAUGE).await? == 2.0);
-
-    std::fs::remove_file(&problems)?;
-    agent
-        .wait_for_metric(GAUGE, secs(15), |count| count == 0.0)
-        .await?;
-    std::fs::write(&problems, "x".repeat(1 << 20))?;
+    agent.wait_for_note("no rules").await?;
     agent.reload("configuration reloaded").await?;
-    agent.wait_for_note("which the agent cannot read").await?;
-    agent.stop().await?;
-
-    // A file of this name beside any other configuration is not the root service's.
-    let config = env.write("config.yaml", "max-connections: 100\n")?;
-    let systemd = ServiceManager::new(env.agent().endpoint(11).flag("--config", config))?;
-    let agent = systemd.agent.start().await?;
-    ensure!(systemd.receive().await? == "READY=1");
-    ensure!(agent.metric(GAUGE).await? == 0.0);
+    while systemd.receive().await? != "STATUS=no rules" {}
     Ok(())
 }
 
@@ -220,7 +205,7 @@ async fn a_listen_address_that_cannot_be_bound_leaves_the_inherited_socket() -> 
             .await?;
         agent.check_note(remedy).await?;
         ensure!(agent.metric("prismesh_waiting{for=\"proxy_port\"}").await? == 1.0);
-        expect(&checks(&[], &builder)?, "notes", "warning", &listen)?;
+        expect(&checks(&[], &builder)?, "verdict", "warning", &listen)?;
         agent.stop().await?;
     }
     Ok(())

@@ -301,10 +301,9 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         check_is_reset(older).await?;
 
         node.apiserver.kill();
-        let is_inactive = async || {
-            (agent.metric("prismesh_redirect_active").await).is_ok_and(|value| value == 0.0)
-        };
-        wait_until("the redirect is inactive", TIMEOUT, is_inactive).await?;
+        agent
+            .wait_for_note("no apiserver answers the agent directly")
+            .await?;
         agent.check_no_panic().await
     })
 }
@@ -386,7 +385,7 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
         ensure!(connect(true, cluster_ip).await?.0 == Path::Direct);
         ensure!(!shell("nft list table inet firewall")?.contains("packets 0"));
         let checks = checks(&[], &node.agent)?;
-        expect(&checks, "redirect-pods", "success", "path: 1, such as")
+        expect(&checks, "verdict", "success", "path: 1, such as")
     })
     .await?;
 
@@ -569,8 +568,7 @@ fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
         wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
         eventually(async || {
             let checks = checks(&[], &node.agent)?;
-            expect(&checks, "redirect", "error", "cannot be resolved")?;
-            expect(&checks, "redirect-pods", "success", "is redirected")
+            expect(&checks, "verdict", "error", "cannot be resolved")
         })
         .await
     })
@@ -580,22 +578,26 @@ fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
 fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect", LOAD_BALANCER).await?;
-        node.load().await?.kill();
+        let _service = node.load().await?;
         // The agent would find this test's load balancer down, which speaks no TLS.
         let agent = node.agent.load_balancer(11).start_ready(&[11]).await?;
-        // The chart's volume, and what `disable` leaves of the package.
-        shell(&format!(
+        // The chart's volume, and what `disable` leaves of the package. Only the command sees these mounts.
+        let (program, admin) = (node.env.prismesh.display(), agent.admin);
+        let script = format!(
             "mount -t tmpfs none /var/lib; mount -t tmpfs none /etc
             install -d -g {USER} -m 770 /var/lib/prismesh-chart; install -d -o 999 /var/lib/prismesh
             mkdir -p /etc/kubernetes /etc/systemd/system; touch /etc/systemd/system/prismesh.service
-            echo 'clusters: [{{name: a, cluster: {{server: \"https://{LOAD_BALANCER}\"}}}}]' >/etc/kubernetes/kubelet.conf"
-        ))?;
-        let admin = agent.admin.to_string();
+            echo 'clusters: [{{name: a, cluster: {{server: \"https://{LOAD_BALANCER}\"}}}}]' >/etc/kubernetes/kubelet.conf
+            {program} doctor --admin {admin}"
+        );
+        agent.wait_for_verdict("protected", "").await?;
         eventually(async || {
-            let text = unwrapped(&run_prismesh(&["doctor", "--admin", &admin])?.1);
+            let text = unwrapped(&output(
+                command("unshare").args(["--mount", "sh", "-ec", &script]),
+            )?);
             for part in [
                 "Errors: 0. Warnings: 0.",
-                "ok connections to the load balancer arrive",
+                "ok the node is protected",
                 "which has a redirect",
                 "DaemonSet's pod",
             ] {
@@ -608,12 +610,59 @@ fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
 }
 
 #[test]
-fn doctor_warns_that_ebpf_leaves_pods_uncovered() -> Result<()> {
+fn under_cilium_the_redirect_of_pods_protects_nothing() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
-        shell("ip link add cilium_host type veth peer name cilium_net; mount -t sysfs none /sys")?;
-        let checks = checks(&[], &node.agent)?;
-        expect(&checks, "redirect-pods", "warning", "not covered: Cilium")
+        shell("ip link add cilium_host type veth peer name cilium_net")?;
+        let _service = node.load().await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent.wait_for_verdict("unprotected", "Cilium").await
+    })
+}
+
+#[test]
+fn the_verdict_follows_the_clients_path_and_not_the_heartbeat() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        node.agent = node.agent.flag("--hosts-fallback", "false");
+        let _dns = node.redirect_name(|_| Reply::NxDomain).await?;
+        let hosts = "192.0.2.10 kubernetes.default.svc\n";
+        node.etc.write("hosts", hosts)?;
+        let _service = node.load().await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent.wait_for_verdict("protected", "").await?;
+
+        // The agent remembers the address, and a client does not.
+        node.etc.write("hosts", "")?;
+        agent
+            .wait_for_verdict("unprotected", "does not resolve")
+            .await?;
+
+        // Another program's rule takes the clients, but not the heartbeats.
+        shell(
+            "nft 'table ip other { chain output {
+                type nat hook output priority -120; ip daddr 192.0.2.10 tcp dport 6443 dnat to 192.0.2.11; }; }'",
+        )?;
+        node.etc.write("hosts", hosts)?;
+        agent
+            .wait_for_verdict("unprotected", "cannot connect to")
+            .await
+    })
+}
+
+#[test]
+fn a_certificate_that_only_the_agent_accepts_protects_nothing() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        node.agent = node
+            .agent
+            .set_flag("--redirect", "192.0.2.11:6443")
+            .flag("--server-name", "kubernetes");
+        let _service = node.load().await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent
+            .wait_for_verdict("unprotected", "reject an apiserver")
+            .await
     })
 }
 
@@ -747,11 +796,7 @@ fn after_a_typo_and_a_reboot_the_redirect_returns_and_status_says_why() -> Resul
         );
 
         node.write_config()?;
-        eventually(async || {
-            ensure!(agent.metric("prismesh_root_service_problems").await? == 0.0);
-            Ok(())
-        })
-        .await
+        agent.wait_for_verdict("protected", "").await
     })
 }
 
@@ -813,11 +858,14 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
         agent.process.resume()?;
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
 
-        // The service removes this file at the end of its first pass.
+        // The service replaces this file at the end of its first pass.
         let problems = std::path::Path::new("/var/lib/prismesh-root/problems");
         fs::write(problems, "old\n")?;
         let mut service = node.start_service("second", USER, "").await?;
-        wait_until("a pass", TIMEOUT, async || !problems.exists()).await?;
+        wait_until("a pass", TIMEOUT, async || {
+            fs::read(problems).is_ok_and(|text| text != b"old\n")
+        })
+        .await?;
         service.kill();
         ensure!(shell(rules)? == before);
         Ok(())

@@ -9,26 +9,19 @@ groups:
         annotations:
           summary: The agent cannot be scraped
           description: "If the node is up, run `systemctl status prismesh` there. Either the admin port is missing, or its kubelet may have no API."
-      - alert: PrismeshNoApiserver
-        expr: prismesh_ready == 0
-        for: 1m
-        labels: {severity: critical}
+      - alert: PrismeshNotProtected
+        expr: prismesh_verdict{level="protected"} == 0
+        for: 5m
+        labels: {severity: warning}
         annotations:
-          summary: No apiserver answers the node
-          description: "Run `prismesh explain` there."
+          summary: The node is degraded or unprotected
+          description: "`prismesh status` there gives the reason and the remedy."
       - alert: PrismeshClientsFailing
         expr: increase(prismesh_client_rejections_total{reason=~"queue_full|queue_timeout"}[5m]) > 0
         labels: {severity: critical}
         annotations:
           summary: Clients got errors because no apiserver answered
           description: "Run `prismesh explain` there."
-      - alert: PrismeshCaMissing
-        expr: prismesh_ca_missing == 1
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: The agent has no CA and cannot verify apiservers
-          description: "Set `ca`, or make its file readable."
       - alert: PrismeshForgedGossip
         expr: increase(prismesh_gossip_dropped_total{reason="forged"}[5m]) > 0
         labels: {severity: critical}
@@ -47,21 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An endpoint is not ready for at least one node
-          description: "Check the apiserver and the network. If its node is gone for good, the alert ends after a day, or with `prismesh forget`."
-      - alert: PrismeshIsolated
-        expr: prismesh_gossip_isolated == 1
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: No control-plane node answers by gossip
-          description: "Run `prismesh doctor` there."
-      - alert: PrismeshCaUnreadable
-        expr: prismesh_ca_unreadable == 1
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: The CA file cannot be read
-          description: "Repair the file. Until then the agent misses a rotation of the CA."
+          description: "Check the apiserver and the network. If its node is gone for good, the alert ends after a day, or within an hour of `prismesh forget`."
       - alert: PrismeshSlowApiserver
         expr: increase(prismesh_client_hello_replays_total[5m]) > 10
         labels: {severity: warning}
@@ -74,41 +53,6 @@ groups:
         annotations:
           summary: The connection limit was reached
           description: "Find the client with `ss -tnp`, or raise `max-connections`."
-      - alert: PrismeshWaiting
-        expr: prismesh_waiting == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The agent waits for a file, a port, an address or a hostname
-          description: "`prismesh status` says for what."
-      - alert: PrismeshRedirectInactive
-        expr: prismesh_redirect_active == 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: A configured redirect is not active, so its clients are not protected
-          description: "`prismesh status` says why. If heartbeats do not arrive, check the root service, the route and the firewall."
-      - alert: PrismeshReloadFailed
-        expr: prismesh_configuration_rejected == 1
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: The agent has rejected its configuration or a file that it names
-          description: "`prismesh status` names the file and the line."
-      - alert: PrismeshRootServiceProblem
-        expr: prismesh_root_service_problems > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The root service reports a problem, such as a wrong configuration file
-          description: "`prismesh status` names the problem."
-      - alert: PrismeshStateNotWritable
-        expr: prismesh_state_write_failing == 1
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: The state directory cannot be written
-          description: "`prismesh status` names the file and the error."
       - alert: PrismeshNameUnresolved
         expr: prismesh_names_unresolved > 0
         for: 10m
@@ -116,13 +60,6 @@ groups:
         annotations:
           summary: A configured name cannot be resolved
           description: "`prismesh status` names it. Its last known addresses stay in use."
-      - alert: PrismeshNameConflict
-        expr: prismesh_gossip_name_conflict == 1
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: Two nodes have the same name
-          description: "Set `node` on one of them."
       - alert: PrismeshFullKeyringOnWorker
         expr: prismesh_gossip_workers_with_full_keyring > 0
         labels: {severity: warning}

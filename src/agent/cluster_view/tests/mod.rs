@@ -5,7 +5,7 @@ use super::*;
 use crate::engine::HealthReason;
 use crate::engine::event::HealthState::{Down, NotReady, Ready, Suspect};
 use crate::engine::event::{Notice, Observation};
-use crate::engine::redirect::RedirectState::{self, Active, HeldDown, Local, NoHeartbeat, NoRoom};
+use crate::engine::verdict::Level::{self, Degraded, Protected, Unprotected};
 use crate::gossip::KeyId;
 use crate::gossip::wire::AgentInfo;
 
@@ -17,7 +17,7 @@ pub(crate) struct Node {
     /// One for each apiserver.
     pub(crate) observations: Vec<Observation>,
     endpoints: Vec<Endpoint>,
-    redirect: Option<RedirectState>,
+    verdict: Option<Level>,
     has_namesake: bool,
 }
 
@@ -62,7 +62,7 @@ fn seen(endpoint: Endpoint, state: HealthState) -> Observation {
 }
 
 impl Cluster {
-    /// All is right, and no node has a redirect.
+    /// All is right.
     pub(crate) fn new(apiservers: usize, workers: usize) -> Cluster {
         let observations: Vec<_> = (0..apiservers)
             .map(|at| seen(endpoint(at), Ready))
@@ -76,7 +76,7 @@ impl Cluster {
             away: None,
             observations: observations.clone(),
             endpoints,
-            redirect: None,
+            verdict: Some(Protected),
             has_namesake: false,
         };
         let core = (0..apiservers).map(|at| node(format!("cp-{}", at + 1), vec![endpoint(at)]));
@@ -107,7 +107,7 @@ impl Cluster {
             away: node.away,
             observations: &node.observations,
             info: Some(&node.info),
-            redirect: node.redirect,
+            verdict: node.verdict,
             has_namesake: node.has_namesake,
         });
         let survey = Survey {
@@ -115,7 +115,6 @@ impl Cluster {
             nodes: nodes.collect(),
             awaited: self.awaited,
             is_isolated: self.is_isolated,
-            notes: Vec::new(),
         };
         build(
             &survey,
@@ -148,11 +147,10 @@ pub(crate) fn troubled(apiservers: usize, workers: usize) -> Cluster {
     cluster.set_state(1, Down);
     cluster.nodes[1].away = Some(MINUTE);
     for (number, node) in cluster.nodes.iter_mut().enumerate().skip(apiservers) {
-        node.redirect = Some(Active);
         match number % 20 {
             0 => node.away = Some(MINUTE),
             1 => node.away = Some(10 * MINUTE),
-            2 => node.redirect = [None, Some(NoHeartbeat), Some(NoRoom)][number % 3],
+            2 => node.verdict = [None, Some(Degraded), Some(Unprotected)][number % 3],
             3 => node.info.version = number.to_string(),
             4 => node.info.keys.push(KeyId([1; 4])),
             5 => {
@@ -167,7 +165,7 @@ pub(crate) fn troubled(apiservers: usize, workers: usize) -> Cluster {
 }
 
 #[test]
-fn a_cluster_without_any_redirect_is_all_right() {
+fn a_cluster_of_live_and_protected_nodes_is_all_right() {
     let cluster = Cluster::new(3, 3);
     cluster.check(true, &[]);
     let view = cluster.view();
@@ -216,15 +214,14 @@ fn workers_cannot_change_the_state_of_an_apiserver_or_invent_one() {
 }
 
 #[test]
-fn a_silent_worker_is_a_problem_for_five_minutes() {
+fn a_silent_worker_is_a_problem_unless_it_is_not_expected() {
     let mut cluster = Cluster::new(2, 1);
     cluster.nodes[2].away = Some(4 * MINUTE);
-    let away = "No gossip from 1 node: isolated, stopped or just deleted [worker-1]";
+    let away = "No gossip from 1 node: isolated or stopped. If deleted, give --nodes [worker-1]";
     cluster.check(false, &[away]);
     assert_eq!(cluster.view().apiservers[0].connections, 4);
-    cluster.nodes[2].away = Some(5 * MINUTE);
-    let deleted = "No gossip for over 5 minutes from 1 node, probably deleted [worker-1]";
-    cluster.check(true, &[deleted]);
+    cluster.nodes[2].away = Some(59 * MINUTE);
+    cluster.check(false, &[away]);
     assert!(cluster.view().summary.ends_with("2 of 3 nodes live"));
     assert!(cluster.view().expecting(Some(2)).all_right);
     assert!(!cluster.view().expecting(Some(3)).all_right);
@@ -262,12 +259,13 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
 }
 
 #[test]
-fn unknown_readiness_is_a_problem_only_beside_known_readiness() {
+fn an_apiserver_that_only_the_service_names_counts_until_it_is_down() {
     let mut cluster = Cluster::new(2, 1);
-    cluster.known[1].readiness_unknown = true;
-    let starting = "cp-2 answers 401 or 403, unlike others: it may be starting []";
-    cluster.check(false, &[starting]);
-    cluster.known[0].readiness_unknown = true;
+    cluster
+        .known
+        .push(known(endpoint(9), Source::Service, Suspect));
+    cluster.check(false, &["10.0.0.9:6443 is suspect: the reason []"]);
+    cluster.known[2].state = Down;
     cluster.check(true, &[]);
 }
 
@@ -295,16 +293,23 @@ fn a_replaced_control_plane_node_is_a_problem_until_it_is_forgotten() {
 }
 
 #[test]
-fn an_inactive_redirect_is_a_problem_and_a_missing_one_a_note() {
-    let mut cluster = Cluster::new(1, 2);
-    (cluster.nodes[0].redirect, cluster.nodes[1].redirect) = (Some(Local), Some(Active));
-    let missing = "No redirect is configured on 1 node, unlike on others [worker-2] reported";
-    cluster.check(true, &[missing]);
-    cluster.nodes[2].redirect = Some(NoHeartbeat);
-    let inactive = "Redirect inactive on 1 node: heartbeats do not arrive [worker-2] reported";
-    cluster.check(false, &[inactive]);
-    cluster.nodes[2].redirect = Some(HeldDown);
-    assert!(!cluster.view().all_right);
+fn each_node_that_is_not_protected_is_a_problem() {
+    for (verdict, text) in [
+        (
+            Some(Unprotected),
+            "1 node unprotected; `prismesh status` there says why",
+        ),
+        (
+            Some(Degraded),
+            "1 node degraded; `prismesh status` there says why",
+        ),
+        (None, "No verdict yet from 1 node"),
+    ] {
+        let mut cluster = Cluster::new(1, 2);
+        cluster.nodes[2].verdict = verdict;
+        cluster.check(false, &[&format!("{text} [worker-2] reported")]);
+        assert!(!cluster.view().expecting(Some(3)).all_right);
+    }
 }
 
 #[test]
@@ -364,7 +369,7 @@ fn the_size_of_the_view_does_not_grow_with_the_nodes() {
     let view = troubled(5, 16_000).view();
     assert!(serde_json::to_vec(&view).unwrap().len() < 10_000);
     let counted: usize = view.opinions.iter().map(|one| one.nodes.count).sum();
-    assert_eq!(counted, 16_005 - 800, "all but the deleted workers");
+    assert_eq!(counted, 16_005);
     assert!(view.opinions[0].nodes.count > 13_600);
 }
 

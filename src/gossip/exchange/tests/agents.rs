@@ -196,7 +196,7 @@ impl Agents {
                     heard: None,
                     observations: me.state.health.observations.clone(),
                     info: None,
-                    redirect: None,
+                    verdict: None,
                     has_namesake: false,
                 };
                 let items = catalog.items_to_publish().map(|(.., item)| item.clone());

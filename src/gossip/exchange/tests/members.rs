@@ -86,7 +86,7 @@ fn the_last_contact_is_shown_after_chitchat_has_forgotten_a_node() {
         heard: None,
         observations: Vec::new(),
         info: None,
-        redirect: None,
+        verdict: None,
         has_namesake: false,
     };
     let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;

@@ -243,7 +243,7 @@ impl Net {
                             heard: None,
                             observations: Vec::new(),
                             info: None,
-                            redirect: None,
+                            verdict: None,
                             has_namesake: false,
                         };
                         (node(*other), member)

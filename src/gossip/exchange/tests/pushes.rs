@@ -242,7 +242,7 @@ fn a_core_member_that_answers_stays_live_though_others_miss_it() {
                         heard: None,
                         observations: Vec::new(),
                         info: None,
-                        redirect: None,
+                        verdict: None,
                         has_namesake: false,
                     },
                 )

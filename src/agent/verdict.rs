@@ -1,0 +1,161 @@
+//! Gathers the facts for the node's verdict, and keeps gossip and the readiness probe up to date.
+
+use std::convert::Infallible;
+
+use tokio::time::timeout_at;
+use tracing::info;
+
+use super::backend::{AdminBackend, Conditions, WaitingFor};
+use super::driver::EngineStatus;
+use super::log;
+use super::root_problems::RootReport;
+use crate::config::Config;
+use crate::config::redirect::Clients;
+use crate::engine::policy::{MIN_PROBE_INTERVAL, PATH_CHECK_INTERVAL};
+use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
+use crate::gossip::Gossip;
+use crate::support::supervise::Supervised;
+
+impl AdminBackend {
+    pub(super) async fn follow_verdict(&self) -> Infallible {
+        let mut level = Level::Unprotected;
+        loop {
+            let config = self.config.load_full();
+            let report = RootReport::read(&config, &*self.world.store).await;
+            self.conditions.lock().root = report;
+
+            let before = std::mem::replace(&mut level, Level::Unprotected);
+            if let Ok(engine) = self.engine_status().await {
+                let verdict = self.verdict(&engine);
+                self.update_readiness(&verdict);
+                level = verdict.level;
+                // Without a redirect, each cause has a line of its own in a log.
+                if level != before && config.has_redirect() {
+                    info!("this node is {}", verdict.headline());
+                }
+            }
+            if let Some(gossip) = self.gossip.get() {
+                gossip.set_verdict(level);
+            }
+
+            let pause = match level {
+                Level::Protected => PATH_CHECK_INTERVAL / 2,
+                Level::Degraded | Level::Unprotected => MIN_PROBE_INTERVAL,
+            };
+            let _ = timeout_at(
+                self.world.clock.next_beat(pause),
+                self.verdict_wanted.notified(),
+            )
+            .await;
+        }
+    }
+
+    fn update_readiness(&self, verdict: &Verdict) {
+        let protects = verdict.level != Level::Unprotected
+            && verdict.checked_s_ago.is_some()
+            && self.routing.borrow().has_available_apiserver();
+        let mut conditions = self.conditions.lock();
+        if protects {
+            conditions.not_yet_protected = None;
+        } else if let Some(text) = &mut conditions.not_yet_protected {
+            *text = verdict.to_string();
+        }
+    }
+
+    pub(super) fn verdict(&self, engine: &EngineStatus) -> Verdict {
+        let config = self.config.load();
+        let of_parts = self.findings_of_parts(engine);
+        let isolation = self.gossip.get().and_then(Gossip::isolation);
+        let port = config.gossip.as_ref().map(|one| one.listen.addr.port());
+
+        let conditions = self.conditions.lock();
+        let mut findings = conditions.findings();
+        if let Some(reason) = conditions.ca.note() {
+            findings.push(Finding::degraded(
+                reason,
+                "let `ca` name a readable file with the cluster's CA",
+            ));
+        }
+        findings.extend(of_parts);
+        let no_keys = conditions.waiting.get(&WaitingFor::Keyring).cloned();
+        judge(Facts {
+            findings,
+            endpoints: &engine.endpoints,
+            paths: paths(&config, &conditions),
+            check: conditions.root.check_for(&config),
+            without_gossip: no_keys.or(isolation).zip(port),
+        })
+    }
+
+    fn findings_of_parts(&self, engine: &EngineStatus) -> Vec<Finding> {
+        let mut all = self.gossip.get().map(Gossip::findings).unwrap_or_default();
+        for reason in self.missing_addresses() {
+            all.push(Finding::degraded(
+                reason,
+                "add the address, or correct the setting",
+            ));
+        }
+        for reason in self.store.notes() {
+            all.push(Finding::degraded(
+                reason,
+                "check the disk and the directory's owner",
+            ));
+        }
+        for reason in self.supervised().filter_map(Supervised::note) {
+            all.push(Finding::warning(
+                reason,
+                "report this bug with `prismesh bundle`",
+            ));
+        }
+        if let Some(reason) = log::problem() {
+            all.push(Finding::warning(
+                reason,
+                "check the reader of standard error",
+            ));
+        }
+        for reason in &engine.notes {
+            all.push(Finding::warning(
+                reason,
+                "check the configured addresses of all nodes",
+            ));
+        }
+        let looped = self.proxy.stats().looped_connections;
+        if looped > 0 {
+            all.push(Finding::warning(
+                format!("{looped} connections came back to this agent: one of its endpoints leads to it through another agent"),
+                "configure the addresses of apiservers, not of agents",
+            ));
+        }
+        // The agent keeps the last addresses. The root service finds out whether clients suffer.
+        for (name, reason) in &self.unresolved.borrow().names {
+            all.push(Finding::warning(
+                format!("{name} cannot be resolved: {reason}"),
+                "check /etc/hosts and each server in /etc/resolv.conf",
+            ));
+        }
+        all
+    }
+}
+
+/// The redirects as the heartbeats find them.
+fn paths(config: &Config, conditions: &Conditions) -> Paths {
+    let mut paths = Paths::default();
+    for redirect in &conditions.redirects {
+        match redirect.clients {
+            Clients::Host => paths.host.extend(redirect.path()),
+            Clients::Pods => paths.pods.extend(redirect.path()),
+        }
+    }
+    if let Some(host) = &config.redirect
+        && !conditions
+            .redirects
+            .iter()
+            .any(|one| one.clients == Clients::Host)
+    {
+        paths.host.push(Err(Finding::unprotected(
+            format!("{host} is not redirected: the agent has no address for it"),
+            "if this lasts, repair DNS, or add the name to /etc/hosts",
+        )));
+    }
+    paths
+}

@@ -1,0 +1,214 @@
+//! Takes the path of a client, for the node's verdict: resolves the load balancer's name, connects
+//! to it, sees that the agent has accepted, and verifies the certificate for that name.
+//!
+//! The agent cannot do this, because its user is not redirected and it remembers addresses.
+//!
+//! Most checks send no byte. The agent dials nothing before a ClientHello, so neither an apiserver
+//! nor the engine notices them. The certificate is verified after a change, and every 5 minutes.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use nix::net::if_::if_nametoindex;
+use tokio::time::{Instant, timeout};
+
+use super::pass::agent_config;
+use super::problems::Problems;
+use crate::agent::root_problems::PathCheck;
+use crate::config::redirect::{Clients, Redirect};
+use crate::config::{Config, DEFAULT_CA, HostPort, MAX_FILE_BYTES};
+use crate::engine::policy::{
+    MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL, PATH_CHECK_INTERVAL, PROBE_CONNECTION_LIFETIME,
+};
+use crate::engine::verdict::{Finding, Paths};
+use crate::probe::Trust;
+use crate::root::redirect::{active_addresses, connect_through};
+use crate::root::resolve::{is_own_address, resolve};
+use crate::root::user::Account;
+use crate::support::text::printable;
+use crate::world::Store as _;
+use crate::world::real::{self, RealNet, SystemClock};
+
+/// Network interfaces of CNI plugins that translate ClusterIPs with eBPF, before any nftables rule.
+const EBPF_INTERFACES: [(&str, &str); 2] = [("cilium_host", "Cilium"), ("bpfin.cali", "Calico")];
+const RULES_REMEDY: &str =
+    "look for a rule that drops or translates these connections: `nft list ruleset`";
+
+pub(super) async fn run(agent: Account, problems: &Problems) -> Infallible {
+    let started = Instant::now();
+    let mut due = started;
+    let mut last_inputs = None;
+    let mut certificate = Certificate::new();
+    loop {
+        // If the passes hang, the checks end too, and the verdict says so.
+        problems.next_pass().await;
+        let Ok(config) = agent_config().await else {
+            continue;
+        };
+        let active = active_addresses();
+        let inputs = Some((
+            config.cluster.clone(),
+            config.redirect.clone(),
+            config.redirect_pods,
+            active.clone(),
+        ));
+        if inputs != last_inputs {
+            (last_inputs, certificate) = (inputs, Certificate::new());
+        } else if Instant::now() < due {
+            continue;
+        }
+
+        let mut paths = Paths::default();
+        if let Some(host) = &config.redirect {
+            paths.host = check_host(&config, host, &active, agent.user, &mut certificate).await;
+        }
+        if let Some(cluster_ip) = config.redirect_pods {
+            paths.pods.push(check_pods(cluster_ip, &active));
+        }
+        problems
+            .publish_check(agent, PathCheck::new(&config, paths))
+            .await;
+
+        // At first each pass has a check, because `enable` or a rollout waits for the verdict.
+        if started.elapsed() >= PATH_CHECK_INTERVAL {
+            due = Instant::now() + PATH_CHECK_INTERVAL;
+        }
+    }
+}
+
+async fn check_host(
+    config: &Config,
+    host: &HostPort,
+    active: &[IpAddr],
+    user: u32,
+    certificate: &mut Certificate,
+) -> Vec<Result<(), Finding>> {
+    let resolved = timeout(PATH_CHECK_INTERVAL, resolve(host)).await;
+    let addresses = real::routable(resolved.unwrap_or_default());
+    if addresses.is_empty() {
+        return vec![Err(Finding::unprotected(
+            format!("{} does not resolve, so clients cannot connect", host.host),
+            "repair DNS, or add the name to /etc/hosts",
+        ))];
+    }
+    let mut redirects = config.redirects(&addresses);
+    redirects.retain(|one| one.clients == Clients::Host && !is_own_address(one.address));
+    let results = join_all(redirects.iter().map(|one| arrives(one, active, user))).await;
+
+    // All addresses are redirected to the same agent, so one handshake is enough.
+    if let Some(place) = results.iter().position(Result::is_ok)
+        && let Err(finding) = certificate
+            .check(config, host, redirects[place].address)
+            .await
+    {
+        return vec![Err(finding)];
+    }
+    results
+}
+
+async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<(), Finding> {
+    // Without a redirect the empty connection would reach an apiserver, which logs an error for it.
+    check_is_active(redirect.address, active)?;
+    match connect_through(redirect, user).await {
+        Ok(_) => Ok(()),
+        Err(error) => Err(Finding::unprotected(format!("{error:#}"), RULES_REMEDY)),
+    }
+}
+
+/// Opens no connection. From the host's network it would not take a pod's path, and it would keep a
+/// host that bypasses the agent from ever returning.
+fn check_pods(cluster_ip: SocketAddr, active: &[IpAddr]) -> Result<(), Finding> {
+    for (interface, plugin) in EBPF_INTERFACES {
+        if if_nametoindex(interface).is_ok() {
+            return Err(Finding::unprotected(
+                format!(
+                    "no pod is protected: {plugin} translates the ClusterIP with eBPF, before the redirect"
+                ),
+                "run `prismesh enable --no-pods`, or turn the chart's `pods` off",
+            ));
+        }
+    }
+    check_is_active(cluster_ip, active)
+}
+
+fn check_is_active(address: SocketAddr, active: &[IpAddr]) -> Result<(), Finding> {
+    if active.contains(&address.ip()) {
+        return Ok(());
+    }
+    Err(Finding::unprotected(
+        format!("clients connect to {address}, which was not redirected at the last check"),
+        "if this lasts, restart the agent and the root service",
+    ))
+}
+
+/// The result of the last handshake through the redirect.
+struct Certificate {
+    result: Result<(), Finding>,
+    due: Instant,
+    /// Doubles with each failure, because all nodes may fail together.
+    backoff: Duration,
+}
+
+impl Certificate {
+    fn new() -> Certificate {
+        Certificate {
+            result: Ok(()),
+            due: Instant::now(),
+            backoff: MIN_PROBE_INTERVAL,
+        }
+    }
+
+    async fn check(
+        &mut self,
+        config: &Config,
+        host: &HostPort,
+        address: SocketAddr,
+    ) -> Result<(), Finding> {
+        if Instant::now() >= self.due {
+            self.result = handshake(config, host, address).await;
+            let pause = if self.result.is_ok() {
+                self.backoff = MIN_PROBE_INTERVAL;
+                PROBE_CONNECTION_LIFETIME
+            } else {
+                self.backoff = MAX_PROBE_GAP_IN_USE.min(2 * self.backoff);
+                self.backoff
+            };
+            self.due = Instant::now() + pause.mul_f64(rand::random_range(0.75..1.25));
+        }
+        self.result.clone()
+    }
+}
+
+async fn handshake(config: &Config, host: &HostPort, address: SocketAddr) -> Result<(), Finding> {
+    // The agent has a finding of its own for a CA that is missing or wrong.
+    let path = config.ca.clone().unwrap_or(DEFAULT_CA.into());
+    let ca = real::Files
+        .read(&path, MAX_FILE_BYTES)
+        .await
+        .unwrap_or_default();
+    let name = host.host.to_string();
+    let Ok(trust) = Trust::of_client(Arc::new(SystemClock), &path, &ca, None, &name) else {
+        return Ok(());
+    };
+    let inspection = trust
+        .inspect(&RealNet, address, None)
+        .await
+        .map_err(|error| {
+            Finding::unprotected(
+                printable(&format!(
+                    "a request to {host} through the agent has failed: {error:#}"
+                )),
+                "run `prismesh explain`",
+            )
+        })?;
+    match inspection.rejection.or(inspection.validity_problem) {
+        None => Ok(()),
+        Some(problem) => Err(Finding::unprotected(
+            printable(&format!("clients of {host} reject an apiserver: {problem}")),
+            format!("give all apiservers valid certificates for {name}"),
+        )),
+    }
+}
