@@ -30,7 +30,7 @@ pub(super) enum Topic {
     Api,
     Rights,
     Secret,
-    ProbeToken,
+    Repair,
     Endpoint,
     Hosts,
     ControlPlane,
