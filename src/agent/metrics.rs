@@ -386,7 +386,6 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::admin::Backend as _;
     use crate::agent::{Agent, CaStatus, Sockets};
     use crate::config::{Config, Settings, Sources};
     use crate::engine::Source;

@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use http_body_util::Empty;
+use hyper::Request;
 use hyper::body::Bytes;
 use hyper::header::{DATE, HOST};
-use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -34,8 +34,6 @@ pub(crate) struct Inspection {
     pub(crate) remaining_validity: Option<Duration>,
     /// The DNS names and addresses that the certificate covers.
     pub(crate) names: BTreeSet<String>,
-    /// The answer to `GET /version`.
-    pub(crate) status: StatusCode,
     /// Seconds by which the server's clock is ahead of this node's, to about a second.
     pub(crate) clock_offset: Option<f64>,
 }
@@ -103,7 +101,6 @@ impl Trust {
                 .first()
                 .and_then(|certificate| names(&parse(certificate)?))
                 .unwrap_or_default(),
-            status: response.status(),
             clock_offset: date.map(|date| seconds(date) - seconds(self.wall.now())),
         })
     }

@@ -13,6 +13,7 @@ use self::checks::Refusal;
 pub(crate) use self::endpoint::ClusterEndpoint;
 use self::endpoint::{Location, Server};
 use crate::config::{HostPort, Settings};
+use crate::engine::policy::MAX_SERVICE_ENDPOINTS;
 use crate::root::keys::secret::Shared;
 use crate::root::kubernetes::Kubeconfig;
 use crate::root::kubernetes::objects::Objects;
@@ -23,8 +24,6 @@ use crate::world::address::covers;
 mod checks;
 mod endpoint;
 
-/// The limit of the setting `service-endpoints`.
-const MAX_APISERVERS: usize = 32;
 /// An apiserver leaves the Service's list seconds after it stops or loses etcd, and may be the first to
 /// return after an outage. So its address is kept until it has been silent for this long.
 const MAX_SILENT_MINUTES: u32 = 60;
@@ -84,10 +83,10 @@ impl Cluster {
     fn set_listed(&mut self, listed: &BTreeSet<SocketAddr>) {
         self.departed
             .extend(self.listed.iter().map(|address| (*address, 0)));
-        self.listed = listed.iter().copied().take(MAX_APISERVERS).collect();
+        self.listed = listed.iter().copied().take(MAX_SERVICE_ENDPOINTS).collect();
         self.departed
             .retain(|address, _| !self.listed.contains(address));
-        while self.listed.len() + self.departed.len() > MAX_APISERVERS {
+        while self.listed.len() + self.departed.len() > MAX_SERVICE_ENDPOINTS {
             self.departed.pop_last();
         }
     }
@@ -267,7 +266,7 @@ mod tests {
         let mut cluster = Cluster::default();
         cluster.set_listed(&(1..100).map(at).collect());
         cluster.set_listed(&[at(200)].into());
-        assert_eq!(cluster.apiservers().len(), MAX_APISERVERS);
+        assert_eq!(cluster.apiservers().len(), MAX_SERVICE_ENDPOINTS);
         assert!(cluster.apiservers().contains(&at(200)));
     }
 }

@@ -31,8 +31,7 @@ pub(crate) fn changes(endpoint: Option<&HostPort>) -> Result<Vec<String>> {
 
 /// Sets the server to `endpoint`, and restarts the programs. Returns the changed paths. After a
 /// failure, the files are as before.
-#[expect(clippy::unused_async, reason = "a step of `enable`, like the others")]
-pub(crate) async fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>> {
+pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>> {
     let files = files();
     ensure!(
         status.role == Role::ControlPlane && files.are_of_control_plane(),
@@ -59,8 +58,7 @@ pub(crate) async fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<St
 
 /// Gives the files their earlier servers, and restarts the programs. Needs neither the agent nor
 /// the API. Returns the changed paths.
-#[expect(clippy::unused_async, reason = "a step of `enable`, like the others")]
-pub(crate) async fn restore() -> Result<Vec<String>> {
+pub(crate) fn restore() -> Result<Vec<String>> {
     let files = files();
     files.apply(files.plan(None)?, Program::restart)
 }

@@ -111,7 +111,7 @@ impl Disable {
     }
 
     async fn restore_control_plane(&self) -> Result<Vec<String>> {
-        match control_plane::restore().await {
+        match control_plane::restore() {
             Err(error) if self.force => {
                 print_error(&format!("warning: {error:#}"));
                 Ok(Vec::new())

@@ -65,7 +65,7 @@ impl Enable {
 
         // Clients return to their own apiserver before the redirect may end.
         if plan.control_plane_server().is_none() {
-            control_plane::restore().await?;
+            control_plane::restore()?;
         }
         let before = Before::observe()?;
         let Err(error) = unless_interrupted(carry_out(&plan, &installation, needs_restart)).await
@@ -94,9 +94,7 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
     let mut verdict = proof::wait().await?;
     if verdict.level != Level::Unprotected
         && let Some(server) = plan.control_plane_server()
-        && !control_plane::point(&agent_status().await?, &server)
-            .await?
-            .is_empty()
+        && !control_plane::point(&agent_status().await?, &server)?.is_empty()
     {
         verdict = proof::wait().await?;
     }
@@ -135,7 +133,7 @@ impl Before {
 
     async fn restore(&self, installation: &Installation, needs_restart: bool) -> Result<()> {
         if !self.has_pointed_clients {
-            control_plane::restore().await?;
+            control_plane::restore()?;
         }
         systemd::set_enabled(self.is_enabled)?;
         if self.is_active && !needs_restart {

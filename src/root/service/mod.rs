@@ -29,6 +29,7 @@ use crate::names::{Names, SystemResolver};
 use crate::report::output::{Failure, print_error};
 
 pub(super) mod desired;
+pub(super) mod hosts;
 pub(super) mod pass;
 mod path_check;
 mod pod;
