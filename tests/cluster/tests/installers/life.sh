@@ -44,6 +44,8 @@ flags() {
     step "A flag that is left out keeps its value"
     kubeadm_layout
     on worker-1 mv /etc/kubernetes/{kubelet,other}.conf
+    on worker-1 cp /etc/kubernetes/other.conf /root
+    refuses worker-1 'home directories' --kubeconfig /root/other.conf
     enable_worker_alone --pods --kubeconfig ../../etc/kubernetes/other.conf
     prints '^unchanged:' on worker-1 prismesh enable
     pods_are_protected

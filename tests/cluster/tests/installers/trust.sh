@@ -21,8 +21,17 @@ credentials() {
 
     step "The root service gets its credentials from a program, and checks it again"
     enable_worker_alone
-    on worker-1 chown nobody $program
+    on worker-1 "chown nobody $program; systemctl restart prismesh-root"
     becomes worker-1 degraded 'other than root'
+    outlasts_load_balancer worker-1
+
+    step "A program that hangs does not keep the root service from loading the rules"
+    printf '#!/bin/sh\nsleep 1000\n' | put worker-1 $program --mode 755
+    on worker-1 systemctl restart prismesh-root
+    within 30 on worker-1 pgrep -x token
+    on worker-1 nft delete table ip prismesh
+    within 30 has_table worker-1
+    becomes worker-1 degraded 'program'
     outlasts_load_balancer worker-1
 }
 
@@ -33,7 +42,7 @@ false-kubelets() {
     start_kubelet worker-1 --kubeconfig=/etc/kubernetes/user.conf --uid nobody
     start_kubelet worker-1 --kubeconfig=/etc/kubernetes/container.conf unshare --mount --net --pid --fork
     # A pod with hostNetwork and hostPID.
-    start_kubelet worker-1 --kubeconfig=/etc/kubernetes/pod.conf unshare --mount
+    start_kubelet worker-1 --kubeconfig=/etc/kubernetes/pod.conf --property={RootDirectory=/mnt,BindReadOnlyPaths=-/{usr,opt,lib,lib64}}
     refuses worker-1 --kubeconfig
     start_kubelet worker-1 '--kubeconfig true.conf' --working-directory /etc/kubernetes
     enable_worker_alone
@@ -48,19 +57,18 @@ roles() {
     enables cp-1 protected
     enables cp-2 protected
     within 60 has_keyring cp-2 reader
-    step "The node gains and loses that keyring with the signing key, without another enable"
-    put cp-2 /etc/kubernetes/pki/sa.key <sa.key
-    within 60 has_keyring cp-2 full
-    on cp-2 rm /etc/kubernetes/pki/sa.key
-    within 60 lacks '^apiservers:' on cp-2 cat $state/agent.yaml
-    diff <(on cp-1 prismesh key reader $state/keyring) <(on cp-2 cat $state/keyring)
     step "A wrong signing key opens nothing, and replaces no key of the cluster"
     local before
     before=$(secret_data)
     put cp-2 /etc/kubernetes/pki/sa.key <admin.key
-    on cp-2 prismesh enable --admin-kubeconfig /shared/admin.conf &>/dev/null || true
+    fails_with --service-account-key on cp-2 prismesh enable --admin-kubeconfig /shared/admin.conf
+    becomes cp-2 degraded --service-account-key
     [[ $(secret_data) == "$before" ]]
     diff <(on cp-1 prismesh key reader $state/keyring) <(on cp-2 cat $state/keyring)
+    step "With the signing key, the node gets the full keyring without another enable"
+    put cp-2 /etc/kubernetes/pki/sa.key <sa.key
+    within 60 has_keyring cp-2 full
+    becomes cp-2 protected
     outlasts_load_balancer cp-2
 }
 
