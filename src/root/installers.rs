@@ -1,4 +1,4 @@
-//! Where installers keep their files. These paths are only defaults: each list has a flag of `enable`.
+//! Where installers keep their files. These paths are only defaults: `enable` has flags for other paths.
 
 use std::path::Path;
 
@@ -16,10 +16,21 @@ pub(super) const KUBELET_KUBECONFIGS: &[&str] = &[
 
 pub(super) const ADMIN_KUBECONFIGS: &[&str] = &[
     "/etc/kubernetes/admin.conf",
+    // kOps.
+    "/var/lib/kubectl/kubeconfig",
     "/var/lib/k0s/pki/admin.conf",
     "/etc/rancher/k3s/k3s.yaml",
     "/etc/rancher/rke2/rke2.yaml",
     "/var/snap/microk8s/current/credentials/client.config",
+];
+
+/// The CA file of a node whose kubeconfig embeds the CA. While this file exists, a node without its
+/// kubeconfig has not left the cluster. k0s, for example, loses its kubeconfig in `/run` at each reboot.
+pub(super) const CA_FILES: &[&str] = &[
+    "/etc/kubernetes/pki/ca.crt",
+    // kOps.
+    "/srv/kubernetes/ca.crt",
+    "/var/lib/k0s/pki/ca.crt",
 ];
 
 /// The apiserver's `--service-account-signing-key-file`. All control-plane nodes of a cluster have

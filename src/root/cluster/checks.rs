@@ -61,7 +61,7 @@ pub(super) async fn apiservers(
         );
         return Err((
             reason,
-            "let this node reach the apiservers directly, or name them in the setting static-endpoints",
+            "let this node reach the apiservers directly, or name them in the setting service-endpoints",
         ));
     }
     for (address, has_answered) in addresses.iter().zip(answers) {

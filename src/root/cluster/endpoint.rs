@@ -108,7 +108,7 @@ impl ClusterEndpoint {
                 format!(
                     "the Service `kubernetes` lists only the endpoint {server} itself, so clients have nowhere else to go"
                 ),
-                "add a control-plane node, or name the apiservers in the setting static-endpoints",
+                "add a control-plane node, or name the apiservers in the setting service-endpoints",
             ),
             Refused { reason, remedy } => Finding::unprotected(reason, remedy),
             Unknown => {

@@ -67,7 +67,13 @@ impl Cluster {
     }
 
     pub(crate) async fn update(&mut self, inputs: &Inputs<'_>) {
-        self.set_listed(&inputs.objects.listed);
+        // The setting replaces a list that does not name the apiservers, also for the seeds and the role.
+        match &inputs.operator.service_endpoints {
+            Some(given) => {
+                self.set_listed(&given.iter().flat_map(|address| address.parse()).collect())
+            }
+            None => self.set_listed(&inputs.objects.listed),
+        }
         let mut candidates = self.listed.iter().copied().chain(self.own_apiserver);
         self.own_apiserver = candidates.find(|address| is_own_address(*address));
         self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
@@ -186,8 +192,7 @@ impl Cluster {
     ) -> Result<ClusterEndpoint, Refusal> {
         let (addresses, apiservers) = (resolve(server).await, self.apiservers());
         let operator = inputs.operator;
-        let relies_on_list =
-            operator.static_endpoints.is_none() && operator.service_endpoints.is_none();
+        let relies_on_list = operator.static_endpoints.is_none();
         let is_only_apiserver =
             relies_on_list && matches!(apiservers[..], [only] if addresses.contains(&only));
 
@@ -205,7 +210,7 @@ impl Cluster {
                 );
                 return Err((
                     reason,
-                    "if this node can reach other apiservers, name them in the setting static-endpoints",
+                    "if this node can reach other apiservers, name them in the setting service-endpoints",
                 ));
             }
             if relies_on_list {

@@ -47,6 +47,9 @@ impl Kubeconfig {
     pub(crate) async fn read(path: &Path) -> Result<Kubeconfig> {
         check_only_root_can_write(path).await?;
         let kubeconfig = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
+        if let Some(ca_file) = &kubeconfig.ca_file {
+            check_only_root_can_write(ca_file).await?;
+        }
         let user = &kubeconfig.config.auth_info;
         ensure!(
             user.auth_provider.is_none(),

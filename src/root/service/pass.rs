@@ -11,6 +11,7 @@ use crate::engine::verdict::Finding;
 use crate::gossip::crypto::Keyring;
 use crate::report::output::print_error;
 use crate::root::cluster::Cluster;
+use crate::root::installers::{CA_FILES, first_existing};
 use crate::root::keys::store;
 use crate::root::kubernetes::Kubeconfig;
 use crate::root::state::{self, Enrolment, File, Writer};
@@ -79,8 +80,11 @@ pub(crate) async fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membe
         .ok()
         .map(|kubeconfig| NodeCa {
             pem: kubeconfig.ca,
-            // kubeadm embeds the CA in the kubeconfig, and keeps this file beside it.
-            file: kubeconfig.ca_file.unwrap_or(DEFAULT_CA.into()),
+            file: kubeconfig.ca_file.unwrap_or_else(|| {
+                first_existing(CA_FILES)
+                    .unwrap_or(DEFAULT_CA.as_ref())
+                    .into()
+            }),
         });
     Membership {
         cluster,

@@ -12,7 +12,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::TryStreamExt as _;
 use hyper::StatusCode;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::pass::{self, PASS_INTERVAL};
 use super::pod;
@@ -122,7 +123,7 @@ impl Watcher<'_> {
     }
 
     async fn session(&mut self, kubeconfig: &Kubeconfig, backoff: &mut Backoff) -> Result<()> {
-        let client = Client::new(kubeconfig, &Cluster::last_known().apiservers())?;
+        let client = self.client(kubeconfig.clone()).await?;
         let mut objects = Objects::fetch(&client, &self.node.access).await?;
         self.problems
             .update(Topic::Rights, &self.check_rights(&objects));
@@ -147,6 +148,22 @@ impl Watcher<'_> {
                 Err(_) => repair = self.repair_secret(&client, &objects, repair.is_err()).await,
             }
         }
+    }
+
+    /// Runs the kubeconfig's `exec` program on another thread, so that the passes go on if it hangs.
+    async fn client(&self, kubeconfig: Kubeconfig) -> Result<Client> {
+        let mut client =
+            spawn_blocking(move || Client::new(&kubeconfig, &Cluster::last_known().apiservers()));
+        if let Ok(client) = timeout(CHECK_INTERVAL / 2, &mut client).await {
+            return client?;
+        }
+        // Another attempt would only add another process that hangs.
+        let finding = Finding::degraded(
+            "the `exec` program of the kubeconfig hangs",
+            "repair that program, and run `systemctl restart prismesh-root`",
+        );
+        self.problems.update::<()>(Topic::Api, &Err(finding.into()));
+        client.await?
     }
 
     fn check_rights(&self, objects: &Objects) -> Result<()> {
