@@ -111,10 +111,11 @@ fn a_node_can_be_explained_at_any_time() {
 #[test]
 fn a_sweep_is_checked_against_a_baseline() {
     let dir = with_plan("");
+    // Any two scenarios would do. Each runs six times, so these are two cheap ones.
     let sweep = |more: &str, code| {
         simulate_in(
             &dir,
-            &format!("sweep --seeds 2 --smallest --only no-faults apiserver-crashes {more}"),
+            &format!("sweep --seeds 2 --smallest --only no-faults nothing-known-at-first {more}"),
             code,
         )
     };
@@ -130,11 +131,11 @@ fn a_sweep_is_checked_against_a_baseline() {
     better["scenarios"]
         .as_object_mut()
         .expect("scenarios")
-        .remove("apiserver-crashes");
+        .remove("nothing-known-at-first");
     write(&dir, "better.json", &better.to_string());
     let expected = [
         "no-faults: engine_steps_per_s, p50",
-        "apiserver-crashes is not in the baseline",
+        "nothing-known-at-first is not in the baseline",
     ];
     assert_contains(&sweep("--baseline better.json", 1), &expected);
 

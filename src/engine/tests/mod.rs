@@ -353,17 +353,19 @@ impl Harness {
     }
 
     fn start_probe(&mut self, request: ProbeRequest) {
-        let rtt = self
+        let mut rtt = self
             .round_trips
             .get(&request.endpoint)
             .copied()
             .unwrap_or(RTT);
         self.draws += 1;
-        let drawn = super::jitter::share(super::jitter::hash(&[
-            self.draws,
-            request.endpoint.tag().0.into(),
-        ]));
-        let rtt = rtt.mul_f64(1.0 + self.noise * (2.0 * drawn - 1.0));
+        if self.noise > 0.0 {
+            let drawn = super::jitter::share(super::jitter::hash(&[
+                self.draws,
+                request.endpoint.tag().0.into(),
+            ]));
+            rtt = rtt.mul_f64(1.0 + self.noise * (2.0 * drawn - 1.0));
+        }
         self.pending.insert(
             (self.now + rtt, request.id),
             PendingProbe {

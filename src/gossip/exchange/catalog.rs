@@ -180,15 +180,20 @@ impl Catalog {
     /// The items of the same kind about other nodes, if their number is at its limit.
     fn rivals(&self, new: &SignedItem) -> Option<Vec<&SignedItem>> {
         let kind = |item: &Item| (discriminant(item), item.as_tombstone().is_some());
-        let node = new.item.node();
-        let rivals: Vec<_> = self
+        let mut rivals: Vec<_> = self
             .held()
-            .filter(|held| kind(&held.item) == kind(&new.item) && held.item.node() != node)
+            .filter(|held| kind(&held.item) == kind(&new.item))
             .collect();
         let limit = new
             .item
             .as_tombstone()
             .map_or(MAX_ITEMS_OF_KIND, |_| MAX_TOMBSTONES);
+        // Each node id costs a hash, so the ids are compared only at the limit.
+        if rivals.len() < limit {
+            return None;
+        }
+        let node = new.item.node();
+        rivals.retain(|held| held.item.node() != node);
         (rivals.len() >= limit).then_some(rivals)
     }
 
@@ -400,10 +405,12 @@ impl Catalog {
 
     /// A hash of all items but the views, equal for nodes that hold the same.
     pub(crate) fn digest(&self) -> u64 {
-        let hash = self.sorted_tags().iter().fold(Sha256::new(), |hash, tag| {
-            hash.chain_update(tag.subject).chain_update(tag.content)
-        });
-        hash.finalize()[..8]
+        let mut bytes = Vec::new();
+        for tag in &self.sorted_tags() {
+            bytes.extend_from_slice(&tag.subject);
+            bytes.extend_from_slice(&tag.content);
+        }
+        Sha256::digest(bytes)[..8]
             .iter()
             .fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }

@@ -386,7 +386,7 @@ static BULK_ROWS: LazyLock<Vec<[u8; 256]>> = LazyLock::new(|| {
         .collect()
 });
 
-fn bulk_bytes(first_row: u64, bytes: usize) -> Bytes {
+pub(crate) fn bulk_bytes(first_row: u64, bytes: usize) -> Bytes {
     let rows = (first_row..)
         .map(|row| &BULK_ROWS[usize::from(bulk_byte(row << 8))])
         .take(bytes.div_ceil(256));

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::apiserver::bulk_byte;
+use super::apiserver::bulk_bytes;
 use super::ca::CertificateFiles;
 
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
@@ -183,10 +183,14 @@ impl Client {
         let read = |mut body: Incoming| async move {
             let (mut offset, mut pause) = (0, Some(pause));
             while let Some(frame) = body.frame().await {
-                for byte in frame?.into_data().unwrap_or_default() {
-                    ensure!(byte == bulk_byte(offset), "byte {offset} is wrong");
-                    offset += 1;
-                }
+                let data = frame?.into_data().unwrap_or_default();
+                let column = usize::try_from(offset % 256)?;
+                let rows = bulk_bytes(offset / 256, column + data.len());
+                ensure!(
+                    data == rows[column..],
+                    "the frame at byte {offset} is wrong"
+                );
+                offset += data.len() as u64;
                 if let Some(pause) = pause.take_if(|_| offset > bytes / 20) {
                     sleep(pause).await;
                 }

@@ -1,6 +1,8 @@
 //! Random sizes of writes and reads, stalls and ways to close, on either path and while both
 //! directions compete for one pipe.
 
+use std::sync::LazyLock;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 use socket2::SockRef;
@@ -20,6 +22,9 @@ struct Remote {
     pauses: bool,
     has_small_window: bool,
 }
+
+const MAX_STEPS: usize = 40;
+const MAX_STEP_BYTES: usize = 1_500_000;
 
 /// Less than the time for which an upstream may pause after its client has gone.
 const LONG_PAUSE: Duration = Duration::from_secs(20);
@@ -42,10 +47,10 @@ fn remotes() -> impl Strategy<Value = Remote> {
     let steps = || {
         vec(
             (
-                prop_oneof![1..100_usize, 100..20_000_usize, 20_000..1_500_000_usize],
+                prop_oneof![1..100_usize, 100..20_000_usize, 20_000..MAX_STEP_BYTES],
                 prop::bool::weighted(0.2),
             ),
-            0..40,
+            0..MAX_STEPS,
         )
     };
     (steps(), steps(), any::<[bool; 2]>()).prop_map(
@@ -59,13 +64,13 @@ fn remotes() -> impl Strategy<Value = Remote> {
 }
 
 impl Remote {
-    fn bytes(&self) -> Vec<u8> {
-        pattern(self.writes.iter().map(|(size, _)| size).sum())
+    fn bytes(&self) -> &'static [u8] {
+        static LONGEST: LazyLock<Vec<u8>> = LazyLock::new(|| pattern(MAX_STEPS * MAX_STEP_BYTES));
+        &LONGEST[..self.writes.iter().map(|(size, _)| size).sum()]
     }
 
     async fn write(&self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-        let bytes = self.bytes();
-        let mut left = bytes.as_slice();
+        let mut left = self.bytes();
         for (size, stalls) in &self.writes {
             stall_if(*stalls).await;
             stream
@@ -141,7 +146,10 @@ async fn play(
             second.exchange(other, reads_first)
         )
         .expect("no reset");
-        assert!(got == (second.bytes(), first.bytes()), "the bytes differ");
+        assert!(
+            got.0 == second.bytes() && got.1 == first.bytes(),
+            "the bytes differ"
+        );
         assert_eq!(result.await.expect("done"), ForwardResult::Closed);
         assert_eq!(
             stats.to_client() + stats.to_upstream(),
