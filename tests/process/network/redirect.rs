@@ -654,12 +654,15 @@ fn the_verdict_follows_the_clients_path_and_not_the_heartbeat() -> Result<()> {
 fn a_certificate_that_only_the_agent_accepts_protects_nothing() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
-        node.agent = node
-            .agent
-            .set_flag("--redirect", "192.0.2.11:6443")
-            .flag("--server-name", "kubernetes");
+        // The agent still uses such an apiserver, because its own clock may be wrong.
+        let (env, address) = (&node.env, LOAD_BALANCER.parse::<SocketAddr>()?.ip());
+        let expired = env.ca.expired_server_certificate("expired", &[address])?;
+        node.apiserver.kill();
+        let _apiserver = env
+            .start_apiserver_with(11, |options| options.certificate = expired)
+            .await?;
         let _service = node.load().await?;
-        let agent = node.agent.start_ready(&[11]).await?;
+        let agent = node.agent.start().await?;
         agent
             .wait_for_verdict("unprotected", "reject an apiserver")
             .await
