@@ -61,7 +61,7 @@ pub(super) const RELAY: Scenario = Scenario {
         };
         Plan::new(cluster, 30_000)
             .step(setup.moment("when", 4_000, 7_000), relay)
-            .step(12_000, drain)
+            .fault(12_000, 8_000, drain)
             .step(22_000, Fault::RemoveMember { of, at })
     },
     expect: |run| {
