@@ -92,7 +92,6 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
     systemctl(&[if needs_restart { "restart" } else { "start" }, AGENT])?;
 
     let mut verdict = proof::wait().await?;
-    plan.check_service_has_credentials()?;
     if verdict.level != Level::Unprotected
         && let Some(server) = plan.control_plane_server()
         && !control_plane::point(&agent_status().await?, &server)?.is_empty()

@@ -27,8 +27,6 @@ pub(super) type Files = Vec<(File, Option<Vec<u8>>)>;
 
 pub(super) struct Plan {
     node: Enrolment,
-    /// Whether the kubeconfig existed when the plan was made.
-    has_joined: bool,
     operator: Settings,
     /// The keyring that the operator has put on this node.
     by_hand: Option<Keyring>,
@@ -103,7 +101,6 @@ impl Plan {
             _ => None,
         };
         let plan = Plan {
-            has_joined: node.has_credentials(),
             node,
             operator,
             by_hand,
@@ -175,16 +172,6 @@ impl Plan {
         }
         self.objects.secret = Some(secret);
         Ok(changed)
-    }
-
-    /// To be called when the root service runs. It takes a kubeconfig that its sandbox hides for that of
-    /// a node that has not joined yet, and would wait for ever.
-    pub(super) fn check_service_has_credentials(&self) -> Result<()> {
-        ensure!(
-            !self.has_joined || File::Joined.exists(),
-            "the root service cannot read the kubeconfig; move it and its files out of home directories and /tmp"
-        );
-        Ok(())
     }
 
     /// The endpoint at which the control plane's own clients should be pointed.

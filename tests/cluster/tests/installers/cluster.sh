@@ -15,7 +15,7 @@ start_cluster() {
     issue admin /O=system:masters/CN=admin
     for node in $nodes; do issue "$node" "/O=system:nodes/CN=system:node:$node"; done
     issue apiserver /CN=kube-apiserver \
-        -addext "subjectAltName=$(printf 'IP:%s,' 10.88.0.{10,11,12} 10.96.0.1 127.0.0.1)DNS:kubernetes,DNS:localhost,DNS:api.internal.test"
+        -addext "subjectAltName=$(printf 'IP:%s,' 10.88.0.{10,11,12} 10.96.0.1 127.0.0.1)DNS:kubernetes,DNS:kubernetes.default.svc,DNS:localhost,DNS:api.internal.test"
     echo 'kubelet-token,system:node:worker-1,1,system:nodes' >tokens.csv
     each "lb $nodes" start_machine
     each "$nodes" install_package

@@ -44,8 +44,6 @@ flags() {
     step "A flag that is left out keeps its value"
     kubeadm_layout
     on worker-1 mv /etc/kubernetes/{kubelet,other}.conf
-    on worker-1 cp /etc/kubernetes/other.conf /root
-    refuses worker-1 'home directories' --kubeconfig /root/other.conf
     enable_worker_alone --pods --kubeconfig ../../etc/kubernetes/other.conf
     prints '^unchanged:' on worker-1 prismesh enable
     pods_are_protected
@@ -112,7 +110,7 @@ membership() {
     within 15 cannot_connect request worker-1 "$endpoint"
     becomes worker-1 unprotected
     lacks 'keyring|secret|token|cluster' on worker-1 ls $state
-    within 30 ready_apiservers worker-1 0
+    within 30 prints '^0$' on worker-1 'prismesh status --json | jq ".upstreams | length"'
     quietly on worker-1 prismesh disable --dry-run
     start_load_balancer
 
