@@ -37,6 +37,8 @@ pub(crate) enum File {
     Joined,
     /// The token with which the agent probes apiservers that refuse anonymous requests.
     ProbeToken,
+    /// The last addresses of the redirected name: see `root::service::hosts`.
+    LastAnswer,
     /// In the chart's pods on control-plane nodes: the key that opens the full keyring.
     SealingKey,
     /// The last valid content of the operator's file.
@@ -53,11 +55,12 @@ pub(crate) enum File {
 impl File {
     /// What a node forgets when it leaves its cluster. [`File::Joined`] is last, so that the next
     /// pass completes a removal that was interrupted.
-    pub(super) const LEARNED: [File; 6] = [
+    pub(super) const LEARNED: [File; 7] = [
         File::Cluster,
         File::Secret,
         File::Keyring,
         File::ProbeToken,
+        File::LastAnswer,
         File::Ca,
         File::Joined,
     ];
@@ -69,6 +72,7 @@ impl File {
             File::Cluster => "cluster.json",
             File::Joined => "joined",
             File::ProbeToken => "probe-token",
+            File::LastAnswer => "last-answer.json",
             File::SealingKey => "sealing-key",
             File::Accepted => "accepted.yaml",
             File::Agent => return AGENT_FILE.to_owned(),

@@ -80,9 +80,10 @@ impl Service {
         if let Ok(config) = pass::agent_config().await
             && config.has_redirect()
             && !redirect::is_in_use(&config)
-            && redirect::unload()?
         {
-            print_error("has removed the rules, because the agent has stopped");
+            if redirect::unload()? {
+                print_error("has removed the rules, because the agent has stopped");
+            }
             hosts::remove()?;
         }
         Ok(())

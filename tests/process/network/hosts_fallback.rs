@@ -55,6 +55,8 @@ fn with_node(body: impl AsyncFnOnce(Node) -> Result<()>) -> Result<()> {
             mkdir -p /etc/prismesh /run/systemd/resolve
             echo nameserver 127.0.0.2 | tee /etc/resolv.conf /run/systemd/resolve/resolv.conf",
         )?;
+        // glibc leaves out a family in which the machine has no address.
+        shell("ip address add 198.51.1.1 dev lo; ip address add fd00:1::1 dev lo nodad")?;
         etc.write("hosts", ORIGINAL)?;
         let reply = Arc::new(Mutex::new(alive()));
         let mut servers = Vec::new();

@@ -12,11 +12,9 @@ use super::file::{self, HostsFile};
 use super::outage::{Outage, Symptom};
 use crate::engine::verdict::Finding;
 use crate::names::MAX_RETRY_DELAY;
-use crate::root::state::{self, Writer};
+use crate::root::state::{File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
-
-const LAST_ANSWER: &str = "/var/lib/prismesh-root/last-answer.json";
 
 pub(super) struct Fallback {
     last: LastAnswer,
@@ -26,7 +24,7 @@ pub(super) struct Fallback {
     due: Instant,
 }
 
-/// The content of [`LAST_ANSWER`].
+/// The content of [`File::LastAnswer`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct LastAnswer {
@@ -38,9 +36,8 @@ struct LastAnswer {
 
 impl Fallback {
     pub(super) fn load(name: &str) -> Fallback {
-        let json = state::read(LAST_ANSWER).ok().flatten().unwrap_or_default();
-        let last = match serde_json::from_slice::<LastAnswer>(&json) {
-            Ok(last) if last.name == name => last,
+        let last = match File::LastAnswer.read_json::<LastAnswer>() {
+            Ok(Some(last)) if last.name == name => last,
             _ => LastAnswer {
                 name: name.to_owned(),
                 ..LastAnswer::default()
@@ -109,7 +106,8 @@ impl Fallback {
             ));
         }
         file.set_entry("")?;
-        if symptom != Symptom::NoAddress {
+        let has_just_returned = symptom == Symptom::EchoOfLiveName && !found.addresses.is_empty();
+        if symptom != Symptom::NoAddress && !has_just_returned {
             bail!(Finding::degraded(
                 format!("the local name server still answers for {name} from an old /etc/hosts"),
                 "if this lasts, reload that server, for example with `systemctl reload dnsmasq`",
@@ -125,10 +123,8 @@ impl Fallback {
             self.last.is_known_upstream = dns::resolves_upstream(&self.last.name).await;
         }
         let json = serde_json::to_vec(&self.last)?;
-        let _writer = Writer::lock(agent.group).await?;
-        if state::read(LAST_ANSWER)?.as_ref() != Some(&json) {
-            state::replace(LAST_ANSWER.as_ref(), &json, 0o644, agent.group)?;
-        }
+        let writer = Writer::lock(agent.group).await?;
+        writer.write(File::LastAnswer, Some(&json))?;
         Ok(())
     }
 }
@@ -136,7 +132,7 @@ impl Fallback {
 /// Removes the entry and the last addresses.
 pub(super) async fn clear(file: &HostsFile, agent: Account) -> Result<()> {
     file.set_entry("")?;
-    let _writer = Writer::lock(agent.group).await?;
-    let _ = std::fs::remove_file(LAST_ANSWER);
+    let writer = Writer::lock(agent.group).await?;
+    writer.write(File::LastAnswer, None)?;
     Ok(())
 }

@@ -14,10 +14,9 @@ use tokio::time::sleep;
 
 use self::fallback::Fallback;
 use self::file::HostsFile;
-use super::pass;
+use super::pass::{self, PASS_INTERVAL};
 use super::problems::{Problems, Topic};
 use crate::config::Host;
-use crate::names::MIN_RETRY_DELAY;
 use crate::root::user::Account;
 
 mod dns;
@@ -55,7 +54,7 @@ async fn next_name(current: Option<&Option<String>>) -> Option<String> {
                 return name;
             }
         }
-        sleep(MIN_RETRY_DELAY).await;
+        sleep(PASS_INTERVAL).await;
     }
 }
 
@@ -75,7 +74,7 @@ async fn follow(
         problems.update(Topic::Hosts, &result);
 
         loop {
-            sleep(MIN_RETRY_DELAY).await;
+            sleep(PASS_INTERVAL).await;
             let is_due = fallback.as_ref().map_or(result.is_err(), Fallback::is_due);
             if is_due || file::version() != version {
                 break;

@@ -19,7 +19,7 @@ dead-name() {
     each "$workers" on systemctl restart kubelet
     within 60 has_renewed_lease worker-1 "$(date +%s)"
     fails_with 'Could not resolve' reaches_name worker-2
-    within 30 prints 'worker-1.*degraded|degraded.*worker-1' on cp-1 prismesh status --cluster
+    within 30 prints '1 node degraded' on cp-1 prismesh status --cluster
     lacks 'All right' on cp-1 'prismesh status --cluster || true'
     # systemd-resolved answers from the entry, and that has not removed the entry.
     quietly on worker-1 getent --service dns ahostsv4 api.cluster.test
