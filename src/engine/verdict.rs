@@ -241,8 +241,10 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
     }
 
     let success = match (facts.paths.host.is_empty(), facts.paths.pods.is_empty()) {
-        (false, false) => "this node's programs and pods reach the apiservers through the agent",
-        (false, true) => "this node's programs reach the apiservers through the agent",
+        (false, false) => {
+            "pods and clients of the cluster's endpoint reach the apiservers through the agent"
+        }
+        (false, true) => "clients of the cluster's endpoint reach the apiservers through the agent",
         (true, false) => "this node's pods reach the apiservers through the agent",
         (true, true) => {
             "nothing is to be redirected, and clients of the agent's listener reach the apiservers"
@@ -391,7 +393,7 @@ mod tests {
                 paths("+", ""),
                 made(29, paths("+", "")),
                 Protected,
-                "programs",
+                "clients of the cluster",
             ),
             (
                 paths("", ""),

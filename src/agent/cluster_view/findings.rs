@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::column::{Column, ColumnKind, sentence};
 use crate::admin::cluster::{Finding, Nodes};
+use crate::engine::Source;
 use crate::engine::event::HealthState;
 use crate::engine::policy::MAX_OBSERVATIONS;
 use crate::engine::verdict::Level;
@@ -129,6 +130,21 @@ impl<'a> Findings<'a> {
         let (name, state) = (&column.name, column.state());
         let (is_problem, text) = match column.best {
             None => (true, sentence(name, state, "this node ignores its address")),
+            // The root service keeps an apiserver that has left the cluster for an hour.
+            Some(best)
+                if state == HealthState::Down
+                    && column.kind == ColumnKind::Unannounced
+                    && best.sources == [Source::Service] =>
+            {
+                (
+                    false,
+                    sentence(
+                        name,
+                        state,
+                        "no agent announces it, so it may have been removed",
+                    ),
+                )
+            }
             Some(best) if state != HealthState::Ready => {
                 (true, sentence(name, state, &best.reason))
             }

@@ -120,12 +120,10 @@ fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>>
     );
     // An address that only the cache names matters only while it is in use.
     let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
-    // The root service keeps an apiserver that has left the cluster for an hour.
-    let listed = known
-        .iter()
-        .filter(|one| one.sources.contains(&Source::Service) && one.state != HealthState::Down)
-        .map(|one| one.endpoint);
-    for endpoint in from(Source::Static).chain(listed).chain(in_use) {
+    for endpoint in from(Source::Static)
+        .chain(from(Source::Service))
+        .chain(in_use)
+    {
         add(
             &endpoint.to_string(),
             ColumnKind::Unannounced,

@@ -8,23 +8,23 @@ use futures_util::future::join_all;
 use crate::config::HostPort;
 use crate::probe::{Inspection, Trust};
 use crate::root::kubernetes::APISERVER_NAME;
+use crate::root::resolve::resolve;
 use crate::support::text::list;
 use crate::world::real::{RealNet, SystemClock};
 
 /// A reason, and what the operator can do.
 pub(super) type Refusal = (String, &'static str);
 
-/// Fails if the load balancer at these addresses terminates TLS. A load balancer that does not answer
-/// passes, so that a node can be enabled during an outage.
+/// Fails if the load balancer at these addresses terminates TLS. Returns whether it has answered.
 pub(super) async fn load_balancer(
     ca: &[u8],
     endpoint: &HostPort,
     addresses: &[SocketAddr],
-) -> Result<(), Refusal> {
+) -> Result<bool, Refusal> {
     let name = endpoint.host.to_string();
     let inspections = join_all(addresses.iter().map(|address| inspect(ca, *address, &name))).await;
     let Some(inspection) = inspections.into_iter().flatten().next() else {
-        return Ok(());
+        return Ok(false);
     };
     if !inspection.names.contains(APISERVER_NAME) {
         let reason = format!(
@@ -43,7 +43,33 @@ pub(super) async fn load_balancer(
             "check that this endpoint belongs to the node's cluster",
         ));
     }
-    Ok(())
+    Ok(true)
+}
+
+/// Fails if the setting `redirect` has none of the addresses of kubelet's server.
+pub(super) async fn setting_covers_kubelet(
+    setting: &str,
+    kubelet: &HostPort,
+) -> Result<(), Refusal> {
+    // The validation of the settings reports an invalid value.
+    let Ok(setting) = setting.parse::<HostPort>() else {
+        return Ok(());
+    };
+    // Two answers for the same name may differ.
+    if setting == *kubelet {
+        return Ok(());
+    }
+    let (redirected, used) = (resolve(&setting).await, resolve(kubelet).await);
+    if redirected.is_empty()
+        || used.is_empty()
+        || used.iter().any(|address| redirected.contains(address))
+    {
+        return Ok(());
+    }
+    Err((
+        format!("kubelet uses {kubelet}, but the setting `redirect` names {setting}"),
+        "remove that setting",
+    ))
 }
 
 /// Fails if none of these apiservers answers, or if a client of `endpoint` would reject one of them.

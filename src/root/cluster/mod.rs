@@ -70,7 +70,7 @@ impl Cluster {
         // The setting replaces a list that does not name the apiservers, also for the seeds and the role.
         match &inputs.operator.service_endpoints {
             Some(given) => {
-                self.set_listed(&given.iter().flat_map(|address| address.parse()).collect())
+                self.set_listed(&given.iter().flat_map(|address| address.parse()).collect());
             }
             None => self.set_listed(&inputs.objects.listed),
         }
@@ -139,21 +139,22 @@ impl Cluster {
                 "remove proxy-url, or protect only pods with --pods --no-redirect",
             ));
         }
-        if let Some(server) = &operator.redirect {
-            return Ok(ClusterEndpoint::Redirected(server.clone()));
-        }
 
         let mut kubelet = None;
         if !enrolment.is_pod() {
             kubelet = Some(self.locate(kubeconfig.server.clone(), operator).await);
         }
+        if let Some(setting) = &operator.redirect {
+            if let Some((server, Location::Remote)) = &kubelet {
+                checks::setting_covers_kubelet(setting, server).await?;
+            }
+            return Ok(ClusterEndpoint::Redirected(setting.clone()));
+        }
         if enrolment.choices.no_redirect && matches!(kubelet, Some((_, Location::Listener))) {
             return Ok(ClusterEndpoint::Listener);
         }
-        let mut published = None;
-        if let Some(server) = objects.published_server().or(self.endpoint.server()) {
-            published = Some(self.locate(server, operator).await);
-        }
+        let has_local_proxy = matches!(kubelet, Some((_, Location::Loopback)));
+        let published = self.published(inputs, has_local_proxy).await;
         match endpoint::choose(kubelet, published, self.own_apiserver.is_some()) {
             Ok(_) | Err(ClusterEndpoint::Unknown) if enrolment.choices.no_redirect => {
                 Ok(ClusterEndpoint::Declined)
@@ -161,6 +162,33 @@ impl Cluster {
             Ok(server) => self.approve(&server, inputs).await,
             Err(other) => Ok(other),
         }
+    }
+
+    /// The server that the API names for all nodes, or else the last known endpoint.
+    async fn published(&self, inputs: &Inputs<'_>, has_local_proxy: bool) -> Option<Server> {
+        if let Some(server) = inputs.objects.kube_proxy_server() {
+            let kube_proxy = self.locate(server, inputs.operator).await;
+            // A kube-proxy that is pointed at the agent says nothing about the other clients. A pod does
+            // not even know kubelet's server.
+            let points_all = inputs.enrolment.choices.no_redirect && !inputs.enrolment.is_pod();
+            if kube_proxy.1 != Location::Listener || points_all {
+                return Some(kube_proxy);
+            }
+        }
+        let server = inputs
+            .objects
+            .cluster_info_server()
+            .or(self.endpoint.server())?;
+        // kubespray's `cluster-info` names the first apiserver, which no client uses.
+        if has_local_proxy
+            && resolve(&server)
+                .await
+                .iter()
+                .any(|address| self.apiservers().contains(address))
+        {
+            return None;
+        }
+        Some(self.locate(server, inputs.operator).await)
     }
 
     async fn locate(&self, server: HostPort, operator: &Settings) -> Server {
@@ -193,17 +221,19 @@ impl Cluster {
         let (addresses, apiservers) = (resolve(server).await, self.apiservers());
         let operator = inputs.operator;
         let relies_on_list = operator.static_endpoints.is_none();
-        let is_only_apiserver =
-            relies_on_list && matches!(apiservers[..], [only] if addresses.contains(&only));
-
-        if self.endpoint.redirect() != Some(&server.to_string()) {
-            // Only a control-plane node can make keys. So a cluster with keys is not hosted, and may
-            // just not have its second apiserver yet.
-            let has_keys = matches!(
+        // Only a control-plane node can make keys. So a cluster with keys is not hosted: it may not have
+        // its second apiserver yet, or its name may have the addresses of all apiservers.
+        let is_self_managed = self.own_apiserver.is_some()
+            || operator.service_endpoints.is_some()
+            || matches!(
                 inputs.objects.secret.as_ref().map(Shared::parse),
                 Some(Ok(Some(_)))
             );
-            if is_only_apiserver && !has_keys {
+        let lists_only_endpoint =
+            relies_on_list && apiservers.iter().all(|address| addresses.contains(address));
+
+        if self.endpoint.redirect() != Some(&server.to_string()) {
+            if lists_only_endpoint && apiservers.len() == 1 && !is_self_managed {
                 let reason = format!(
                     "the Service `kubernetes` lists only the endpoint {server} itself, as with a hosted control plane or \
                      a single apiserver, so clients have nowhere else to go"
@@ -225,9 +255,19 @@ impl Cluster {
                     "if the address serves only this cluster, give --dedicated-port (the chart's dedicatedPort)",
                 ));
             }
-            checks::load_balancer(&inputs.kubeconfig.ca, server, &addresses).await?;
+            let has_answered =
+                checks::load_balancer(&inputs.kubeconfig.ca, server, &addresses).await?;
+            // A node can be enabled during an outage, but one lost answer must not lift a refusal.
+            if !has_answered && matches!(self.endpoint, ClusterEndpoint::Refused { .. }) {
+                let reason =
+                    format!("the load balancer {server} does not answer, and cannot be checked");
+                return Err((
+                    reason,
+                    "repair it, or run `prismesh enable`, or replace the chart's pod",
+                ));
+            }
         }
-        if is_only_apiserver {
+        if lists_only_endpoint && (apiservers.len() == 1 || !is_self_managed) {
             return Ok(ClusterEndpoint::OnlyApiserver(server.to_string()));
         }
         Ok(ClusterEndpoint::Redirected(server.to_string()))

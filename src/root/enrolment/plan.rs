@@ -12,7 +12,7 @@ use crate::config::{HostPort, OPERATOR_FILE, Settings};
 use crate::engine::verdict::Level;
 use crate::gossip::crypto::Keyring;
 use crate::root::clients::{Process, kubelet_file};
-use crate::root::cluster::{Cluster, Inputs};
+use crate::root::cluster::{Cluster, ClusterEndpoint, Inputs};
 use crate::root::keys::secret::Shared;
 use crate::root::keys::{read_keyring, store};
 use crate::root::kubernetes::objects::{NAMESPACE, Objects};
@@ -49,6 +49,9 @@ impl Plan {
         )?;
         let (node, path) = enrolment(options);
         let mut cluster = Cluster::last_known();
+        if matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
+            cluster.endpoint = ClusterEndpoint::Unknown;
+        }
         let mut apiservers = cluster.apiservers();
         apiservers.extend(options.apiserver);
 
@@ -75,13 +78,13 @@ impl Plan {
                 .to_string()
                 .parse::<std::net::SocketAddr>(),
         );
-        let mut client = Client::new(&admin, &apiservers)?;
+        let mut client = Client::new(&admin.via(options.apiserver), &apiservers)?;
         let mut objects = Objects::fetch(&client, &node.access).await;
         // The certificate in an installer's admin.conf may have expired.
         if options.admin_kubeconfig.is_none()
             && matches!(&objects, Err(error) if is_refused(error, StatusCode::UNAUTHORIZED))
         {
-            client = Client::new(&kubeconfig, &apiservers)?;
+            client = Client::new(&kubeconfig.clone().via(options.apiserver), &apiservers)?;
             objects = Objects::fetch(&client, &node.access).await;
         }
         let objects = objects.map_err(|error| add_advice(error, &node))?;

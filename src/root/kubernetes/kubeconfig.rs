@@ -1,6 +1,7 @@
 //! A server, its CA and credentials, from a file or from a pod's service account.
 
 use std::env;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -8,7 +9,8 @@ use hyper::Uri;
 use kube::Config;
 use kube::config::{Cluster, KubeconfigError};
 
-use crate::config::{HostPort, to_pem};
+use super::transport::APISERVER_NAME;
+use crate::config::{Host, HostPort, to_pem};
 use crate::root::installers::{ADMIN_KUBECONFIGS, first_existing};
 use crate::root::state::Access;
 use crate::root::user::check_only_root_can_write;
@@ -59,6 +61,17 @@ impl Kubeconfig {
         if let Some(command) = user.exec.as_ref().and_then(|exec| exec.command.as_ref()) {
             check_only_root_can_write(&find_program(command)?).await?;
         }
+        // The program may be an interpreter, whose script is an argument.
+        for argument in user
+            .exec
+            .iter()
+            .flat_map(|exec| exec.args.iter().flatten())
+            .map(Path::new)
+        {
+            if argument.is_absolute() && argument.is_file() {
+                check_only_root_can_write(argument).await?;
+            }
+        }
         Ok(kubeconfig)
     }
 
@@ -82,6 +95,18 @@ impl Kubeconfig {
             return Ok(admin);
         }
         Ok(self.clone())
+    }
+
+    /// The same credentials for this apiserver, if one is given.
+    pub(crate) fn via(mut self, apiserver: Option<SocketAddr>) -> Kubeconfig {
+        if let Some(address) = apiserver {
+            self.server = HostPort {
+                host: Host::Ip(address.ip()),
+                port: address.port(),
+            };
+            self.config.tls_server_name = Some(APISERVER_NAME.into());
+        }
+        self
     }
 
     fn shares_a_ca_with(&self, other: &Kubeconfig) -> bool {

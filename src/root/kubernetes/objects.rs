@@ -117,15 +117,14 @@ impl Objects {
         }
     }
 
-    /// kube-proxy's server, or without kube-proxy that of `cluster-info`. Nothing else in these
-    /// kubeconfigs is used. kube-proxy comes first, because kubespray's `cluster-info` names an
-    /// apiserver that no client uses.
-    pub(crate) fn published_server(&self) -> Option<HostPort> {
-        let cluster = match cluster_in(self.kube_proxy.as_ref()?) {
-            Some(cluster) => cluster,
-            None => cluster_in(self.cluster_info.as_ref()?)?,
-        };
-        host_port(&cluster.server?.parse().ok()?)
+    pub(crate) fn kube_proxy_server(&self) -> Option<HostPort> {
+        server_in(self.kube_proxy.as_ref()?)
+    }
+
+    /// [`None`] also while kube-proxy's ConfigMap, which has priority, cannot be read.
+    pub(crate) fn cluster_info_server(&self) -> Option<HostPort> {
+        self.kube_proxy.as_ref()?;
+        server_in(self.cluster_info.as_ref()?)
     }
 
     /// [`None`] until the controller manager has filled the Secret.
@@ -187,6 +186,11 @@ where
         .map_ok(Some)
         .chain(stream::iter([Ok(None)]))
         .boxed_local())
+}
+
+/// Nothing else in a published kubeconfig is used, because it could make root run a program.
+fn server_in(config_map: &ConfigMap) -> Option<HostPort> {
+    host_port(&cluster_in(config_map)?.server?.parse().ok()?)
 }
 
 fn addresses_in_slice(slice: &EndpointSlice) -> BTreeSet<SocketAddr> {

@@ -1,6 +1,6 @@
 //! Reads the inputs of [`desired`], and writes its results.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
@@ -80,11 +80,9 @@ pub(crate) async fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membe
         .ok()
         .map(|kubeconfig| NodeCa {
             pem: kubeconfig.ca,
-            file: kubeconfig.ca_file.unwrap_or_else(|| {
-                first_existing(CA_FILES)
-                    .unwrap_or(DEFAULT_CA.as_ref())
-                    .into()
-            }),
+            file: kubeconfig
+                .ca_file
+                .unwrap_or_else(|| installed_ca(enrolment)),
         });
     Membership {
         cluster,
@@ -94,6 +92,19 @@ pub(crate) async fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membe
         secret: None,
         sealing_key: store::sealing_key(enrolment),
         full_keyring: store::full_keyring(),
+    }
+}
+
+/// The CA file of a node whose kubeconfig embeds the CA.
+fn installed_ca(enrolment: &Enrolment) -> PathBuf {
+    match (
+        first_existing(CA_FILES),
+        &enrolment.choices.service_account_key,
+    ) {
+        (Some(usual), _) => usual.into(),
+        // kubeadm keeps both files in its `certificatesDir`.
+        (None, Some(key)) => key.with_file_name("ca.crt"),
+        (None, None) => DEFAULT_CA.into(),
     }
 }
 

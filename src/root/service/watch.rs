@@ -12,7 +12,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::TryStreamExt as _;
 use hyper::StatusCode;
-use tokio::task::spawn_blocking;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::pass::{self, PASS_INTERVAL};
@@ -21,7 +22,7 @@ use super::problems::{Problems, Topic};
 use crate::config::OPERATOR_FILE;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
-use crate::root::cluster::{Cluster, Inputs};
+use crate::root::cluster::{Cluster, ClusterEndpoint, Inputs};
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::Objects;
 use crate::root::kubernetes::{Backoff, Client, Kubeconfig, is_refused};
@@ -85,6 +86,7 @@ impl Watcher<'_> {
         }
         let mut backoff = Backoff::default();
         loop {
+            let began = Instant::now();
             let kubeconfig = Kubeconfig::of(&self.node.access).await;
             self.problems.update(Topic::Membership, &kubeconfig);
             let ended = match kubeconfig {
@@ -98,6 +100,11 @@ impl Watcher<'_> {
                 }
                 self.report_failure(error.context("cannot follow the API"), &backoff)
                     .await;
+                // All nodes of a failed apiserver get here at once, while the other apiservers have
+                // more urgent clients.
+                if began.elapsed() > CHECK_INTERVAL {
+                    sleep(rand::random_range(Duration::ZERO..CHECK_INTERVAL / 4)).await;
+                }
             }
             sleep(backoff.next(CHECK_INTERVAL)).await;
         }
@@ -133,8 +140,16 @@ impl Watcher<'_> {
         }
 
         let mut changes = pin!(objects.watch(&client, &self.node.access).await?);
+        let began = Instant::now();
         loop {
             self.store(kubeconfig, &client, &objects).await?;
+            // A refusal usually lasts, and each check of it costs several handshakes.
+            if matches!(
+                Cluster::last_known().endpoint,
+                ClusterEndpoint::Refused { .. }
+            ) {
+                self.next_check = self.next_check.max(Instant::now() + began.elapsed());
+            }
             match timeout_at(self.next_check, changes.try_next()).await {
                 Ok(change) => match change?.flatten() {
                     Some(change) => {
@@ -152,8 +167,15 @@ impl Watcher<'_> {
 
     /// Runs the kubeconfig's `exec` program on another thread, so that the passes go on if it hangs.
     async fn client(&self, kubeconfig: Kubeconfig) -> Result<Client> {
-        let mut client =
-            spawn_blocking(move || Client::new(&kubeconfig, &Cluster::last_known().apiservers()));
+        let (sender, mut client) = oneshot::channel();
+        let runtime = Handle::current();
+        std::thread::Builder::new().spawn(move || {
+            let _context = runtime.enter();
+            let _ = sender.send(Client::new(
+                &kubeconfig,
+                &Cluster::last_known().apiservers(),
+            ));
+        })?;
         if let Ok(client) = timeout(CHECK_INTERVAL / 2, &mut client).await {
             return client?;
         }

@@ -68,6 +68,8 @@ guide() {
     has_no_table worker-1
     follow cp-1 existing-cluster#point-kube-proxy
     within 60 uses_prismesh worker-1 kube-proxy
+    # kubelet still uses the load balancer.
+    gets_verdict worker-1 degraded "redirect is turned off"
     publish_server 10.88.0.10:6443
     quietly kubectl -n kube-system delete pods --selector k8s-app=kube-proxy
 

@@ -259,14 +259,15 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
 }
 
 #[test]
-fn an_apiserver_that_only_the_service_names_counts_until_it_is_down() {
+fn a_dead_apiserver_that_only_the_service_names_is_a_note() {
     let mut cluster = Cluster::new(2, 1);
     cluster
         .known
         .push(known(endpoint(9), Source::Service, Suspect));
     cluster.check(false, &["10.0.0.9:6443 is suspect: the reason []"]);
     cluster.known[2].state = Down;
-    cluster.check(true, &[]);
+    let note = "10.0.0.9:6443 is down: no agent announces it, so it may have been removed []";
+    cluster.check(true, &[note]);
 }
 
 #[test]

@@ -110,6 +110,9 @@ kubespray() {
     refuses cp-1 'only pods can gain'
     only_pods_gain
     lacks '^redirect:' on worker-1 cat $state/agent.yaml
+    # As with Cilium in place of kube-proxy.
+    quietly kubectl -n kube-system delete configmap kube-proxy
+    fails_with 'only pods can gain' on worker-1 "set -o pipefail; prismesh enable --no-pods 2>&1 | tr -s ' \n' ' '"
 }
 
 # rancher NAME PORT_OF_THE_PROXY
