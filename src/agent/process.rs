@@ -363,12 +363,8 @@ impl Process<'_> {
     async fn follow_files(&self, mut state: FileState) {
         let config = self.agent.config();
         let started = config.state_dir.join(state_files::STARTED);
-        state_files::write(
-            &*self.agent.backend.store,
-            &started,
-            config.cluster.as_bytes(),
-        )
-        .await;
+        let cluster = serde_json::to_vec(&config.cluster).unwrap_or_default();
+        state_files::write(&*self.agent.backend.store, &started, &cluster).await;
         self.remember_ca().await;
         loop {
             // A file of the root service may be missing for ever.

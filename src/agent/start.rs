@@ -18,7 +18,7 @@ use super::runtime::runtime;
 use super::secrets::{LoadError, Secrets};
 use super::service_manager::{self, Inherited};
 use super::state_files;
-use crate::config::{Config, ConfigError, Loaded, Snapshot, Sources, Start};
+use crate::config::{Config, ConfigError, Loaded, Snapshot, Sources, Start, is_roots_file};
 use crate::probe::{PreviousCa, TrustError};
 use crate::support::supervise::{self, catch_panic};
 use crate::world::real;
@@ -78,8 +78,14 @@ async fn serve(
     for warning in &inherited.warnings {
         tracing::warn!("{warning}");
     }
-    if loaded.start != Start::First {
-        forget_other_cluster(&loaded.config).await;
+    if loaded.start != Start::First && has_changed_cluster(&loaded.config).await {
+        // This resets the previous agent's connections. Their apiservers would otherwise stay known,
+        // and get new clients as a last resort.
+        inherited.stored = None;
+        match state_files::forget_cluster(&loaded.config.state_dir).await {
+            Ok(()) => tracing::info!("the previous cluster is forgotten"),
+            Err(error) => tracing::error!(%error, "cannot remove the previous cluster's state"),
+        }
     }
     process::run(loaded, files, sources, inherited, signals, |engine| {
         Box::new(engine)
@@ -87,17 +93,15 @@ async fn serve(
     .await
 }
 
-/// If the previous agent served another cluster, its CA and addresses must not direct clients there.
-async fn forget_other_cluster(config: &Config) {
+/// Whether the root service names another cluster than the previous agent had. A damaged marker
+/// does not count, because a node needs its state during an outage.
+async fn has_changed_cluster(config: &Config) -> bool {
+    if !config.file.as_deref().is_some_and(is_roots_file) {
+        return false;
+    }
     let marker = config.state_dir.join(state_files::STARTED);
-    let previous = state_files::read(&marker).await.unwrap_or_default();
-    if previous.is_empty() || previous == config.cluster.as_bytes() {
-        return;
-    }
-    match state_files::forget_cluster(&config.state_dir).await {
-        Ok(()) => tracing::info!("the previous cluster is forgotten"),
-        Err(error) => tracing::error!(%error, "cannot remove the state of the previous cluster"),
-    }
+    let json = state_files::read(&marker).await.unwrap_or_default();
+    serde_json::from_slice::<String>(&json).is_ok_and(|previous| previous != config.cluster)
 }
 
 /// Loads the configuration. Waits while its file is missing or cannot be read.

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::config::{MAX_FILE_BYTES, access};
 use crate::world::{Store, real};
 
-/// Shows that an agent has run with this state directory, and holds the name of its cluster.
+/// Shows that an agent has run with this state directory, and names its cluster, as JSON.
 pub(super) const STARTED: &str = "started";
 /// The addresses of the configured names, as JSON.
 pub(super) const NAMES: &str = "names";

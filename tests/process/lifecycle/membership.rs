@@ -156,7 +156,7 @@ async fn a_node_that_leaves_forgets_its_cluster() -> Result<()> {
     node.restart(&mut agent).await?;
     agent.reload(RELOADED).await?;
     ensure!(fs::read(state.join("running"))?.is_empty(), "a crash");
-    // The old apiserver still runs, and has inherited connections.
+    // The old apiserver still runs, and had connections at the restart.
     ensure!(env.client(&agent, "/")?.get(secs(1)).await.is_err());
     for file in files {
         ensure!(!file.exists(), "{} is left", file.display());
@@ -180,7 +180,7 @@ async fn keyring_and_token_of_the_root_service_may_be_missing() -> Result<()> {
     lab::process::output(check.args(["config", "check"]).args(builder.settings()))?;
     let found = checks(&[], &builder)?;
     expect(&found, "keyring-file", "skipped", "no keys")?;
-    expect(&found, "ca-file", "ok", "")?;
+    expect(&found, "ca-file", "success", "")?;
 
     env.create_keyring()?;
     node.write_keyring(&env.keyring())?;
