@@ -25,7 +25,7 @@ start_cluster() {
 }
 
 # start_unit MACHINE NAME COMMAND...: replaces the unit with this name.
-start_unit() { on "$1" "systemctl stop '$2.*'; systemd-run --quiet --collect --property KillSignal=KILL --unit $2 ${*:3}"; }
+start_unit() { on "$1" "systemctl stop '$2.*'; systemd-run --quiet --collect --property={KillSignal=KILL,TimeoutStopSec=1} --unit $2 ${*:3}"; }
 
 # A network namespace that the machine routes for.
 create_pod() {
@@ -49,7 +49,10 @@ apiservers() {
         --service-account-private-key-file /shared/sa.key --leader-elect=false --secure-port 0
     proxy_configuration ":$port" | on lb 'cat >/etc/haproxy/haproxy.cfg'
     start_load_balancer
-    [[ $* == *reconciler* ]] || within 60 prints "10.88.0.11:$port,10.88.0.12:$port" kubectl get endpoints kubernetes
+    [[ $* != *reconciler* ]] || return 0
+    # Apiservers do not always correct the port of an existing list.
+    quietly kubectl delete --wait=false --ignore-not-found endpoints kubernetes
+    within 60 prints "10.88.0.11:$port,10.88.0.12:$port" kubectl get endpoints kubernetes
 }
 
 start_apiserver() {

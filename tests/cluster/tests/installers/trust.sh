@@ -26,9 +26,9 @@ credentials() {
     outlasts_load_balancer worker-1
 
     step "A program that hangs does not keep the root service from loading the rules"
-    printf '#!/bin/sh\nsleep 1000\n' | put worker-1 $program --mode 755
+    printf '#!/bin/sh\nexec sleep 1000\n' | put worker-1 $program --mode 755
     on worker-1 systemctl restart prismesh-root
-    within 30 on worker-1 pgrep -x token
+    within 30 on worker-1 pgrep -x sleep
     on worker-1 nft delete table ip prismesh
     within 30 has_table worker-1
     becomes worker-1 degraded 'program'
