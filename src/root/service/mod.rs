@@ -102,7 +102,8 @@ async fn follow_api(agent: Account, problems: &Problems) -> Infallible {
 /// Reports what the last known state of the cluster means for this node.
 fn assess(node: &Enrolment, problems: &Problems) {
     let cluster = Cluster::last_known();
-    let finding = if File::Cluster.exists() {
+    // A pod that cannot reach the API has stored an empty cluster.
+    let finding = if cluster != Cluster::default() {
         cluster
             .endpoint
             .finding(node.choices.pods && cluster.cluster_ip.is_some())

@@ -134,7 +134,7 @@ impl Watcher<'_> {
         let mut objects = Objects::fetch(&client, &self.node.access).await?;
         self.problems
             .update(Topic::Rights, &self.check_rights(&objects));
-        let mut repair = self.repair_secret(&client, &objects, true).await;
+        self.repair_secret(&client, &objects).await;
         if !objects.has_rights() {
             return self.store(kubeconfig, &client, &objects).await;
         }
@@ -160,7 +160,7 @@ impl Watcher<'_> {
                     None => return Ok(()),
                 },
                 // Never in answer to an event: two pods that disagree must not keep each other busy.
-                Err(_) => repair = self.repair_secret(&client, &objects, repair.is_err()).await,
+                Err(_) => self.repair_secret(&client, &objects).await,
             }
         }
     }
@@ -204,26 +204,20 @@ impl Watcher<'_> {
     }
 
     /// Only core pods write to the API.
-    async fn repair_secret(
-        &self,
-        client: &Client,
-        objects: &Objects,
-        needs_key: bool,
-    ) -> Result<()> {
+    async fn repair_secret(&self, client: &Client, objects: &Objects) {
         let (Access::Pod { is_core: true, .. }, Some(secret)) =
             (&self.node.access, &objects.secret)
         else {
-            return Ok(());
+            return;
         };
         let repair = async {
-            if needs_key {
-                pod::fetch_sealing_key(client, self.node, self.agent).await?;
-            }
+            // The sealing key's Secret is not watched. If it stayed empty, the next pod would make
+            // another key, which does not open the full keyring.
+            pod::fetch_sealing_key(client, self.node, self.agent).await?;
             pod::fill_secret(client, self.node, secret).await
         };
         let result = repair.await.map_err(|error| self.about_secret(&error));
         self.problems.update(Topic::Repair, &result);
-        result
     }
 
     /// Writes what the objects say, for the next pass.

@@ -93,6 +93,17 @@ no-udp() {
     each "$nodes" on iptables --delete INPUT -p udp -j DROP
 }
 
+no-api() {
+    step "A pod that cannot reach the API starts, says so, and recovers"
+    local rule="OUTPUT --table raw --destination 10.96.0.1 -j DROP"
+    on worker-1 iptables --insert "$rule"
+    apply_chart
+    worker_is_refused 'cannot connect to the API'
+    has_verdict worker-1 unprotected 'the API has not yet told'
+    on worker-1 iptables --delete "$rule"
+    all_are_protected
+}
+
 no-core() {
     step "Without a core pod there are no keys, and the nodes are protected. The release is in the namespace default"
     local -x HELM_NAMESPACE=default
@@ -151,14 +162,14 @@ hosted() {
 
 secret() {
     local keys garbage='"stringData": {"reader-keyring": "garbage"}'
-    reader_keyring() { kubectl -n kube-system get secret prismesh-chart -o 'jsonpath={.data.reader-keyring}'; }
-    is_repaired() { all_are_protected && [[ $keys && $(reader_keyring) == "$keys" ]]; }
+    stored_keys() { kubectl -n kube-system get secrets prismesh-chart{,-sealing-key} -o json | jq '.items[].data | .key // .["reader-keyring"]'; }
+    is_repaired() { all_are_protected && [[ $keys != *null* && $(stored_keys) == "$keys" ]]; }
     apply_chart
     all_are_protected
-    keys=$(reader_keyring)
+    keys=$(stored_keys)
 
-    step "The Secret is deleted. The pods say so and stay Ready, and the guide's command brings the same keys back"
-    quietly kubectl -n kube-system delete secret prismesh-chart
+    step "Both Secrets are deleted. The pods say so and stay Ready, and the guide's command brings the same keys back"
+    quietly kubectl -n kube-system delete secrets prismesh-chart{,-sealing-key}
     each "$nodes" gets_verdict degraded 'is deleted.*keeps its keys'
     rolls_out
     follow cp-1 containers#repair-the-secret
@@ -238,7 +249,7 @@ is_refused_and_removed() {
     remove_chart
 }
 
-(($#)) || set -- manifests guide no-udp no-core no-endpoint local-proxy hosted secret probe-token dead-name over-package
+(($#)) || set -- manifests guide no-udp no-api no-core no-endpoint local-proxy hosted secret probe-token dead-name over-package
 step "kubeadm $version creates a cluster"
 each "lb $nodes" start_machine
 start_haproxy lb 6443

@@ -41,7 +41,7 @@ quietly on cp-2 "$join"
 has_keyring cp-2 reader
 gets_verdict cp-2 protected
 within 90 is_redirected cp-2 kubelet
-within 120 prints 'cp-2 .* reader' on cp-1 prismesh peers
+within 120 prints '^cp-2 +worker .* live' on cp-1 prismesh peers
 
 step "Two nodes are reset, and make a new cluster at the same address, while the old apiserver runs"
 on lb "sed -i '/server cp-1/d' /etc/haproxy/haproxy.cfg; systemctl restart haproxy"
