@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use self::pass::PASS_INTERVAL;
 use self::problems::{Problems, Topic};
 use super::cluster::Cluster;
-use super::state::{Enrolment, File};
+use super::state::Enrolment;
 use super::user::{Account, check_is_root};
 use super::{control_plane, redirect};
 use crate::agent::runtime::runtime;
