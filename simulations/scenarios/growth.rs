@@ -223,12 +223,13 @@ fn idle_costs(run: &Expectations<'_>, nodes: usize) {
 }
 
 /// At worst, each of 5,000 nodes uses an apiserver and probes it every 48 s. After the hang, each
-/// node also probes a control endpoint, within 10 s at worst.
+/// node also probes a control endpoint, within 10 s at worst. Nodes that started before any
+/// apiserver try again at the same rate.
 fn no_flood(run: &Expectations<'_>) {
     all_leave_slowly(run);
     let all = run.endpoints(&run.named("cp-*"), 0);
-    run.probes_per_second_at_most(105, &all, 10_000..EVENT_AT)
-        .probes_per_second_at_most(605, &(&all - &run.last().endpoints), EVENT_AT..);
+    run.probes_per_second_at_most(105, &all, IDLE_FROM..EVENT_AT)
+        .probes_per_second_at_most(605, &(&all - &run.last().endpoints), 10_000..);
 }
 
 fn invariants_only(_: &Expectations<'_>) {}
