@@ -1,12 +1,12 @@
 # The parts of redirect.sh that try `enable`, the root service, `key rotate` and `disable`.
 # shellcheck disable=SC2154 # The script that sources this file sets the variables.
 
-# Prints all that the commands may change on a machine.
+# Prints all that the commands may change on a machine. The root service keeps rewriting `problems`, to show that it runs.
 state_of_prismesh() {
     on "$1" 'set -o pipefail
         find /etc/systemd/system -not -type d -printf "%p %l\n" | sort
         for directory in /etc/prismesh /var/lib/prismesh-root; do
-            if [ -d $directory ]; then find $directory -type f -not -name "*lock" -exec sha256sum {} + | sort; fi
+            if [ -d $directory ]; then find $directory -type f -not -name "*lock" -not -name problems -exec sha256sum {} + | sort; fi
         done
         systemctl show --property ActiveState,MainPID prismesh.service prismesh.socket prismesh-root.service
         nft list tables | sed -n /prismesh/p'
