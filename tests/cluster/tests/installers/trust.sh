@@ -33,6 +33,8 @@ credentials() {
     within 30 has_table worker-1
     becomes worker-1 degraded 'program'
     outlasts_load_balancer worker-1
+    # With cgroup v1 in a namespace, systemd can miss the end of a service's child, and then waits for 90 s.
+    on worker-1 "rm $program; kill \$(pgrep --parent $(root_service_of worker-1))"
 }
 
 false-kubelets() {
