@@ -223,8 +223,8 @@ fn idle_costs(run: &Expectations<'_>, nodes: usize) {
 }
 
 /// At worst, each of 5,000 nodes uses an apiserver and probes it every 48 s. After the hang, each
-/// node also probes a control endpoint, within 10 s at worst. Nodes that started before any
-/// apiserver try again at the same rate.
+/// node also probes a control endpoint, within 10 s at worst. A node whose clients had to wait at
+/// its start probes once more after 10 s.
 fn no_flood(run: &Expectations<'_>) {
     all_leave_slowly(run);
     let all = run.endpoints(&run.named("cp-*"), 0);
