@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_holders_of_a_listener_and_of_a_connection_are_found() {
+    fn the_holders_of_a_listener_are_found() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap();
         let has_this_process = |holders: BTreeSet<Holder>| {
