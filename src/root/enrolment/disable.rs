@@ -80,7 +80,7 @@ impl Disable {
         // The enrolment is removed late, so that a command that was interrupted can be repeated.
         print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
         // The control plane's clients leave the endpoint while its redirect still works.
-        changed.extend(self.restore_control_plane().await?);
+        changed.extend(self.restore_control_plane()?);
         if let Some(config) = by_hand {
             return_to(&config)?;
             print("The agent goes on with the settings that you have written.\n")?;
@@ -106,11 +106,11 @@ impl Disable {
         if let Err(error) = check_is_not_pointed("kube-proxy", kube_proxy_file()).await {
             print_error(&format!("warning: {error:#}"));
         }
-        self.restore_control_plane().await?;
+        self.restore_control_plane()?;
         hosts::remove()
     }
 
-    async fn restore_control_plane(&self) -> Result<Vec<String>> {
+    fn restore_control_plane(&self) -> Result<Vec<String>> {
         match control_plane::restore() {
             Err(error) if self.force => {
                 print_error(&format!("warning: {error:#}"));

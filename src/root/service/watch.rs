@@ -43,9 +43,9 @@ pub(super) async fn run(node: &Enrolment, agent: Account, problems: &Problems) -
     };
     loop {
         // A new server, CA, credential or setting begins a new session at once.
-        let before = local_inputs(node);
+        let before = local_inputs(node).await;
         let changed = async {
-            while local_inputs(node) == before {
+            while local_inputs(node).await == before {
                 sleep(PASS_INTERVAL).await;
             }
         };
@@ -56,16 +56,22 @@ pub(super) async fn run(node: &Enrolment, agent: Account, problems: &Problems) -
     }
 }
 
-/// The content of the files on which a session depends.
-fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
-    let mut paths = vec![File::Ca.path(), File::Accepted.path()];
+/// What a session depends on: the CA, unless the kubeconfig has become unusable or writable for
+/// others, the operator's file, the membership, and the kubeconfig's content.
+async fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
+    let ca = Kubeconfig::of(&node.access)
+        .await
+        .ok()
+        .map(|usable| usable.ca);
+    let mut inputs = vec![
+        ca,
+        File::Accepted.read().ok().flatten(),
+        File::Joined.read().ok().flatten(),
+    ];
     if let Access::Machine { kubeconfig } = &node.access {
-        paths.push(kubeconfig.display().to_string());
+        inputs.push(state::read(&kubeconfig.to_string_lossy()).ok().flatten());
     }
-    paths
-        .iter()
-        .map(|path| state::read(path).ok().flatten())
-        .collect()
+    inputs
 }
 
 struct Watcher<'a> {
