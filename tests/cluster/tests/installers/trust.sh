@@ -21,7 +21,7 @@ credentials() {
 
     step "The root service gets its credentials from a program, and checks it again"
     enable_worker_alone
-    on worker-1 "chown nobody $program; systemctl restart prismesh-root"
+    on worker-1 chown nobody $program
     becomes worker-1 degraded 'other than root'
     outlasts_load_balancer worker-1
 
