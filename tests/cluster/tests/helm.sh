@@ -49,9 +49,10 @@ diagnosis() {
     done
     for node in cp-1 worker-1; do
         within 60 prints 'Errors: 0. Warnings: 0.' on $node prismesh doctor
-        for check in agent ready verdict kubelet kube-proxy; do within 30 prints ^success finding $node $check; done
+        for check in agent ready verdict kube-proxy; do within 30 prints ^success finding $node $check; done
     done
-    prints 'which has a redirect' finding worker-1 kubelet
+    within 30 prints '^success.*which has a redirect' finding worker-1 kubelet
+    prints '^skipped.*without the agent' finding cp-1 kubelet
 }
 
 # The marker in the state directory shows that the new pod has the directory of the old pod.
