@@ -236,7 +236,7 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
         findings.push(Finding::new(
             level,
             format!("{effect} without gossip on UDP port {port}: {reason}"),
-            format!("give all nodes the cluster's keys, and allow UDP port {port} between them"),
+            format!("allow UDP port {port} between the nodes; keys come from prismesh on a control-plane node"),
         ));
     }
 

@@ -72,10 +72,12 @@ pub(super) async fn setting_covers_kubelet(
     ))
 }
 
-/// Fails if none of these apiservers answers, or if a client of `endpoint` would reject one of them.
+/// Fails if none of these apiservers answers, or if a client of `endpoint` that expects a certificate for
+/// `name` would reject one of them.
 pub(super) async fn apiservers(
     ca: &[u8],
     endpoint: &HostPort,
+    name: &str,
     addresses: &[SocketAddr],
 ) -> Result<(), Refusal> {
     let answers = join_all(addresses.iter().map(|address| is_apiserver(ca, *address))).await;
@@ -93,7 +95,7 @@ pub(super) async fn apiservers(
     for (address, has_answered) in addresses.iter().zip(answers) {
         // A server that is down, or belongs to another cluster, gets no clients anyway.
         if has_answered
-            && let Some(as_client) = inspect(ca, *address, &endpoint.host.to_string()).await
+            && let Some(as_client) = inspect(ca, *address, name).await
             && let Some(problem) = as_client.rejection
         {
             let reason =

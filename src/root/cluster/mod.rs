@@ -40,6 +40,8 @@ pub(crate) struct Cluster {
     pub(crate) own_apiserver: Option<SocketAddr>,
     pub(crate) cluster_ip: Option<SocketAddr>,
     pub(crate) endpoint: ClusterEndpoint,
+    /// kubelet's `tls-server-name` when the endpoint was checked.
+    pub(crate) tls_server_name: Option<String>,
 }
 
 /// What a [`Cluster`] is worked out from.
@@ -84,6 +86,7 @@ impl Cluster {
                 remedy: remedy.to_owned(),
             },
         };
+        self.tls_server_name = inputs.kubeconfig.tls_server_name();
     }
 
     fn set_listed(&mut self, listed: &BTreeSet<SocketAddr>) {
@@ -232,7 +235,10 @@ impl Cluster {
         let lists_only_endpoint =
             relies_on_list && apiservers.iter().all(|address| addresses.contains(address));
 
-        if self.endpoint.redirect() != Some(&server.to_string()) {
+        let tls_server_name = inputs.kubeconfig.tls_server_name();
+        if self.endpoint.redirect() != Some(&server.to_string())
+            || self.tls_server_name != tls_server_name
+        {
             if lists_only_endpoint && apiservers.len() == 1 && !is_self_managed {
                 let reason = format!(
                     "the Service `kubernetes` lists only the endpoint {server} itself, as with a hosted control plane or \
@@ -244,7 +250,13 @@ impl Cluster {
                 ));
             }
             if relies_on_list {
-                checks::apiservers(&inputs.kubeconfig.ca, server, &apiservers).await?;
+                let ca = &inputs.kubeconfig.ca;
+                checks::apiservers(ca, server, &server.host.to_string(), &apiservers).await?;
+                if let Some(name) = &tls_server_name
+                    && inputs.kubeconfig.server == *server
+                {
+                    checks::apiservers(ca, server, name, &apiservers).await?;
+                }
             }
             if server.port == 443 && !inputs.enrolment.choices.dedicated_port {
                 let reason = format!(

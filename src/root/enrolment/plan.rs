@@ -274,7 +274,7 @@ fn add_advice(error: anyhow::Error, node: &Enrolment) -> anyhow::Error {
     } else if is_refused(&error, StatusCode::FORBIDDEN) && !node.has_credentials() {
         "A token gets this right from one `prismesh enable` with an administrator's kubeconfig. Until then, join this \
          node first"
-    } else if text.contains("cannot connect") {
+    } else if text.contains("cannot connect") && !text.contains("certificate") {
         "If the load balancer is down, give --apiserver IP:PORT"
     } else {
         return error;

@@ -41,10 +41,9 @@ impl Client {
         tls: ClientConfig,
     ) -> Result<Client> {
         let Kubeconfig { server, config, .. } = kubeconfig;
-        let name = match &config.tls_server_name {
-            Some(name) if !name.is_empty() => name.clone(),
-            _ => server.host.to_string(),
-        };
+        let name = kubeconfig
+            .tls_server_name()
+            .unwrap_or(server.host.to_string());
         let transport = Arc::new(Transport::new(
             server.clone(),
             name,

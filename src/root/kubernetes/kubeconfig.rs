@@ -97,6 +97,14 @@ impl Kubeconfig {
         Ok(self.clone())
     }
 
+    /// The name that the server's certificate must cover instead of the server's own name.
+    pub(crate) fn tls_server_name(&self) -> Option<String> {
+        self.config
+            .tls_server_name
+            .clone()
+            .filter(|name| !name.is_empty())
+    }
+
     /// The same credentials for this apiserver, if one is given.
     pub(crate) fn via(mut self, apiserver: Option<SocketAddr>) -> Kubeconfig {
         if let Some(address) = apiserver {

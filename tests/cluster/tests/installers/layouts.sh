@@ -13,6 +13,14 @@ own-address() {
     kubeadm_layout 10.88.0.11:6443
     enable_nodes_with
     outlasts_cp_1 "$endpoint"
+
+    step "A tls-server-name of kubelet that the certificates lack ends the redirect"
+    local set_cluster='export KUBECONFIG=/etc/kubernetes/kubelet.conf; kubectl config set-cluster "$(kubectl config get-clusters | tail -1)"'
+    quietly on worker-1 "$set_cluster --tls-server-name cp-1"
+    becomes worker-1 unprotected 'would reject'
+    within 30 has_no_table worker-1
+    quietly on worker-1 "$set_cluster --tls-server-name kubernetes"
+    becomes worker-1 protected
 }
 
 certificates-dir() {
