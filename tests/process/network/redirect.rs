@@ -100,7 +100,9 @@ async fn wait_for_path(is_pod: bool, address: &str, path: Path) -> Result<Durati
         let connected = timeout(allowed(millis(300)).min(secs(2)), connect(is_pod, address)).await;
         matches!(connected, Ok(Ok((taken, _))) if taken == path)
     };
-    wait_until(&format!("{address}: {path:?}"), TIMEOUT, takes_path).await
+    wait_until(&format!("{address}: {path:?}"), TIMEOUT, takes_path)
+        .await
+        .with_context(|| shell("nft list sets").unwrap_or_default())
 }
 
 /// Repeats a check until it passes. On a busy machine the redirect can lapse at any moment, and is
