@@ -169,8 +169,7 @@ async fn liveness_checks_succeed_while_others_send_requests_without_end() -> Res
 /// Protects against DNS rebinding.
 #[tokio::test]
 async fn status_and_metrics_are_served_only_under_the_agents_own_names() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let agent = env.agent().endpoint(11).start().await?;
+    let (_env, _servers, agent) = TestEnv::start(&[11]).await?;
     let (admin, ip) = (agent.admin, agent.admin.ip());
     for path in ["/status", "/metrics"] {
         for own in [
