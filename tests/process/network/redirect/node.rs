@@ -1,0 +1,254 @@
+//! The node on which the redirect is tested. The test's namespace is the node. The namespace `servers`
+//! has a load balancer, which answers every connection with one byte, and `pod` is a pod of the node.
+
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::sync::mpsc;
+use std::{fs, io, thread};
+
+use lab::netns;
+use lab::process::{command, output};
+use prismesh::internal::config::Setting;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::support::name_server::{Etc, NameServer, Protocols, Question, Reply};
+use crate::support::*;
+
+/// No account has this number.
+pub(super) const USER: u32 = 64_992;
+pub(super) const LOAD_BALANCER: &str = "192.0.2.10:6443";
+pub(super) const CLUSTER_IP: &str = "192.0.2.96:443";
+/// The certificates of the lab cover this name.
+pub(super) const NAME: &str = "kubernetes.default.svc:6443";
+/// The operator's file, below `/etc`.
+pub(super) const CONFIG: &str = "prismesh/config.yaml";
+pub(super) const LOADED: &str = "has loaded the rules";
+const NETWORK: &str = "mount -t tmpfs none /run
+    for pair in servers:1 pod:2; do
+        name=${pair%:*} n=${pair#*:}
+        ip netns add $name
+        ip link add $name type veth peer name node netns $name
+        ip address add 198.51.$n.1/24 dev $name
+        ip address add fd00:$n::1/64 dev $name nodad
+        ip -n $name address add 198.51.$n.2/24 dev node
+        ip -n $name address add fd00:$n::2/64 dev node nodad
+        ip link set $name up
+        ip -n $name link set lo up
+        ip -n $name link set node up
+        ip -n $name route add default via 198.51.$n.1
+        ip -n $name route add default via fd00:$n::1
+    done
+    ip route add default via 198.51.1.2
+    ip route add default via fd00:1::2
+    ip -n servers route add local 192.0.2.0/24 dev lo
+    ip -n servers address add fd00:96::1 dev lo
+    echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding";
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Path {
+    Agent,
+    Direct,
+}
+
+pub(super) fn shell(script: &str) -> Result<String> {
+    output(command("sh").args(["-ec", script]))
+}
+
+/// Calls `open` on a thread in another namespace. Sockets stay in the namespace of their creation.
+pub(super) fn inside<T: Send>(
+    namespace: &str,
+    open: impl FnOnce() -> io::Result<T> + Send,
+) -> Result<T> {
+    let enter = || {
+        let file = fs::File::open(format!("/run/netns/{namespace}"))?;
+        let network = Some(LinkNameSpaceType::Network);
+        move_into_link_name_space(std::os::fd::AsFd::as_fd(&file), network)?;
+        open()
+    };
+    Ok(thread::scope(|scope| scope.spawn(enter).join())
+        .ok()
+        .context("a panic")??)
+}
+
+/// Connects from the pod or from the node, and finds out who answers a ClientHello.
+pub(super) async fn connect(is_pod: bool, address: &str) -> Result<(Path, TcpStream)> {
+    let address: SocketAddr = address.parse()?;
+    let dial = || std::net::TcpStream::connect_timeout(&address, START_TIMEOUT);
+    let stream = if is_pod {
+        inside("pod", dial)?
+    } else {
+        dial()?
+    };
+    stream.set_nonblocking(true)?;
+    let mut stream = TcpStream::from_std(stream)?;
+    stream.write_all(&client_hello()?).await?;
+    let first = timeout(allowed(TIMEOUT), stream.read_u8()).await??;
+    Ok((
+        if first == b'd' {
+            Path::Direct
+        } else {
+            Path::Agent
+        },
+        stream,
+    ))
+}
+
+pub(super) async fn wait_for_path(is_pod: bool, address: &str, path: Path) -> Result<Duration> {
+    // A connection to an agent that has just frozen gets no answer.
+    let takes_path = async || {
+        let connected = timeout(allowed(millis(300)).min(secs(2)), connect(is_pod, address)).await;
+        matches!(connected, Ok(Ok((taken, _))) if taken == path)
+    };
+    wait_until(&format!("{address}: {path:?}"), TIMEOUT, takes_path)
+        .await
+        .with_context(|| shell("nft list sets").unwrap_or_default())
+}
+
+/// Repeats a check until it passes. On a busy machine the redirect can lapse at any moment, and is
+/// then held down.
+pub(super) async fn eventually(mut check: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+    let mut result = Ok(());
+    let passes = async || {
+        result = check().await;
+        result.is_ok()
+    };
+    lab::time::time_until(allowed(TIMEOUT), passes).await;
+    result
+}
+
+pub(super) async fn check_is_reset(mut stream: TcpStream) -> Result<()> {
+    eventually(async || {
+        let written = stream.write_all(b"more").await;
+        let error = written.err().context("no reset")?;
+        ensure!(error.kind() == io::ErrorKind::ConnectionReset, "{error}");
+        Ok(())
+    })
+    .await
+}
+
+pub(super) struct Node {
+    pub(super) env: TestEnv,
+    pub(super) etc: Etc,
+    pub(super) apiserver: Process,
+    pub(super) agent: AgentBuilder,
+    /// The server's ends of the direct connections.
+    accepted: mpsc::Receiver<std::net::TcpStream>,
+}
+
+impl Node {
+    /// The agent is not started, and no rule is loaded.
+    pub(super) async fn new(flag: &'static str, address: &str) -> Result<Node> {
+        shell(NETWORK)?;
+        let listener = inside("servers", || TcpListener::bind(address))?;
+        let (keep, accepted) = mpsc::channel();
+        thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let _ = io::Write::write_all(&mut stream, b"d");
+                let _ = keep.send(stream);
+            }
+        });
+        let env = TestEnv::new().await?;
+        fs::set_permissions(env.dir(), fs::Permissions::from_mode(0o755))?;
+        fs::create_dir(env.path("agent-state"))?;
+        chown(env.path("agent-state"), Some(USER), Some(USER))?;
+        let program = env.path("prismesh");
+        output(command("install").arg(&env.prismesh).arg(&program))?;
+        let certificate =
+            (env.ca).server_certificate("named", &[address.parse::<SocketAddr>()?.ip()])?;
+        let apiserver = env
+            .start_apiserver_with(11, |options| options.certificate = certificate)
+            .await?;
+        let as_user = format!(
+            r#"exec setpriv --reuid {USER} --regid {USER} --clear-groups --pdeathsig KILL "$0" "$@""#
+        );
+        let agent = env
+            .agent()
+            .program(program)
+            .after_shell(&as_user)
+            .endpoint(11)
+            .flag(flag, address);
+        // nft prints the names of protocols if it knows them.
+        let protocols = fs::read("/etc/protocols").unwrap_or_default();
+        let etc = Etc::mount(env.dir())?;
+        etc.write("protocols", protocols)?;
+        shell("mount -t tmpfs -o mode=755 none /var/lib; mkdir /etc/prismesh")?;
+        Ok(Node {
+            etc,
+            env,
+            apiserver,
+            agent,
+            accepted,
+        })
+    }
+
+    /// Redirects [`NAME`], for which a name server gives these answers.
+    pub(super) async fn redirect_name(
+        &mut self,
+        answer: impl Fn(&Question) -> Reply + Send + Sync + 'static,
+    ) -> Result<NameServer> {
+        self.agent = self.agent.clone().set_flag("--redirect", NAME);
+        self.etc.write("resolv.conf", "nameserver 127.0.0.53\n")?;
+        NameServer::start("127.0.0.53:53".parse()?, Protocols::Both, answer).await
+    }
+
+    /// The server's end of a direct connection.
+    pub(super) fn server_of(&self, client: &TcpStream) -> Result<std::net::TcpStream> {
+        let client = client.local_addr()?;
+        let is_peer = |end: &std::net::TcpStream| end.peer_addr().is_ok_and(|addr| addr == client);
+        self.accepted.iter().find(is_peer).context("not accepted")
+    }
+
+    /// Writes the agent's flags to the operator's file.
+    pub(super) fn write_config(&self) -> Result<()> {
+        let mut settings = serde_json::json!({});
+        let flags = self.agent.settings();
+        for setting in Setting::all() {
+            let name = format!("--{}", setting.flag);
+            let given = flags.chunks(2).filter(|flag| flag[0] == *name);
+            let values: Vec<_> = given.map(|flag| flag[1].to_string_lossy()).collect();
+            match &values[..] {
+                [] => {}
+                [value] if !setting.is_list => settings[&setting.key] = value.clone().into(),
+                _ => settings[&setting.key] = values.into(),
+            }
+        }
+        self.etc.write(CONFIG, settings.to_string())
+    }
+
+    /// Starts the root service, and waits until its log, whose name is `name`, has this text.
+    pub(super) async fn start_service(&self, name: &str, user: u32, text: &str) -> Result<Process> {
+        let mut service = command(&self.env.prismesh);
+        service.args(["root-service", "--user", &user.to_string()]);
+        let service = Process::start(name, self.env.dir(), service)?;
+        let has_text = async || service.output().contains(text);
+        wait_until(text, TIMEOUT, has_text)
+            .await
+            .with_context(|| service.output())?;
+        Ok(service)
+    }
+
+    /// Starts the root service with the agent's settings, and waits for the rules.
+    pub(super) async fn load(&self) -> Result<Process> {
+        self.write_config()?;
+        self.start_service("root", USER, LOADED).await
+    }
+
+    /// An agent that runs from the root service's file, as with the unit.
+    pub(super) fn agent_of_service(&self) -> AgentBuilder {
+        let agent = self
+            .agent
+            .clone()
+            .without_flag("--redirect")
+            .without_flag("--static-endpoint");
+        agent.flag("--config", "/var/lib/prismesh-root/agent.yaml")
+    }
+}
+
+pub(super) fn in_namespace_as_root(body: impl Future<Output = Result<()>>) -> Result<()> {
+    if Need::Nftables.is_missing() {
+        return Ok(());
+    }
+    netns::run_root_test_inside(|| tokio::runtime::Runtime::new()?.block_on(body))
+}
