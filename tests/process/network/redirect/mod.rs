@@ -13,6 +13,7 @@ use crate::commands::doctor::{checks, expect};
 use crate::support::name_server::{Question, Reply};
 use crate::support::*;
 
+mod firewall;
 mod node;
 
 #[test]

@@ -25,6 +25,8 @@ pub(super) const NAME: &str = "kubernetes.default.svc:6443";
 /// The operator's file, below `/etc`.
 pub(super) const CONFIG: &str = "prismesh/config.yaml";
 pub(super) const LOADED: &str = "has loaded the rules";
+/// If this variable is set, it names the script that gives each node a firewall.
+pub(super) const FIREWALL: &str = "LAB_FIREWALL";
 const NETWORK: &str = "mount -t tmpfs none /run
     for pair in servers:1 pod:2; do
         name=${pair%:*} n=${pair#*:}
@@ -135,6 +137,7 @@ pub(super) struct Node {
     pub(super) agent: AgentBuilder,
     /// The server's ends of the direct connections.
     accepted: mpsc::Receiver<std::net::TcpStream>,
+    _firewall: Option<Process>,
 }
 
 impl Node {
@@ -150,6 +153,7 @@ impl Node {
             }
         });
         let env = TestEnv::new().await?;
+        let firewall = start_firewall(&env).await?;
         fs::set_permissions(env.dir(), fs::Permissions::from_mode(0o755))?;
         fs::create_dir(env.path("agent-state"))?;
         chown(env.path("agent-state"), Some(USER), Some(USER))?;
@@ -180,6 +184,7 @@ impl Node {
             apiserver,
             agent,
             accepted,
+            _firewall: firewall,
         })
     }
 
@@ -244,6 +249,20 @@ impl Node {
             .without_flag("--static-endpoint");
         agent.flag("--config", "/var/lib/prismesh-root/agent.yaml")
     }
+}
+
+async fn start_firewall(env: &TestEnv) -> Result<Option<Process>> {
+    let Some(script) = std::env::var_os(FIREWALL) else {
+        return Ok(None);
+    };
+    let mut run = command(script);
+    run.arg("run");
+    let firewall = Process::start("firewall", env.dir(), run)?;
+    let is_running = async || firewall.output().contains("the firewall is running");
+    wait_until("the firewall is running", START_TIMEOUT, is_running)
+        .await
+        .with_context(|| firewall.output())?;
+    Ok(Some(firewall))
 }
 
 pub(super) fn in_namespace_as_root(body: impl Future<Output = Result<()>>) -> Result<()> {

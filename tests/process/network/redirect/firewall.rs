@@ -1,0 +1,42 @@
+//! What only a real firewall can show. `.ci/run firewalls` also runs all other tests of the redirect
+//! under each firewall.
+
+use std::net::{TcpListener, TcpStream};
+
+use lab::watcher::Watcher;
+
+use super::node::*;
+use crate::support::*;
+
+#[test]
+#[ignore = "needs a firewall: .ci/run firewalls"]
+fn a_watch_survives_the_reload_of_a_real_firewall() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let _service = node.load().await?;
+        let _agent = node.agent.start_ready(&[11]).await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        let watcher = Watcher::start(node.env.client_of(LOAD_BALANCER.parse()?, "/watch")?);
+        wait_until("a watch", TIMEOUT, async || watcher.current().is_some()).await?;
+        let watch = watcher.current().context("the watch has ended")?;
+
+        for _ in 0..3 {
+            shell(&format!("\"${FIREWALL}\" reload"))?;
+        }
+        // The root service would reset a connection that it takes for lost within 8 s.
+        let later = Instant::now() + secs(8);
+        wait_until("the same watch goes on", secs(8) + TIMEOUT, async || {
+            (watcher.current())
+                .is_some_and(|now| now.dialled == watch.dialled && now.last > Some(later))
+        })
+        .await
+        .with_context(|| format!("{:?}", watcher.streams()))?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+
+        let listener = TcpListener::bind("198.51.1.1:0")?;
+        let address = listener.local_addr()?;
+        let connected = inside("servers", || TcpStream::connect_timeout(&address, secs(1)));
+        ensure!(connected.is_err(), "the firewall denies nothing");
+        Ok(())
+    })
+}
