@@ -168,7 +168,7 @@ fn why_inactive(state: RedirectState) -> Option<&'static str> {
         RedirectState::Active => return None,
         RedirectState::Starting => "no heartbeat has arrived yet",
         RedirectState::Stopping => "the agent stops",
-        RedirectState::HeldDown => "it waits 30 s after a crash or a time without apiservers",
+        RedirectState::HeldDown => "it waits 30 s after a crash, and for pods after any lapse",
         RedirectState::Local => "this node has that address itself",
         RedirectState::NoApiserver => "no apiserver answers the agent directly",
         RedirectState::NoHeartbeat => "heartbeats do not arrive",

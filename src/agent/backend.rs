@@ -74,6 +74,7 @@ pub(super) struct Conditions {
     /// What the agent waits for, each with a sentence for the operator.
     pub(super) waiting: BTreeMap<WaitingFor, String>,
     pub(super) redirects: Vec<RedirectStatus>,
+    pub(super) redirect_lapses: u64,
     pub(super) root: RootReport,
     /// The verdict, until the node protects its clients for the first time.
     pub(super) not_yet_protected: Option<String>,
@@ -92,6 +93,7 @@ impl Conditions {
             reload_error: None,
             waiting: BTreeMap::new(),
             redirects: Vec::new(),
+            redirect_lapses: 0,
             root: RootReport::default(),
             not_yet_protected: Some("the agent is starting".to_owned()),
         }

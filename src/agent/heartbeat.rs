@@ -156,8 +156,18 @@ impl Heartbeat {
             routing: &routing,
             usage: backend.proxy.usage(),
         };
-        if schedule.handle_beat(now, &situation) {
-            let sent = timeout(ARRIVAL_TIMEOUT, self.send(redirect.heartbeat_address())).await;
+        let had_lapsed = schedule.has_lapsed();
+        let is_due = schedule.handle_beat(now, &situation);
+        if schedule.has_lapsed() && !had_lapsed && !is_stopping {
+            backend.conditions.lock().redirect_lapses += 1;
+            warn!(
+                "the redirect of {} has lapsed: no heartbeat arrived for {HEARTBEAT_EXPIRY:?}",
+                redirect.address
+            );
+        }
+        if is_due {
+            let to = redirect.heartbeat_address(schedule.is_settled());
+            let sent = timeout(ARRIVAL_TIMEOUT, self.send(to)).await;
             let has_arrived = matches!(sent, Ok(Ok(())));
             schedule.handle_heartbeat(now, has_arrived);
         }

@@ -109,6 +109,13 @@ impl AdminBackend {
             help,
             conditions.reload_failures,
         );
+        let help = "Times that a redirect has expired for lack of heartbeats";
+        metrics.counter(
+            "prismesh_redirect_lapses_total",
+            help,
+            conditions.redirect_lapses,
+        );
+        conditions.root.counts.export(metrics);
         let unresolved = self.unresolved.borrow();
         let help = "Names whose last look-up failed in an address family. Their last known addresses stay in use";
         metrics.gauge(

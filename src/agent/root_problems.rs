@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, is_roots_file};
 use crate::engine::verdict::{Check, Finding, Paths};
+use crate::support::metrics::{Kind, Metrics};
 use crate::world::Store;
 use crate::world::real::Uptime;
 
@@ -17,13 +18,46 @@ use crate::world::real::Uptime;
 pub(crate) struct RootReport {
     pub(crate) findings: Vec<Finding>,
     pub(crate) check: Option<PathCheck>,
+    #[serde(default)]
+    pub(crate) counts: Counts,
+}
+
+/// What has happened to the redirect since the service started.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Counts {
+    pub(crate) bypass_resets: u64,
+    pub(crate) lost_resets: u64,
+    pub(crate) rule_repairs: u64,
+    pub(crate) conntrack_repairs: u64,
+}
+
+impl Counts {
+    pub(super) fn export(&self, metrics: &mut Metrics) {
+        metrics.add(
+            Kind::Counter,
+            "prismesh_redirect_resets_total",
+            "Connections that the root service reset, because they bypassed the agent or had lost it",
+            ["reason"],
+            [(["bypass".into()], self.bypass_resets), (["lost".into()], self.lost_resets)],
+        );
+        metrics.add(
+            Kind::Counter,
+            "prismesh_redirect_repairs_total",
+            "Times that the redirect's rules, or its entries in conntrack, had to be restored",
+            ["object"],
+            [
+                (["rules".into()], self.rule_repairs),
+                (["conntrack".into()], self.conntrack_repairs),
+            ],
+        );
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PathCheck {
     at: Uptime,
     subject: String,
-    paths: Paths,
+    pub(crate) paths: Paths,
 }
 
 impl PathCheck {

@@ -9,6 +9,8 @@ use crate::world::address::{dialable, pod_listener};
 
 /// The agent sends its heartbeats to this port of each redirected address.
 pub(crate) const HEARTBEAT_PORT: u16 = 7445;
+/// The port for the heartbeats of a redirect that has settled.
+pub(crate) const SETTLED_PORT: u16 = 7446;
 
 /// Whose connections are redirected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,8 +59,13 @@ impl Redirect {
         }
     }
 
-    pub(crate) fn heartbeat_address(&self) -> SocketAddr {
-        SocketAddr::new(self.address.ip(), HEARTBEAT_PORT)
+    pub(crate) fn heartbeat_address(&self, is_settled: bool) -> SocketAddr {
+        let port = if is_settled {
+            SETTLED_PORT
+        } else {
+            HEARTBEAT_PORT
+        };
+        SocketAddr::new(self.address.ip(), port)
     }
 }
 

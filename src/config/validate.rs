@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::error::{ConfigError, InvalidValue, Origin};
 use super::files::DEFAULT_CA;
 use super::parse;
-use super::redirect::HEARTBEAT_PORT;
+use super::redirect::{HEARTBEAT_PORT, SETTLED_PORT};
 use super::settings::{Setting, Settings};
 use super::types::{
     Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, ProbeCredentials,
@@ -371,7 +371,7 @@ fn redirect(given: &Settings) -> Result<Option<HostPort>, ConfigError> {
 }
 
 fn check_not_heartbeat_port(port: u16) -> Result<(), InvalidValue> {
-    if port != HEARTBEAT_PORT {
+    if port != HEARTBEAT_PORT && port != SETTLED_PORT {
         return Ok(());
     }
     Err(InvalidValue::new(

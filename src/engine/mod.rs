@@ -41,6 +41,7 @@ pub(crate) mod redirect;
 mod reset;
 mod rules;
 pub(crate) mod selection;
+pub(crate) mod sweep;
 #[cfg(test)]
 mod tests;
 pub(crate) mod time;

@@ -146,11 +146,12 @@ pub(crate) const MAX_LEADER_INTERVAL: Duration = Duration::from_secs(3);
 /// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this
 /// side, because a client may stop reading for as long as it likes. Only a keepalive tells a
 /// client that has closed its socket from a client that has half-closed it and waits.
-pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+/// The keepalive also shows within 8 s that a firewall has cut an idle redirected connection.
+pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 /// Time between two unacknowledged keepalives to a client.
 pub(crate) const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all.
-/// The kernel's defaults (9 keepalives, 75 s apart) take twelve.
+/// Unacknowledged keepalives after which the kernel ends a client connection: 54 s in all.
+/// The kernel's defaults (9 keepalives, 75 s apart) take twelve minutes.
 pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 5;
 /// A connection whose client has gone is reset if the upstream has accepted none of the client's
 /// last bytes for this long. No client is left that could give up on a stuck upstream.
@@ -434,13 +435,18 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
 /// Caps the time between heartbeats that fail. Rules that were removed return within this time.
 pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
-/// A redirect stays off for this time after a crash of the agent, and after the agent lacked an
-/// apiserver or room. Each return resets the connections that went past the agent, so a fault that
-/// repeats within this time must leave the clients on their old path.
+/// After a lapse of the redirect, the connections that went past the agent are left alone for this
+/// time. Most of them end meanwhile, and a fault that repeats sooner causes no reset.
 pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
 /// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer does not answer, because its connections
 /// have nothing to lose. A load balancer that returns with its apiserver answers within this time.
 pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
+/// The root service resets at most this many bypassing connections at once, twice a second. They
+/// still work, and each client may reconnect with many handshakes.
+pub(crate) const MAX_BYPASS_RESETS: usize = 10;
+/// The same for connections that are lost. Each reset needs a challenge ACK, of which Linux 5.10 may
+/// send only 500 a second.
+pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// How often the root service takes the path of a client. Each check may cost a DNS query. After three
 /// intervals without a check, the node no longer counts as protected.
 pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);

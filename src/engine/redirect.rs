@@ -6,6 +6,10 @@
 //! The agent sends no heartbeat while no apiserver answers directly, or near the connection limit,
 //! because the clients' old path may still work. It sends none for an address of this node, because
 //! health checks of a virtual address must reach its real server.
+//!
+//! A *hold-down* follows any lapse. The redirect has *settled* when the hold-down is over, and only
+//! then does the root service reset the connections that went past the agent ([`super::sweep`]).
+//! New connections use the agent during a hold-down, unless the agent itself has failed its clients.
 
 use serde::{Deserialize, Serialize};
 
@@ -58,9 +62,14 @@ pub(crate) struct Schedule {
     state: RedirectState,
     /// When the first and the last of the heartbeats that have failed in a row were sent.
     failures: Option<(Moment, Moment)>,
+    /// The last heartbeat that arrived.
     last_arrival: Option<Moment>,
+    /// The redirect was active, and has expired.
+    has_lapsed: bool,
     /// The last moment of the fault for which the redirect is held down.
     held_since: Option<Moment>,
+    /// The state to show if this hold-down also keeps new connections from the agent.
+    pause: Option<RedirectState>,
     /// When the clients' old path last worked. kube-proxy's path is assumed to work always.
     old_path_worked: Moment,
 }
@@ -71,6 +80,8 @@ impl Schedule {
         Schedule {
             load_balancer,
             held_since: has_crashed.then_some(Moment::START),
+            // The clients of an agent in a crash loop would break with each next agent.
+            pause: has_crashed.then_some(RedirectState::HeldDown),
             ..Schedule::default()
         }
     }
@@ -79,11 +90,20 @@ impl Schedule {
         self.state
     }
 
+    pub(crate) fn has_lapsed(&self) -> bool {
+        self.has_lapsed
+    }
+
+    /// Whether the next heartbeat allows the resets of connections that bypass the agent.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.held_since.is_none()
+    }
+
     /// To be called once in each [`HEARTBEAT_INTERVAL`]. Returns whether to send a heartbeat.
     pub(crate) fn handle_beat(&mut self, now: Moment, situation: &Situation<'_>) -> bool {
         let reason = self.reason_to_rest(situation);
-        let held = self.hold_down(now, reason, situation.routing);
-        if let Some(state) = reason.or(held) {
+        self.hold_down(now, reason, situation.routing);
+        if let Some(state) = reason.or(self.pause) {
             (self.state, self.failures) = (state, None);
             return false;
         }
@@ -96,30 +116,38 @@ impl Schedule {
     pub(crate) fn handle_heartbeat(&mut self, sent: Moment, has_arrived: bool) {
         if has_arrived {
             (self.state, self.failures) = (RedirectState::Active, None);
-            self.last_arrival = Some(sent);
+            (self.last_arrival, self.has_lapsed) = (Some(sent), false);
             return;
+        }
+        // Clients may fail as the heartbeat did, or have missed the redirect in a flushed ruleset.
+        if self.last_arrival.is_some() {
+            self.held_since = Some(sent);
         }
         let first = self.failures.map_or(sent, |(first, _)| first);
         self.failures = Some((first, sent));
-        if expires(first, sent) {
+        if sent.since(first) + HEARTBEAT_INTERVAL >= HEARTBEAT_EXPIRY {
             self.state = RedirectState::NoHeartbeat;
         } else if self.state != RedirectState::Active {
             self.state = RedirectState::Starting;
         }
     }
 
-    /// Begins, extends or ends the hold-down. Returns the state to show while the hold-down lasts.
-    fn hold_down(
-        &mut self,
-        now: Moment,
-        reason: Option<RedirectState>,
-        routing: &Routing,
-    ) -> Option<RedirectState> {
-        use RedirectState::{HeldDown, NoApiserver, NoRoom};
+    /// Begins, extends or ends the hold-down.
+    fn hold_down(&mut self, now: Moment, reason: Option<RedirectState>, routing: &Routing) {
         // Before the first heartbeat, and in a gap that the kernel bridges, no client is sent away.
-        let has_expired = self.last_arrival.is_some_and(|at| expires(at, now));
-        if reason == Some(NoRoom) || reason == Some(NoApiserver) && has_expired {
-            self.held_since = Some(now);
+        if let Some(last) = self.last_arrival
+            && now.since(last) >= HEARTBEAT_EXPIRY
+            && (!self.has_lapsed || reason.is_some())
+        {
+            (self.has_lapsed, self.held_since) = (true, Some(now));
+            // The rules for pods reset older connections as soon as the redirect returns.
+            if self.load_balancer.is_none() {
+                self.pause.get_or_insert(RedirectState::HeldDown);
+            }
+        }
+        // Otherwise an agent that is full most of the time would keep the redirect active.
+        if reason == Some(RedirectState::NoRoom) {
+            (self.pause, self.held_since) = (reason, Some(now));
         }
         if (self.load_balancer).is_none_or(|endpoint| routing.is_available(endpoint)) {
             self.old_path_worked = now;
@@ -128,14 +156,9 @@ impl Schedule {
             now.since(*at) < REDIRECT_HOLD_DOWN
                 && now.since(self.old_path_worked.max(*at)) < MIN_REDIRECT_HOLD_DOWN
         });
-        // A usage near the limit must not change the state, and write to the log, at each beat.
-        self.held_since.map(|_| {
-            if self.state == NoRoom {
-                NoRoom
-            } else {
-                HeldDown
-            }
-        })
+        if self.held_since.is_none() {
+            self.pause = None;
+        }
     }
 
     fn reason_to_rest(&self, situation: &Situation<'_>) -> Option<RedirectState> {
@@ -154,9 +177,4 @@ impl Schedule {
             return None;
         })
     }
-}
-
-/// Whether a redirect that was renewed at `renewed` expires before the beat that follows `now`.
-fn expires(renewed: Moment, now: Moment) -> bool {
-    now.since(renewed) + HEARTBEAT_INTERVAL >= HEARTBEAT_EXPIRY
 }

@@ -130,16 +130,51 @@ fn failing_heartbeats_are_reported_and_slow_down() {
 }
 
 #[test]
-fn a_flapping_apiserver_leaves_the_clients_on_their_old_path() {
-    for mut node in [Node::host(), Node::pods()] {
+fn a_flapping_apiserver_leaves_pods_on_their_old_path() {
+    let mut node = Node::pods();
+    node.run_for(secs(1));
+    for _ in 0..5 {
+        node.run_until(Server::Silent, RedirectState::NoApiserver);
+        assert_eq!(node.run_for(secs(5)).len(), 0);
+        node.run_until(Server::Status(200), RedirectState::HeldDown);
+        assert_eq!(node.run_for(secs(15)).len(), 0);
+    }
+    assert_eq!(node.state_after(secs(15)), RedirectState::Active);
+}
+
+#[test]
+fn after_any_lapse_the_redirect_returns_at_once_and_settles_later() {
+    let lapses: [fn(&mut Node); 3] = [
+        |stalled| {
+            stalled.harness.run_for(secs(3));
+        },
+        |flushed| {
+            flushed.has_rules = false;
+            flushed.run_for(secs(1));
+            flushed.has_rules = true;
+        },
+        |cut_off| {
+            cut_off.run_until(Server::Silent, RedirectState::NoApiserver);
+            cut_off.run_for(secs(40));
+            cut_off.run_until(Server::Status(200), RedirectState::Active);
+        },
+    ];
+    for lapse in lapses {
+        let mut node = Node::host();
         node.run_for(secs(1));
-        for _ in 0..5 {
-            node.run_until(Server::Silent, RedirectState::NoApiserver);
-            assert_eq!(node.run_for(secs(5)).len(), 0);
-            node.run_until(Server::Status(200), RedirectState::HeldDown);
-            assert_eq!(node.run_for(secs(15)).len(), 0);
+        assert!(node.schedule.is_settled());
+        for _ in 0..3 {
+            lapse(&mut node);
+            assert_eq!(node.run_for(secs(28)).len(), 56);
+            assert!(!node.schedule.is_settled());
         }
-        assert_eq!(node.state_after(secs(15)), RedirectState::Active);
+        node.run_for(secs(3));
+        assert!(node.schedule.is_settled());
+
+        lapse(&mut node);
+        node.harness.set_server(apiserver(9), Server::Silent);
+        node.run_for(secs(8));
+        assert!(node.schedule.is_settled());
     }
 }
 

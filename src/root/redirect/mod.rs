@@ -3,6 +3,7 @@
 //! Loading them needs `CAP_NET_ADMIN`, and the agent has no capability. Nothing here comes from the
 //! agent: addresses and ports are those of a configuration that only root can write.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -10,9 +11,11 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::config::redirect::Redirect;
+use self::nftables::{Snapshot, Table};
+pub(crate) use self::sweeper::Sweeper;
+use crate::config::redirect::{Clients, Redirect};
 use crate::config::{Config, Host, HostPort, Listen, Settings};
-use crate::engine::policy::MAX_CONNECTIONS_PER_POD;
+use crate::engine::policy::{HEARTBEAT_EXPIRY, MAX_CONNECTIONS_PER_POD};
 use crate::names::Resolved;
 use crate::report::user::check_is_dedicated;
 use crate::world::address::{POD_LISTENERS, pod_listener};
@@ -20,46 +23,111 @@ use crate::world::real;
 use crate::world::real::netlink;
 use crate::world::real::socket_table::{Protocol, holders_of, listening_users, peer_user};
 
+mod conntrack;
 mod nftables;
+mod reset;
 mod rules;
+mod sweeper;
 
 /// An agent that works accepts a connection within milliseconds.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Makes the kernel's rules fit the configuration of an agent that runs as `user`. Returns whether
-/// that changed anything. `names` has the addresses of the load balancer's name, if any are known.
-pub(crate) fn load(config: &Config, names: &Resolved, user: u32) -> Result<bool> {
-    if !config.has_redirect() {
-        return unload();
-    }
-    check_is_dedicated(user)?;
-    let mut addresses = real::routable(match &config.redirect {
-        Some(HostPort {
-            host: Host::Ip(ip),
-            port,
-        }) => vec![SocketAddr::new(*ip, *port)],
-        Some(name) => names.get(name).cloned().unwrap_or_default(),
-        None => Vec::new(),
-    });
-    let is_unresolved = config.redirect.is_some() && addresses.is_empty();
-    addresses.extend(addresses_in_use(config));
-    let redirects = config.redirects(&addresses);
+/// What a pass has done to the rules, in ascending order of importance.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Change {
+    None,
+    Loaded,
+    /// Another program had changed or removed the rules.
+    Repaired,
+}
 
-    let pod_limit = config.max_connections.map_or(usize::MAX, |max| max / 8);
-    let pod_limit = u32::try_from(pod_limit.clamp(1, MAX_CONNECTIONS_PER_POD))?;
-    let mut has_changed = false;
-    for listener in POD_LISTENERS {
-        let table = rules::table(listener.ip(), &redirects, user, pod_limit);
-        // Without an answer from DNS, the table may still be right, and established connections need it.
-        if !is_unresolved || !table.is_loaded() {
-            has_changed |= table.apply().map_err(|error| explain(&error))?;
+/// Keeps the kernel's rules as they should be. A new loader cannot tell whether the rules are
+/// intact, and loads them once more.
+#[derive(Default)]
+pub(crate) struct Loader {
+    /// For each address family, the last table that was loaded, and what the kernel made of it.
+    tables: BTreeMap<IpAddr, (Table, Option<Snapshot>)>,
+    host_redirects: BTreeMap<SocketAddr, SocketAddr>,
+}
+
+impl Loader {
+    /// The redirected addresses of the load balancer, each with its listener.
+    pub(crate) fn host_redirects(&self) -> &BTreeMap<SocketAddr, SocketAddr> {
+        &self.host_redirects
+    }
+
+    /// Makes the kernel's rules fit the configuration of an agent that runs as `user`. `names` has
+    /// the addresses of the load balancer's name, if any are known.
+    pub(crate) fn load(&mut self, config: &Config, names: &Resolved, user: u32) -> Result<Change> {
+        if !config.has_redirect() {
+            *self = Loader::default();
+            return Ok(if unload()? {
+                Change::Loaded
+            } else {
+                Change::None
+            });
         }
+        check_is_dedicated(user)?;
+        let mut addresses = real::routable(match &config.redirect {
+            Some(HostPort {
+                host: Host::Ip(ip),
+                port,
+            }) => vec![SocketAddr::new(*ip, *port)],
+            Some(name) => names.get(name).cloned().unwrap_or_default(),
+            None => Vec::new(),
+        });
+        let is_unresolved = config.redirect.is_some() && addresses.is_empty();
+        addresses.extend(addresses_in_use(config));
+        let redirects = config.redirects(&addresses);
+
+        let pod_limit = config.max_connections.map_or(usize::MAX, |max| max / 8);
+        let pod_limit = u32::try_from(pod_limit.clamp(1, MAX_CONNECTIONS_PER_POD))?;
+        let mut change = Change::None;
+        for listener in POD_LISTENERS {
+            let table = rules::table(listener.ip(), &redirects, user, pod_limit);
+            // Without an answer from DNS, the table may still be right, and established connections need it.
+            if !is_unresolved || !table.is_loaded() {
+                change = change.max(
+                    self.apply(listener.ip(), table)
+                        .map_err(|error| explain(&error))?,
+                );
+            }
+        }
+        // A route that is no longer needed stays, because established connections may use it.
+        if let Some(cluster_ip) = config.redirect_pods
+            && set_route(pod_listener(cluster_ip).ip(), true)?
+        {
+            change = change.max(Change::Loaded);
+        }
+        self.host_redirects = (redirects.iter().filter(|one| one.clients == Clients::Host))
+            .filter_map(|one| Some((one.address, one.listener?)))
+            .collect();
+        Ok(change)
     }
-    // A route that is no longer needed stays, because established connections may use it.
-    if let Some(cluster_ip) = config.redirect_pods {
-        has_changed |= set_route(pod_listener(cluster_ip).ip(), true)?;
+
+    /// Only reads if nothing differs.
+    fn apply(&mut self, family: IpAddr, table: Table) -> std::io::Result<Change> {
+        let mut change = match self.tables.get(&family) {
+            Some((last, snapshot)) if snapshot.is_none() || last.snapshot()? != *snapshot => {
+                Change::Repaired
+            }
+            Some((last, _)) if *last == table => Change::None,
+            _ => Change::Loaded,
+        };
+        // Such an element would send clients to a dead agent.
+        if table.has_lasting_element(rules::ACTIVE, HEARTBEAT_EXPIRY) {
+            table.fill(rules::ACTIVE, &[])?;
+            change = Change::Repaired;
+        }
+        if change != Change::None {
+            if !table.apply()? {
+                change = Change::None;
+            }
+            let snapshot = table.snapshot()?;
+            self.tables.insert(family, (table, snapshot));
+        }
+        Ok(change)
     }
-    Ok(has_changed)
 }
 
 /// Whether an agent may have redirected connections. Heartbeats alone do not show that, because an
@@ -99,7 +167,7 @@ fn is_bound(listener: &Listen) -> bool {
 pub(crate) fn describe() -> Result<String> {
     let mut text = String::new();
     for listener in POD_LISTENERS {
-        text += &nftables::Table::new(listener.ip()).describe()?;
+        text += &Table::new(listener.ip()).describe()?;
     }
     Ok(text)
 }
@@ -136,7 +204,7 @@ pub(crate) fn bypassing_pods() -> Vec<IpAddr> {
 /// The addresses in a set, of both families.
 fn elements(set: &str) -> Vec<IpAddr> {
     POD_LISTENERS
-        .map(|listener| nftables::Table::new(listener.ip()).elements(set))
+        .map(|listener| Table::new(listener.ip()).elements(set))
         .concat()
 }
 
@@ -144,7 +212,7 @@ fn elements(set: &str) -> Vec<IpAddr> {
 pub(crate) fn unload() -> Result<bool> {
     let mut has_changed = false;
     for listener in POD_LISTENERS {
-        let empty = nftables::Table::new(listener.ip());
+        let empty = Table::new(listener.ip());
         has_changed |= empty.apply().map_err(|error| explain(&error))?;
         has_changed |= set_route(listener.ip(), false)?;
     }
@@ -179,8 +247,9 @@ fn explain(error: &std::io::Error) -> anyhow::Error {
     let advice = match error.kind() {
         std::io::ErrorKind::PermissionDenied => "the root service needs CAP_NET_ADMIN",
         _ => {
-            "the redirect needs Linux 5.4 with nftables and its modules for nat, ct, fib, reject and \
-             connlimit. Without them, give --no-redirect and point clients at the agent"
+            "the redirect needs Linux 5.10 with the modules nf_tables, nft_chain_nat, nft_ct, nft_nat \
+             and nft_reject_ipv4 or nft_reject_ipv6, and for pods nft_connlimit. \
+             Without them, give --no-redirect and point clients at the agent"
         }
     };
     anyhow::anyhow!("cannot change the nftables rules: {error}; {advice}")

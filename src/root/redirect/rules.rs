@@ -1,6 +1,6 @@
 //! The rules that lead connections to the agent. `nft list table ip prismesh` shows them.
 //!
-//! No rule affects a client unless its destination is in the set [`ACTIVE`], which only the agent's
+//! No new connection is redirected unless its destination is in the set [`ACTIVE`], which only the agent's
 //! heartbeats fill.
 //!
 //! `nft` must be able to parse what it prints of these rules. Operators save their firewall with
@@ -9,13 +9,18 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::nftables::{Direction, Field, Hook, Rule, SetOperation, Table};
+use super::nftables::Side::{Destination, Source};
+use super::nftables::{Direction, Field, Hook, Key, Rule, SetOperation, Side, Table};
 use crate::config::redirect::{Clients, Redirect};
-use crate::engine::policy::HEARTBEAT_EXPIRY;
+use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, HEARTBEAT_EXPIRY};
 use crate::world::real::netlink::octets;
 
 /// The redirected addresses with a recent heartbeat.
 pub(super) const ACTIVE: &str = "active";
+/// The active addresses whose hold-down is over.
+pub(super) const SETTLED: &str = "settled";
+/// The addresses of the clients whose translation was restored a moment ago.
+pub(super) const RESTORED: &str = "restored";
 /// The pods that use kube-proxy's path although the redirect is active. `bypass` is a keyword in
 /// nft 0.9.8.
 pub(super) const BYPASS: &str = "bypassing";
@@ -25,11 +30,14 @@ const PENDING: &str = "pending";
 const RECENT: &str = "recent";
 /// The connections of each pod.
 const CONNECTIONS: &str = "connections";
-/// Longer than an apiserver's keepalive of 3 minutes, so that an open connection keeps its pod in the set.
-const BYPASS_TIMEOUT: Duration = Duration::from_mins(5);
+/// Longer than an apiserver's keepalive of 3 minutes, and than TCP's longest pause between
+/// probes, so that an open connection keeps its client in a set.
+const CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 /// A SYN that is pending for longer was dropped. Less than the 1 s after which a SYN is retransmitted.
 const FILTER_TIME: Duration = Duration::from_millis(500);
 
+/// Before conntrack, and before the table `raw` of iptables, which has -300.
+const FIRST: i32 = -310;
 /// After conntrack, which has -200, and before all translations.
 const AFTER_CONNTRACK: i32 = -150;
 /// Before kube-proxy's translations, which have -100.
@@ -41,16 +49,40 @@ const AFTER_FIREWALL: i32 = 1000;
 const TCP: [u8; 1] = [6];
 const SYN: [u8; 1] = [0x02];
 const PUSH: [u8; 1] = [0x08];
-const LOCAL_ROUTE: [u8; 4] = 2_u32.to_ne_bytes();
+/// The index of the interface through which the node reaches its own addresses.
+const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
 /// The first packet of the connection has passed all rules.
 const CONFIRMED: [u8; 4] = 0x08_u32.to_ne_bytes();
-const TRANSLATED: [u8; 4] = 0x20_u32.to_ne_bytes();
+/// The source or the destination of the connection is translated.
+const TRANSLATED: [u8; 4] = 0x30_u32.to_ne_bytes();
+
+/// The set of the clients whose connection to this address is redirected.
+pub(super) fn clients_of(address: SocketAddr) -> String {
+    format!("clients_{}", address.ip()).replace(['.', ':'], "_")
+}
+
+/// The set of the clients whose connection to this address the root service is resetting.
+pub(super) fn resets_of(address: SocketAddr) -> String {
+    format!("resets_{}", address.ip()).replace(['.', ':'], "_")
+}
 
 /// The table for the redirects in the address family of `family`. The agent runs as `user`, and
 /// gets at most `pod_limit` connections from one pod.
 pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32, pod_limit: u32) -> Table {
     let mut table = Table::new(family);
-    table.set(ACTIVE, Some(HEARTBEAT_EXPIRY));
+    table.set(ACTIVE, Key::Ip, Some(HEARTBEAT_EXPIRY));
+    table.set(SETTLED, Key::Ip, Some(HEARTBEAT_EXPIRY));
+    // Each connection has a packet within this time, so that one flush is one event.
+    table.set(RESTORED, Key::Ip, Some(2 * CLIENT_KEEPALIVE_IDLE));
+    table.chain("first-output", Some(("filter", Hook::Output, FIRST)));
+    table.chain(
+        "early-output",
+        Some(("filter", Hook::Output, AFTER_CONNTRACK)),
+    );
+    table.chain(
+        "nat-postrouting",
+        Some(("nat", Hook::Postrouting, BEFORE_NAT)),
+    );
     table.chain("nat-output", Some(("nat", Hook::Output, BEFORE_NAT)));
     table.chain("output", Some(("filter", Hook::Output, BEFORE_FIREWALL)));
     let user = user.to_ne_bytes();
@@ -59,16 +91,21 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32, pod_limit
         let Some(listener) = redirect.listener.filter(is_of_family) else {
             continue;
         };
-        let heartbeat = redirect.heartbeat_address();
-        let rule = to(tcp(&table), heartbeat)
-            .is(Field::User, &user)
-            .translate(listener);
-        table.add("nat-output", "a heartbeat returns to the agent", &rule);
-        let rule = to(tcp(&table).has_bit(Field::TcpFlags, &PUSH, true), heartbeat)
-            .is(Field::User, &user)
-            .is(Field::Server, &octets(listener.ip()))
-            .change(ACTIVE, SetOperation::Update, Field::Destination);
-        table.add("output", "its data activates the redirect", &rule);
+        for is_settled in [false, true] {
+            let heartbeat = redirect.heartbeat_address(is_settled);
+            let rule = to(tcp(&table), heartbeat)
+                .is(Field::User, &user)
+                .translate(Destination, listener);
+            table.add("nat-output", "a heartbeat returns to the agent", &rule);
+            let mut rule = to(tcp(&table).has_bit(Field::TcpFlags, &PUSH, true), heartbeat)
+                .is(Field::User, &user)
+                .is(Field::Server, &octets(listener.ip()))
+                .change(ACTIVE, SetOperation::Update, Field::Destination);
+            if is_settled {
+                rule = rule.change(SETTLED, SetOperation::Update, Field::Destination);
+            }
+            table.add("output", "its data activates the redirect", &rule);
+        }
 
         match redirect.clients {
             Clients::Host => add_host_rules(&mut table, redirect.address, listener, &user),
@@ -94,24 +131,66 @@ fn to(tcp: Rule, address: SocketAddr) -> Rule {
         .is(Field::Direction, &[Direction::Original as u8])
 }
 
-/// These rules read the packet instead of its conntrack entry. kubelet connects before conntrack is
-/// turned on, and conntrack takes the sender of the first packet that it sees for the client.
-fn add_host_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
-    let client = table
+/// The TCP packets that have this address in their headers, whatever conntrack knows.
+fn packets(table: &Table, side: Side, address: SocketAddr) -> Rule {
+    (table
         .any_packet()
-        .is(Field::PacketDestination, &octets(address.ip()))
-        .is(Field::Protocol, &TCP)
-        .is(Field::PacketPort, &address.port().to_be_bytes())
-        .found_in(Field::PacketDestination, ACTIVE)
-        .differs(Field::User, user);
+        .is(Field::Ip(side), &octets(address.ip())))
+    .is(Field::Protocol, &TCP)
+    .is(Field::Port(side), &address.port().to_be_bytes())
+}
+
+/// The chains of the type `nat` see the first packet that conntrack sees of a connection. After
+/// `conntrack -F` that can be any packet, in either direction. A set remembers which connections were
+/// redirected, so that exactly those are translated again, even if the redirect has lapsed meanwhile.
+fn add_host_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
+    let (clients, resets) = (&clients_of(address), &resets_of(address));
+    table.set(clients, Key::Socket, Some(CLIENT_TIMEOUT));
+    table.set(resets, Key::Socket, Some(HEARTBEAT_EXPIRY));
+    let client = packets(table, Destination, address);
+    let syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
+
     // Health checks of a virtual address that has just moved to this node must reach its real server.
-    let client = client
-        .has_bit(Field::Status, &TRANSLATED, false)
-        .differs(Field::RouteType, &LOCAL_ROUTE);
-    let rule = client.clone().translate(listener);
+    let rule = (syn.clone().found_in(Field::Ip(Destination), ACTIVE))
+        .differs(Field::User, user)
+        .differs(Field::OutputInterface, &LOOPBACK)
+        .translate(Destination, listener);
     table.add("nat-output", "a new connection goes to the agent", &rule);
-    let rule = client.has_bit(Field::Status, &CONFIRMED, true).reset();
-    table.add("output", "an older connection is reset", &rule);
+
+    let rule = syn.change(clients, SetOperation::Delete, Field::Socket(Source));
+    table.add("early-output", "a port is used anew", &rule);
+    // conntrack takes the agent for the client if the agent has sent first after a flush.
+    for agent in [Field::Server, Field::Client] {
+        let rule = (client.clone().has_bit(Field::Status, &TRANSLATED, true))
+            .is(agent, &octets(listener.ip()))
+            .change(clients, SetOperation::Update, Field::Socket(Source));
+        table.add(
+            "early-output",
+            "a redirected connection is remembered",
+            &rule,
+        );
+    }
+    let rule = (client.clone().found_in(Field::Socket(Source), clients))
+        .change(RESTORED, SetOperation::Update, Field::Ip(Source))
+        .translate(Destination, listener);
+    table.add("nat-output", "the client restores a translation", &rule);
+    let rule = packets(table, Source, listener)
+        .found_in(Field::Socket(Destination), clients)
+        .change(RESTORED, SetOperation::Update, Field::Ip(Destination))
+        .translate(Source, address);
+    table.add("nat-postrouting", "the agent restores a translation", &rule);
+
+    // See `reset.rs`.
+    let rule = client.found_in(Field::Socket(Source), resets).reset();
+    table.add(
+        "first-output",
+        "the root service resets a connection",
+        &rule,
+    );
+    let rule = packets(table, Source, address)
+        .found_in(Field::Socket(Destination), resets)
+        .untrack();
+    table.add("first-output", "the reset is not translated", &rule);
 }
 
 /// A redirected packet passes the input hook instead of the forward hook, where a firewall or a
@@ -126,10 +205,10 @@ fn add_pod_rules(
     user: &[u8],
     limit: u32,
 ) {
-    table.set(BYPASS, Some(BYPASS_TIMEOUT));
-    table.set(PENDING, Some(BYPASS_TIMEOUT));
-    table.set(RECENT, Some(FILTER_TIME));
-    table.set(CONNECTIONS, None);
+    table.set(BYPASS, Key::Ip, Some(CLIENT_TIMEOUT));
+    table.set(PENDING, Key::Ip, Some(CLIENT_TIMEOUT));
+    table.set(RECENT, Key::Ip, Some(FILTER_TIME));
+    table.set(CONNECTIONS, Key::Ip, None);
     for (name, base) in [
         ("prerouting", ("filter", Hook::Prerouting, AFTER_CONNTRACK)),
         ("nat-prerouting", ("nat", Hook::Prerouting, BEFORE_NAT)),
@@ -146,10 +225,8 @@ fn add_pod_rules(
     let local_client = &client.clone().differs(Field::User, user);
     // For a bridged packet the kernel sends the reset straight to the bridge's port, without NAT. After
     // kube-proxy's translation, the reset would come from an address that the pod does not know.
-    let untranslated_client = tcp(table)
-        .is(Field::PacketDestination, &octets(address.ip()))
-        .is(Field::PacketPort, &address.port().to_be_bytes())
-        .found_in(Field::PacketDestination, ACTIVE)
+    let untranslated_client = packets(table, Destination, address)
+        .found_in(Field::Ip(Destination), ACTIVE)
         .has_bit(Field::Status, &CONFIRMED, true);
     let (any, agent) = (table.any_packet(), &octets(listener.ip()));
     let any = || any.clone();
@@ -184,7 +261,7 @@ fn add_pod_rules(
         ("new", "a filter has stopped an earlier SYN", is_filtered.leave()),
         ("new", "one pod cannot use up the agent", is_over_limit.leave()),
         ("new", "the SYN has yet to pass the filters", pending),
-        ("new", "other connections go to the agent", tcp(table).translate(listener)),
+        ("new", "other connections go to the agent", tcp(table).translate(Destination, listener)),
         ("late-input", "no filter has stopped the SYN", passed),
         ("output", "a filter's rejection of the SYN becomes a loss", rejection),
         ("input", "the agent's address is only for redirected connections", untranslated),

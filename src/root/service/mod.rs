@@ -20,10 +20,12 @@ use tokio::time::timeout;
 use self::pass::PASS_INTERVAL;
 use self::problems::{Problems, Topic};
 use super::cluster::Cluster;
+use super::redirect::{Change, Loader, Sweeper};
 use super::state::Enrolment;
 use super::user::{Account, check_is_root};
 use super::{control_plane, redirect};
 use crate::agent::runtime::runtime;
+use crate::engine::policy::HEARTBEAT_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::names::{Names, SystemResolver};
 use crate::report::output::{Failure, print_error};
@@ -68,12 +70,12 @@ impl Service {
         self.pod.enrol(agent).await?;
         let problems = Problems::default();
         tokio::select! {
-                    never = reconcile(agent, &problems) => match never {},
-                    never = follow_api(agent, &problems) => match never {},
-        never = path_check::run(agent, &problems) => match never {},
-        never = hosts::run(agent, &problems) => match never {},
-                    _ = terminate.recv() => {}
-                }
+            never = reconcile(agent, &problems) => match never {},
+            never = follow_api(agent, &problems) => match never {},
+            never = path_check::run(agent, &problems) => match never {},
+            never = hosts::run(agent, &problems) => match never {},
+            _ = terminate.recv() => {}
+        }
 
         // Rules must stay for the connections of a running agent. If the agent was stopped first, the
         // package or the pod is being removed, and nothing else would remove the rules.
@@ -137,6 +139,7 @@ async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
         load_balancer.subscribe(),
     );
     let mut listeners = Vec::new();
+    let (mut loader, mut sweeper) = (Loader::default(), Sweeper::new(agent.user));
     loop {
         problems.update(Topic::Files, &pass::write_files(agent).await);
 
@@ -156,17 +159,32 @@ async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
             if *load_balancer.borrow() != hosts {
                 load_balancer.send_replace(hosts);
             }
-            let loaded = redirect::load(&config, &names.resolved.borrow_and_update(), agent.user);
-            if matches!(loaded, Ok(true)) {
-                print_error("has loaded the rules");
+            let loaded = loader.load(&config, &names.resolved.borrow_and_update(), agent.user);
+            match loaded {
+                Ok(Change::Loaded) => print_error("has loaded the rules"),
+                Ok(Change::Repaired) => {
+                    print_error(
+                        "has loaded the rules again, because another program changed or removed them",
+                    );
+                    sweeper.note_repair();
+                }
+                Ok(Change::None) | Err(_) => {}
             }
             problems.update(Topic::Rules, &loaded);
         }
+        let swept = sweeper.sweep(loader.host_redirects(), problems.path_works());
+        problems.update(Topic::Connections, &swept.await);
+        problems.set_counts(sweeper.counts());
 
         if let Ok(Some(node)) = Enrolment::read() {
             assess(&node, problems);
         }
         problems.publish(agent).await;
-        let _ = timeout(PASS_INTERVAL, names.resolved.changed()).await;
+        let pause = if sweeper.is_urgent() {
+            HEARTBEAT_INTERVAL
+        } else {
+            PASS_INTERVAL
+        };
+        let _ = timeout(pause, names.resolved.changed()).await;
     }
 }

@@ -1,7 +1,7 @@
 //! What the service cannot do at the moment. Each problem is logged once, and is part of the node's
 //! verdict for as long as it lasts.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io::{self, Write as _};
@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use anyhow::{Context as _, Result};
 use tokio::sync::Notify;
 
-use crate::agent::root_problems::{PathCheck, RootReport};
+use crate::agent::root_problems::{Counts, PathCheck, RootReport};
 use crate::agent::service_manager::is_logging_to_journal;
 use crate::engine::verdict::{Finding, Level};
 use crate::report::output::print_error;
@@ -34,6 +34,7 @@ pub(super) enum Topic {
     Endpoint,
     Hosts,
     ControlPlane,
+    Connections,
     Publishing,
 }
 
@@ -41,6 +42,7 @@ pub(super) enum Topic {
 pub(super) struct Problems {
     findings: RefCell<BTreeMap<Topic, Finding>>,
     check: RefCell<Option<PathCheck>>,
+    counts: Cell<Counts>,
     pass_ended: Notify,
 }
 
@@ -80,6 +82,16 @@ impl Problems {
         }
     }
 
+    pub(super) fn set_counts(&self, counts: Counts) {
+        self.counts.set(counts);
+    }
+
+    /// Whether a client of the load balancer reached an apiserver through the agent at the last check.
+    pub(super) fn path_works(&self) -> bool {
+        let check = self.check.borrow();
+        (check.as_ref()).is_some_and(|check| check.paths.host.iter().any(Result::is_ok))
+    }
+
     /// Writes the report that the agent reads. To be called after each pass.
     pub(super) async fn publish(&self, agent: Account) {
         self.update(Topic::Publishing, &self.write(agent).await);
@@ -103,6 +115,7 @@ impl Problems {
         let json = serde_json::to_vec(&RootReport {
             findings: self.findings.borrow().values().cloned().collect(),
             check: self.check.borrow().clone(),
+            counts: self.counts.get(),
         })?;
         if matches!(File::Problems.read(), Ok(Some(old)) if old == json) {
             return Ok(());

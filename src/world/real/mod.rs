@@ -5,6 +5,7 @@ mod net;
 pub(crate) mod netlink;
 mod place;
 mod process;
+pub(crate) mod sock_diag;
 pub(crate) mod socket_table;
 mod store;
 mod tcp_info;

@@ -141,6 +141,10 @@ pub(crate) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>
 fn exchange_once(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let kind = Type::DGRAM.nonblocking();
     let mut socket = Socket::new(libc::AF_NETLINK.into(), kind, Some(protocol.into()))?;
+    // The rules for a name with many addresses exceed the default. Linux allows twice as much.
+    if messages.len() > RECEIVE_BUFFER_BYTES {
+        socket.set_send_buffer_size(messages.len())?;
+    }
     socket.send(messages)?;
     let mut answers = Vec::new();
     let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
@@ -196,6 +200,14 @@ fn malformed() -> io::Error {
 /// The number of the address family, which netfilter and routing share.
 pub(crate) fn family(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { AF_INET } else { AF_INET6 }
+}
+
+/// The reverse of [`octets`].
+pub(crate) fn ip(octets: &[u8]) -> Option<IpAddr> {
+    match <[u8; 4]>::try_from(octets) {
+        Ok(ipv4) => Some(ipv4.into()),
+        Err(_) => <[u8; 16]>::try_from(octets).ok().map(IpAddr::from),
+    }
 }
 
 pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {

@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use procfs::process::{FDTarget, Process, all_processes};
 
-use super::netlink::{self, attributes, family, octets};
+use super::sock_diag::{Socket, TCP_ESTABLISHED};
 use crate::support::text::printable;
 use crate::world::address::covers;
 
@@ -80,32 +80,9 @@ pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
     ask_for_peer_user(own, peer).unwrap_or_else(|_| peer_user_in_table(own, peer))
 }
 
-/// Asks the kernel for one socket: see sock_diag(7).
 fn ask_for_peer_user(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
-    const SOCK_DIAG_BY_FAMILY: u16 = 20;
-    const ESTABLISHED: u8 = 1;
-    let padded = |addr: SocketAddr| [octets(addr.ip()), vec![0; 12]].concat();
-    let header = [
-        // inet_diag_req_v2: family, TCP, no extensions, all states.
-        &[family(own.ip()), 6, 0, 0, !0, !0, !0, !0][..],
-        // inet_diag_sockid: ports, addresses, any interface, no cookie.
-        &peer.port().to_be_bytes(),
-        &own.port().to_be_bytes(),
-        &padded(peer)[..16],
-        &padded(own)[..16],
-        &[0; 4],
-        &[!0; 8],
-    ];
-    let request = netlink::message(SOCK_DIAG_BY_FAMILY, 0, &header.concat(), &attributes());
-    let answers = netlink::exchange(libc::NETLINK_SOCK_DIAG, &request)?;
-    // inet_diag_msg.
-    let mut answer = &answers.first().ok_or(io::ErrorKind::InvalidData)?[..];
-    let [_family, state, _timer, _retransmissions] = netlink::take(&mut answer)?;
-    let _id_expiry_and_queues: [u8; 60] = netlink::take(&mut answer)?;
-    let user = u32::from_ne_bytes(netlink::take(&mut answer)?);
-    let inode = u32::from_ne_bytes(netlink::take(&mut answer)?);
-    // Without such a connection, the kernel answers with the listener.
-    Ok((state == ESTABLISHED && inode != 0).then_some(user))
+    let socket = Socket::find(peer, own)?;
+    Ok((socket.state == TCP_ESTABLISHED && socket.inode != 0).then_some(socket.user))
 }
 
 fn peer_user_in_table(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
@@ -146,7 +123,8 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-fn holders(sockets: &BTreeMap<u64, u32>) -> BTreeSet<Holder> {
+/// The processes that hold these sockets, which are given by their inodes and owners.
+pub(crate) fn holders(sockets: &BTreeMap<u64, u32>) -> BTreeSet<Holder> {
     let processes = all_processes().into_iter().flatten();
     processes
         .filter_map(|process| holder(&process.ok()?, sockets))

@@ -1,5 +1,5 @@
 //! The verdict of an agent, with reports that the test writes in place of the root service.
-//! `network/redirect.rs` has the real service.
+//! `network/redirect` has the real service.
 
 use std::fs;
 

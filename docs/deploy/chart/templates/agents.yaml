@@ -90,7 +90,7 @@ spec:
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL], add: [NET_ADMIN]}
+            capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW]}
           volumeMounts:
             - {name: config, mountPath: /etc/prismesh, readOnly: true}
             - {name: root-service, mountPath: /var/lib/prismesh-root}

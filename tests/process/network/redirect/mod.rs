@@ -15,6 +15,7 @@ use crate::support::*;
 
 mod firewall;
 mod node;
+mod resets;
 
 #[test]
 fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()> {
@@ -615,8 +616,7 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
         let mut service = node.load().await?;
         let mut agent = node.agent_of_service().start_ready(&[11]).await?;
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
-        // A rule that is loaded again gets a new handle.
-        let rules = "nft --handle list chain ip prismesh nat-output";
+        let rules = "nft list chain ip prismesh nat-output";
         let before = shell(rules)?;
 
         // An agent without heartbeats still has its connections.
@@ -627,16 +627,11 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
         agent.process.resume()?;
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
 
-        // The service replaces this file at the end of its first pass.
-        let problems = std::path::Path::new("/var/lib/prismesh-root/problems");
-        fs::write(problems, "old\n")?;
-        let mut service = node.start_service("second", USER, "").await?;
-        wait_until("a pass", TIMEOUT, async || {
-            fs::read(problems).is_ok_and(|text| text != b"old\n")
-        })
-        .await?;
-        service.kill();
-        ensure!(shell(rules)? == before);
+        // The next service keeps the sets, so that the redirect has no gap.
+        let table = "nft --handle list table ip prismesh | grep -E '^(table|.set)'";
+        let handles = shell(table)?;
+        node.start_service("second", USER, LOADED).await?.kill();
+        ensure!(shell(rules)? == before && shell(table)? == handles);
         Ok(())
     })
 }
@@ -646,8 +641,8 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
         let _service = node.load().await?;
-        // An element with a long timeout stands for an agent whose heartbeats are never late.
-        shell("nft add element ip prismesh active '{ 192.0.2.10 timeout 1h }'")?;
+        let mut first = node.agent.clone().name("first").start_ready(&[11]).await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
         node.agent = node
             .agent
             .flag("--listen", "127.0.0.1:7555")
@@ -655,8 +650,12 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
         node.write_config()?;
         let has_edit = async || shell("nft list set ip prismesh pending").is_ok();
         wait_until("the edit is applied", TIMEOUT, has_edit).await?;
-        ensure!(!shell("nft list ruleset")?.contains(":7555"));
+        if shell("nft list ruleset")?.contains(":7555") {
+            // Only a redirect that has lapsed before, as on a busy machine, has nothing to lose.
+            ensure!(first.metric("prismesh_redirect_lapses_total").await? > 0.0);
+        }
 
+        first.stop().await?;
         let _agent = node.agent.start_ready(&[11]).await?;
         wait_for_path(false, LOAD_BALANCER, Path::Agent)
             .await

@@ -1,0 +1,291 @@
+//! Decides which connections to a redirected address the root service resets.
+//!
+//! A connection is *lost* if it was redirected and no longer reaches the agent: its client would wait
+//! for ever. A connection *bypasses* the agent if it was never redirected: it would stay on the load
+//! balancer for hours, and fail with it.
+//!
+//! A scan of the sockets is not atomic, so only what two scans in a row show counts.
+//! `src/root/redirect/sweeper.rs` drives this state machine.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::policy::{
+    CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, MIN_REDIRECT_HOLD_DOWN,
+};
+use super::time::Moment;
+
+/// Identifies a client's socket.
+pub(crate) type Inode = u32;
+
+/// Where a client's connection leads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Path {
+    /// Both ends of the connection exist.
+    Agent { client: End, agent: End },
+    /// The connection was redirected, and the agent's end is gone.
+    Nowhere,
+    /// conntrack knows the connection, and does not translate its destination.
+    Direct,
+    /// Another program's rule has translated the destination.
+    Elsewhere,
+    /// The agent has no end of the connection, and conntrack has no entry.
+    Untracked,
+}
+
+/// The kernel's state of one end of a connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct End {
+    /// The time since the last data or acknowledgement arrived.
+    pub(crate) silence: Duration,
+    /// A keepalive or a zero-window probe has no answer.
+    pub(crate) is_probing: bool,
+    pub(crate) has_unacknowledged: bool,
+    pub(crate) has_unread: bool,
+}
+
+impl End {
+    /// A peer that merely does not read has unread data, and answers probes.
+    fn cannot_reach(self, peer: End) -> bool {
+        self.silence >= CLIENT_KEEPALIVE_IDLE
+            && (self.is_probing || self.has_unacknowledged && !peer.has_unread)
+    }
+}
+
+/// What the root service sees of one redirected address.
+#[derive(Clone, Default)]
+pub(crate) struct Scan {
+    pub(crate) is_active: bool,
+    /// The hold-down is over, and the root service's own connection has reached an apiserver.
+    pub(crate) is_settled: bool,
+    /// The rules were missing or wrong at some time since the last scan.
+    pub(crate) was_repaired: bool,
+    /// The sockets of all users but the agent's.
+    pub(crate) clients: BTreeMap<Inode, Path>,
+}
+
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Orders {
+    pub(crate) reset_lost: Vec<Inode>,
+    pub(crate) reset_bypassing: Vec<Inode>,
+    /// These connections bypass the agent, and will be reset later.
+    pub(crate) waiting: Vec<Inode>,
+    /// These connections missed a redirect that worked. So would their successors, and they stay.
+    pub(crate) unredirectable: Vec<Inode>,
+    /// The next scan will probably order a reset.
+    pub(crate) is_urgent: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum State {
+    Served,
+    Lost,
+    Bypassing,
+    Unredirectable,
+}
+
+#[derive(Default)]
+pub(crate) struct Sweep {
+    /// The state of each connection at the last scan.
+    states: BTreeMap<Inode, State>,
+    was_active: bool,
+    /// The last scan, if the redirect had settled then.
+    settled_at: Option<Moment>,
+}
+
+impl Sweep {
+    pub(crate) fn handle_scan(&mut self, now: Moment, scan: &Scan) -> Orders {
+        let mut orders = Orders::default();
+        let mut states = BTreeMap::new();
+        for (&inode, &path) in &scan.clients {
+            let before = self.states.get(&inode).copied();
+            let state = self.state_of(now, scan, path, before);
+            states.insert(inode, state);
+            let is_confirmed = before == Some(state);
+            match state {
+                State::Lost if is_confirmed && orders.reset_lost.len() < MAX_LOST_RESETS => {
+                    orders.reset_lost.push(inode);
+                }
+                State::Lost => orders.is_urgent = true,
+                State::Bypassing
+                    if is_confirmed
+                        && scan.is_settled
+                        && orders.reset_bypassing.len() < MAX_BYPASS_RESETS =>
+                {
+                    orders.reset_bypassing.push(inode);
+                }
+                State::Bypassing => {
+                    orders.is_urgent |= scan.is_settled;
+                    orders.waiting.push(inode);
+                }
+                State::Unredirectable if is_confirmed => orders.unredirectable.push(inode),
+                State::Unredirectable | State::Served => {}
+            }
+        }
+        *self = Sweep {
+            states,
+            was_active: scan.is_active,
+            settled_at: scan.is_settled.then_some(now),
+        };
+        orders
+    }
+
+    fn state_of(&self, now: Moment, scan: &Scan, path: Path, before: Option<State>) -> State {
+        // No lapse and its hold-down fit between two scans that are this close.
+        let has_worked_throughout = scan.is_settled
+            && !scan.was_repaired
+            && (self.settled_at).is_some_and(|at| now.since(at) < MIN_REDIRECT_HOLD_DOWN);
+        match (path, before) {
+            // A firewall that blocks the connection also ends the redirect, which frees the old path.
+            (Path::Agent { client, agent }, _)
+                if !scan.is_active
+                    && (client.cannot_reach(agent) || agent.cannot_reach(client)) =>
+            {
+                State::Lost
+            }
+            (Path::Agent { .. }, _) => State::Served,
+            (Path::Nowhere, _) | (_, Some(State::Served | State::Lost)) => State::Lost,
+            (Path::Elsewhere, _) => State::Unredirectable,
+            (_, Some(state)) => state,
+            // A flush of both the rules and conntrack leaves no trace of a new redirected connection.
+            // If it is a direct connection instead, its reset only comes early.
+            (Path::Untracked, None) if scan.was_repaired && self.was_active => State::Lost,
+            (_, None) if has_worked_throughout => State::Unredirectable,
+            (_, None) => State::Bypassing,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node whose redirect has settled.
+    struct Node {
+        sweep: Sweep,
+        now: Moment,
+        scan: Scan,
+    }
+
+    impl Node {
+        fn new() -> Node {
+            let mut node = Node {
+                sweep: Sweep::default(),
+                now: Moment::START,
+                scan: Scan {
+                    is_active: true,
+                    is_settled: true,
+                    ..Scan::default()
+                },
+            };
+            node.sees(&[]);
+            node
+        }
+
+        fn sees(&mut self, paths: &[Path]) -> Orders {
+            self.now += Duration::from_secs(2);
+            self.scan.clients = (0..).zip(paths.iter().copied()).collect();
+            self.sweep.handle_scan(self.now, &self.scan)
+        }
+
+        fn sees_twice(&mut self, paths: &[Path]) -> Orders {
+            self.sees(paths);
+            self.sees(paths)
+        }
+    }
+
+    fn served() -> Path {
+        Path::Agent {
+            client: End::default(),
+            agent: End::default(),
+        }
+    }
+
+    #[test]
+    fn a_connection_is_lost_only_if_two_scans_in_a_row_say_so() {
+        for path in [Path::Nowhere, Path::Untracked, Path::Direct] {
+            let mut node = Node::new();
+            for path in [served(), path, served(), path] {
+                assert!(node.sees(&[path]).reset_lost.is_empty());
+            }
+            assert_eq!(node.sees(&[path]).reset_lost, [0]);
+        }
+    }
+
+    #[test]
+    fn a_blocked_connection_is_lost_and_a_paused_one_is_not() {
+        let idle = End {
+            silence: Duration::from_secs(60),
+            ..End::default()
+        };
+        let sending = End {
+            has_unacknowledged: true,
+            ..idle
+        };
+        let paths = [
+            (idle, sending),
+            (sending, idle),
+            (
+                idle,
+                End {
+                    is_probing: true,
+                    ..idle
+                },
+            ),
+            (idle, idle),
+            (
+                End {
+                    has_unread: true,
+                    ..idle
+                },
+                sending,
+            ),
+            (
+                idle,
+                End {
+                    silence: Duration::from_secs(3),
+                    ..sending
+                },
+            ),
+        ]
+        .map(|(client, agent)| Path::Agent { client, agent });
+        let mut node = Node::new();
+        assert_eq!(node.sees_twice(&paths), Orders::default());
+        node.scan = Scan::default();
+        assert_eq!(node.sees_twice(&paths).reset_lost, [0, 1, 2]);
+    }
+
+    #[test]
+    fn bypassing_connections_wait_for_the_hold_down_and_their_turn() {
+        let mut node = Node::new();
+        node.scan.is_settled = false;
+        let paths = [Path::Direct, Path::Untracked].repeat(MAX_BYPASS_RESETS);
+        assert_eq!(node.sees_twice(&paths).waiting.len(), paths.len());
+        node.scan.is_settled = true;
+        let orders = node.sees(&paths);
+        assert_eq!(orders.reset_bypassing.len(), MAX_BYPASS_RESETS);
+        assert!(orders.is_urgent);
+    }
+
+    #[test]
+    fn a_connection_that_missed_a_working_redirect_is_only_named() {
+        let paths = [Path::Direct, Path::Untracked, Path::Elsewhere];
+        assert_eq!(Node::new().sees_twice(&paths).unredirectable, [0, 1, 2]);
+
+        // A root service that was frozen may have missed a lapse.
+        let mut node = Node::new();
+        node.now += Duration::from_secs(60);
+        assert_eq!(node.sees_twice(&paths).reset_bypassing, [0, 1]);
+    }
+
+    #[test]
+    fn a_new_connection_without_a_trace_after_a_flush_is_lost() {
+        let mut node = Node::new();
+        node.scan = Scan {
+            was_repaired: true,
+            ..Scan::default()
+        };
+        let orders = node.sees_twice(&[Path::Untracked, Path::Direct]);
+        assert_eq!((orders.reset_lost, orders.waiting), (vec![0], vec![1]));
+    }
+}

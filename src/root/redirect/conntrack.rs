@@ -1,0 +1,67 @@
+//! Looks one connection up in conntrack: see `linux/netfilter/nfnetlink_conntrack.h`.
+
+use std::io;
+use std::net::SocketAddr;
+
+use super::nftables::{nfgenmsg, parse_answer};
+use crate::world::real::netlink::{self, ParsedAttributes, attributes, octets};
+
+const NFNL_SUBSYS_CTNETLINK: u8 = 1;
+const IPCTNL_MSG_CT_GET: u8 = 1;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_PROTO_NUM: u16 = 1;
+// Each pair is for the source and the destination.
+const CTA_IP_V4: [u16; 2] = [1, 2];
+const CTA_IP_V6: [u16; 2] = [3, 4];
+const CTA_PROTO_PORT: [u16; 2] = [2, 3];
+const TCP: [u8; 1] = [6];
+
+/// The local and the remote address of a socket.
+pub(super) type Tuple = [SocketAddr; 2];
+
+/// The addresses of the socket at the other end, after all translations; [`None`] without an entry.
+pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
+    let family = socket[0].ip();
+    let ip_kinds = if family.is_ipv4() {
+        CTA_IP_V4
+    } else {
+        CTA_IP_V6
+    };
+    let (mut ips, mut ports) = (attributes(), attributes().bytes(CTA_PROTO_NUM, &TCP));
+    for (side, address) in socket.iter().enumerate() {
+        ips = ips.bytes(ip_kinds[side], &octets(address.ip()));
+        ports = ports.bytes(CTA_PROTO_PORT[side], &address.port().to_be_bytes());
+    }
+    let tuple = attributes()
+        .nested(CTA_TUPLE_IP, &ips)
+        .nested(CTA_TUPLE_PROTO, &ports);
+    let request = netlink::message(
+        u16::from_be_bytes([NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_GET]),
+        0,
+        &nfgenmsg(netlink::family(family), 0),
+        &attributes().nested(CTA_TUPLE_ORIG, &tuple),
+    );
+    let answers = match netlink::exchange(libc::NETLINK_NETFILTER, &request) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        answers => answers?,
+    };
+
+    // The kernel finds an entry by the tuple of either direction.
+    let entry = parse_answer(answers.first().ok_or(io::ErrorKind::InvalidData)?)?;
+    let original = parse_tuple(&entry.nested(CTA_TUPLE_ORIG)?, ip_kinds)?;
+    let reply = parse_tuple(&entry.nested(CTA_TUPLE_REPLY)?, ip_kinds)?;
+    Ok(Some(if original == socket { reply } else { original }))
+}
+
+fn parse_tuple(tuple: &ParsedAttributes<'_>, ip_kinds: [u16; 2]) -> io::Result<Tuple> {
+    let (ips, ports) = (tuple.nested(CTA_TUPLE_IP)?, tuple.nested(CTA_TUPLE_PROTO)?);
+    let address = |side: usize| {
+        let ip = netlink::ip(ips.bytes(ip_kinds[side])).ok_or(io::ErrorKind::InvalidData)?;
+        let port = netlink::take(&mut ports.bytes(CTA_PROTO_PORT[side]))?;
+        io::Result::Ok(SocketAddr::new(ip, u16::from_be_bytes(port)))
+    };
+    Ok([address(0)?, address(1)?])
+}

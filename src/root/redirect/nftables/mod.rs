@@ -1,0 +1,464 @@
+//! The part of nftables that the redirect needs, in the encoding of `linux/netfilter/nf_tables.h`.
+//!
+//! The program `nft` is not used, because many nodes and our image lack it. No crate can encode the
+//! expression `dynset`, which the heartbeats need.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use self::rule::data;
+pub(super) use self::rule::{Direction, Field, Rule, SetOperation, Side};
+use self::uapi::*;
+use crate::world::real::netlink::{
+    self, Attributes, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, ParsedAttributes, attributes, octets,
+};
+
+mod rule;
+mod uapi;
+
+const TABLE: &str = "prismesh";
+
+#[derive(Clone, Copy)]
+#[repr(u32)]
+pub(super) enum Hook {
+    Prerouting = NF_INET_PRE_ROUTING,
+    Input = NF_INET_LOCAL_IN,
+    Forward = NF_INET_FORWARD,
+    Output = NF_INET_LOCAL_OUT,
+    Postrouting = NF_INET_POST_ROUTING,
+}
+
+/// What the elements of a set are.
+#[derive(Clone, Copy)]
+pub(super) enum Key {
+    Ip,
+    /// See [`Field::Socket`].
+    Socket,
+}
+
+/// The kernel's description of a table, without the elements of its sets. It can only be compared
+/// with another snapshot, because the kernel does not return expressions as they were sent.
+#[derive(PartialEq)]
+pub(super) struct Snapshot(Vec<Vec<u8>>);
+
+/// The content that the table `prismesh` of one address family should have.
+#[derive(PartialEq)]
+pub(super) struct Table {
+    /// Any address of the family.
+    family: IpAddr,
+    /// The messages that create the sets and chains.
+    declarations: Vec<u8>,
+    sets: Vec<String>,
+    chains: Vec<&'static str>,
+    /// A message for each rule.
+    rules: Vec<Vec<u8>>,
+}
+
+impl Table {
+    pub(super) fn new(family: IpAddr) -> Table {
+        Table {
+            family,
+            declarations: Vec::new(),
+            sets: Vec::new(),
+            chains: Vec::new(),
+            rules: Vec::new(),
+        }
+    }
+
+    /// A rule that matches every packet.
+    pub(super) fn any_packet(&self) -> Rule {
+        Rule::new(self.family)
+    }
+
+    /// Declares a set. The kernel limits a set that rules fill to 65,535 elements; an explicit size
+    /// would allocate the memory for all of them.
+    pub(super) fn set(&mut self, name: &str, key: Key, timeout: Option<Duration>) {
+        let (ip_type, ip_bytes) = if self.family.is_ipv4() {
+            (TYPE_IPADDR, 4)
+        } else {
+            (TYPE_IP6ADDR, 16)
+        };
+        let (key_type, key_bytes) = match key {
+            Key::Ip => (ip_type, ip_bytes),
+            Key::Socket => (ip_type << TYPE_BITS | TYPE_INET_SERVICE, ip_bytes + 4),
+        };
+        let flags = match timeout {
+            Some(_) => NFT_SET_EVAL | NFT_SET_TIMEOUT,
+            None => NFT_SET_EVAL,
+        };
+        let mut set = attributes()
+            .text(NFTA_SET_TABLE, TABLE)
+            .text(NFTA_SET_NAME, name)
+            .number(NFTA_SET_FLAGS, flags)
+            .number(NFTA_SET_KEY_TYPE, key_type)
+            .number(NFTA_SET_KEY_LEN, key_bytes)
+            // The kernel requires an ID, although the rules refer to the set by its name.
+            .number(NFTA_SET_ID, 0);
+        if let Some(timeout) = timeout {
+            let milliseconds = u64::try_from(timeout.as_millis()).expect("a timeout is short");
+            set = set.bytes(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes());
+        }
+        let message = self.message(NFT_MSG_NEWSET, NLM_F_CREATE, &set);
+        self.sets.push(name.to_owned());
+        self.declarations.extend(message);
+    }
+
+    /// Declares a chain with its type, hook and priority, or without these a chain to jump to.
+    pub(super) fn chain(&mut self, name: &'static str, base: Option<(&str, Hook, i32)>) {
+        let mut chain = attributes()
+            .text(NFTA_CHAIN_TABLE, TABLE)
+            .text(NFTA_CHAIN_NAME, name);
+        if let Some((kind, hook, priority)) = base {
+            let hook = attributes()
+                .number(NFTA_HOOK_HOOKNUM, hook as u32)
+                .number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+            chain = chain
+                .nested(NFTA_CHAIN_HOOK, &hook)
+                .number(NFTA_CHAIN_POLICY, libc::NF_ACCEPT.cast_unsigned())
+                .text(NFTA_CHAIN_TYPE, kind);
+        }
+        let message = self.message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain);
+        self.chains.push(name);
+        self.declarations.extend(message);
+    }
+
+    pub(super) fn add(&mut self, chain: &str, comment: &str, rule: &Rule) {
+        let rule = attributes()
+            .text(NFTA_RULE_TABLE, TABLE)
+            .text(NFTA_RULE_CHAIN, chain)
+            .nested(NFTA_RULE_EXPRESSIONS, &rule.expressions)
+            .bytes(NFTA_RULE_USERDATA, &encode_comment(comment));
+        let message = self.message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, &rule);
+        self.rules.push(message);
+    }
+
+    /// Whether the kernel has rules in this table, whichever they are.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.read_rules().is_ok_and(|rules| !rules.is_empty())
+    }
+
+    /// The addresses in a set of the kernel's table; none if the set cannot be read.
+    pub(super) fn elements(&self, set: &str) -> Vec<IpAddr> {
+        let elements = self.read_elements(set).unwrap_or_default();
+        elements
+            .iter()
+            .filter_map(|element| netlink::ip(&element.key))
+            .collect()
+    }
+
+    /// Whether an element of this set would outlive `timeout`. Only another program adds such elements.
+    pub(super) fn has_lasting_element(&self, set: &str, timeout: Duration) -> bool {
+        let elements = self.read_elements(set).unwrap_or_default();
+        // To the kernel, a timeout of zero is none.
+        (elements.iter().filter_map(|element| element.timeout))
+            .any(|own| own > timeout || own.is_zero())
+    }
+
+    pub(super) fn contains(&self, set: &str, socket: SocketAddr) -> bool {
+        self.ask(NFT_MSG_GETSETELEM, 0, &element_list(set, &[socket]))
+            .is_ok_and(|answers| !answers.is_empty())
+    }
+
+    /// Replaces the elements of a set in the kernel.
+    pub(super) fn fill(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
+        let mut messages = self.message(NFT_MSG_DELSETELEM, 0, &element_list(set, &[]));
+        if !sockets.is_empty() {
+            messages.extend(self.message(
+                NFT_MSG_NEWSETELEM,
+                NLM_F_CREATE,
+                &element_list(set, sockets),
+            ));
+        }
+        transaction(&[&messages])
+    }
+
+    /// The kernel's table as text, with a line for each rule and each set; empty if there is no table.
+    pub(super) fn describe(&self) -> io::Result<String> {
+        if self.read_table()?.is_none() {
+            return Ok(String::new());
+        }
+        let family = if self.family.is_ipv4() { "ip" } else { "ip6" };
+        let mut text = format!("table {family} {TABLE}\n");
+        for answer in self.read_rules()? {
+            let rule = parse_rule(&answer)?;
+            text += &format!("  chain {}: {}\n", rule.chain, rule.comment);
+        }
+        for answer in self.read_sets()? {
+            let name = parse_answer(&answer)?.text(NFTA_SET_NAME);
+            let count = self.read_elements(&name)?.len();
+            text += &format!(
+                "  set {name}: {count} elements {:?}\n",
+                self.elements(&name)
+            );
+        }
+        Ok(text)
+    }
+
+    /// Makes the kernel's table equal to this table. A table without rules is removed. Returns false
+    /// if there was nothing to remove.
+    pub(super) fn apply(&self) -> io::Result<bool> {
+        let table = attributes().text(NFTA_TABLE_NAME, TABLE);
+        let delete = self.message(NFT_MSG_DELTABLE, 0, &table);
+        let awake = table.number(NFTA_TABLE_FLAGS, 0);
+        let create = self.message(NFT_MSG_NEWTABLE, NLM_F_CREATE, &awake);
+        let content = [&self.declarations[..], &self.rules.concat()].concat();
+        match (self.read_table()?.is_some(), self.rules.is_empty()) {
+            (false, true) => return Ok(false),
+            (false, false) => transaction(&[&create, &content])?,
+            // With `create`, this succeeds even if another process has just removed the table.
+            (true, true) => transaction(&[&create, &delete])?,
+            (true, false) => {
+                // The sets keep their elements, so that the redirect has no gap. That fails if they
+                // are declared differently, and it leaves foreign chains.
+                let is_updated = transaction(&[&create, &self.removals()?, &content]).is_ok();
+                if !is_updated || self.snapshot()?.is_none() {
+                    transaction(&[&delete, &create, &content])?;
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// The messages that remove all rules, and the sets that this table does not declare.
+    fn removals(&self) -> io::Result<Vec<u8>> {
+        let all_rules = attributes().text(NFTA_RULE_TABLE, TABLE);
+        let mut messages = self.message(NFT_MSG_DELRULE, 0, &all_rules);
+        for answer in self.read_sets()? {
+            let name = parse_answer(&answer)?.text(NFTA_SET_NAME);
+            if !self.sets.contains(&name) {
+                let set = attributes()
+                    .text(NFTA_SET_TABLE, TABLE)
+                    .text(NFTA_SET_NAME, &name);
+                messages.extend(self.message(NFT_MSG_DELSET, 0, &set));
+            }
+        }
+        Ok(messages)
+    }
+
+    /// [`None`] unless the kernel's table has as many sets, chains and rules as this table.
+    pub(super) fn snapshot(&self) -> io::Result<Option<Snapshot>> {
+        let Some(table) = self.read_table()? else {
+            return Ok(self.rules.is_empty().then_some(Snapshot(Vec::new())));
+        };
+        let objects = netlink::take(&mut parse_answer(&table)?.bytes(NFTA_TABLE_USE))?;
+        let mut parts = self.read_rules()?;
+        if u32::from_be_bytes(objects) as usize != self.sets.len() + self.chains.len()
+            || parts.len() != self.rules.len()
+        {
+            return Ok(None);
+        }
+        parts.push(table);
+        // A dump would return the chains of all tables, and kube-proxy may have thousands.
+        for name in &self.chains {
+            let chain = attributes()
+                .text(NFTA_CHAIN_TABLE, TABLE)
+                .text(NFTA_CHAIN_NAME, name);
+            parts.extend(self.ask(NFT_MSG_GETCHAIN, 0, &chain)?);
+        }
+        // The header has a number that changes with any table.
+        for part in &mut parts {
+            part.drain(..size_of::<Nfgenmsg>().min(part.len()));
+        }
+        for set in self.read_sets()? {
+            parts.push(parse_answer(&set)?.bytes(NFTA_SET_TIMEOUT).into());
+        }
+        Ok(Some(Snapshot(parts)))
+    }
+
+    fn read_table(&self) -> io::Result<Option<Vec<u8>>> {
+        let table = attributes().text(NFTA_TABLE_NAME, TABLE);
+        match self.ask(NFT_MSG_GETTABLE, 0, &table) {
+            // The kernel lacks nfnetlink, or its subsystem nftables.
+            Err(error)
+                if matches!(
+                    error.raw_os_error(),
+                    Some(libc::EPROTONOSUPPORT | libc::EINVAL)
+                ) =>
+            {
+                Ok(None)
+            }
+            answers => Ok(answers?.pop()),
+        }
+    }
+
+    fn read_rules(&self) -> io::Result<Vec<Vec<u8>>> {
+        let all_rules = attributes().text(NFTA_RULE_TABLE, TABLE);
+        self.ask(NFT_MSG_GETRULE, NLM_F_DUMP, &all_rules)
+    }
+
+    fn read_sets(&self) -> io::Result<Vec<Vec<u8>>> {
+        let all_sets = attributes().text(NFTA_SET_TABLE, TABLE);
+        self.ask(NFT_MSG_GETSET, NLM_F_DUMP, &all_sets)
+    }
+
+    fn read_elements(&self, set: &str) -> io::Result<Vec<Element>> {
+        let mut elements = Vec::new();
+        for answer in self.ask(NFT_MSG_GETSETELEM, NLM_F_DUMP, &element_list(set, &[]))? {
+            elements.extend(parse_elements(&answer)?);
+        }
+        Ok(elements)
+    }
+
+    /// An object that does not exist gives no answer.
+    fn ask(&self, kind: u8, flags: u16, content: &Attributes) -> io::Result<Vec<Vec<u8>>> {
+        match netlink::exchange(libc::NETLINK_NETFILTER, &self.message(kind, flags, content)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            answers => answers,
+        }
+    }
+
+    fn message(&self, kind: u8, flags: u16, content: &Attributes) -> Vec<u8> {
+        let kind = u16::from_be_bytes([NFNL_SUBSYS_NFTABLES, kind]);
+        let header = nfgenmsg(netlink::family(self.family), 0);
+        netlink::message(kind, flags, &header, content)
+    }
+}
+
+/// The kernel applies all of these messages, or none.
+fn transaction(messages: &[&[u8]]) -> io::Result<()> {
+    let header = nfgenmsg(NFPROTO_UNSPEC, NFNL_SUBSYS_NFTABLES.into());
+    let begin = netlink::message(NFNL_MSG_BATCH_BEGIN, 0, &header, &attributes());
+    let end = netlink::message(NFNL_MSG_BATCH_END, 0, &header, &attributes());
+    let batch = [begin, messages.concat(), end].concat();
+    netlink::exchange(libc::NETLINK_NETFILTER, &batch).map(drop)
+}
+
+/// The header that precedes the attributes in each message of netfilter.
+type Nfgenmsg = [u8; 4];
+
+pub(super) fn nfgenmsg(family: u8, resource: u16) -> Nfgenmsg {
+    let [high, low] = resource.to_be_bytes();
+    [family, NFNETLINK_V0, high, low]
+}
+
+pub(super) fn parse_answer(mut answer: &[u8]) -> io::Result<ParsedAttributes<'_>> {
+    let _: Nfgenmsg = netlink::take(&mut answer)?;
+    ParsedAttributes::parse(answer)
+}
+
+struct LoadedRule {
+    chain: String,
+    comment: String,
+}
+
+fn parse_rule(answer: &[u8]) -> io::Result<LoadedRule> {
+    let rule = parse_answer(answer)?;
+    Ok(LoadedRule {
+        chain: rule.text(NFTA_RULE_CHAIN),
+        comment: parse_comment(rule.bytes(NFTA_RULE_USERDATA)).unwrap_or_default(),
+    })
+}
+
+/// Names some elements of a set, or without sockets the whole set.
+fn element_list(set: &str, sockets: &[SocketAddr]) -> Attributes {
+    let list = attributes()
+        .text(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+        .text(NFTA_SET_ELEM_LIST_SET, set);
+    if sockets.is_empty() {
+        return list;
+    }
+    let mut elements = attributes();
+    for socket in sockets {
+        // Each part of a key is padded to a multiple of 4 bytes.
+        let key = [
+            &octets(socket.ip())[..],
+            &socket.port().to_be_bytes(),
+            &[0; 2],
+        ]
+        .concat();
+        let element = attributes().nested(NFTA_SET_ELEM_KEY, &data(&key));
+        elements = elements.nested(NFTA_LIST_ELEM, &element);
+    }
+    list.nested(NFTA_SET_ELEM_LIST_ELEMENTS, &elements)
+}
+
+struct Element {
+    key: Vec<u8>,
+    /// Replaces the timeout of the set.
+    timeout: Option<Duration>,
+}
+
+fn parse_elements(answer: &[u8]) -> io::Result<Vec<Element>> {
+    let list = parse_answer(answer)?.nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
+    let mut elements = Vec::new();
+    for element in list.all(NFTA_LIST_ELEM) {
+        let element = ParsedAttributes::parse(element)?;
+        let timeout = netlink::take(&mut element.bytes(NFTA_SET_ELEM_TIMEOUT)).ok();
+        elements.push(Element {
+            key: element
+                .nested(NFTA_SET_ELEM_KEY)?
+                .bytes(NFTA_DATA_VALUE)
+                .into(),
+            timeout: timeout.map(u64::from_be_bytes).map(Duration::from_millis),
+        });
+    }
+    Ok(elements)
+}
+
+/// The kernel does not interpret the user data of a rule. `nft` expects a list of entries, each with
+/// one byte for its type and one for its length.
+fn encode_comment(comment: &str) -> Vec<u8> {
+    let value = format!("{comment}\0");
+    let length = u8::try_from(value.len()).expect("a comment is short");
+    [&[NFTNL_UDATA_RULE_COMMENT, length], value.as_bytes()].concat()
+}
+
+fn parse_comment(mut user_data: &[u8]) -> Option<String> {
+    while let [kind, length, rest @ ..] = user_data {
+        let (value, rest) = rest.split_at_checked(usize::from(*length))?;
+        if *kind == NFTNL_UDATA_RULE_COMMENT {
+            return Some(netlink::text(value));
+        }
+        user_data = rest;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(content: &Attributes) -> Vec<u8> {
+        [&nfgenmsg(NFPROTO_UNSPEC, 0)[..], &content.0].concat()
+    }
+
+    #[test]
+    fn the_comment_of_a_rule_is_found_among_its_user_data() {
+        let comment = encode_comment("text");
+        let other_entry = [1, 2, 0, 0];
+        for (user_data, expected) in [
+            (&comment[..], "text"),
+            (&[&other_entry[..], &comment].concat()[..], "text"),
+            (&comment[..4], ""),
+            (&other_entry[..], ""),
+        ] {
+            let rule = attributes()
+                .text(NFTA_RULE_CHAIN, "output")
+                .bytes(NFTA_RULE_USERDATA, user_data);
+            let rule = parse_rule(&answer(&rule)).unwrap();
+            assert_eq!((&*rule.chain, &*rule.comment), ("output", expected));
+        }
+    }
+
+    #[test]
+    fn only_the_keys_of_elements_are_taken_for_addresses() {
+        let addresses: [IpAddr; 2] = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap());
+        let lookalike = attributes().bytes(NFTA_SET_ELEM_KEY, &data(&[9; 4]).0);
+        let mut list = attributes();
+        for address in addresses {
+            let element = attributes()
+                .nested(NFTA_SET_ELEM_KEY + 1, &lookalike)
+                .nested(NFTA_SET_ELEM_KEY, &data(&octets(address)));
+            list = list.nested(NFTA_LIST_ELEM, &element);
+        }
+        let answer = answer(&attributes().nested(NFTA_SET_ELEM_LIST_ELEMENTS, &list));
+        let elements = parse_elements(&answer).unwrap().into_iter();
+        assert!(
+            elements
+                .map(|element| element.key)
+                .eq(addresses.map(octets))
+        );
+        assert!(parse_elements(&answer[..answer.len() - 1]).is_err());
+    }
+}

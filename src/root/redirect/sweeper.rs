@@ -1,0 +1,221 @@
+//! Scans the connections to the load balancer's addresses, and carries out the orders of a [`Sweep`].
+//!
+//! The scan begins at the sockets, so it never sees a client of another address whose packets IPVS
+//! or kube-proxy sends to a redirected address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result};
+use tokio::time::Instant;
+
+use super::conntrack::{self, Tuple};
+use super::nftables::Table;
+use super::reset::reset;
+use super::rules;
+use crate::agent::root_problems::Counts;
+use crate::engine::Moment;
+use crate::engine::sweep::{Inode, Path, Scan, Sweep};
+use crate::engine::verdict::Finding;
+use crate::report::output::print_error;
+use crate::world::real::sock_diag::Socket;
+use crate::world::real::socket_table::holders;
+
+const MAX_NAMED_PROGRAMS: usize = 5;
+const NO_SOCK_DIAG: &str = "cannot list the sockets, which needs the kernel's module tcp_diag";
+const NO_CONNTRACK: &str =
+    "cannot read conntrack, which needs the kernel's module nf_conntrack_netlink";
+
+/// Sockets by their inodes, with their owners.
+type Owners = BTreeMap<u64, u32>;
+
+pub(crate) struct Sweeper {
+    /// The agent's user.
+    user: u32,
+    started: Instant,
+    sweeps: BTreeMap<SocketAddr, Sweep>,
+    counts: Counts,
+    was_repaired: bool,
+    was_restored: bool,
+    is_urgent: bool,
+    /// The sockets in the last finding, and their programs. Finding these reads all of `/proc`.
+    named: (Owners, String),
+}
+
+impl Sweeper {
+    pub(crate) fn new(user: u32) -> Sweeper {
+        Sweeper {
+            user,
+            started: Instant::now(),
+            sweeps: BTreeMap::new(),
+            counts: Counts::default(),
+            was_repaired: false,
+            was_restored: false,
+            is_urgent: false,
+            named: Default::default(),
+        }
+    }
+
+    pub(crate) fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    /// Whether a reset waits for the next sweep.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.is_urgent
+    }
+
+    pub(crate) fn note_repair(&mut self) {
+        self.counts.rule_repairs += 1;
+        self.was_repaired = true;
+    }
+
+    /// `redirects` has the listener of each redirected address. `path_works` says that the service's
+    /// own connection has reached an apiserver through the agent.
+    ///
+    /// # Errors
+    /// A [`Finding`] names the programs that bypass the agent. Other errors are the kernel's.
+    pub(crate) async fn sweep(
+        &mut self,
+        redirects: &BTreeMap<SocketAddr, SocketAddr>,
+        path_works: bool,
+    ) -> Result<()> {
+        let was_repaired = std::mem::take(&mut self.was_repaired);
+        self.is_urgent = false;
+        self.sweeps
+            .retain(|address, _| redirects.contains_key(address));
+        let (addresses, listeners): (Vec<_>, Vec<_>) = redirects.clone().into_iter().unzip();
+        let Some(&any) = addresses.first() else {
+            return Ok(());
+        };
+        // A kernel that lacks the module is reported before a client hangs.
+        conntrack::other_end([any; 2]).context(NO_CONNTRACK)?;
+        let sockets = Socket::all(&listeners, &addresses).context(NO_SOCK_DIAG)?;
+        let by_tuple = sockets
+            .iter()
+            .map(|one| ([one.local, one.remote], one))
+            .collect();
+        let by_inode: BTreeMap<Inode, &Socket> =
+            sockets.iter().map(|one| (one.inode, one)).collect();
+
+        let (mut waiting, mut unredirectable) = (Owners::new(), Owners::new());
+        let mut is_restored = false;
+        for (&address, &listener) in redirects {
+            let table = Table::new(address.ip());
+            is_restored |= !table.elements(rules::RESTORED).is_empty();
+            let mut scan = Scan {
+                is_active: table.elements(rules::ACTIVE).contains(&address.ip()),
+                is_settled: path_works && table.elements(rules::SETTLED).contains(&address.ip()),
+                was_repaired,
+                clients: BTreeMap::new(),
+            };
+            for socket in &sockets {
+                if socket.remote == address && socket.user != self.user && socket.is_open() {
+                    scan.clients
+                        .insert(socket.inode, path_of(socket, listener, &by_tuple)?);
+                }
+            }
+
+            let now = Moment::START + self.started.elapsed();
+            let orders = self
+                .sweeps
+                .entry(address)
+                .or_default()
+                .handle_scan(now, &scan);
+            for (reason, inodes, count) in [
+                ("lost", orders.reset_lost, &mut self.counts.lost_resets),
+                (
+                    "bypass",
+                    orders.reset_bypassing,
+                    &mut self.counts.bypass_resets,
+                ),
+            ] {
+                let doomed: Vec<_> = inodes.iter().map(|inode| by_inode[inode]).collect();
+                if !doomed.is_empty() {
+                    reset(address, &doomed).await?;
+                    *count += doomed.len() as u64;
+                    let clients: Vec<_> = doomed.iter().map(|one| one.local.to_string()).collect();
+                    let clients = clients.join(", ");
+                    print_error(&format!(
+                        "has reset connections to {address} ({reason}): {clients}"
+                    ));
+                }
+            }
+            self.is_urgent |= orders.is_urgent;
+            // Without a redirect all programs bypass the agent, and the verdict has the reason.
+            if scan.is_active {
+                let owner = |inode: &Inode| (u64::from(*inode), by_inode[inode].user);
+                waiting.extend(orders.waiting.iter().map(owner));
+                unredirectable.extend(orders.unredirectable.iter().map(owner));
+            }
+        }
+
+        if is_restored && !self.was_restored {
+            self.counts.conntrack_repairs += 1;
+            print_error(
+                "conntrack had lost redirected connections, and the rules have restored them",
+            );
+        }
+        self.was_restored = is_restored;
+        Ok(self.judge(waiting, unredirectable)?)
+    }
+
+    fn judge(&mut self, waiting: Owners, unredirectable: Owners) -> Result<(), Finding> {
+        if !unredirectable.is_empty() {
+            return Err(Finding::degraded(
+                format!(
+                    "connections of {} bypass the agent, although the redirect is active",
+                    self.programs(unredirectable)
+                ),
+                "look for a rule that translates them or hides them from conntrack, and restart these programs",
+            ));
+        }
+        if !waiting.is_empty() {
+            return Err(Finding::warning(
+                format!(
+                    "older connections of {} still bypass the agent",
+                    self.programs(waiting)
+                ),
+                "wait: they are reset when the redirect has lasted 30 s, or when the load balancer fails",
+            ));
+        }
+        Ok(())
+    }
+
+    fn programs(&mut self, sockets: Owners) -> &str {
+        if sockets != self.named.0 {
+            let mut names: BTreeSet<_> =
+                holders(&sockets).into_iter().map(|one| one.name).collect();
+            // A pod does not see the node's processes.
+            if names.is_empty() {
+                names.extend(sockets.values().map(|user| format!("user {user}")));
+            }
+            let names: Vec<_> = names.into_iter().take(MAX_NAMED_PROGRAMS).collect();
+            self.named = (sockets, names.join(", "));
+        }
+        &self.named.1
+    }
+}
+
+fn path_of(client: &Socket, listener: SocketAddr, all: &BTreeMap<Tuple, &Socket>) -> Result<Path> {
+    let mut other_end = [listener, client.local];
+    // The translation changes the client's port if two connections would otherwise collide.
+    if !all.contains_key(&other_end) {
+        let address = client.remote;
+        match conntrack::other_end([client.local, address]).context(NO_CONNTRACK)? {
+            Some([server, _]) if server == address => return Ok(Path::Direct),
+            Some([server, _]) if server != listener => return Ok(Path::Elsewhere),
+            Some(translated) => other_end = translated,
+            None if Table::new(address.ip())
+                .contains(&rules::clients_of(address), client.local) => {}
+            None => return Ok(Path::Untracked),
+        }
+    }
+    Ok(match all.get(&other_end) {
+        Some(agent) => Path::Agent {
+            client: client.end,
+            agent: agent.end,
+        },
+        None => Path::Nowhere,
+    })
+}

@@ -1,0 +1,167 @@
+//! Asks the kernel for TCP sockets: see sock_diag(7) and `linux/inet_diag.h`. Unlike the tables in
+//! `/proc`, an answer has only the sockets that were asked for.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::netlink::{self, NLM_F_DUMP, ParsedAttributes, attributes, family, octets, take};
+use crate::engine::sweep::End;
+
+const TCPDIAG_GETSOCK: u16 = 18;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const SOCK_DESTROY: u16 = 21;
+const INET_DIAG_REQ_BYTECODE: u16 = 1;
+const INET_DIAG_INFO: u16 = 2;
+const INET_DIAG_BC_JMP: u8 = 1;
+const INET_DIAG_BC_S_COND: u8 = 7;
+const INET_DIAG_BC_D_COND: u8 = 8;
+const IPPROTO_TCP: u8 = 6;
+
+pub(super) const TCP_ESTABLISHED: u8 = 1;
+const TCP_FIN_WAIT1: u8 = 4;
+const TCP_FIN_WAIT2: u8 = 5;
+/// A bit for each state but SYN-SENT (2), TIME-WAIT (6), CLOSE (7) and LISTEN (10).
+const CONNECTED_STATES: u32 = 0b1011_0011_1010;
+
+/// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
+type SocketId = [u8; 48];
+
+/// An IPv4 connection has IPv4 addresses here, also on an IPv6 socket.
+pub(crate) struct Socket {
+    pub(crate) local: SocketAddr,
+    pub(crate) remote: SocketAddr,
+    pub(crate) user: u32,
+    /// 0 if the connection is not accepted yet, or if its process has closed it.
+    pub(crate) inode: u32,
+    pub(crate) end: End,
+    pub(super) state: u8,
+    family: u8,
+    id: SocketId,
+}
+
+impl Socket {
+    /// The socket with these addresses. Without such a connection, the kernel returns the listener.
+    pub(super) fn find(local: SocketAddr, remote: SocketAddr) -> io::Result<Socket> {
+        let mut id = [local.port(), remote.port()].map(u16::to_be_bytes).concat();
+        for ip in [local.ip(), remote.ip()] {
+            let mut padded = octets(ip);
+            padded.resize(16, 0);
+            id.extend(padded);
+        }
+        // Any interface, and no cookie.
+        id.extend([[0; 4], [!0; 4], [!0; 4]].concat());
+        let answers = request(SOCK_DIAG_BY_FAMILY, family(local.ip()), &id)?;
+        Socket::parse(answers.first().ok_or(io::ErrorKind::InvalidData)?)
+    }
+
+    /// The connected sockets that have one of these local addresses, or one of these remote addresses.
+    pub(crate) fn all(local: &[SocketAddr], remote: &[SocketAddr]) -> io::Result<Vec<Socket>> {
+        // `struct inet_diag_req`. This older request walks the kernel's table once for both families.
+        let header = [
+            &[0, 0, 0, 1 << (INET_DIAG_INFO - 1)][..],
+            &[0; size_of::<SocketId>()],
+            &CONNECTED_STATES.to_ne_bytes(),
+            &[0; 4],
+        ];
+        let filter = attributes().bytes(INET_DIAG_REQ_BYTECODE, &filter(local, remote));
+        let message = netlink::message(TCPDIAG_GETSOCK, NLM_F_DUMP, &header.concat(), &filter);
+        let answers = netlink::exchange(libc::NETLINK_SOCK_DIAG, &message)?;
+        answers.iter().map(|answer| Socket::parse(answer)).collect()
+    }
+
+    /// Whether a process holds the socket, and may wait for data.
+    pub(crate) fn is_open(&self) -> bool {
+        self.inode != 0 && matches!(self.state, TCP_ESTABLISHED | TCP_FIN_WAIT1 | TCP_FIN_WAIT2)
+    }
+
+    /// Ends the connection with `ECONNABORTED`. Needs `CAP_NET_ADMIN` and `CONFIG_INET_DIAG_DESTROY`.
+    pub(crate) fn abort(&self) -> io::Result<()> {
+        match request(SOCK_DESTROY, self.family, &self.id) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Parses `struct inet_diag_msg` and its attributes.
+    fn parse(mut answer: &[u8]) -> io::Result<Socket> {
+        let [family, state, _timer, _retransmissions] = take(&mut answer)?;
+        let id: SocketId = take(&mut answer)?;
+        let _expiry = number(&mut answer)?;
+        let mut end = End {
+            has_unread: number(&mut answer)? > 0,
+            has_unacknowledged: number(&mut answer)? > 0,
+            ..End::default()
+        };
+        let (user, inode) = (number(&mut answer)?, number(&mut answer)?);
+
+        // `struct tcp_info`, which a socket in its handshake lacks.
+        let mut info = ParsedAttributes::parse(answer)?.bytes(INET_DIAG_INFO);
+        if let Ok([_, _, _, probes, ..]) = take::<52>(&mut info) {
+            let (last_data, last_ack) = (number(&mut info)?, number(&mut info)?);
+            end.silence = Duration::from_millis(last_data.min(last_ack).into());
+            end.is_probing = probes > 0;
+        }
+
+        let fields = &mut &id[..];
+        let (local_port, remote_port) = (take(fields)?, take(fields)?);
+        let local = address(family, take(fields)?, local_port);
+        let remote = address(family, take(fields)?, remote_port);
+        Ok(Socket {
+            local,
+            remote,
+            user,
+            inode,
+            end,
+            state,
+            family,
+            id,
+        })
+    }
+}
+
+/// Sends `struct inet_diag_req_v2` for one socket: without extensions, and in any state.
+fn request(kind: u16, family: u8, id: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    let header = [&[family, IPPROTO_TCP, 0, 0], &[!0; 4], id].concat();
+    let message = netlink::message(kind, 0, &header, &attributes());
+    netlink::exchange(libc::NETLINK_SOCK_DIAG, &message)
+}
+
+/// The kernel accepts a socket if this program jumps exactly to its end. It is built from its last
+/// operation, which rejects the socket by a jump beyond the end.
+fn filter(local: &[SocketAddr], remote: &[SocketAddr]) -> Vec<u8> {
+    let mut program = operation(INET_DIAG_BC_JMP, &[], 4);
+    for (code, addresses) in [(INET_DIAG_BC_S_COND, local), (INET_DIAG_BC_D_COND, remote)] {
+        for address in addresses {
+            // `struct inet_diag_hostcond`.
+            let ip = address.ip();
+            let mut condition = vec![family(ip), ipnet::IpNet::from(ip).prefix_len(), 0, 0];
+            condition.extend(u32::from(address.port()).to_ne_bytes());
+            condition.extend(octets(ip));
+            let accept = operation(INET_DIAG_BC_JMP, &[], program.len());
+            program = [operation(code, &condition, accept.len()), accept, program].concat();
+        }
+    }
+    program
+}
+
+/// `struct inet_diag_bc_op`. A jump, and a condition that is false, skip the next `skip` bytes.
+fn operation(code: u8, argument: &[u8], skip: usize) -> Vec<u8> {
+    let length = 4 + argument.len();
+    let if_true = u8::try_from(length).expect("an address is short");
+    let if_false = u16::try_from(length + skip).expect("there are few addresses");
+    [&[code, if_true], &if_false.to_ne_bytes(), argument].concat()
+}
+
+fn number(bytes: &mut &[u8]) -> io::Result<u32> {
+    take(bytes).map(u32::from_ne_bytes)
+}
+
+fn address(family: u8, ip: [u8; 16], port: [u8; 2]) -> SocketAddr {
+    let ip = if i32::from(family) == libc::AF_INET {
+        IpAddr::from([ip[0], ip[1], ip[2], ip[3]])
+    } else {
+        IpAddr::from(ip).to_canonical()
+    };
+    SocketAddr::new(ip, u16::from_be_bytes(port))
+}

@@ -1,0 +1,229 @@
+//! What flushes, firewalls and lapses do to established connections.
+
+use std::io::{self, ErrorKind};
+
+use lab::client::Connection;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::node::*;
+use crate::support::name_server::{Question, Reply};
+use crate::support::*;
+
+const IPV6: &str = "[fd00:96::1]:6443";
+const RESETS: &str = "prismesh_redirect_resets_total";
+const LOST: &str = r#"prismesh_redirect_resets_total{reason="lost"}"#;
+const REPAIRED: &str = "has loaded the rules again";
+
+struct Protected {
+    node: Node,
+    service: Process,
+    agent: Agent,
+    address: &'static str,
+}
+
+impl Protected {
+    async fn start(address: &'static str) -> Result<Protected> {
+        let mut node = Node::new("--redirect", address).await?;
+        node.agent = (node.agent.flag("--listen", "127.0.0.1:7445")).flag("--listen", "[::1]:7445");
+        let service = node.load().await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        Ok(Protected {
+            node,
+            service,
+            agent,
+            address,
+        })
+    }
+
+    /// An idle connection through the agent. The load balancer speaks no TLS.
+    async fn connect(&self) -> Result<Connection> {
+        let client = self.node.env.client(self.address.parse()?)?;
+        let mut connection = None;
+        eventually(async || ask(connection.insert(client.connect().await?)).await).await?;
+        connection.context("no connection")
+    }
+}
+
+/// Sends a request, and reads the whole answer.
+async fn ask(connection: &mut Connection) -> Result<()> {
+    connection
+        .write_all(b"GET /readyz HTTP/1.1\r\nhost: kubernetes\r\n\r\n")
+        .await?;
+    let mut answer = Vec::new();
+    while !answer.ends_with(b"\r\n\r\nok") {
+        answer.push(timeout(allowed(TIMEOUT), connection.read_u8()).await??);
+    }
+    Ok(())
+}
+
+/// The error of a client that only waits, as on a watch.
+async fn error_of(client: &mut (impl AsyncRead + Unpin)) -> Result<ErrorKind> {
+    let read = timeout(allowed(secs(8)), client.read_u8()).await;
+    Ok(read
+        .context("the client hangs")?
+        .err()
+        .context("no error")?
+        .kind())
+}
+
+async fn check_flushes(address: &'static str) -> Result<()> {
+    let mut host = Protected::start(address).await?;
+    let mut connection = host.connect().await?;
+    // First the agent's keepalive finds conntrack empty, and then the client's request does.
+    flush_conntrack()?;
+    let repairs = r#"prismesh_redirect_repairs_total{object="conntrack"}"#;
+    host.agent
+        .wait_for_metric(repairs, 2 * TIMEOUT, |count| count > 0.0)
+        .await?;
+    ask(&mut connection).await?;
+    flush_conntrack()?;
+    ask(&mut connection).await?;
+    ensure!(host.agent.metric(LOST).await? == 0.0);
+
+    // The service has never seen the second connection, and the kernel forgets both.
+    host.service.suspend()?;
+    let unseen = host.connect().await?;
+    shell("nft flush ruleset")?;
+    flush_conntrack()?;
+    host.service.resume()?;
+    for mut client in [connection, unseen] {
+        ensure!(error_of(&mut client).await? == ErrorKind::ConnectionReset);
+    }
+    host.agent
+        .wait_for_metric(RESETS, TIMEOUT, |count| count >= 2.0)
+        .await?;
+    let log = host.service.output();
+    ensure!(log.contains(REPAIRED) && log.contains("(lost): "), "{log}");
+    Ok(())
+}
+
+#[test]
+fn after_a_flush_a_connection_survives_or_is_reset() -> Result<()> {
+    in_namespace_as_root(check_flushes(LOAD_BALANCER))
+}
+
+#[test]
+fn flushes_leave_no_client_hanging_with_ipv6_either() -> Result<()> {
+    in_namespace_as_root(check_flushes(IPV6))
+}
+
+#[test]
+fn a_new_firewall_rule_ends_only_the_connections_that_it_blocks() -> Result<()> {
+    in_namespace_as_root(async {
+        let host = Protected::start(LOAD_BALANCER).await?;
+        for (rule, error) in [
+            ("tcp dport 7445", ErrorKind::ConnectionReset),
+            ("iif lo ip daddr 198.51.1.1", ErrorKind::ConnectionAborted),
+        ] {
+            let mut connection = host.connect().await?;
+            shell(
+                "nft 'table ip firewall { chain input {
+                    type filter hook input priority 0; ct state new tcp dport 7445 drop; }; }'",
+            )?;
+            host.agent.wait_for_note("heartbeats do not arrive").await?;
+            ask(&mut connection).await?;
+            shell(&format!("nft add rule ip firewall input {rule} drop"))?;
+            ensure!(error_of(&mut connection).await? == error, "{rule}");
+            shell("nft delete table ip firewall")?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        // The agent's probes find a working load balancer.
+        shell(&format!(
+            "nft 'table ip probes {{ chain output {{ type nat hook output priority 0;
+                meta skuid {USER} ip daddr 192.0.2.10 tcp dport 6443 dnat to {}; }}; }}'",
+            node.env.endpoint(12)
+        ))?;
+        let certificate = (node.env.ca).server_certificate("balancer", &["192.0.2.10".parse()?])?;
+        let mut balancer = (node.env)
+            .start_apiserver_with(12, |options| options.certificate = certificate)
+            .await?;
+        let service = node.load().await?;
+        let mut agent = node.agent.start_ready(&[11]).await?;
+        agent.wait_for_verdict("protected", "").await?;
+
+        agent.process.suspend()?;
+        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        let (_, mut direct) = connect(false, LOAD_BALANCER).await?;
+        let mut server = node.server_of(&direct)?;
+        agent.process.resume()?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        flush_conntrack()?;
+        direct.write_all(b"more").await?;
+        io::Write::write_all(&mut server, b"e")?;
+        timeout(allowed(TIMEOUT), direct.read_u8()).await??;
+        agent.wait_for_log(&["has lapsed"], TIMEOUT).await?;
+        let program = std::fs::read_to_string("/proc/self/comm")?;
+        agent
+            .wait_for_note(&format!("of {} still bypass", program.trim()))
+            .await?;
+
+        balancer.kill();
+        agent
+            .wait_for_metric(RESETS, 2 * TIMEOUT, |count| count > 0.0)
+            .await?;
+        ensure!(error_of(&mut direct).await? == ErrorKind::ConnectionReset);
+        ensure!(service.output().contains("(bypass): "));
+        Ok(())
+    })
+}
+
+#[test]
+fn a_connection_that_another_rule_translates_is_named_and_not_reset() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", "0.0.0.0:6443").await?;
+        // As many addresses as one answer can have.
+        let addresses: Vec<_> = (10..26).map(|host| [192, 0, 2, host].into()).collect();
+        let answer = move |question: &Question| match question.ipv6 {
+            true => Reply::NoData,
+            false => Reply::Addresses(addresses.clone(), 60),
+        };
+        let _dns = node.redirect_name(answer).await?;
+        shell(
+            "nft 'table ip other { chain output {
+                type nat hook output priority -120; ip daddr 192.0.2.10 tcp dport 6443 dnat to 192.0.2.11; }; }'",
+        )?;
+        let (_, mut translated) = connect(false, LOAD_BALANCER).await?;
+        let (_, older) = connect(false, "192.0.2.25:6443").await?;
+        let _service = node.load().await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent
+            .wait_for_note("although the redirect is active")
+            .await?;
+        check_is_reset(older).await?;
+        io::Write::write_all(&mut node.server_of(&translated)?, b"e")?;
+        timeout(allowed(TIMEOUT), translated.read_u8()).await??;
+        Ok(())
+    })
+}
+
+#[test]
+fn every_edit_of_the_table_is_repaired() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let service = node.load().await?;
+        let list = "nft list table ip prismesh";
+        let intact = shell(list)?;
+        let edits = [
+            "nft insert rule ip prismesh nat-output accept",
+            "nft 'chain ip prismesh nat-output { policy drop; }'",
+            "nft 'add chain ip prismesh other { type filter hook input priority 0; }'",
+            "nft 'add table ip prismesh { flags dormant; }'",
+            "nft add element ip prismesh active '{ 192.0.2.10 timeout 1h }'",
+            "(echo delete table ip prismesh; nft list table ip prismesh | sed s/6443/6444/) | nft -f -",
+        ];
+        for (done, edit) in edits.into_iter().enumerate() {
+            shell(edit)?;
+            let is_logged = async || service.output().matches(REPAIRED).count() > done;
+            wait_until(edit, TIMEOUT, is_logged).await?;
+            ensure!(shell(list)? == intact, "{edit}");
+        }
+        Ok(())
+    })
+}
