@@ -98,3 +98,28 @@ pub fn run(command: &str) -> Result<()> {
     let mut words = command.split_ascii_whitespace();
     output(Command::new(words.next().unwrap_or_default()).args(words)).map(drop)
 }
+
+/// As `conntrack -F`, which few machines have.
+pub fn flush_conntrack() -> Result<()> {
+    use rustix::net::{AddressFamily, SocketType, netlink, socket};
+    const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
+    const REQUEST_WITH_ACK: u16 = 5;
+    ensure!(is_inside(), "this is not the test's own namespace");
+    let socket = socket(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        Some(netlink::NETFILTER),
+    )?;
+    // The headers of netlink and netfilter. Without a family and a tuple, all entries match.
+    let mut message = 20_u32.to_ne_bytes().to_vec();
+    message.extend(IPCTNL_MSG_CT_DELETE.to_ne_bytes());
+    message.extend(REQUEST_WITH_ACK.to_ne_bytes());
+    message.resize(20, 0);
+    rustix::io::write(&socket, &message)?;
+    rustix::io::read(&socket, &mut message[..])?;
+    ensure!(
+        message[16..] == [0; 4],
+        "cannot flush conntrack: {message:?}"
+    );
+    Ok(())
+}

@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 
 use lab::client::Connection;
+use lab::netns::flush_conntrack;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::node::*;
@@ -37,7 +38,7 @@ impl Protected {
 
     /// An idle connection through the agent. The load balancer speaks no TLS.
     async fn connect(&self) -> Result<Connection> {
-        let client = self.node.env.client(self.address.parse()?)?;
+        let client = self.node.env.client_of(self.address.parse()?, "/")?;
         let mut connection = None;
         eventually(async || ask(connection.insert(client.connect().await?)).await).await?;
         connection.context("no connection")
