@@ -37,6 +37,22 @@ pub(super) const BUSY: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+pub(super) const STALLING_CLIENTS: Scenario = Scenario {
+    name: "stalling-clients",
+    description: "On every worker, 30 clients pause for 8.5 s inside each request. No endpoint changes its state on any node.",
+    plan: |setup| {
+        let cluster = Cluster {
+            stalling: 30,
+            ..setup.cluster(&[1, 3])
+        };
+        Plan::new(cluster, 40_000)
+    },
+    expect: |run| {
+        run.no_failures().no_resets(..).no_health_changes(8_000..);
+    },
+    ..Scenario::QUICK
+};
+
 /// Time between two events, in ms: ten minutes to become even, and a few in which that is checked.
 const EVENT_INTERVAL: Ms = 780_000;
 /// One apiserver is down for this long, in ms, so that connections become even among the others.

@@ -30,6 +30,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Scenario> {
 const ALL: &[Scenario] = &[
     load::NO_FAULTS,
     load::BUSY,
+    load::STALLING_CLIENTS,
     zones::HOUR_OF_NOISE,
     load::EVEN_AGAIN,
     moves::DRAINED_AND_RESTARTED,

@@ -31,9 +31,9 @@ use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
 use crate::engine::redirect::{RedirectState, Schedule, Situation};
 use crate::names::Resolved;
 use crate::support::mutex::Mutex;
-use crate::world::address::{covers, wildcard_for};
+use crate::world::address::covers;
 use crate::world::real::{self, RealNet};
-use crate::world::{BoxFuture, Datagram as _, Listener, Net, Store as _, Stream};
+use crate::world::{BoxFuture, Listener, Net, Store as _, Stream};
 
 /// A heartbeat that arrives at all does so at once.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
@@ -171,6 +171,9 @@ impl Heartbeat {
             let has_arrived = matches!(sent, Ok(Ok(())));
             schedule.handle_heartbeat(now, has_arrived);
         }
+        if schedule.state() == RedirectState::NoRoom {
+            backend.proxy.report_overflow(redirect.address.into());
+        }
         let status = RedirectStatus {
             address: redirect.address,
             clients: redirect.clients,
@@ -194,8 +197,7 @@ impl Heartbeat {
 
     /// Succeeds when one of this agent's listeners has accepted the heartbeat.
     async fn send(&self, to: SocketAddr) -> io::Result<()> {
-        let source = real::RealDatagram.source_address_for(to)?;
-        let (source, dial) = real::dial_from(SocketAddr::new(source, 0), to)?;
+        let (source, dial) = real::dial_from_own_port(to)?;
         let (arrived, arrival) = oneshot::channel();
         self.state.lock().expected.insert(source, arrived);
         let mut stream = dial.await?;
@@ -230,7 +232,7 @@ impl Net for Heartbeat {
         if !self.is_used.load(Relaxed) || !self.state.lock().redirected.contains(&to) {
             return RealNet.connect(to);
         }
-        Box::pin(async move { real::dial_from(wildcard_for(to), to)?.1.await })
+        Box::pin(async move { real::dial_from_own_port(to)?.1.await })
     }
 }
 

@@ -241,7 +241,10 @@ impl Display for HealthReason {
                 "an established connection is not acknowledged"
             }
             Traffic(UpstreamEvent::ClientWaits) => "a client waits for an answer",
-            Traffic(UpstreamEvent::Unanswered) => "a client keeps sending and gets no answer",
+            Traffic(UpstreamEvent::Unanswered) => "a client gets no answer",
+            Traffic(UpstreamEvent::TakesOverflow) => {
+                "takes the clients beyond the connection limit"
+            }
             Self::NotProbed => "not probed yet",
             Self::Unverifiable(reason) => return reason.fmt(f),
             Self::Recovering => "answers again, to be confirmed by a second probe",

@@ -79,14 +79,13 @@ pub enum UpstreamEvent {
         deadline: Moment,
     },
     /// The upstream received the complete ClientHello and sent nothing within the first-byte
-    /// timeout.
+    /// timeout, and another upstream then answered the same ClientHello in time.
     NoFirstByte {
-        /// When the timeout was due.
-        deadline: Moment,
         /// Size of the ClientHello.
         hello_bytes: u32,
     },
-    /// The connection was reset or closed before the upstream's first byte.
+    /// The connection was reset or closed before the upstream's first byte, and another upstream
+    /// then answered the same ClientHello in time.
     ClosedEarly {
         /// Size of the ClientHello.
         hello_bytes: u32,
@@ -97,9 +96,13 @@ pub enum UpstreamEvent {
     /// A client of an established connection waits for an answer, or sends every few seconds as a
     /// leader does. This is no evidence against the upstream. Repeated at most once a second.
     ClientWaits,
-    /// On an established connection, a client kept sending for
-    /// [`UNANSWERED_TIMEOUT`](super::policy::UNANSWERED_TIMEOUT) without any answer.
+    /// A ClientHello got no answer, or a client of an established connection kept sending for
+    /// [`UNANSWERED_TIMEOUT`](super::policy::UNANSWERED_TIMEOUT) without any answer. Any client can
+    /// cause this.
     Unanswered,
+    /// The agent is at its connection limit, and leaves new clients to this load balancer.
+    /// Repeated in place of each heartbeat.
+    TakesOverflow,
     /// The answer to a complete ClientHello was not TLS.
     NotTls,
     /// The kernel has no route to the address, or a rule forbids the connection; the text names the

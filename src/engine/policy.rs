@@ -65,6 +65,10 @@ pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// endpoints.
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 
+/// From this percentage of `max-connections` on, the proxy asks the kernel whether a new client is
+/// root's. The question costs system calls, and the answer matters only at the limit.
+pub(crate) const MIN_USAGE_TO_IDENTIFY_CLIENTS: usize = 50;
+
 // The wait queue.
 
 /// Maximum time after the start in which clients wait for an apiserver from gossip or the cache,
@@ -274,8 +278,8 @@ pub(crate) const MIN_HUNG_PROBES_LOAD_BALANCER: u32 = 3;
 /// Time without a received byte after which a connection to a hung process is reset, counted from
 /// when a failed probe was sent.
 pub(crate) const HUNG_RESET_DELAY: Duration = Duration::from_secs(4);
-/// Time for which a client must have continued to send without an answer before that counts as
-/// evidence. A kubelet sends a request every 10 s.
+/// Time for which a client must have continued to send without an answer before that prompts a
+/// probe. A kubelet sends a request every 10 s.
 pub(crate) const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time between the steps that confirm a fault. An apiserver gives the result of a check of etcd to
 /// other requests for 1 s, and after an outage the kernel finds each neighbour within 1 s.

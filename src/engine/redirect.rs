@@ -149,7 +149,7 @@ impl Schedule {
         if reason == Some(RedirectState::NoRoom) {
             (self.pause, self.held_since) = (reason, Some(now));
         }
-        if (self.load_balancer).is_none_or(|endpoint| routing.is_available(endpoint)) {
+        if self.has_old_path(routing) {
             self.old_path_worked = now;
         }
         self.held_since = self.held_since.filter(|at| {
@@ -159,6 +159,10 @@ impl Schedule {
         if self.held_since.is_none() {
             self.pause = None;
         }
+    }
+
+    fn has_old_path(&self, routing: &Routing) -> bool {
+        (self.load_balancer).is_none_or(|endpoint| routing.is_available(endpoint))
     }
 
     fn reason_to_rest(&self, situation: &Situation<'_>) -> Option<RedirectState> {
@@ -171,7 +175,8 @@ impl Schedule {
             RedirectState::Local
         } else if !situation.routing.has_available_apiserver() {
             RedirectState::NoApiserver
-        } else if situation.usage >= max_usage {
+        } else if situation.usage >= max_usage && self.has_old_path(situation.routing) {
+            // Without the old path, a full agent is the better choice: it still admits root.
             RedirectState::NoRoom
         } else {
             return None;

@@ -22,6 +22,9 @@ pub struct Routing {
 pub struct Upstream {
     pub endpoint: Endpoint,
     pub state: HealthState,
+    /// The upstream has answered this node's last probe with a verified certificate. Unlike `state`,
+    /// this depends neither on traffic nor on other nodes.
+    pub answers_probes: bool,
     /// The number of the upstream's group, 0 for the best. Upstreams of one group are equally good.
     pub group: u32,
     /// Weight for the random choice within its group, in thousandths; at least 1.
@@ -65,18 +68,21 @@ impl Routing {
 
     /// Whether at least one upstream answers: its state is ready or not-ready.
     pub(crate) fn has_available_upstream(&self) -> bool {
-        self.upstreams.iter().any(Upstream::is_available)
+        self.upstreams
+            .iter()
+            .any(|one| matches!(one.state, HealthState::Ready | HealthState::NotReady))
     }
 
-    /// Whether an upstream other than a load balancer answers. Otherwise a client that is redirected
-    /// to the agent gains nothing.
+    /// Whether an upstream other than a load balancer answers this node's probes. Otherwise a client
+    /// that is redirected to the agent gains nothing.
     pub(crate) fn has_available_apiserver(&self) -> bool {
-        let mut available = self.upstreams.iter().filter(|one| one.is_available());
+        let mut available = self.upstreams.iter().filter(|one| one.answers_probes);
         available.any(|upstream| !upstream.is_load_balancer())
     }
 
+    /// Whether the endpoint answers this node's probes.
     pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
-        (self.upstreams.iter()).any(|one| one.endpoint == endpoint && one.is_available())
+        (self.upstreams.iter()).any(|one| one.endpoint == endpoint && one.answers_probes)
     }
 
     /// The health state of an endpoint; [`None`] if it is not eligible for new connections.
@@ -99,10 +105,6 @@ impl Routing {
 }
 
 impl Upstream {
-    fn is_available(&self) -> bool {
-        matches!(self.state, HealthState::Ready | HealthState::NotReady)
-    }
-
     pub(crate) fn is_load_balancer(&self) -> bool {
         is_load_balancer(&self.sources)
     }
@@ -126,6 +128,7 @@ impl Upstream {
         let is_apart = |one: Duration, two: Duration| one.max(two) > one.min(two).mul_f64(1.25);
         (self.endpoint, self.state, self.group, self.weight)
             != (other.endpoint, other.state, other.group, other.weight)
+            || self.answers_probes != other.answers_probes
             || self.sources != other.sources
             || is_apart(self.attempt_delay, other.attempt_delay)
             || is_apart(self.first_byte_timeout, other.first_byte_timeout)
@@ -219,6 +222,7 @@ pub(super) struct Candidate {
     /// The node that runs the apiserver, if a record or the cache names it.
     pub(super) node: Option<NodeId>,
     pub(super) state: HealthState,
+    pub(super) answers_probes: bool,
     /// The endpoint is `ready`, but answers probes with 401 or 403.
     pub(super) is_readiness_unknown: bool,
     /// The endpoint is drained, and this node has another apiserver that is ready.
@@ -375,6 +379,7 @@ fn upstream(candidate: &Candidate, group: u32, weight: u32) -> Upstream {
     Upstream {
         endpoint: candidate.endpoint,
         state: candidate.state,
+        answers_probes: candidate.answers_probes,
         group,
         weight,
         rtt: candidate.rtt,
@@ -474,6 +479,7 @@ mod tests {
             endpoint: std::net::SocketAddr::from(([10, 0, 0, last], 6443)).into(),
             node: None,
             state: HealthState::Ready,
+            answers_probes: true,
             is_readiness_unknown: false,
             is_drained: false,
             failure_mode: FailureMode::Responds,

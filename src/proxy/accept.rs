@@ -146,7 +146,7 @@ impl AcceptLoop {
 
 fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>, is_pod: bool) {
     let has_room = !is_pod || shared.clients.usage() < MAX_USAGE_TO_ADMIT_PODS;
-    match has_room.then(|| shared.clients.admit()).flatten() {
+    match has_room.then(|| shared.clients.admit(&*client)).flatten() {
         Some(permit) => {
             let connection = Connection::of_client(client, Vec::new());
             tokio::spawn(serve(shared.clone(), connection.into(), permit));
@@ -190,7 +190,7 @@ mod tests {
     #[tokio::test]
     async fn the_task_of_a_connection_is_small() {
         let shared = Fixture::new(&[]).proxy.shared;
-        let permit = shared.clients.admit().expect("there is room");
+        let permit = shared.clients.admit(&pair().0).expect("there is room");
         let task = serve(
             shared,
             Connection::of_client(Box::new(pair().0), Vec::new()).into(),

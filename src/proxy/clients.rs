@@ -13,6 +13,7 @@ use super::stats::RejectReason;
 use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, Moment, policy};
 use crate::support::mutex::Mutex;
+use crate::world::Stream;
 
 #[derive(Debug)]
 pub(super) struct Clients {
@@ -38,6 +39,10 @@ struct Table {
     /// Clients that may be evicted, oldest first: they have neither sent a complete ClientHello nor
     /// been answered.
     silent: BTreeMap<u64, CancellationToken>,
+    /// Clients that are known to be root's, as kubelet is. They never give way to another user.
+    of_root: BTreeSet<u64>,
+    /// Clients that were not shown to be root's when the proxy asked, oldest first.
+    unprivileged: BTreeMap<u64, CancellationToken>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
     /// Endpoints whose trust was withdrawn, until they are routed again.
     distrusted: BTreeSet<Endpoint>,
@@ -83,31 +88,48 @@ impl Clients {
         })
     }
 
-    /// Issues a permit. At the limit, the oldest silent client is evicted to make room; [`None`] if
-    /// no client is silent.
-    pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
+    /// Issues a permit. At the limit, another client is evicted; [`None`] if none has to give way.
+    pub(super) fn admit(self: &Arc<Clients>, client: &dyn Stream) -> Option<ConnectionPermit> {
+        let is_root = self.identify(client);
         let mut table = self.table.lock();
         if self.is_full() {
-            let (_, oldest) = table.silent.pop_first()?;
-            oldest.cancel();
+            let (id, evicted) = table.next_to_evict(is_root == Some(true))?;
+            evicted.cancel();
+            let id = *id;
+            table.forget(id);
         } else {
             self.open.send_modify(|open| *open += 1);
         }
-        Some(self.issue_permit(&mut table))
+        Some(self.issue_permit(&mut table, is_root))
     }
 
     /// Issues a permit for a connection of the previous agent, even beyond the limit.
-    pub(super) fn admit_inherited(self: &Arc<Clients>) -> ConnectionPermit {
+    pub(super) fn admit_inherited(self: &Arc<Clients>, client: &dyn Stream) -> ConnectionPermit {
+        let is_root = self.identify(client);
         let mut table = self.table.lock();
         self.open.send_modify(|open| *open += 1);
-        self.issue_permit(&mut table)
+        self.issue_permit(&mut table, is_root)
     }
 
-    fn issue_permit(self: &Arc<Clients>, table: &mut Table) -> ConnectionPermit {
+    /// Whether a new client is root's; [`None`] while the limit is too far away to ask.
+    fn identify(&self, client: &dyn Stream) -> Option<bool> {
+        (self.usage() >= policy::MIN_USAGE_TO_IDENTIFY_CLIENTS).then(|| client.is_from_root())
+    }
+
+    fn issue_permit(
+        self: &Arc<Clients>,
+        table: &mut Table,
+        is_root: Option<bool>,
+    ) -> ConnectionPermit {
         let id = table.next_id;
         table.next_id += 1;
         let evicted = CancellationToken::new();
         table.silent.insert(id, evicted.clone());
+        if is_root == Some(true) {
+            table.of_root.insert(id);
+        } else if is_root == Some(false) {
+            table.unprivileged.insert(id, evicted.clone());
+        }
         ConnectionPermit {
             clients: self.clone(),
             id,
@@ -263,6 +285,29 @@ impl Clients {
     }
 }
 
+impl Table {
+    /// The oldest silent client gives way. For root, so does the newest client of another user,
+    /// because that user could otherwise keep kubelet out.
+    fn next_to_evict(&self, for_root: bool) -> Option<(&u64, &CancellationToken)> {
+        let silent = self
+            .silent
+            .iter()
+            .find(|(id, _)| !self.of_root.contains(id));
+        if silent.is_some() || !for_root {
+            return silent;
+        }
+        self.unprivileged
+            .last_key_value()
+            .or(self.silent.first_key_value())
+    }
+
+    fn forget(&mut self, id: u64) {
+        self.silent.remove(&id);
+        self.of_root.remove(&id);
+        self.unprivileged.remove(&id);
+    }
+}
+
 impl EndpointTraffic {
     fn last_received(&self) -> Option<Moment> {
         self.open
@@ -284,7 +329,7 @@ impl EndpointTraffic {
 }
 
 impl ConnectionPermit {
-    /// Protects the client from eviction, because it has sent a complete ClientHello or was
+    /// The client no longer counts as silent, because it has sent a complete ClientHello or was
     /// answered.
     pub(super) fn protect(&self) {
         self.clients.table.lock().silent.remove(&self.id);
@@ -327,7 +372,7 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut table = self.clients.table.lock();
-        table.silent.remove(&self.id);
+        table.forget(self.id);
         // An evicted client has already passed its share of the limit to the new client.
         if !self.evicted.is_cancelled() {
             self.clients.open.send_modify(|open| *open -= 1);

@@ -39,7 +39,7 @@ use self::state::ProxyState;
 pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
 use self::stats::{RejectReason, Stats};
 use self::wait_queue::WaitQueue;
-use crate::engine::event::ResetOrder;
+use crate::engine::event::{ResetOrder, UpstreamEvent};
 use crate::engine::{Endpoint, Event, Routing, policy};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{Ended, Essential, Supervised};
@@ -149,6 +149,12 @@ impl Proxy {
         self.shared.clients.usage()
     }
 
+    /// Tells the engine that new clients go to this load balancer because of the connection limit.
+    pub(crate) fn report_overflow(&self, load_balancer: Endpoint) {
+        self.shared
+            .report(load_balancer, UpstreamEvent::TakesOverflow);
+    }
+
     /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. Called at each
     /// answer of an endpoint, so it must be cheap while no client waits.
     pub(crate) fn release_clients(&self) {
@@ -203,7 +209,10 @@ impl Proxy {
     /// on the way.
     pub(crate) fn resume(&self, connections: Vec<Connection>, lost: u32) {
         for connection in connections {
-            let permit = self.shared.clients.admit_inherited();
+            let permit = self
+                .shared
+                .clients
+                .admit_inherited(&*connection.client.stream);
             if connection.upstream.is_some() {
                 permit.protect();
             }

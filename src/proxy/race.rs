@@ -84,6 +84,9 @@ pub(super) struct Race<'a, 'c, 'n> {
     dials: &'a mut Dials<'n>,
     /// In the order in which they connected.
     attempts: Vec<Attempt>,
+    /// How upstreams have failed to answer the ClientHello. The ClientHello itself may be at fault,
+    /// so this becomes evidence only when another upstream answers it.
+    unanswered: Vec<(Endpoint, UpstreamEvent)>,
     /// The race dials further candidates until a dial connects.
     wants_connection: bool,
     /// The replay budget was empty; the race asks again at this time.
@@ -118,6 +121,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             redials: 0,
             dials,
             attempts: Vec::new(),
+            unanswered: Vec::new(),
             wants_connection: true,
             next_budget_check: None,
         };
@@ -369,7 +373,14 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let attempt = self.attempts.get_mut(index)?;
         attempt.answer = Some(first_bytes);
         if is_handshake {
-            // A late answer must not refute the suspicion that its own lateness caused. The engine
+            if !attempt.is_late && buffer.is_exactly_one_hello() {
+                for (endpoint, event) in self.unanswered.drain(..) {
+                    if endpoint != attempt.candidate.endpoint {
+                        self.shared.report(endpoint, event);
+                    }
+                }
+            }
+            // A late answer must not refute a suspicion that lateness has caused. The engine
             // believes an answer only for a ClientHello as large as the one that failed, so a size
             // of 0 refutes nothing.
             let hello_bytes = if attempt.is_late {
@@ -406,12 +417,10 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let (buffer, shared) = (&self.context.buffer, self.shared);
         // Without a complete ClientHello, the close is no evidence against the upstream.
         if buffer.is_exactly_one_hello() {
-            shared.report(
-                attempt.candidate.endpoint,
-                UpstreamEvent::ClosedEarly {
-                    hello_bytes: buffer.hello_bytes(),
-                },
-            );
+            let (endpoint, hello_bytes) = (attempt.candidate.endpoint, buffer.hello_bytes());
+            shared.report(endpoint, UpstreamEvent::Unanswered);
+            self.unanswered
+                .push((endpoint, UpstreamEvent::ClosedEarly { hello_bytes }));
         }
         // No upstream answers half a ClientHello, however long the race lasts.
         let is_hopeless =
@@ -449,19 +458,15 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             shared.dial_finished(endpoint, DialOutcome::TimedOut, Some(event));
         }
         for attempt in &mut self.attempts {
-            let Some(deadline) = attempt
-                .first_byte_deadline()
-                .filter(|deadline| *deadline <= now)
-            else {
+            if attempt.first_byte_deadline().is_none_or(|due| due > now) {
                 continue;
-            };
+            }
             attempt.is_late = true;
             let hello_bytes = self.context.buffer.hello_bytes();
-            let event = UpstreamEvent::NoFirstByte {
-                deadline: shared.clock.moment(deadline),
-                hello_bytes,
-            };
-            shared.report(attempt.candidate.endpoint, event);
+            let endpoint = attempt.candidate.endpoint;
+            shared.report(endpoint, UpstreamEvent::Unanswered);
+            self.unanswered
+                .push((endpoint, UpstreamEvent::NoFirstByte { hello_bytes }));
         }
         self.replay_if_late();
     }

@@ -36,8 +36,8 @@ label_values! {
         /// The client sent no complete ClientHello in time, or something else than TLS that no
         /// upstream answered. Its connection was closed.
         Silent = "silent",
-        /// The connection limit was reached, and this silent client had to make room for a new
-        /// client. Its connection was reset.
+        /// The connection limit was reached, and this client was silent, or gave way to a client of
+        /// root. Its connection was reset.
         Evicted = "evicted",
         /// The connection limit was reached, and no client was silent. The new connection was
         /// reset.

@@ -115,6 +115,7 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
     let upstream = |(group, (port, state)): (u32, &(u16, HealthState))| Upstream {
         endpoint: endpoint(*port),
         state: *state,
+        answers_probes: *state <= HealthState::NotReady,
         group,
         weight: 1000,
         rtt: None,

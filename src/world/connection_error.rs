@@ -50,8 +50,8 @@ fn of_errno(errno: Errno, error: &io::Error) -> ConnectionError {
         | Errno::NOMEM
         | Errno::AGAIN => ConnectionError::Local(described(errno, error)),
         // EPERM and EACCES (a firewall, a prohibit route), ENETUNREACH, EHOSTUNREACH, EINVAL (a
-        // blackhole route), ENETDOWN, EAFNOSUPPORT, EADDRNOTAVAIL (no address of this family, or no
-        // free port for this destination), and others that may concern one destination.
+        // blackhole route), ENETDOWN, EAFNOSUPPORT, EADDRNOTAVAIL (no address of this family), and
+        // others that may concern one destination.
         _ => ConnectionError::Unreachable(described(errno, error)),
     }
 }

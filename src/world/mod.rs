@@ -211,6 +211,11 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
     /// Makes the drop of this stream send an RST in place of a FIN.
     fn reset_on_drop(&mut self);
 
+    /// Whether root on this machine is known to own the other end of this accepted connection.
+    fn is_from_root(&self) -> bool {
+        false
+    }
+
     /// What the remote end has acknowledged, from `TCP_INFO`; [`None`] if the stream is no socket,
     /// or the system call fails.
     fn ack_state(&self) -> Option<AckState> {

@@ -495,6 +495,7 @@ impl KnownEndpoint {
             endpoint: self.endpoint,
             node: self.members.first().copied().or(self.node),
             state,
+            answers_probes: self.health.is_answering() && self.health.is_verified(),
             is_readiness_unknown,
             is_drained,
             failure_mode: self.health.failure_mode(),

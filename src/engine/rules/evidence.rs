@@ -1,6 +1,10 @@
 //! Applies evidence to the health of endpoints: the results of this node's probes, and what the
 //! proxy observes about its upstreams.
 //!
+//! What a client can cause only prompts a probe. A client chooses its bytes and its pauses, so a
+//! missing answer counts against an upstream only if another upstream has answered the same bytes.
+//! Dials and acks are the work of the two kernels, and count by themselves.
+//!
 //! If the kernel cannot reach an endpoint, the errno does not tell whether the path or this node is
 //! at fault. Without a default route every destination is unreachable, and no endpoint is to blame.
 //! With a firewall rule a single destination is unreachable, and waiting for it is useless. The
@@ -16,7 +20,7 @@ use crate::engine::known_endpoint::{
 };
 use crate::engine::policy::{
     CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_NEEDED_PROBE_DELAY,
-    MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
+    MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS, MIN_PROBE_INTERVAL,
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::{Endpoint, Engine, HealthReason};
@@ -181,6 +185,15 @@ impl Engine {
                     check.due = check.due.min(now);
                 }
             }
+            UpstreamEvent::Unanswered => {
+                self.client_unanswered_at = Some(now);
+                self.prompt_probe(endpoint);
+            }
+            // Those clients fail unseen, and in a large cluster periodic probes are minutes apart.
+            UpstreamEvent::TakesOverflow => {
+                let sent = known.schedule.last_sent().unwrap_or_default();
+                known.schedule.request(sent + MIN_PROBE_INTERVAL);
+            }
             UpstreamEvent::Connected(rtt) => {
                 known.overtaken_dials = 0;
                 known.latency.add_sample(rtt);
@@ -194,9 +207,7 @@ impl Engine {
             UpstreamEvent::LocalError(error) => known.dial_error = Some(DialError::Local(error)),
             // This agent was stalled when the timer was due, and may have missed the answer. A probe
             // decides, because its limits leave out the lag.
-            UpstreamEvent::Overtaken { deadline }
-            | UpstreamEvent::DialTimedOut { deadline }
-            | UpstreamEvent::NoFirstByte { deadline, .. }
+            UpstreamEvent::Overtaken { deadline } | UpstreamEvent::DialTimedOut { deadline }
                 if now.since(deadline) > MAX_TIMER_LATENESS =>
             {
                 self.prompt_probe(endpoint);

@@ -37,7 +37,6 @@ fn scenario(seed: u64) -> Harness {
     harness.observe(
         apiserver(5),
         UpstreamEvent::NoFirstByte {
-            deadline: harness.now,
             hello_bytes: HELLO_BYTES,
         },
     );

@@ -147,7 +147,6 @@ fn a_pause_of_600_ms_under_traffic_makes_suspect_and_resets_nothing() {
         harness.observe(
             apiserver(1),
             UpstreamEvent::NoFirstByte {
-                deadline: harness.now,
                 hello_bytes: HELLO_BYTES,
             },
         );
@@ -335,12 +334,8 @@ fn a_lack_of_local_resources_is_no_evidence() {
 fn a_late_timeout_of_the_proxy_only_prompts_a_probe() {
     let mut harness = Harness::in_cluster_of(1_000, 1);
     let since = harness.now;
-    let (deadline, hello_bytes) = (since - secs(1), HELLO_BYTES);
+    let deadline = since - secs(1);
     for (n, event) in (1..).zip([
-        UpstreamEvent::NoFirstByte {
-            deadline,
-            hello_bytes,
-        },
         UpstreamEvent::Overtaken { deadline },
         UpstreamEvent::DialTimedOut { deadline },
     ]) {
@@ -349,7 +344,7 @@ fn a_late_timeout_of_the_proxy_only_prompts_a_probe() {
     }
     harness.run_for(policy::MAX_URGENT_PROBE_DELAY + ms(10));
     harness.assert_unchanged(since);
-    for n in 1..=3 {
+    for n in 1..=2 {
         assert_eq!(harness.probes(apiserver(n), since).len(), 1);
     }
 }

@@ -101,16 +101,12 @@ fn traffic() -> impl Strategy<Value = Event> {
         deadline
             .clone()
             .prop_map(|deadline| UpstreamEvent::Overtaken { deadline }),
-        deadline
-            .clone()
-            .prop_map(|deadline| UpstreamEvent::DialTimedOut { deadline }),
-        (deadline, any::<u32>()).prop_map(|(deadline, hello_bytes)| UpstreamEvent::NoFirstByte {
-            deadline,
-            hello_bytes
-        }),
+        deadline.prop_map(|deadline| UpstreamEvent::DialTimedOut { deadline }),
+        any::<u32>().prop_map(|hello_bytes| UpstreamEvent::NoFirstByte { hello_bytes }),
         a_silence().prop_map(UpstreamEvent::FellSilent),
         Just(UpstreamEvent::ClientWaits),
         Just(UpstreamEvent::Unanswered),
+        Just(UpstreamEvent::TakesOverflow),
         Just(UpstreamEvent::ClosedEarly {
             hello_bytes: HELLO_BYTES
         }),

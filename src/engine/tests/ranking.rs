@@ -409,7 +409,6 @@ fn a_suspect_that_refuses_ranks_before_one_that_is_silent() {
     harness.observe(
         apiserver(1),
         UpstreamEvent::NoFirstByte {
-            deadline: harness.now,
             hello_bytes: HELLO_BYTES,
         },
     );

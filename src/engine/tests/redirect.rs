@@ -217,3 +217,16 @@ fn a_dead_load_balancer_ends_the_hold_down_for_good() {
     node.harness.set_server(apiserver(9), Server::Status(200));
     assert_eq!(node.run_for(secs(30)).len(), 60);
 }
+
+#[test]
+fn a_full_agent_takes_its_clients_back_when_the_load_balancer_fails() {
+    let mut node = Node::host();
+    node.harness.handle(Event::ClusterSize(5_000));
+    node.usage = 100;
+    assert_eq!(node.state_after(secs(5)), RedirectState::NoRoom);
+    node.harness.set_server(apiserver(9), Server::Silent);
+    node.harness
+        .observe(apiserver(9), UpstreamEvent::TakesOverflow);
+    assert_eq!(node.state_after(secs(6)), RedirectState::Active);
+    assert_eq!(node.run_for(secs(30)).len(), 60);
+}

@@ -330,7 +330,6 @@ fn evidence_without_failed_probes_resets_nothing() {
         harness.observe(
             apiserver(1),
             UpstreamEvent::NoFirstByte {
-                deadline: harness.now,
                 hello_bytes: HELLO_BYTES,
             },
         );

@@ -10,15 +10,52 @@ fn failures() -> Vec<UpstreamEvent> {
         UpstreamEvent::Refused,
         UpstreamEvent::DialTimedOut { deadline },
         UpstreamEvent::NoFirstByte {
-            deadline,
             hello_bytes: HELLO_BYTES,
         },
         UpstreamEvent::ClosedEarly {
             hello_bytes: HELLO_BYTES,
         },
         fell_silent(deadline),
-        UpstreamEvent::Unanswered,
     ]
+}
+
+#[test]
+fn unanswered_clients_only_prompt_probes_at_a_bounded_rate() {
+    let mut harness = Harness::in_cluster_of(200, 1);
+    let since = harness.now;
+    for _ in 0..600 {
+        harness.observe(apiserver(1), UpstreamEvent::Unanswered);
+        harness.run_for(ms(100));
+    }
+    harness.assert_unchanged(since);
+    let [prompted, periodic] = [1, 2].map(|n| harness.probes(apiserver(n), since).len());
+    assert!(prompted <= 2 * periodic, "{prompted} and {periodic}");
+}
+
+#[test]
+fn an_unanswered_client_reveals_a_hang_among_5000_nodes() {
+    let mut harness = Harness::in_cluster_of(5_000, 1);
+    harness.set_server(apiserver(1), Server::Hung);
+    harness.observe(apiserver(1), UpstreamEvent::ClientWaits);
+    harness.observe(apiserver(1), UpstreamEvent::Unanswered);
+    harness.run_until(secs(2), |it| it.state(apiserver(1)) == HealthState::Suspect);
+}
+
+#[test]
+fn neither_traffic_nor_a_claim_makes_an_endpoint_unavailable() {
+    let (mut harness, load_balancer) = Harness::with_apiservers(1, 1).with_load_balancer();
+    harness.owner_claims(1, ApiserverState::Down);
+    for event in failures() {
+        harness.observe(apiserver(1), event.clone());
+        harness.observe(load_balancer, event);
+        let routing = harness.engine.routing();
+        assert!(routing.has_available_apiserver() && routing.is_available(load_balancer));
+    }
+    // The first failed probe changes no health state here, and must reach the routing all the same.
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.run_until(ms(1_500), |it| {
+        !it.engine.routing().has_available_apiserver()
+    });
 }
 
 #[test]
@@ -224,13 +261,7 @@ fn only_a_client_hello_of_the_same_size_refutes_its_failure() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
     let hello_bytes = 3 * HELLO_BYTES;
-    harness.observe(
-        apiserver(1),
-        UpstreamEvent::NoFirstByte {
-            deadline: since,
-            hello_bytes,
-        },
-    );
+    harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { hello_bytes });
     harness.run_for(secs(20));
     assert_eq!(
         harness.state_changes(apiserver(1), since),
@@ -256,7 +287,6 @@ fn a_suspicion_that_no_probe_can_refute_expires_after_a_minute() {
     harness.observe(
         apiserver(1),
         UpstreamEvent::NoFirstByte {
-            deadline: since,
             hello_bytes: 3 * HELLO_BYTES,
         },
     );
@@ -315,7 +345,6 @@ fn a_slow_handshake_does_not_refute_a_missing_first_byte() {
     harness.observe(
         apiserver(1),
         UpstreamEvent::NoFirstByte {
-            deadline: since + secs(1),
             hello_bytes: HELLO_BYTES,
         },
     );

@@ -137,7 +137,6 @@ fn while_a_client_gets_no_answer_the_backoff_is_suspended() {
     harness.observe(
         apiserver(9),
         UpstreamEvent::NoFirstByte {
-            deadline: harness.now,
             hello_bytes: HELLO_BYTES,
         },
     );
@@ -163,7 +162,6 @@ fn while_another_endpoint_answers_the_backoff_continues() {
     harness.observe(
         apiserver(1),
         UpstreamEvent::NoFirstByte {
-            deadline: harness.now,
             hello_bytes: HELLO_BYTES,
         },
     );

@@ -15,13 +15,11 @@ async fn the_client_hello_of_a_hung_upstream_is_replayed_unchanged() {
     let begun = Instant::now();
     let (client, port) = fixture.served_client().await;
     assert_eq!((port, begun.elapsed()), (2, FIRST_BYTE_TIMEOUT));
-    let deadline = fixture.clock.now();
     assert_eq!(
-        fixture.events()[1],
+        fixture.events()[3],
         (
             1,
             UpstreamEvent::NoFirstByte {
-                deadline,
                 hello_bytes: hello_bytes()
             }
         )
@@ -146,7 +144,7 @@ async fn early_data_is_never_replayed() {
     sleep(ms(5_000)).await;
     assert_eq!(fixture.net.dialled_ports(), [1]);
     assert!(
-        matches!(fixture.events()[1], (1, UpstreamEvent::NoFirstByte { .. })),
+        matches!(fixture.events()[1], (1, UpstreamEvent::Unanswered)),
         "its silence is reported all the same"
     );
 }
@@ -327,4 +325,17 @@ async fn moving_on_from_a_useless_answer_does_not_use_the_budget() {
         let counts = fixture.proxy.stats();
         assert_eq!(counts.replays, 0, "{play:?}");
     }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_client_hello_that_no_upstream_answers_is_no_evidence() {
+    let mut fixture = Fixture::new(&[(1, Closes), (2, Silent), (3, Silent)]);
+    let _client = fixture.client_with_hello().await;
+    sleep(ms(5_000)).await;
+    let mut seen = fixture.events();
+    seen.retain(|(_, event)| !matches!(event, UpstreamEvent::Connected(_)));
+    assert_eq!(
+        seen,
+        [1, 2, 3].map(|port| (port, UpstreamEvent::Unanswered))
+    );
 }

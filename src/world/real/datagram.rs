@@ -57,8 +57,15 @@ impl Datagram for RealDatagram {
     }
 }
 
-fn has_route(to: SocketAddr) -> bool {
-    RealDatagram.source_address_for(to).is_ok()
+pub(super) fn has_route(to: SocketAddr) -> bool {
+    match RealDatagram.source_address_for(to) {
+        Ok(_) => true,
+        // No UDP port is free. Any user can cause that, and it says nothing about the route.
+        Err(error) => matches!(
+            error.kind(),
+            io::ErrorKind::AddrInUse | io::ErrorKind::WouldBlock
+        ),
+    }
 }
 
 /// The addresses of one host without those that have no route, unless none has a route.

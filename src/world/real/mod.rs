@@ -15,7 +15,7 @@ mod wall;
 pub(crate) use datagram::routable;
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub use net::{RealListener, RealNet};
-pub(crate) use net::{answer_at_once, dial_from, socket_of, stream_of};
+pub(crate) use net::{answer_at_once, dial_from_own_port, socket_of, stream_of};
 pub(crate) use place::Place;
 pub(crate) use process::ProcessStats;
 pub use store::Files;

@@ -22,12 +22,16 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
+use super::datagram::has_route;
+use super::sock_diag;
+use super::socket_table::canonical;
 use super::tcp_info::{ack_state, silence};
 use crate::engine::liveness::AckState;
 use crate::engine::policy::{
     CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES,
     UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
 };
+use crate::world::address::wildcard_for;
 use crate::world::{BoxFuture, Listener, Net, Stream};
 
 /// Connections that the kernel queues before they are accepted. The kernel limits this to
@@ -47,17 +51,31 @@ impl Net for RealNet {
     }
 }
 
-/// Binds a socket to `source`. Returns the address that it got, and the dial from there to `to`.
-pub(crate) fn dial_from(
-    source: SocketAddr,
+/// Begins a dial from a port that no other socket has, or from a shared port if there is no such
+/// port. Returns the source address, and the rest of the dial.
+pub(crate) fn dial_from_own_port(
     to: SocketAddr,
 ) -> io::Result<(
     SocketAddr,
     impl Future<Output = io::Result<Box<dyn Stream>>>,
 )> {
     let socket = upstream_socket(to)?;
-    socket.bind(source)?;
-    Ok((socket.local_addr()?, dial(socket, to)))
+    let socket = SockRef::from(&socket).try_clone()?;
+    // One program's connections can leave no port for `bind`, while `connect` still shares them.
+    let _ = socket.bind(&wildcard_for(to).into());
+    if let Err(error) = socket.connect(&to.into())
+        && error.raw_os_error() != Some(libc::EINPROGRESS)
+    {
+        return Err(dial_error(error, to));
+    }
+    let stream = TcpStream::from_std(socket.into())?;
+    Ok((stream.local_addr()?, async move {
+        stream.writable().await?;
+        match stream.take_error()? {
+            Some(error) => Err(error),
+            None => connected(stream, to),
+        }
+    }))
 }
 
 fn upstream_socket(to: SocketAddr) -> io::Result<TcpSocket> {
@@ -77,7 +95,23 @@ fn upstream_socket(to: SocketAddr) -> io::Result<TcpSocket> {
 }
 
 async fn dial(socket: TcpSocket, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
-    let stream = socket.connect(to).await?;
+    let stream = socket
+        .connect(to)
+        .await
+        .map_err(|error| dial_error(error, to))?;
+    connected(stream, to)
+}
+
+/// `EADDRNOTAVAIL` means that this node has no source address for `to`, or no free port. Any user
+/// can cause the latter, so it becomes `EADDRINUSE`, which counts against no endpoint.
+fn dial_error(error: io::Error, to: SocketAddr) -> io::Error {
+    if error.kind() == io::ErrorKind::AddrNotAvailable && has_route(to) {
+        return io::Error::from_raw_os_error(libc::EADDRINUSE);
+    }
+    error
+}
+
+fn connected(stream: TcpStream, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     // The kernel may choose the destination port as the source port of a dial to this machine, so
     // that the socket connects to itself.
     if to.ip().is_loopback() && stream.local_addr()? == to {
@@ -268,6 +302,23 @@ impl Stream for RealStream {
     fn reset_on_drop(&mut self) {
         // Fails only if the connection is gone.
         let _ = self.0.set_zero_linger();
+    }
+
+    fn is_from_root(&self) -> bool {
+        let (Ok(client), Ok(own)) = (self.0.peer_addr(), self.0.local_addr()) else {
+            return false;
+        };
+        // The socket of a redirected client still has the address that the client has dialled.
+        let socket = SockRef::from(&self.0);
+        let dialled = if canonical(own).is_ipv4() {
+            socket.original_dst_v4()
+        } else {
+            socket.original_dst_v6()
+        };
+        let dialled = dialled.ok().and_then(|to| to.as_socket()).unwrap_or(own);
+        let found = sock_diag::Socket::find(canonical(client), canonical(dialled));
+        // The kernel shows root as the owner of every socket that was closed.
+        found.is_ok_and(|socket| socket.is_open() && socket.user == 0)
     }
 
     fn ack_state(&self) -> Option<AckState> {

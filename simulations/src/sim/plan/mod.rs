@@ -62,6 +62,8 @@ pub(crate) struct Cluster {
     pub(crate) execs: usize,
     /// Clients of each worker whose connections end while bytes wait for one of the ends.
     pub(crate) pausing: usize,
+    /// Clients of each worker that pause for 8.5 s inside each request.
+    pub(crate) stalling: usize,
     /// Each worker has clients with long exchanges: watches, uploads, long requests, kept
     /// connections.
     pub(crate) exchanges: bool,
@@ -91,6 +93,7 @@ impl Default for Cluster {
             lasting: 0,
             execs: 0,
             pausing: 0,
+            stalling: 0,
             exchanges: false,
             direct_clients: false,
             ipv6_only: false,

@@ -69,10 +69,11 @@ impl Plan {
     /// Versions that are each simpler in one respect.
     pub(crate) fn simpler(&self) -> Vec<Plan> {
         type Change = fn(&mut Plan);
-        let changes: [Change; 11] = [
+        let changes: [Change; 12] = [
             |plan| plan.cluster.zones = vec![vec![2]; 1],
             |plan| plan.cluster.steady = 0,
             |plan| plan.cluster.pausing = 0,
+            |plan| plan.cluster.stalling = 0,
             |plan| plan.cluster.kubelets = false,
             |plan| plan.cluster.exchanges = false,
             |plan| plan.cluster.fresh_every = 0,

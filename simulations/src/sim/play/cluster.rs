@@ -295,6 +295,10 @@ impl LiveCluster {
                         .spawn(client::steady(host.clone(), to, kind, rng));
                 }
             }
+            for each in 0..cluster.stalling {
+                let rng = draw.stream(&format!("stalling client {each} of {name}"));
+                self.clients.spawn(client::stalling(host.clone(), to, rng));
+            }
             for each in 0..cluster.pausing {
                 let rng = draw.stream(&format!("pausing client {each} of {name}"));
                 self.clients.spawn(pausing::pausing(host.clone(), to, rng));

@@ -14,6 +14,7 @@ use crate::support::name_server::{Question, Reply};
 use crate::support::*;
 
 mod firewall;
+mod local_users;
 mod node;
 mod resets;
 
@@ -80,6 +81,11 @@ fn clients_of_a_full_agent_go_to_the_load_balancer() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
         node.agent = node.agent.flag("--max-connections", "2");
+        // With this rule, the load balancer answers the agent's probes.
+        let apiserver = node.env.endpoint(11);
+        shell(&format!(
+            "nft 'table ip probes {{ chain output {{ type nat hook output priority 0; meta skuid {USER} ip daddr 192.0.2.10 tcp dport 6443 dnat to {apiserver}; }}; }}'"
+        ))?;
         let _service = node.load().await?;
         let agent = node.agent.start_ready(&[11]).await?;
         agent

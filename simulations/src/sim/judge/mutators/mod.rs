@@ -611,6 +611,7 @@ fn gossiped_upstream(addr: SocketAddr) -> Upstream {
     Upstream {
         endpoint: addr.into(),
         state: HealthState::Ready,
+        answers_probes: true,
         group: 0,
         weight: 1_000,
         rtt: None,

@@ -192,3 +192,26 @@ async fn watch(session: &mut Session) -> io::Result<()> {
         }
     }
 }
+
+/// Pauses inside each request for so long that the apiserver seems not to answer, forever.
+pub(crate) async fn stalling(host: Host, to: SocketAddr, mut rng: StdRng) {
+    loop {
+        sleep(Duration::from_millis(rng.random_range(1_000..9_000))).await;
+        if let Some(mut session) = open(&host, to, ClientKind::Exchange).await {
+            let done = stall(&mut session).await;
+            let end = done.map_or_else(|error| of_error(&error), |()| ClientEnd::Done);
+            ended(&host, session.number, end);
+        }
+    }
+}
+
+async fn stall(session: &mut Session) -> io::Result<()> {
+    for pause in [8_500, 1_500] {
+        session
+            .stream
+            .write_all(&Frame::ask(Verb::Part, 1).encode())
+            .await?;
+        sleep(Duration::from_millis(pause)).await;
+    }
+    session.ask(Verb::Get, 1).await
+}

@@ -1,0 +1,115 @@
+//! What a local user does must not end the redirect. The load balancer of these tests answers no
+//! probe, so kubelet depends on the agent.
+
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::fchown;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpSocket, TcpStream};
+
+use super::node::*;
+use crate::support::*;
+
+const NOBODY: u32 = 65_534;
+/// A redirect without heartbeats has ended after this time.
+const EXPIRED: Duration = Duration::from_secs(3);
+
+async fn start(node: &Node) -> Result<(Process, Agent)> {
+    let service = node.load().await?;
+    let agent = node.agent.start_ready(&[11]).await?;
+    wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+    Ok((service, agent))
+}
+
+#[test]
+fn pauses_inside_requests_make_no_apiserver_suspect() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let (_service, agent) = start(&node).await?;
+        let client = node.env.client_of(LOAD_BALANCER.parse()?, "/")?;
+        let mut held = Vec::new();
+        eventually(async || {
+            while held.len() < 30 {
+                held.push(client.connect().await?);
+            }
+            Ok(())
+        })
+        .await?;
+        // Each round takes 3 s, so each client pauses for 8.5 s.
+        let head = "POST /upload HTTP/1.1\r\nhost: kubernetes\r\ncontent-length: 2\r\n\r\n";
+        for (part, pause) in [(head, 5_500), ("a", 1_000)] {
+            for connection in &mut held {
+                sleep(millis(100)).await;
+                connection.write_all(part.as_bytes()).await?;
+                connection.flush().await?;
+            }
+            sleep(millis(pause)).await;
+        }
+        // On a busy machine a probe can fail, so only this reason is ruled out.
+        agent.check_logged(0, &["suspect", "a client"])?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent)
+            .await
+            .map(drop)
+    })
+}
+
+async fn connect_as_nobody(to: SocketAddr) -> Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    fchown(&socket, Some(NOBODY), None)?;
+    let mut stream = socket.connect(to).await?;
+    stream.write_all(&client_hello()?).await?;
+    timeout(allowed(TIMEOUT), stream.read_u8()).await??;
+    Ok(stream)
+}
+
+#[test]
+fn a_user_who_fills_the_agent_does_not_keep_root_out() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        node.agent = node.agent.flag("--max-connections", "8");
+        let (_service, agent) = start(&node).await?;
+        agent.wait_until_idle(TIMEOUT).await?;
+        let mut held = Vec::new();
+        for _ in 0..8 {
+            held.push(connect_as_nobody(agent.proxy).await?);
+        }
+        ensure!(connect_as_nobody(agent.proxy).await.is_err());
+        sleep(EXPIRED).await;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        let evicted = agent.metric_with("prismesh_client_rejections_total", "evicted");
+        ensure!(evicted.await? >= 1.0);
+        Ok(())
+    })
+}
+
+/// Connects until no port is free for this destination.
+fn use_up_ports(to: SocketAddr) -> Vec<std::net::TcpStream> {
+    (0..100)
+        .map_while(|_| std::net::TcpStream::connect(to).ok())
+        .collect()
+}
+
+#[test]
+fn a_user_who_uses_up_the_ports_does_not_end_the_redirect() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let (_service, agent) = start(&node).await?;
+        let other = inside("servers", || TcpListener::bind("192.0.2.20:80"))?;
+        // This setting belongs to the network namespace.
+        shell("echo 62000 62099 > /proc/sys/net/ipv4/ip_local_port_range")?;
+        let _udp: Vec<_> = (0..100).map(|_| UdpSocket::bind("0.0.0.0:0")).collect();
+        let mut held = use_up_ports(other.local_addr()?);
+        sleep(EXPIRED).await;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+
+        let apiserver = node.env.endpoint(11);
+        eventually(async || {
+            held.extend(use_up_ports(apiserver));
+            drop(connect_and_send(agent.proxy, &client_hello()?).await?);
+            let upstream = agent.upstream(apiserver).await?.context("unknown")?;
+            ensure!(upstream.to_string().contains("EADDRINUSE"), "{upstream}");
+            Ok(())
+        })
+        .await
+    })
+}
