@@ -20,7 +20,9 @@ upgrade() {
     each "$protected worker-2" install_next_version
     upgrade_kubernetes "cp-2 cp-3 worker-1"
     [[ $(ready_since worker-1) == "$before" ]]
-    each "$protected" on systemctl restart kubelet
+    # The new kubelet replaces all static pods some seconds after its start, so wait for the apiserver that it starts.
+    for node in $control_planes; do edit_apiserver "$node" ''; done
+    on worker-1 systemctl restart kubelet
     for node in $control_planes; do prints "v$next_version" kubectl --server "https://$(address "$node"):6443" get --raw /version; done
     for node in $protected; do within 60 prints "v$next_version" kubectl get node "$node"; done
     quietly kubectl -n kube-system rollout status --timeout 3m daemonset kube-proxy
