@@ -25,12 +25,16 @@ impl Process {
     /// The running kubelet. A container has another root directory or other processes, and does not
     /// count. A mount namespace of its own, which systemd may give kubelet, does no harm.
     pub(crate) fn kubelet() -> Option<Process> {
-        Process::all("kubelet").find(|process| {
-            let own = Path::new("/proc/self");
-            ["root", "ns/pid", "ns/user"]
+        Process::all("kubelet").find(Process::is_kubelet)
+    }
+
+    /// False once kubelet has ended, also if another program has got its number.
+    pub(crate) fn is_kubelet(&self) -> bool {
+        let own = Path::new("/proc/self");
+        self.runs("kubelet")
+            && ["root", "ns/pid", "ns/user"]
                 .iter()
-                .all(|file| is_same_file(&process.0.join(file), &own.join(file)))
-        })
+                .all(|file| is_same_file(&self.0.join(file), &own.join(file)))
     }
 
     /// The process in this node's kube-proxy pod.
@@ -52,16 +56,19 @@ impl Process {
         processes.collect()
     }
 
-    /// The processes of root in this machine's network whose executable has this name.
     fn all(name: &str) -> impl Iterator<Item = Process> {
-        let is_wanted = move |process: &PathBuf| {
-            let program = fs::read_link(process.join("exe")).unwrap_or_default();
-            let program = program.to_string_lossy();
-            Path::new(program.trim_end_matches(" (deleted)")).ends_with(name)
-                && process.metadata().is_ok_and(|found| found.uid() == 0)
-                && is_same_file(&process.join("ns/net"), "/proc/self/ns/net".as_ref())
-        };
-        entries("/proc").filter(is_wanted).map(Process)
+        entries("/proc")
+            .map(Process)
+            .filter(move |process| process.runs(name))
+    }
+
+    /// Whether this is a process of root in this machine's network whose executable has this name.
+    fn runs(&self, name: &str) -> bool {
+        let program = fs::read_link(self.0.join("exe")).unwrap_or_default();
+        let program = program.to_string_lossy();
+        Path::new(program.trim_end_matches(" (deleted)")).ends_with(name)
+            && self.0.metadata().is_ok_and(|found| found.uid() == 0)
+            && is_same_file(&self.0.join("ns/net"), "/proc/self/ns/net".as_ref())
     }
 
     fn read(&self, file: &str) -> String {
@@ -69,7 +76,7 @@ impl Process {
     }
 
     /// The path in the last `FLAG=PATH` or `FLAG PATH`.
-    fn path(&self, flag: &str) -> Option<PathBuf> {
+    pub(crate) fn path(&self, flag: &str) -> Option<PathBuf> {
         let line = self
             .read("cmdline")
             .replace(&format!("\0{flag}="), &format!("\0{flag}\0"));

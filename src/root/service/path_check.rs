@@ -25,6 +25,8 @@ use crate::engine::policy::{
 };
 use crate::engine::verdict::{Finding, Paths};
 use crate::probe::Trust;
+use crate::root::client_file::ClientFile;
+use crate::root::clients::Process;
 use crate::root::redirect::{active_addresses, connect_through};
 use crate::root::resolve::{is_own_address, resolve};
 use crate::root::user::Account;
@@ -42,6 +44,7 @@ pub(super) async fn run(agent: Account, problems: &Problems) -> Infallible {
     let mut due = started;
     let mut last_inputs = None;
     let mut certificate = Certificate::new();
+    let mut kubelet = None;
     loop {
         // If the passes hang, the checks end too, and the verdict says so.
         problems.next_pass().await;
@@ -64,6 +67,15 @@ pub(super) async fn run(agent: Account, problems: &Problems) -> Infallible {
         let mut paths = Paths::default();
         if let Some(host) = &config.redirect {
             paths.host = check_host(&config, host, &active, agent.user, &mut certificate).await;
+            // A search reads all of /proc, so it is repeated only while kubelet does not run.
+            kubelet = kubelet
+                .filter(Process::is_kubelet)
+                .or_else(Process::kubelet);
+            if let Some(kubelet) = &kubelet
+                && let Some(finding) = http_proxy(kubelet, host)
+            {
+                paths.host.push(Err(finding));
+            }
         }
         if let Some(cluster_ip) = config.redirect_pods {
             paths.pods.push(check_pods(cluster_ip, &active));
@@ -107,6 +119,22 @@ async fn check_host(
         return vec![Err(finding)];
     }
     results
+}
+
+/// Finds a kubelet that reaches `host` through an HTTP proxy, where no redirect applies.
+fn http_proxy(kubelet: &Process, host: &HostPort) -> Option<Finding> {
+    if kubelet.check_no_proxy(host).is_ok() {
+        return None;
+    }
+    // On a control-plane node, kubelet may use its own apiserver instead.
+    let file = ClientFile::read(&kubelet.path("--kubeconfig")?).ok()?;
+    if file.address()? != *host {
+        return None;
+    }
+    Some(Finding::degraded(
+        "kubelet is not protected: its HTTPS_PROXY bypasses the agent",
+        format!("add {} to its NO_PROXY, and restart it", host.host),
+    ))
 }
 
 async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<(), Finding> {

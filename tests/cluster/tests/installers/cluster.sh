@@ -15,11 +15,11 @@ start_cluster() {
     issue admin /O=system:masters/CN=admin
     for node in $nodes; do issue "$node" "/O=system:nodes/CN=system:node:$node"; done
     issue apiserver /CN=kube-apiserver \
-        -addext "subjectAltName=$(printf 'IP:%s,' 10.88.0.{10,11,12} 10.96.0.1 127.0.0.1)DNS:kubernetes,DNS:kubernetes.default.svc,DNS:localhost,DNS:api.internal.test"
+        -addext "subjectAltName=$(printf 'IP:%s,' 10.88.0.{10,11,12} 10.96.0.1 127.0.0.1)DNS:kubernetes,DNS:kubernetes.default.svc,DNS:localhost,$(printf 'DNS:%s,' api.{internal,cluster}.test)DNS:a.eks.amazonaws.com"
     echo 'kubelet-token,system:node:worker-1,1,system:nodes' >tokens.csv
     each "lb $nodes" start_machine
     each "$nodes" install_package
-    each "lb $nodes" on 'echo 10.88.0.10 api.internal.test >>/etc/hosts'
+    each "lb $nodes" on 'echo 10.88.0.10 api.internal.test a.eks.amazonaws.com >>/etc/hosts'
     each "lb worker-1" create_pod
     start_unit lb etcd etcd --data-dir /run/etcd --{listen,advertise}-client-urls=http://10.88.0.10:2379
 }

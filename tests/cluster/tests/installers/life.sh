@@ -119,3 +119,43 @@ membership() {
     becomes worker-1 protected
     outlasts_load_balancer worker-1
 }
+
+# worker-1 learns the endpoint's name from DNS, and then the name dies.
+gets_hosts_entry() {
+    serve_name 10.88.0.10
+    within 30 reaches_name worker-1
+    enable_worker_alone
+    within 60 on worker-1 grep 10.88.0.10 $state/last-answer.json
+    serve_name ''
+    within 60 on worker-1 grep api.cluster.test /etc/hosts
+}
+
+hosts-entry() {
+    step "disable removes the entry in /etc/hosts"
+    kubeadm_layout api.cluster.test:6443
+    on worker-1 'cp /etc/hosts{,.before}; echo nameserver 10.88.0.10 >/etc/resolv.conf'
+    gets_hosts_entry
+    quietly on worker-1 prismesh disable --force
+    on worker-1 'cmp /etc/hosts{,.before}'
+
+    step "So does the end of the membership"
+    gets_hosts_entry
+    on worker-1 'rm -r /etc/kubernetes/{kubelet.conf,pki}'
+    within 30 on worker-1 "cmp /etc/hosts{,.before} && test ! -e $state/last-answer.json"
+    on worker-1 ': >/etc/resolv.conf'
+    on lb systemctl stop name-server
+}
+
+https-proxy() {
+    local flag=--kubeconfig=/etc/kubernetes/kubelet.conf proxy=--setenv=HTTPS_PROXY=http://proxy:3128
+    step "The verdict follows a kubelet that gets an HTTPS_PROXY, and then a NO_PROXY"
+    kubeadm_layout
+    start_kubelet worker-1 $flag
+    enable_worker_alone
+    on worker-1 'systemctl stop "part-kubelet-*"'
+    start_kubelet worker-1 $flag $proxy
+    becomes worker-1 degraded HTTPS_PROXY
+    on worker-1 'systemctl stop "part-kubelet-*"'
+    start_kubelet worker-1 $flag $proxy --setenv=NO_PROXY=10.88.0.0/24
+    becomes worker-1 protected
+}
