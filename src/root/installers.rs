@@ -45,6 +45,10 @@ pub(super) const SERVICE_ACCOUNT_KEYS: &[&str] = &[
     "/var/snap/microk8s/current/certs/serviceaccount.key",
 ];
 
+/// Only hosted control planes have endpoints in these domains. A version such as `-eks-` or `-gke` is
+/// no such sign, because the providers' self-managed distributions have it too.
+pub(super) const HOSTED_DOMAINS: &[&str] = &[".eks.amazonaws.com", ".azmk8s.io", ".gke.goog"];
+
 pub(super) fn first_existing(paths: &[&'static str]) -> Option<&'static Path> {
     paths
         .iter()

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 
 use crate::config::HostPort;
 use crate::probe::{Inspection, Trust};
+use crate::root::installers::HOSTED_DOMAINS;
 use crate::root::kubernetes::APISERVER_NAME;
 use crate::root::resolve::resolve;
 use crate::support::text::list;
@@ -14,6 +15,20 @@ use crate::world::real::{RealNet, SystemClock};
 
 /// A reason, and what the operator can do.
 pub(super) type Refusal = (String, &'static str);
+
+/// Fails if the endpoint's name belongs to a provider of hosted control planes.
+pub(super) fn is_not_hosted(endpoint: &HostPort) -> Result<(), Refusal> {
+    let name = endpoint.host.to_string();
+    if HOSTED_DOMAINS.iter().any(|domain| name.ends_with(domain)) {
+        return Err((
+            format!(
+                "{name} is a hosted control plane, whose provider replaces the apiservers and routes to them"
+            ),
+            "do not use prismesh in this cluster",
+        ));
+    }
+    Ok(())
+}
 
 /// Fails if the load balancer at these addresses terminates TLS. Returns whether it has answered.
 pub(super) async fn load_balancer(

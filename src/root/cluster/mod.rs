@@ -239,6 +239,9 @@ impl Cluster {
         if self.endpoint.redirect() != Some(&server.to_string())
             || self.tls_server_name != tls_server_name
         {
+            if relies_on_list && !is_self_managed {
+                checks::is_not_hosted(server)?;
+            }
             if lists_only_endpoint && apiservers.len() == 1 && !is_self_managed {
                 let reason = format!(
                     "the Service `kubernetes` lists only the endpoint {server} itself, as with a hosted control plane or \

@@ -189,6 +189,11 @@ hosted() {
         list $listed
         is_refused_as 'hosted control plane'
     done
+
+    step "EKS: the listed addresses answer"
+    list 10.88.0.11 10.88.0.12
+    kubeadm_node worker-1 A.eks.amazonaws.com:6443
+    is_refused_as 'hosted control plane'
 }
 
 openshift() {
