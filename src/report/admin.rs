@@ -66,6 +66,10 @@ pub(crate) struct StatusOptions {
 #[error("{0}; is it running, and is this its admin port (--admin)?")]
 pub(crate) struct NoAgent(std::io::Error);
 
+#[derive(Debug, thiserror::Error)]
+#[error("the agent at {0} did not answer within {seconds} s", seconds = ANSWER_TIMEOUT.as_secs())]
+struct NoAnswer(SocketAddr);
+
 /// An answer as JSON, with fields that this version does not know, and parsed.
 pub(crate) struct ParsedResponse<T> {
     pub(crate) json: serde_json::Value,
@@ -95,11 +99,14 @@ impl StatusOptions {
         runtime()?.block_on(async {
             match client.get(path).await {
                 Err(Failure::Runtime(error))
-                    if error.is::<NoAgent>()
-                        && self.agent.admin.is_none()
-                        && Setup::of(&client.sources).await == Setup::Missing =>
+                    if (error.is::<NoAgent>() || error.is::<NoAnswer>()) && self.agent.admin.is_none() =>
                 {
-                    Err(anyhow!("{error}, and {NOT_ENABLED}").into())
+                    let remedy = match Setup::of(&client.sources).await {
+                        Setup::Missing => NOT_ENABLED,
+                        Setup::DaemonSet(_) => "read the log of this node's pod of prismesh",
+                        Setup::Own => "read its log, and restart it (`systemctl restart prismesh`, or replace its pod)",
+                    };
+                    Err(anyhow!("unprotected: {error}; {remedy}").into())
                 }
                 answer => answer,
             }
@@ -213,13 +220,7 @@ async fn send_to(
         .await
     {
         Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,
-        Err(_) => {
-            return Err(anyhow!(
-                "the agent at {admin} did not answer within {} s",
-                ANSWER_TIMEOUT.as_secs()
-            )
-            .into());
-        }
+        Err(_) => return Err(anyhow!(NoAnswer(admin)).into()),
     };
     if code != StatusCode::OK {
         let reason = String::from_utf8_lossy(&body);

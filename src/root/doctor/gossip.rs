@@ -111,6 +111,10 @@ fn seed_names(facts: &Facts, names: &[&HostPort], addrs: &[Vec<SocketAddr>]) -> 
         return Err(skipped("gossip is off"));
     }
     if names.is_empty() {
+        // The first control-plane node has no other node to ask, and later nodes contact it.
+        if !facts.config()?.apiservers.is_empty() {
+            return Err(skipped("no other control-plane node is configured"));
+        }
         return Err(warning("`seeds` is empty"));
     }
     let mut unresolved = Vec::new();

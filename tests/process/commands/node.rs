@@ -68,7 +68,11 @@ fn on_a_new_node_the_commands_suggest_enable() -> Result<()> {
             ensure!(!succeeded && text.contains("`prismesh enable`"), "{text}");
         }
         write("/etc/prismesh/config.yaml", "cluster: a")?;
-        ensure!(run_prismesh(&["status"])?.1.contains("is it running"));
+        let (succeeded, text) = run_prismesh(&["status"])?;
+        ensure!(
+            !succeeded && text.contains("unprotected: ") && text.contains("restart"),
+            "{text}"
+        );
         Ok(())
     })
 }
