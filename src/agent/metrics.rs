@@ -608,19 +608,9 @@ pub(super) mod tests {
     fn the_series_of_an_upstream_show_what_was_counted() {
         let endpoint = Endpoint::from(SocketAddr::from(([10, 0, 0, 1], 6443)));
         let upstream = Explanation {
-            readiness_unknown: false,
-            drained: false,
-            endpoint,
-            state: HealthState::NotReady,
             sources: vec![Source::Static, Source::Gossip],
             rtt: Some(Duration::from_micros(400)),
-            cluster_connections: None,
-            connections: 0,
-            eligible: true,
-            best: false,
-            reason: String::new(),
-            unreachable: false,
-            reasons: Vec::new(),
+            ..Explanation::example(endpoint, Source::Static, HealthState::NotReady)
         };
         let counts = UpstreamCounts {
             dials: [(DialOutcome::Connected, 7)].into(),

@@ -42,6 +42,28 @@ pub struct Explanation {
     pub reasons: Vec<String>,
 }
 
+#[cfg(test)]
+impl Explanation {
+    /// An eligible endpoint without measurements or connections.
+    pub(crate) fn example(endpoint: Endpoint, source: Source, state: HealthState) -> Explanation {
+        Explanation {
+            endpoint,
+            state,
+            reason: "the reason".to_owned(),
+            unreachable: false,
+            sources: vec![source],
+            rtt: None,
+            cluster_connections: None,
+            connections: 0,
+            eligible: true,
+            best: false,
+            drained: false,
+            readiness_unknown: false,
+            reasons: Vec::new(),
+        }
+    }
+}
+
 impl Engine {
     /// All known endpoints: first the eligible ones by rank, then the others. Ages are relative to
     /// `now`, because the last event may have been long ago.

@@ -305,21 +305,11 @@ mod tests {
     use super::*;
 
     fn known(source: Source, state: HealthState) -> Explanation {
-        Explanation {
-            endpoint: SocketAddr::from(([10, 0, 0, 1], 6443)).into(),
+        Explanation::example(
+            SocketAddr::from(([10, 0, 0, 1], 6443)).into(),
+            source,
             state,
-            reason: "the evidence".to_owned(),
-            unreachable: false,
-            sources: vec![source],
-            rtt: None,
-            cluster_connections: None,
-            connections: 0,
-            eligible: true,
-            best: false,
-            drained: false,
-            readiness_unknown: false,
-            reasons: Vec::new(),
-        }
+        )
     }
 
     /// `+` is a path that works, and `-` a broken path.
@@ -369,8 +359,8 @@ mod tests {
             ),
             (vec![ready(), known(Service, Down)], Protected, "listener"),
             (vec![ready(), refusing], Degraded, "readiness unknown"),
-            (vec![known(Service, NotReady)], Degraded, "the evidence"),
-            (vec![known(Gossip, Down)], Unprotected, "the evidence"),
+            (vec![known(Service, NotReady)], Degraded, "the reason"),
+            (vec![known(Gossip, Down)], Unprotected, "the reason"),
             (vec![unreachable], Unprotected, "can use no"),
             (vec![known(LoadBalancer, Ready)], Unprotected, "is known"),
         ] {

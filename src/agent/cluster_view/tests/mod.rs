@@ -34,24 +34,6 @@ fn endpoint(place: usize) -> Endpoint {
     SocketAddr::from(([10, 0, 0, u8::try_from(place).unwrap()], 6443)).into()
 }
 
-fn known(endpoint: Endpoint, source: Source, state: HealthState) -> Explanation {
-    Explanation {
-        endpoint,
-        state,
-        reason: "the reason".to_owned(),
-        unreachable: false,
-        sources: vec![source],
-        rtt: None,
-        cluster_connections: None,
-        connections: 0,
-        eligible: true,
-        best: false,
-        drained: false,
-        readiness_unknown: false,
-        reasons: Vec::new(),
-    }
-}
-
 fn seen(endpoint: Endpoint, state: HealthState) -> Observation {
     Observation {
         endpoint: endpoint.tag(),
@@ -81,7 +63,7 @@ impl Cluster {
         };
         let core = (0..apiservers).map(|at| node(format!("cp-{}", at + 1), vec![endpoint(at)]));
         let workers = (1..=workers).map(|number| node(format!("worker-{number}"), Vec::new()));
-        let gossiped = |at| known(endpoint(at), Source::Gossip, Ready);
+        let gossiped = |at| Explanation::example(endpoint(at), Source::Gossip, Ready);
         Cluster {
             nodes: core.chain(workers).collect(),
             known: (0..apiservers).map(gossiped).collect(),
@@ -245,7 +227,7 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
     let mut cluster = Cluster::new(2, 2);
     cluster
         .known
-        .push(known(endpoint(9), Source::Static, Ready));
+        .push(Explanation::example(endpoint(9), Source::Static, Ready));
     cluster.nodes[0].observations.push(seen(endpoint(9), Ready));
     cluster.check(true, &[]);
     cluster.nodes[3].observations.remove(1);
@@ -263,7 +245,7 @@ fn a_dead_apiserver_that_only_the_service_names_is_a_note() {
     let mut cluster = Cluster::new(2, 1);
     cluster
         .known
-        .push(known(endpoint(9), Source::Service, Suspect));
+        .push(Explanation::example(endpoint(9), Source::Service, Suspect));
     cluster.check(false, &["10.0.0.9:6443 is suspect: the reason []"]);
     cluster.known[2].state = Down;
     let note = "10.0.0.9:6443 is down: no agent announces it, so it may have been removed []";
@@ -338,9 +320,11 @@ fn an_incomplete_view_is_not_all_right() {
 #[test]
 fn a_dead_load_balancer_and_a_drain_are_notes() {
     let mut cluster = Cluster::new(2, 1);
-    cluster
-        .known
-        .push(known(endpoint(9), Source::LoadBalancer, Down));
+    cluster.known.push(Explanation::example(
+        endpoint(9),
+        Source::LoadBalancer,
+        Down,
+    ));
     cluster.known[1].drained = true;
     cluster.nodes[1].observations.push(seen(endpoint(9), Ready));
     cluster.nodes[2].observations.push(seen(endpoint(9), Down));
@@ -352,7 +336,9 @@ fn a_dead_load_balancer_and_a_drain_are_notes() {
 fn an_apiserver_with_two_addresses_has_the_state_of_the_better_one() {
     let mut cluster = Cluster::new(2, 1);
     cluster.nodes[1].endpoints.push(endpoint(9));
-    cluster.known.push(known(endpoint(9), Source::Gossip, Down));
+    cluster
+        .known
+        .push(Explanation::example(endpoint(9), Source::Gossip, Down));
     cluster.nodes[2].observations[1].state = Down;
     cluster.nodes[2].observations.push(seen(endpoint(9), Ready));
     cluster.check(true, &[]);
