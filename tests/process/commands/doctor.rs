@@ -66,6 +66,7 @@ async fn a_healthy_node_passes_and_each_check_is_documented() -> Result<()> {
         &control_plane_agent(&cluster.env, "first", CONTROL_PLANE, 11),
     )?;
     let checks = checks(&[], &gossip_agent(&cluster.env, "worker", WORKER))?;
+    expect(&of_control_plane, "seed-names", "skipped", "no other")?;
     for id in ["key-ids", "versions"] {
         expect(&of_control_plane, id, "success", "")?;
         expect(&checks, id, "skipped", "run this on a control-plane node")?;
