@@ -362,12 +362,7 @@ impl admin::Backend for AdminBackend {
     }
 
     fn has_address(&self, ip: IpAddr) -> bool {
-        // The kernel uses an address as the source for that same destination only if the address is
-        // local. Any port will do.
-        self.world
-            .datagram
-            .source_address_for(SocketAddr::new(ip, 9))
-            .is_ok_and(|source| source == ip)
+        self.world.datagram.is_own_address(ip)
     }
 }
 

@@ -30,19 +30,13 @@ impl BoundListener {
     }
 
     /// Whether a dial to `to` arrives here. A wildcard listener accepts at every address of this
-    /// machine. An address belongs to the machine if the machine would use it as the source address
-    /// for packets to that very address.
+    /// machine.
     fn accepts(&self, to: SocketAddr, datagram: &dyn Datagram) -> bool {
         let (to, ip) = (dialable(to), dialable(to).ip());
-        let of_this_machine = || {
-            ip.is_loopback()
-                || datagram
-                    .source_address_for(to)
-                    .is_ok_and(|source| source.to_canonical() == ip)
-        };
         let family = self.dual_stack || self.addr.is_ipv4() == ip.is_ipv4();
         self.addr.port() == to.port()
-            && (self.addr.ip() == ip || (self.is_wildcard() && family && of_this_machine()))
+            && (self.addr.ip() == ip
+                || (self.is_wildcard() && family && datagram.is_own_address(ip)))
     }
 }
 

@@ -113,6 +113,13 @@ pub trait Datagram: Send + Sync {
     /// # Errors
     /// There is no route.
     fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr>;
+
+    /// Whether packets to `ip` stay on this machine. The default suits only simulated machines, which
+    /// have no secondary addresses.
+    fn is_own_address(&self, ip: IpAddr) -> bool {
+        let source = self.source_address_for(SocketAddr::new(ip, 9));
+        ip.is_loopback() || source.is_ok_and(|source| source == ip)
+    }
 }
 
 pub trait DatagramSocket: Send + Sync {

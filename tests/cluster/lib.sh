@@ -116,7 +116,7 @@ start_keepalived() {
 		  virtual_router_id 1
 		  priority $((100 - ${1#cp-}))
 		  virtual_ipaddress {
-		    $virtual_address
+		    $virtual_address/24
 		  }
 		  track_script {
 		    haproxy

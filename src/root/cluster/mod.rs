@@ -17,9 +17,10 @@ use crate::engine::policy::MAX_SERVICE_ENDPOINTS;
 use crate::root::keys::secret::Shared;
 use crate::root::kubernetes::Kubeconfig;
 use crate::root::kubernetes::objects::Objects;
-use crate::root::resolve::{is_own_address, resolve};
+use crate::root::resolve::resolve;
 use crate::root::state::{Enrolment, File};
 use crate::world::address::covers;
+use crate::world::real::is_own_address;
 
 mod checks;
 mod endpoint;

@@ -18,7 +18,6 @@ use crate::config::{
 use crate::gossip::Keyring;
 use crate::probe::{PreviousCa, Trust};
 use crate::report::user::NOT_ENABLED;
-use crate::root::resolve::is_own_address;
 use crate::support::text::list;
 use crate::world::{Store as _, real};
 
@@ -115,7 +114,7 @@ fn node_name(facts: &Facts) -> Finding {
 fn addresses(facts: &Facts) -> Finding {
     let config = facts.config()?;
     let foreign = |(setting, addr): (&str, SocketAddr)| {
-        (!is_own_address(addr))
+        (!real::is_own_address(addr))
             .then(|| format!("{setting}: this machine does not have {}", addr.ip()))
     };
     let listeners = config

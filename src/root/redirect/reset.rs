@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::nftables::Table;
 use super::rules;
 use crate::report::output::print_error;
-use crate::root::resolve::is_own_address;
+use crate::world::real::is_own_address;
 use crate::world::real::netlink::octets;
 use crate::world::real::sock_diag::Socket;
 

@@ -28,7 +28,7 @@ use crate::probe::Trust;
 use crate::root::client_file::ClientFile;
 use crate::root::clients::Process;
 use crate::root::redirect::{active_addresses, connect_through};
-use crate::root::resolve::{is_own_address, resolve};
+use crate::root::resolve::resolve;
 use crate::root::user::Account;
 use crate::support::text::printable;
 use crate::world::Store as _;
@@ -107,7 +107,7 @@ async fn check_host(
         ))];
     }
     let mut redirects = config.redirects(&addresses);
-    redirects.retain(|one| one.clients == Clients::Host && !is_own_address(one.address));
+    redirects.retain(|one| one.clients == Clients::Host && !real::is_own_address(one.address));
     let results = join_all(redirects.iter().map(|one| arrives(one, active, user))).await;
 
     // All addresses are redirected to the same agent, so one handshake is enough.

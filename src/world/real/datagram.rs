@@ -30,9 +30,10 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use super::net::allow_nonlocal;
+use super::netlink::has_local_route;
 use super::socket_table::udp_sockets_at;
 use crate::support::mutex::Mutex;
-use crate::world::address::wildcard_for;
+use crate::world::address::{dialable, wildcard_for};
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
 /// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds
@@ -55,6 +56,27 @@ impl Datagram for RealDatagram {
         socket.connect(to)?;
         Ok(socket.local_addr()?.ip().to_canonical())
     }
+
+    fn is_own_address(&self, ip: IpAddr) -> bool {
+        is_own_address(SocketAddr::new(ip, 0))
+    }
+}
+
+/// Whether a connection to `addr` stays on this machine, whatever its port is.
+///
+/// Only the type of the route covers all cases. The route to a secondary address, such as keepalived's
+/// `10.0.0.10/24`, has the primary address as its source. No interface lists the addresses of a local
+/// route. With `ip_nonlocal_bind`, any address can be bound.
+pub(crate) fn is_own_address(addr: SocketAddr) -> bool {
+    let ip = dialable(addr).ip();
+    if ip.is_loopback() {
+        return true;
+    }
+    has_local_route(ip).unwrap_or_else(|_| {
+        // There is no route, or a sandbox forbids netlink. The source still reveals a primary address.
+        let source = RealDatagram.source_address_for(SocketAddr::new(ip, 9));
+        source.is_ok_and(|source| source == ip)
+    })
 }
 
 pub(super) fn has_route(to: SocketAddr) -> bool {

@@ -12,8 +12,8 @@ mod tcp_info;
 mod uptime;
 mod wall;
 
-pub(crate) use datagram::routable;
 pub use datagram::{RealDatagram, RealDatagramSocket};
+pub(crate) use datagram::{is_own_address, routable};
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{answer_at_once, dial_from_own_port, socket_of, stream_of};
 pub(crate) use place::Place;

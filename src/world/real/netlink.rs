@@ -217,6 +217,20 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
+/// Whether `ip route get IP` would show the type `local`. Fails if there is no route.
+pub(super) fn has_local_route(ip: IpAddr) -> io::Result<bool> {
+    // `struct rtmsg`. A query needs only the family and the length of the prefix.
+    let mut header = [0; 12];
+    header[..2].copy_from_slice(&[family(ip), ipnet::IpNet::from(ip).prefix_len()]);
+    let destination = attributes().bytes(libc::RTA_DST, &octets(ip));
+    let request = message(libc::RTM_GETROUTE, 0, &header, &destination);
+    let answers = exchange(libc::NETLINK_ROUTE, &request)?;
+    let mut route = answers.first().ok_or_else(malformed)?.as_slice();
+    let _family_prefixes_and_tos: [u8; 4] = take(&mut route)?;
+    let [_table, _protocol, _scope, kind] = take(&mut route)?;
+    Ok(kind == libc::RTN_LOCAL)
+}
+
 /// As `ip route add local IP dev lo`, or `ip route del`. Returns whether that changed anything.
 pub(crate) fn set_local_route(ip: IpAddr, is_wanted: bool) -> io::Result<bool> {
     let (kind, flags, unchanged) = match is_wanted {

@@ -1,4 +1,4 @@
-# keepalived and HAProxy on the control-plane nodes fail over as they did before the redirect. worker-2 has no prismesh.
+# keepalived and HAProxy on the control-plane nodes fail over as they did before the redirect. worker-2 has no prismesh. Needs helm.
 source "$(dirname "$0")/../guides.sh"
 
 protected="$control_planes worker-1"
@@ -13,10 +13,12 @@ holds() {
     done
 }
 
+# fail_over_and_back [COMMAND...]: the command runs while cp-2 has the address.
 fail_over_and_back() {
     within 60 holds cp-1
     on cp-1 systemctl stop haproxy
     within 30 holds cp-2
+    "$@"
     on cp-1 systemctl start haproxy
     within 30 holds cp-1
 }
@@ -31,11 +33,31 @@ run_kubeadm $virtual_address:8443 "worker-1 worker-2"
 step "The virtual address leaves a dead HAProxy, without prismesh"
 fail_over_and_back
 
-step "It does the same with prismesh"
+step "The chart's pods become Ready, also on the holder of the address"
+prints secondary ip -netns cp-1 address show to $virtual_address
+each "$protected worker-2" prepare_for_containers
+follow cp-1 containers#install-with-helm
+within 60 holds cp-1
+within 30 prints 'has that address itself' on cp-1 prismesh status
+gets_verdict cp-1 protected
+follow cp-1 containers#uninstall-with-helm
+for node in $protected worker-2; do within 60 has_no_process "$node"; done
+each "$protected worker-2" on rm /usr/local/bin/prismesh
+
 enable_nodes worker-1
 # cp-1 has the virtual address, and so does not redirect it.
 for node in cp-2 cp-3 worker-1; do within 60 redirect_is_active $node host; done
 each "$protected" gets_verdict protected
 within 90 is_redirected worker-1 kubelet
-fail_over_and_back
+
+step "The holder points its own clients at the virtual address"
+within 60 holds cp-1
+follow cp-1 own-clients#turn-it-on
+within 60 prints '"kubelet"' on cp-1 ss -tnp state established dst $virtual_address:8443
+gets_verdict cp-1 protected
+
+step "The virtual address leaves a dead HAProxy, and the former holder's clients move to the agent"
+fail_over_and_back within 90 is_redirected cp-1 kubelet
+within 60 has_renewed_lease cp-1 "$EPOCHSECONDS"
+each "$protected" gets_verdict protected
 within 120 all_ready

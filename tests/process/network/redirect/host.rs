@@ -1,0 +1,52 @@
+//! The redirect on hosts with virtual addresses, or with an agent whose user has a common number.
+
+use super::node::*;
+use crate::support::*;
+
+/// The node takes the load balancer's address in each of these ways, and gives it up again. A way is
+/// a command of `ip` with the word `add`.
+async fn check_virtual_address(address: &str, ways: &[&str]) -> Result<()> {
+    let mut node = Node::new("--redirect", address).await?;
+    node.agent = node.agent.flag("--listen", "[::1]:7445");
+    shell("echo 1 | tee /proc/sys/net/ipv[46]/ip_nonlocal_bind")?;
+    let _service = node.load().await?;
+    let agent = node.agent.start_ready(&[11]).await?;
+    let is_own = async || {
+        let log = agent.log();
+        let last = log.lines().rfind(|line| line.contains(" redirected"));
+        last.is_some_and(|line| line.contains("has that address itself"))
+    };
+    wait_for_path(false, address, Path::Agent).await?;
+    for way in ways {
+        shell(&format!("ip {way}"))?;
+        wait_until(way, TIMEOUT, &is_own)
+            .await
+            .with_context(|| agent.log())?;
+        shell(&format!("ip {}", way.replace(" add ", " delete ")))?;
+        wait_until("the address has left", TIMEOUT, async || !is_own().await).await?;
+    }
+    wait_for_path(false, address, Path::Agent).await.map(drop)
+}
+
+#[test]
+fn a_virtual_ipv4_address_is_recognised_in_every_form() -> Result<()> {
+    in_namespace_as_root(check_virtual_address(
+        "198.51.1.2:6443",
+        &[
+            "address add 198.51.1.2/24 dev servers",
+            "address add 198.51.1.2/32 dev lo",
+            "route add local 198.51.1.0/28 dev lo src 198.51.1.1",
+        ],
+    ))
+}
+
+#[test]
+fn a_virtual_ipv6_address_is_recognised_in_every_form() -> Result<()> {
+    in_namespace_as_root(check_virtual_address(
+        "[fd00:96::1]:6443",
+        &[
+            "address add fd00:96::1/64 dev servers nodad preferred_lft 0",
+            "route add local fd00:96::/64 dev lo",
+        ],
+    ))
+}
