@@ -19,13 +19,13 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rand::seq::SliceRandom as _;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::config::HostPort;
 use crate::root::resolve::resolve;
+use crate::world::real::socket_for_any_mtu;
 
 /// Every apiserver's certificate covers this name, and that of a load balancer has no reason to.
 pub(crate) const APISERVER_NAME: &str = "kubernetes.default.svc";
@@ -122,7 +122,7 @@ impl Transport {
 
     async fn connect_to(&self, address: SocketAddr, name: &str) -> Result<Connection> {
         let handshakes = async {
-            let stream = TcpStream::connect(address).await?;
+            let stream = socket_for_any_mtu(address)?.connect(address).await?;
             let stream = self
                 .tls
                 .connect(ServerName::try_from(name.to_owned())?, stream)

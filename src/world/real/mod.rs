@@ -15,7 +15,9 @@ mod wall;
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub(crate) use datagram::{is_own_address, routable};
 pub use net::{RealListener, RealNet};
-pub(crate) use net::{answer_at_once, dial_from_own_port, socket_of, stream_of};
+pub(crate) use net::{
+    answer_at_once, dial_from_own_port, socket_for_any_mtu, socket_of, stream_of,
+};
 pub(crate) use place::Place;
 pub(crate) use process::ProcessStats;
 pub use store::Files;

@@ -37,6 +37,9 @@ use crate::world::{BoxFuture, Listener, Net, Stream};
 /// Connections that the kernel queues before they are accepted. The kernel limits this to
 /// `net.core.somaxconn` (4096 since Linux 5.4).
 const BACKLOG: i32 = 4096;
+/// With the headers of IPv6 and TCP this makes 1,280 bytes, which every IPv6 path must carry
+/// (RFC 8200), and IPv4 paths do in practice.
+const MAX_SEGMENT_BYTES: u32 = 1_220;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealNet;
@@ -78,12 +81,24 @@ pub(crate) fn dial_from_own_port(
     }))
 }
 
-fn upstream_socket(to: SocketAddr) -> io::Result<TcpSocket> {
+/// A socket for a dial to `to`, on which both ends send only small packets.
+///
+/// The direct path to an apiserver may silently lose large packets (RFC 2923), although the path
+/// through the load balancer works. Probes are small, and would not notice.
+pub(crate) fn socket_for_any_mtu(to: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if to.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
         TcpSocket::new_v6()?
     };
+    if !to.ip().is_loopback() {
+        SockRef::from(&socket).set_tcp_mss(MAX_SEGMENT_BYTES)?;
+    }
+    Ok(socket)
+}
+
+fn upstream_socket(to: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = socket_for_any_mtu(to)?;
     socket.set_nodelay(true)?;
     let options = SockRef::from(&socket);
     let keepalive = TcpKeepalive::new()

@@ -1,6 +1,7 @@
 //! Paths that lose packets, or only large ones. The path that works is used, and no client fails.
 
-use lab::client::Client;
+use hyper::Method;
+use lab::client::{Client, request};
 use lab::network::{Link, TEST_HOST};
 
 use crate::support::emulated_network::{
@@ -11,8 +12,29 @@ use crate::support::*;
 const NEAREST: u8 = 11;
 const FAR: [u8; 2] = [12, 13];
 const ALL: [u8; 3] = [NEAREST, FAR[0], FAR[1]];
-/// Larger packets are lost in a path MTU black hole.
-const PATH_MTU: usize = 1_400;
+/// Larger packets are lost in a path MTU black hole that is too narrow even for the agent's packets.
+const PATH_MTU: usize = 1_200;
+
+#[test]
+fn large_lists_and_writes_pass_a_path_that_loses_large_packets() -> Result<()> {
+    const BYTES: usize = 50_000;
+    with_distant_apiservers(&[NEAREST], async |setup| {
+        let agent = setup.start_ready_agent().await?;
+        let client = setup.env.client(&agent, "/")?;
+        let narrow = Link {
+            mtu: Some(1_280),
+            ..Link::default()
+        };
+        setup.network.set_links(NEAREST, narrow);
+        for _ in 0..12 {
+            let list = client.download_with_pause(BYTES as u64, Duration::ZERO);
+            timeout(allowed(TIMEOUT), list).await??;
+            let write = request(Method::POST, "/upload", "text/plain", vec![0_u8; BYTES]);
+            client.send(write, allowed(TIMEOUT)).await?;
+        }
+        agent.check_no_panic().await
+    })
+}
 
 #[test]
 #[ignore = "slow: a minute"]
@@ -32,7 +54,7 @@ fn an_mtu_black_hole_from_an_apiserver_fails_no_client() -> Result<()> {
     mtu_black_hole((NEAREST, TEST_HOST), secs(8))
 }
 
-/// Drops packets over 1,400 bytes on one link of the nearest apiserver. Connections succeed, TLS
+/// Drops packets over 1,200 bytes on one link of the nearest apiserver. Connections succeed, TLS
 /// handshakes do not.
 fn mtu_black_hole((from, to): (u8, u8), duration: Duration) -> Result<()> {
     with_distant_apiservers(&ALL, async |setup| {
