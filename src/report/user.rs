@@ -11,6 +11,7 @@ use anyhow::{Context as _, ensure};
 use nix::unistd::geteuid;
 
 use crate::config::{AGENT_FILE, OPERATOR_FILE, Sources};
+use crate::engine::verdict::Finding;
 use crate::world::{Store as _, real};
 
 /// The account that the packages create.
@@ -92,6 +93,22 @@ pub(crate) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
          is dead; run the agent as a user of its own"
     );
     Ok(())
+}
+
+/// Fails with a warning if containers may well have this number. The redirect stays, because it still
+/// protects all other clients.
+pub(crate) fn check_is_uncommon(user: u32) -> anyhow::Result<()> {
+    // `useradd` hands out the lower numbers, also in images. The higher numbers are those of
+    // distroless images and of user namespaces.
+    if (60_001..=65_519).contains(&user) {
+        return Ok(());
+    }
+    Err(Finding::warning(
+        format!("containers may have the agent's user {user} too, and are then not redirected"),
+        "stop prismesh's units, run `usermod --uid 60746 prismesh`, and start prismesh; in the chart, \
+         remove the value `user`",
+    )
+    .into())
 }
 
 /// The name, the id and the fourth field of each line: a user's group, or a group's members.

@@ -25,7 +25,7 @@ controlPlaneLabel: node-role.kubernetes.io/control-plane
 # The family of the nodes' primary addresses: IPv4 or IPv6.
 ipFamily: IPv4
 adminPort: 7446
-# The agent's user and group. No other program in a node's network may run as this user.
+# The agent's user and group. No other program in a node's network may run as this user. The package has 60746.
 user: 60745
 
 tolerations:

@@ -28,6 +28,8 @@ const UNITS: [(&str, &str); 3] = [
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const SYSUSERS: &str = include_str!("../../../docs/deploy/systemd/sysusers.conf");
 const SYSUSERS_FILE: &str = "/etc/sysusers.d/prismesh.conf";
+/// Applies if the user's number is taken. In the file, it would apply to other programs' users too.
+const SYSUSERS_RANGE: &str = "r - 60747-60799";
 /// The path that the units name.
 const PACKAGED_PROGRAM: &str = "/usr/bin/prismesh";
 /// Tells our files from those that an operator has written.
@@ -109,8 +111,11 @@ impl Installation {
         for change in &self.0 {
             change.write(change.new.as_deref())?;
         }
-        if Path::new(SYSUSERS_FILE).exists() {
-            run("systemd-sysusers", &[SYSUSERS_FILE])?;
+        if let Ok(file) = fs::read_to_string(SYSUSERS_FILE) {
+            let mut arguments = vec!["--inline", SYSUSERS_RANGE];
+            let lines = file.lines().map(str::trim);
+            arguments.extend(lines.filter(|line| !line.is_empty() && !line.starts_with('#')));
+            run("systemd-sysusers", &arguments)?;
         }
         self.reload()
     }

@@ -29,6 +29,7 @@ use crate::engine::policy::HEARTBEAT_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::names::{Names, SystemResolver};
 use crate::report::output::{Failure, print_error};
+use crate::report::user::check_is_uncommon;
 
 pub(super) mod desired;
 pub(super) mod hosts;
@@ -171,6 +172,12 @@ async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
                 Ok(Change::None) | Err(_) => {}
             }
             problems.update(Topic::Rules, &loaded);
+            let user = if config.has_redirect() {
+                check_is_uncommon(agent.user)
+            } else {
+                Ok(())
+            };
+            problems.update(Topic::User, &user);
         }
         let swept = sweeper.sweep(loader.host_redirects(), problems.path_works());
         problems.update(Topic::Connections, &swept.await);

@@ -26,6 +26,7 @@ const MAX_REASON_BYTES: usize = 1_000;
 pub(super) enum Topic {
     Files,
     Rules,
+    User,
     Membership,
     Api,
     Rights,

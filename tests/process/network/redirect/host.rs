@@ -50,3 +50,19 @@ fn a_virtual_ipv6_address_is_recognised_in_every_form() -> Result<()> {
         ],
     ))
 }
+
+#[test]
+fn a_user_that_containers_may_have_gets_rules_and_a_warning() -> Result<()> {
+    const WARNING: &str = "containers may have the agent's user";
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        node.write_config()?;
+        for user in [999, 1_000, 100_999] {
+            let name = format!("root-{user}");
+            let mut service = node.start_service(&name, user, WARNING).await?;
+            ensure!(service.output().contains(LOADED), "{}", service.output());
+            service.kill();
+        }
+        Ok(())
+    })
+}
