@@ -119,11 +119,47 @@ agent-fails() {
     recover
 }
 
+# has_counted MACHINE SERIES: this counter of the redirect is above 0.
+has_counted() { prints "^prismesh_redirect_$2.* [1-9]" on "$1" curl --silent http://127.0.0.1:7446/metrics; }
+
+# connections_of MACHINE PROGRAM: prints the local addresses of the program's connections to the load balancer's address.
+connections_of() { on "$1" ss -Htnp state established dst 10.88.0.10:6443 | awk -v name="\"$2\"" 'index($5, name) { print $3 }' | sort | grep .; }
+
+# watch_notices NAME: within 8 s the watch on worker-1 shows a new ConfigMap, or has ended.
+watch_notices() {
+    quietly kubectl create configmap "$1"
+    within 8 on worker-1 "grep -q $1 /run/watched || ! systemctl is-active kubectl"
+}
+
 flush() {
-    step "A table that was removed returns"
-    on worker-1 nft delete table ip prismesh
-    within 30 has_table worker-1
+    local before kubelet
+    before=$(ready_since worker-1) kubelet=$(connections_of worker-1 kubelet)
+    on worker-1 'rm -f /run/watched; systemd-run --quiet --collect --unit kubectl --property StandardOutput=file:/run/watched \
+        kubectl --server https://10.88.0.10:6443 --certificate-authority /shared/ca.crt \
+        --client-certificate /shared/admin.crt --client-key /shared/admin.key get configmaps --watch'
+    within 30 on worker-1 test -s /run/watched
+    is_redirected worker-1 kubectl
+
+    step "The connections of kubelet and of a watch survive conntrack -F"
+    quietly on worker-1 conntrack -F
+    watch_notices after-conntrack
+    within 30 has_renewed_lease worker-1 "$EPOCHSECONDS"
+    within 60 has_counted worker-1 'repairs_total.*conntrack'
+    is_redirected worker-1 kubectl
+    prints "$kubelet" connections_of worker-1 kubelet
+
+    step "After nft flush ruleset, the rules return, and no client hangs"
+    on worker-1 nft flush ruleset
+    watch_notices after-flush
+    within 30 has_renewed_lease worker-1 "$EPOCHSECONDS"
+    within 60 has_counted worker-1 'repairs_total.*rules'
+    prints 'has loaded the rules again' on worker-1 journalctl --unit prismesh-root
+    on worker-1 'systemctl stop kubectl 2>/dev/null || true'
+    quietly kubectl delete configmap after-conntrack after-flush
+    # kube-proxy has lost its rules too, and takes up to a minute to notice.
+    within 120 new_service_answers worker-1 5
     recover
+    [[ $(ready_since worker-1) == "$before" ]]
 }
 
 upgrade() {
@@ -152,5 +188,9 @@ each "$workers worker-3" start_client
 for node in $workers worker-3; do within 60 new_service_answers "$node" 5; done
 # The leaders start first, so that their connections have to move to the agent.
 each "$workers worker-3" start_leaders $leaders_per_node
+older=$(connections_of worker-1 kubelet)
 enable_everywhere
+step "The reset of kubelet's older connection is logged and counted"
+prints "$older" on worker-1 "journalctl --unit prismesh-root | grep 'has reset .*(bypass)'"
+within 60 has_counted worker-1 'resets_total.*bypass'
 run_parts "$@"
