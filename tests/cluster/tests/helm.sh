@@ -27,7 +27,7 @@ privileges() {
     for node in cp-1 worker-1; do
         agent=/proc/$(agent_of $node)
         prints '^CapBnd:\s0+$' on $node cat "$agent/status"
-        prints '^CapBnd:\s0+1000$' on $node cat "/proc/$(root_service_of $node)/status"
+        prints '^CapBnd:\s0+3000$' on $node cat "/proc/$(root_service_of $node)/status"
         lacks serviceaccount on $node cat "$agent/mounts"
     done
     agent=/proc/$(agent_of worker-1)

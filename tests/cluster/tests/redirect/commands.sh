@@ -201,6 +201,7 @@ single-file() {
     step "One downloaded file is enough"
     on worker-3 'cp /shared/packages/prismesh-*-linux-amd64 .; if id prismesh &>/dev/null; then userdel prismesh; fi'
     enable_and_disable_file /usr/local/bin/prismesh
+    prints '^60746$' on worker-3 id -u prismesh
     step "It is also enough with a read-only /usr"
     on worker-3 'mount -o bind,ro /usr /usr; test ! -w /usr/local/bin'
     enable_and_disable_file /opt/bin/prismesh

@@ -7,7 +7,10 @@ use crate::support::*;
 /// a command of `ip` with the word `add`.
 async fn check_virtual_address(address: &str, ways: &[&str]) -> Result<()> {
     let mut node = Node::new("--redirect", address).await?;
-    node.agent = node.agent.flag("--listen", "[::1]:7445");
+    node.agent = node
+        .agent
+        .flag("--listen", "127.0.0.1:7445")
+        .flag("--listen", "[::1]:7445");
     shell("echo 1 | tee /proc/sys/net/ipv[46]/ip_nonlocal_bind")?;
     let _service = node.load().await?;
     let agent = node.agent.start_ready(&[11]).await?;
