@@ -39,6 +39,7 @@ impl Protected {
     /// An idle connection through the agent. The load balancer speaks no TLS.
     async fn connect(&self) -> Result<Connection> {
         let client = self.node.env.client_of(self.address.parse()?, "/")?;
+        wait_for_path(false, self.address, Path::Agent).await?;
         let mut connection = None;
         eventually(async || ask(connection.insert(client.connect().await?)).await).await?;
         connection.context("no connection")
@@ -76,15 +77,20 @@ async fn check_flushes(address: &'static str) -> Result<()> {
     host.agent
         .wait_for_metric(repairs, 2 * TIMEOUT, |count| count > 0.0)
         .await?;
-    ask(&mut connection).await?;
+    ask(&mut connection).await.context("the first flush")?;
     flush_conntrack()?;
-    ask(&mut connection).await?;
+    ask(&mut connection).await.context("the second flush")?;
     ensure!(host.agent.metric(LOST).await? == 0.0);
 
     // The service has never seen the second connection, and the kernel forgets both.
     host.service.suspend()?;
     let unseen = host.connect().await?;
-    shell("nft flush ruleset")?;
+    // A load balancer that works would answer a late ACK with a reset of its own.
+    shell(
+        "ip netns exec servers nft 'table inet dead { chain input {
+            type filter hook input priority 0; tcp dport 6443 drop; }; }'
+        nft flush ruleset",
+    )?;
     flush_conntrack()?;
     host.service.resume()?;
     for mut client in [connection, unseen] {
