@@ -229,6 +229,8 @@ impl Driver {
             *before = seeds;
             changed
         });
+        self.proxy
+            .set_redirected(endpoints::redirected(&self.config, &resolved));
         self.dispatch(Event::Configured(endpoints::configured(
             &self.config,
             &resolved,

@@ -2,6 +2,7 @@
 
 use crate::config::{Config, ConfiguredEndpoint, Host};
 use crate::engine::event::Configured;
+use crate::engine::ownership::Redirected;
 use crate::engine::{Endpoint, Event, Source};
 use crate::names::Resolved;
 
@@ -57,6 +58,25 @@ fn add(
             server_name: target.server_name.clone(),
         });
     }
+}
+
+/// What tells this cluster's redirected connections from others; [`None`] without the setting
+/// `redirect`.
+pub(super) fn redirected(config: &Config, resolved: &Resolved) -> Option<Redirected> {
+    let target = config.redirect.as_ref()?;
+    let addresses = resolved.get(target).into_iter().flatten();
+    Some(Redirected {
+        name: match &target.host {
+            Host::Name(name) => Some(name.clone()),
+            Host::Ip(_) => None,
+        },
+        addresses: addresses.copied().map(Endpoint::from).collect(),
+        apiservers: configured(config, resolved)
+            .iter()
+            .filter(|one| one.source != Source::LoadBalancer)
+            .map(|one| one.endpoint)
+            .collect(),
+    })
 }
 
 /// The host and port in the configuration that stand for this endpoint.

@@ -357,7 +357,10 @@ impl Agent {
             lost,
         } = handover;
         let routes = connections.iter().filter_map(Connection::route);
-        let endpoints: BTreeSet<Endpoint> = routes.map(|route| route.endpoint).collect();
+        let endpoints: BTreeSet<Endpoint> = routes
+            .filter(|route| !route.is_foreign)
+            .map(|route| route.endpoint)
+            .collect();
         info!(
             connections = connections.len(),
             "took over from the previous agent"

@@ -34,6 +34,7 @@ mod jitter;
 mod known_endpoint;
 pub(crate) mod liveness;
 mod outcome;
+pub(crate) mod ownership;
 pub(crate) mod policy;
 mod probing;
 mod reason;

@@ -13,12 +13,13 @@ use hyper::header::{DATE, HOST};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
-use x509_parser::prelude::{GeneralName, X509Certificate};
+use x509_parser::prelude::GeneralName;
 
 use super::Trust;
 use super::algorithms::parse;
-use super::verify::ChainStatus;
+use super::verify::{Chain, ChainStatus};
 use crate::engine::event::ProbeOutcome;
+use crate::engine::ownership::DIRECT_PROTOCOL;
 use crate::world::Net;
 
 /// Limit for each of dial, TLS handshake and answer.
@@ -40,6 +41,7 @@ pub(crate) struct Inspection {
 
 impl Trust {
     /// Sends `GET /version`, without a token. `name` replaces the configured server name.
+    /// The request reaches `addr` even if that address is redirected.
     ///
     /// # Errors
     /// The server did not answer.
@@ -49,10 +51,30 @@ impl Trust {
         addr: SocketAddr,
         name: Option<&str>,
     ) -> anyhow::Result<Inspection> {
+        self.inspect_offering(&[b"http/1.1", DIRECT_PROTOCOL], net, addr, name)
+            .await
+    }
+
+    /// As [`Trust::inspect`], but a redirect applies as it does to any client.
+    pub(crate) async fn inspect_as_client(
+        &self,
+        net: &dyn Net,
+        addr: SocketAddr,
+    ) -> anyhow::Result<Inspection> {
+        self.inspect_offering(&[], net, addr, None).await
+    }
+
+    async fn inspect_offering(
+        &self,
+        protocols: &[&[u8]],
+        net: &dyn Net,
+        addr: SocketAddr,
+        name: Option<&str>,
+    ) -> anyhow::Result<Inspection> {
         let server_name = self
             .server_name_for(name)
             .context("the server name is invalid")?;
-        let (connector, observed) = self.inspection_connector();
+        let (connector, observed) = self.inspection_connector(protocols);
         let stream = timeout(TIMEOUT, net.connect(addr))
             .await
             .ok()
@@ -97,16 +119,15 @@ impl Trust {
             rejection,
             validity_problem,
             remaining_validity: self.remaining_validity(&chain),
-            names: chain
-                .first()
-                .and_then(|certificate| names(&parse(certificate)?))
-                .unwrap_or_default(),
+            names: names(&chain).unwrap_or_default(),
             clock_offset: date.map(|date| seconds(date) - seconds(self.wall.now())),
         })
     }
 }
 
-fn names(certificate: &X509Certificate<'_>) -> Option<BTreeSet<String>> {
+/// The DNS names and addresses in the server's own certificate.
+pub(super) fn names(chain: &Chain) -> Option<BTreeSet<String>> {
+    let certificate = parse(chain.first()?)?;
     let text = |name: &GeneralName<'_>| match *name {
         GeneralName::DNSName(name) => Some(name.to_owned()),
         GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),

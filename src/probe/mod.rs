@@ -22,7 +22,7 @@
 //! A probe's ClientHello is as large as that of client-go, and offers the same protocols, so a path
 //! that fails clients also fails probes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -328,6 +328,14 @@ impl Prober for TlsProber {
         state
             .trust
             .validity_problem(&state.certificates.get(&endpoint)?.chain)
+    }
+
+    fn certificate_names(&self, endpoint: Endpoint) -> BTreeSet<String> {
+        let state = self.state.lock();
+        let certificate = state.certificates.get(&endpoint);
+        certificate
+            .and_then(|certificate| inspection::names(&certificate.chain))
+            .unwrap_or_default()
     }
 
     fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {

@@ -262,13 +262,16 @@ impl Trust {
         (Arc::new(config).into(), observed)
     }
 
-    /// As [`Trust::connector`], but for HTTP/1.1, and the handshake succeeds with any certificate.
-    pub(super) fn inspection_connector(&self) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
+    /// As [`Trust::connector`], but offers these protocols, and accepts any certificate.
+    pub(super) fn inspection_connector(
+        &self,
+        protocols: &[&[u8]],
+    ) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
         let mut lenient = Trust {
             ca: CaState::NeverConfigured,
             ..self.clone()
         };
-        lenient.client_config.alpn_protocols.clear();
+        lenient.client_config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         lenient.connector()
     }
 

@@ -8,6 +8,10 @@
 //! The parser examines each byte once, however the bytes are split into segments and records. Only
 //! a complete ClientHello is assembled, to search its extensions.
 
+use std::net::IpAddr;
+
+use crate::engine::ownership::{Addressee, DIRECT_PROTOCOL};
+
 /// What a client's bytes are, as far as they have arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HelloState {
@@ -32,6 +36,7 @@ const RECORD_HEADER: usize = 5;
 const MAX_RECORD_CONTENT: usize = 1 << 14;
 const MESSAGE_HEADER: usize = 4;
 const CLIENT_HELLO: u8 = 1;
+const SERVER_NAME: u16 = 0;
 const EARLY_DATA: u16 = 42;
 /// The extension that lists the application protocols of the client (RFC 7301).
 const ALPN: u16 = 16;
@@ -50,12 +55,13 @@ pub struct HelloParser {
     message_left: usize,
     /// The size of the complete ClientHello with its record headers; 0 before it is complete.
     length: usize,
-    offers_http2: bool,
+    extensions: Extensions,
 }
 
 /// What the proxy needs to know of the extensions of a ClientHello.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Debug, Default)]
 struct Extensions {
+    addressee: Addressee,
     early_data: bool,
     offers_http2: bool,
 }
@@ -72,7 +78,11 @@ impl HelloParser {
 
     /// Whether the ClientHello is complete and lists the protocol `h2`.
     pub fn offers_http2(&self) -> bool {
-        self.offers_http2
+        self.extensions.offers_http2
+    }
+
+    pub(super) fn addressee(&self) -> &Addressee {
+        &self.extensions.addressee
     }
 
     /// Parses more bytes. `all` are the client's bytes from the beginning, of which the last `new`
@@ -98,10 +108,13 @@ impl HelloParser {
                 // records have arrived.
                 let body = message_body(all.get(..all.len() - rest.len()).unwrap_or_default());
                 let extensions = body.and_then(|body| extensions(&body));
-                self.offers_http2 = extensions.is_some_and(|found| found.offers_http2);
-                self.state = extensions.map_or(HelloState::Other, |found| HelloState::Complete {
-                    early_data: found.early_data,
-                });
+                self.state = match &extensions {
+                    Some(found) => HelloState::Complete {
+                        early_data: found.early_data,
+                    },
+                    None => HelloState::Other,
+                };
+                self.extensions = extensions.unwrap_or_default();
             }
         }
     }
@@ -198,7 +211,10 @@ fn extensions(body: &[u8]) -> Option<Extensions> {
     take_vector(&mut rest, 1)?; // session id
     take_vector(&mut rest, 2)?; // cipher suites
     take_vector(&mut rest, 1)?; // compression methods
-    let mut found = Extensions::default();
+    let mut found = Extensions {
+        addressee: Addressee::Unnamed,
+        ..Extensions::default()
+    };
     if rest.is_empty() {
         return Some(found); // TLS 1.2 allows a ClientHello without extensions.
     }
@@ -210,15 +226,40 @@ fn extensions(body: &[u8]) -> Option<Extensions> {
         let kind = take_number(&mut extensions, 2)?;
         let mut content = take_vector(&mut extensions, 2)?;
         found.early_data |= kind == usize::from(EARLY_DATA);
+        if kind == usize::from(SERVER_NAME) && found.addressee == Addressee::Unnamed {
+            found.addressee = server_name(content).unwrap_or(Addressee::Destination);
+        }
         // A malformed list of protocols is left for the server to reject.
         if kind == usize::from(ALPN)
             && let Some(mut protocols) = take_vector(&mut content, 2)
         {
-            found.offers_http2 |=
-                std::iter::from_fn(|| take_vector(&mut protocols, 1)).any(|name| name == b"h2");
+            while let Some(name) = take_vector(&mut protocols, 1) {
+                found.offers_http2 |= name == b"h2";
+                if name == DIRECT_PROTOCOL {
+                    found.addressee = Addressee::Destination;
+                }
+            }
         }
     }
     Some(found)
+}
+
+/// Reads the extension `server_name` (RFC 6066, section 3); [`None`] if it is malformed.
+fn server_name(mut content: &[u8]) -> Option<Addressee> {
+    const HOST_NAME: u8 = 0;
+    const MAX_NAME_BYTES: usize = 255;
+    let mut entry = take_vector(&mut content, 2)?.strip_prefix(&[HOST_NAME])?;
+    let name = str::from_utf8(take_vector(&mut entry, 2)?).ok()?;
+    if name.len() > MAX_NAME_BYTES {
+        return None;
+    }
+    // The RFC forbids an address and a final dot, but some clients send them.
+    if name.parse::<IpAddr>().is_ok() {
+        return Some(Addressee::Unnamed);
+    }
+    Some(Addressee::Named(
+        name.trim_end_matches('.').to_ascii_lowercase(),
+    ))
 }
 
 /// Removes a big-endian number of `width` bytes from the front of `rest`.
@@ -339,6 +380,32 @@ mod tests {
         assert!(!offers(&real_hello_offering(&["h2c", "\x02h2"])));
         assert!(!offers(&real_hello()));
         assert!(!offers(&hello_with(&[16])), "a malformed list");
+    }
+
+    #[test]
+    fn the_server_name_is_found_in_any_records_and_spelling() {
+        // Each name has the length of the name that it replaces.
+        let naming = |name: &[u8; 10]| {
+            let mut hello = real_hello();
+            let place = hello.windows(10).position(|bytes| bytes == b"kubernetes");
+            hello[place.expect("a name")..][..10].copy_from_slice(name);
+            reframed(&hello, &[3; 600])
+        };
+        for (hello, expected) in [
+            (naming(b"API.Other."), Addressee::Named("api.other".into())),
+            (naming(b"192.0.2.10"), Addressee::Unnamed),
+            (hello_with(&[]), Addressee::Unnamed),
+            (hello_with(&[SERVER_NAME]), Addressee::Destination),
+            (
+                real_hello_offering(&["prismesh-direct"]),
+                Addressee::Destination,
+            ),
+            (b"SSH-2.0".to_vec(), Addressee::Destination),
+        ] {
+            let mut parser = HelloParser::default();
+            parser.feed(&hello, hello.len());
+            assert_eq!(*parser.addressee(), expected);
+        }
     }
 
     #[test]

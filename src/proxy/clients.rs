@@ -43,6 +43,8 @@ struct Table {
     of_root: BTreeSet<u64>,
     /// Clients that were not shown to be root's when the proxy asked, oldest first.
     unprivileged: BTreeMap<u64, CancellationToken>,
+    /// Clients that are passed on to their original destination.
+    foreign: BTreeSet<u64>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
     /// Endpoints whose trust was withdrawn, until they are routed again.
     distrusted: BTreeSet<Endpoint>,
@@ -141,6 +143,11 @@ impl Clients {
     /// The number of connected clients, whatever their phase.
     pub(super) fn open(&self) -> usize {
         *self.open.borrow()
+    }
+
+    /// How many of the connected clients are passed on.
+    pub(super) fn foreign(&self) -> usize {
+        self.table.lock().foreign.len()
     }
 
     /// Whether the limit of connections is reached.
@@ -304,6 +311,7 @@ impl Table {
     fn forget(&mut self, id: u64) {
         self.silent.remove(&id);
         self.of_root.remove(&id);
+        self.foreign.remove(&id);
         self.unprivileged.remove(&id);
     }
 }
@@ -333,6 +341,18 @@ impl ConnectionPermit {
     /// answered.
     pub(super) fn protect(&self) {
         self.clients.table.lock().silent.remove(&self.id);
+    }
+
+    /// Counts the connection as foreign. Returns false if that exceeds the limit of such connections.
+    pub(super) fn mark_foreign(&self) -> bool {
+        let limit = self
+            .clients
+            .max_connections
+            .saturating_mul(policy::MAX_FOREIGN_USAGE)
+            .div_ceil(100);
+        let mut table = self.clients.table.lock();
+        table.foreign.insert(self.id);
+        table.foreign.len() <= limit
     }
 
     /// Lists the connection under its upstream until the guard is dropped.

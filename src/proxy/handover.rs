@@ -53,6 +53,9 @@ pub(crate) struct Route {
     pub(crate) is_http2: bool,
     /// The client was the last to send.
     pub(crate) is_unanswered: bool,
+    /// The connection was passed on, and `endpoint` is its original destination.
+    #[serde(default)]
+    pub(crate) is_foreign: bool,
 }
 
 impl Connection {

@@ -9,6 +9,7 @@
 //!
 //! 1. `accept` accepts the connection, and `clients` issues its permit.
 //! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
+//!    If a redirected client is not this cluster's, `foreign` takes the place of steps 3 and 4.
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
 //!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays, and
 //!    `loop_guard` detects connections that come back to this agent.
@@ -40,6 +41,7 @@ pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
 use self::stats::{RejectReason, Stats};
 use self::wait_queue::WaitQueue;
 use crate::engine::event::{ResetOrder, UpstreamEvent};
+use crate::engine::ownership::Redirected;
 use crate::engine::{Endpoint, Event, Routing, policy};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{Ended, Essential, Supervised};
@@ -51,6 +53,7 @@ pub(crate) mod client_hello;
 mod clients;
 mod dial;
 mod events;
+mod foreign;
 pub(crate) mod forward;
 pub(crate) mod handover;
 mod liveness;
@@ -96,7 +99,9 @@ impl Proxy {
     ) -> Proxy {
         let shared = Arc::new(ProxyState {
             net: world.net.clone(),
+            prober: world.prober.clone(),
             clock: world.clock,
+            redirected: watch::Sender::new(None),
             routing,
             events,
             stats: Stats::default(),
@@ -153,6 +158,11 @@ impl Proxy {
     pub(crate) fn report_overflow(&self, load_balancer: Endpoint) {
         self.shared
             .report(load_balancer, UpstreamEvent::TakesOverflow);
+    }
+
+    /// Applies to new connections only.
+    pub(crate) fn set_redirected(&self, redirected: Option<Redirected>) {
+        self.shared.redirected.send_replace(redirected);
     }
 
     /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. Called at each
@@ -259,6 +269,7 @@ impl Proxy {
     pub(crate) fn stats(&self) -> ProxyStats {
         let mut counts = self.shared.stats.snapshot();
         counts.clients = self.shared.clients.open();
+        counts.foreign_open = self.shared.clients.foreign();
         counts.clients_waiting = *self.shared.wait_queue.watch_len().borrow();
         for (endpoint, totals) in self.shared.clients.totals() {
             let upstream = counts.upstreams.entry(endpoint).or_default();

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::client_hello::{HelloParser, HelloState};
+use crate::engine::ownership::Addressee;
 use crate::engine::policy::MAX_REPLAY_BYTES;
 use crate::world::Stream;
 
@@ -104,6 +105,10 @@ impl ReplayBuffer {
     /// Whether the bytes begin with a ClientHello that lists the protocol `h2`.
     pub(super) fn offers_http2(&self) -> bool {
         self.hello.offers_http2()
+    }
+
+    pub(super) fn addressee(&self) -> &Addressee {
+        self.hello.addressee()
     }
 
     /// The complete ClientHello; empty until the ClientHello is complete.

@@ -14,6 +14,7 @@ use super::ProxyState;
 use super::attempt::Attempt;
 use super::clients::ConnectionPermit;
 use super::dial::Dials;
+use super::foreign;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
 use super::handover::{Connection, Route, Side};
 use super::loop_guard::LoopEntry;
@@ -24,8 +25,14 @@ use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
 use crate::world::Stream;
 
-/// The upstream that has won.
-type Found = Result<Attempt, Hangup>;
+type Found = Result<Server, Hangup>;
+
+enum Server {
+    /// The upstream that has won the race.
+    Upstream(Attempt),
+    /// The original destination of a foreign connection, which has received nothing yet.
+    Foreign(Endpoint, Box<dyn Stream>),
+}
 
 /// How the connection of a client without an upstream ends.
 enum Hangup {
@@ -39,6 +46,7 @@ enum Hangup {
 /// A connection whose bytes are only forwarded from now on.
 struct Established {
     endpoint: Endpoint,
+    is_foreign: bool,
     stats: Arc<ConnectionStats>,
     pair: Pair,
 }
@@ -77,6 +85,7 @@ impl Established {
         }
         Established {
             endpoint: route.endpoint,
+            is_foreign: route.is_foreign,
             stats: Arc::new(stats),
             pair,
         }
@@ -84,8 +93,9 @@ impl Established {
 
     async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
         let (endpoint, stats) = (self.endpoint, &self.stats);
-        let _listed = permit.forwarding(endpoint, stats.clone());
-        if shared.is_distrusted(endpoint) {
+        // Liveness checks, resets and moves reach only the connections that are listed.
+        let listed = (!self.is_foreign).then(|| permit.forwarding(endpoint, stats.clone()));
+        if listed.is_some() && shared.is_distrusted(endpoint) {
             stats.request_reset(Some(ResetReason::TrustWithdrawn));
         }
         let result = tokio::select! {
@@ -110,6 +120,7 @@ impl Established {
                     endpoint,
                     is_http2: stats.is_http2,
                     is_unanswered: stats.unanswered_since().is_some(),
+                    is_foreign: self.is_foreign,
                 };
                 let upstream = Some((upstream, route));
                 shared.paused.lock().push(Connection { client, upstream });
@@ -127,6 +138,10 @@ async fn establish(
     reset_requested: &mut (impl Future<Output = RejectReason> + Unpin),
 ) -> Option<Established> {
     if let Some((upstream, route)) = upstream {
+        if route.is_foreign {
+            // An inherited connection continues even beyond the limit.
+            permit.mark_foreign();
+        }
         return Some(Established::inherited(
             shared,
             Pair::new(client, upstream),
@@ -140,7 +155,16 @@ async fn establish(
         found = find_upstream(shared, &mut client, &mut buffer, permit) => found,
     };
     let winner = match found {
-        Ok(winner) => winner,
+        Ok(Server::Upstream(winner)) => winner,
+        Ok(Server::Foreign(endpoint, server)) => {
+            let client = Side::new(client, buffer.bytes_from(0).to_vec());
+            return Some(Established {
+                endpoint,
+                is_foreign: true,
+                stats: Arc::new(ConnectionStats::new(shared.clock)),
+                pair: Pair::new(client, Side::new(server, Vec::new())),
+            });
+        }
         Err(Hangup::Close) => return None,
         Err(Hangup::Reset) => {
             client.reset_on_drop();
@@ -161,18 +185,21 @@ async fn establish(
     stats.count_to_upstream(winner.forwarded);
     Some(Established {
         endpoint: winner.candidate.endpoint,
+        is_foreign: false,
         stats: Arc::new(stats),
         pair: Pair::new(client, upstream),
     })
 }
 
-/// Reads the ClientHello and races until an upstream answers.
+/// Reads the ClientHello and races until an upstream answers, unless the connection is foreign.
 async fn find_upstream(
     shared: &Arc<ProxyState>,
     client: &mut Box<dyn Stream>,
     buffer: &mut ReplayBuffer,
     permit: &ConnectionPermit,
 ) -> Found {
+    // First, because a flush of conntrack can erase the destination.
+    let destination = foreign::destination(shared, &**client);
     let hello_deadline = permit.accepted_at + policy::CLIENT_HELLO_TIMEOUT;
     while buffer.is_partial_hello() {
         let read = timeout_at(hello_deadline, buffer.read_more(client));
@@ -180,6 +207,15 @@ async fn find_upstream(
             Some(Ok(Ok(true))) => {}
             Some(Ok(_)) => return Err(Hangup::Close),
             Some(Err(_)) => return reject(shared, RejectReason::Silent),
+            None => return Err(Hangup::Handover),
+        }
+    }
+    if let Some(destination) = destination {
+        let dial = foreign::dial(shared, &**client, destination, buffer.addressee(), permit);
+        match shared.clients.handover.run_until_cancelled(dial).await {
+            Some(Ok(None)) => {}
+            Some(Ok(Some(server))) => return Ok(Server::Foreign(destination, server)),
+            Some(Err(reason)) => return reject(shared, reason),
             None => return Err(Hangup::Handover),
         }
     }
@@ -215,7 +251,7 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
         let releases = shared.wait_queue.releases();
         context.loop_entry = enter_loop_guard(shared, &mut context).await?;
         match Race::new(shared, &mut context, &mut dials).run().await {
-            RaceOutcome::Won(winner) => return Ok(winner),
+            RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner)),
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
             RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
             RaceOutcome::Handover => return Err(Hangup::Handover),

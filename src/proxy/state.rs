@@ -11,15 +11,19 @@ use super::replay_budget::ReplayBudget;
 use super::stats::{DialOutcome, Stats, UpstreamCounts};
 use super::wait_queue::WaitQueue;
 use crate::engine::event::UpstreamEvent;
+use crate::engine::ownership::Redirected;
 use crate::engine::{Endpoint, Event, Routing};
 use crate::support::mutex::Mutex;
-use crate::world::{Clock, Net};
+use crate::world::{Clock, Net, Prober};
 
 /// What the tasks of all connections share.
 pub(super) struct ProxyState {
     pub(super) net: Arc<dyn Net>,
+    pub(super) prober: Arc<dyn Prober>,
     pub(super) clock: Clock,
     pub(super) routing: watch::Receiver<Arc<Routing>>,
+    /// [`None`] without the setting `redirect`.
+    pub(super) redirected: watch::Sender<Option<Redirected>>,
     pub(super) events: mpsc::Sender<Event>,
     pub(super) stats: Stats,
     pub(super) wait_queue: Arc<WaitQueue>,

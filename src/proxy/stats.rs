@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::engine::event::ResetReason;
+use crate::engine::ownership::Addressee;
 use crate::engine::{Endpoint, policy};
 use crate::support::metrics::{Kind, Metrics, label_values};
 use crate::support::mutex::Mutex;
@@ -54,6 +55,11 @@ label_values! {
         /// This agent could not take the connection over from the previous agent. The connection
         /// was reset.
         Handover = "handover",
+        /// The limit of foreign connections was reached. The new connection was reset.
+        ForeignLimit = "foreign_limit",
+        /// The original destination of a foreign connection refused the dial, or did not answer. The
+        /// connection was reset.
+        ForeignUnreachable = "foreign_unreachable",
     }
 }
 
@@ -72,6 +78,10 @@ pub(crate) struct ProxyStats {
     pub replays: u64,
     /// Connections that came back to this agent.
     pub looped_connections: u64,
+    /// Foreign connections whose original destination was dialled.
+    pub foreign_dials: u64,
+    /// Foreign connections now.
+    pub foreign_open: usize,
     pub rejections: BTreeMap<RejectReason, u64>,
     pub accept_errors: u64,
     /// Panics of tasks that accept or serve clients.
@@ -86,6 +96,15 @@ impl ProxyStats {
             "Open connections of clients",
             self.clients as u64,
         );
+        let help = "Open connections that are passed on to their original destination";
+        metrics.gauge(
+            "prismesh_foreign_connections",
+            help,
+            self.foreign_open as u64,
+        );
+        let help =
+            "Dials to the original destination of a connection that is not meant for this cluster";
+        metrics.counter("prismesh_foreign_dials_total", help, self.foreign_dials);
         let help = "Clients that wait because no apiserver answers";
         metrics.gauge(
             "prismesh_clients_waiting",
@@ -159,6 +178,24 @@ impl Stats {
 
     pub(super) fn count(&self, change: impl FnOnce(&mut ProxyStats)) {
         change(&mut self.counts.lock());
+    }
+
+    pub(super) fn count_foreign(&self, destination: Endpoint, addressee: &Addressee) {
+        let mut counts = self.counts.lock();
+        counts.foreign_dials += 1;
+        // A shared address is no fault, so the lines become ever rarer.
+        if counts.foreign_dials.is_power_of_two() {
+            let server_name = match addressee {
+                Addressee::Named(name) => Some(name.as_str()),
+                Addressee::Unnamed | Addressee::Destination => None,
+            };
+            tracing::info!(
+                %destination,
+                server_name,
+                total = counts.foreign_dials,
+                "passing a connection on to its original destination; logged when the total doubles"
+            );
+        }
     }
 
     pub(super) fn count_rejection(&self, reason: RejectReason) {

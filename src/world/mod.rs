@@ -223,6 +223,17 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
         false
     }
 
+    /// As [`Stream::is_from_root`], for the user of this process.
+    fn is_from_own_user(&self) -> bool {
+        false
+    }
+
+    /// The address that the client of this accepted connection has dialled, if this machine has
+    /// translated that address.
+    fn original_destination(&self) -> Option<SocketAddr> {
+        None
+    }
+
     /// What the remote end has acknowledged, from `TCP_INFO`; [`None`] if the stream is no socket,
     /// or the system call fails.
     fn ack_state(&self) -> Option<AckState> {
@@ -250,6 +261,11 @@ pub trait Prober: Send + Sync {
     /// yet. The sentence gives the certificate's date and this node's time.
     fn validity_problem(&self, _endpoint: Endpoint) -> Option<String> {
         None
+    }
+
+    /// The DNS names and addresses in the endpoint's last certificate; empty if it is unknown.
+    fn certificate_names(&self, _endpoint: Endpoint) -> BTreeSet<String> {
+        BTreeSet::new()
     }
 
     /// When the certificate that each endpoint presented last expires, in seconds since 1970.

@@ -10,7 +10,7 @@ imagePullSecrets: []
 
 # Redirects the load balancer's address, which kubelet and kube-proxy use, to the agent.
 redirect: true
-# Set this if the load balancer's port is 443, and no other site shares its address and port.
+# Set this if the load balancer's port is 443, and serves no other site, except by TLS name.
 dedicatedPort: false
 # Redirects the ClusterIP of the Service `kubernetes`, which pods use. Apiservers then see the node's address instead of the pod's.
 pods: false

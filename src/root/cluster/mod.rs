@@ -264,11 +264,12 @@ impl Cluster {
             }
             if server.port == 443 && !inputs.enrolment.choices.dedicated_port {
                 let reason = format!(
-                    "other sites may share port 443 of {server}, and their clients on this node would reach an apiserver"
+                    "other sites may share port 443 of {server}, and their clients on this node would depend on the \
+                     agent, or reach an apiserver if they send no TLS name"
                 );
                 return Err((
                     reason,
-                    "if the address serves only this cluster, give --dedicated-port (the chart's dedicatedPort)",
+                    "if there are no such sites, or all their clients send a name, give --dedicated-port (the chart's dedicatedPort)",
                 ));
             }
             let has_answered =

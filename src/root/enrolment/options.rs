@@ -44,7 +44,7 @@ pub(super) struct Options {
     /// Undo --no-redirect
     #[arg(long, help_heading = KEPT)]
     redirect: bool,
-    /// Confirm that port 443 of the load balancer's address serves only this cluster
+    /// Confirm that the load balancer's port 443 serves no other site, except by TLS name
     #[arg(long, conflicts_with = "no_redirect", help_heading = KEPT)]
     dedicated_port: bool,
     /// The server to protect, its CA, and the root service's credentials [default: kubelet's]

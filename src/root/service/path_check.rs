@@ -222,7 +222,7 @@ async fn handshake(config: &Config, host: &HostPort, address: SocketAddr) -> Res
         return Ok(());
     };
     let inspection = trust
-        .inspect(&RealNet, address, None)
+        .inspect_as_client(&RealNet, address)
         .await
         .map_err(|error| {
             Finding::unprotected(

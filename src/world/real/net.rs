@@ -285,6 +285,18 @@ pub(crate) fn stream_of(socket: OwnedFd) -> io::Result<Box<dyn Stream>> {
 #[derive(Debug)]
 pub(super) struct RealStream(TcpStream);
 
+impl RealStream {
+    /// The owner of the other end of this accepted connection, if that end is on this machine.
+    fn client_user(&self) -> Option<u32> {
+        let (client, own) = (self.0.peer_addr().ok()?, self.0.local_addr().ok()?);
+        // The socket of a redirected client still has the address that the client has dialled.
+        let dialled = self.original_destination().unwrap_or(own);
+        let socket = sock_diag::Socket::find(canonical(client), canonical(dialled)).ok()?;
+        // The kernel shows root as the owner of every socket that was closed.
+        socket.is_open().then_some(socket.user)
+    }
+}
+
 impl AsyncRead for RealStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -320,20 +332,23 @@ impl Stream for RealStream {
     }
 
     fn is_from_root(&self) -> bool {
-        let (Ok(client), Ok(own)) = (self.0.peer_addr(), self.0.local_addr()) else {
-            return false;
-        };
-        // The socket of a redirected client still has the address that the client has dialled.
+        self.client_user() == Some(0)
+    }
+
+    fn is_from_own_user(&self) -> bool {
+        self.client_user() == Some(rustix::process::geteuid().as_raw())
+    }
+
+    fn original_destination(&self) -> Option<SocketAddr> {
+        let own = canonical(self.0.local_addr().ok()?);
         let socket = SockRef::from(&self.0);
-        let dialled = if canonical(own).is_ipv4() {
+        let dialled = if own.is_ipv4() {
             socket.original_dst_v4()
         } else {
             socket.original_dst_v6()
         };
-        let dialled = dialled.ok().and_then(|to| to.as_socket()).unwrap_or(own);
-        let found = sock_diag::Socket::find(canonical(client), canonical(dialled));
-        // The kernel shows root as the owner of every socket that was closed.
-        found.is_ok_and(|socket| socket.is_open() && socket.user == 0)
+        let dialled = canonical(dialled.ok()?.as_socket()?);
+        (dialled != own).then_some(dialled)
     }
 
     fn ack_state(&self) -> Option<AckState> {

@@ -71,7 +71,7 @@ outlasts_cp_1() {
 }
 
 # Parts whose apiservers have the same flags are neighbours, which saves restarts.
-(($#)) || set -- lone-worker no-udp outage flags membership hosts-entry https-proxy roles own-address certificates-dir credentials false-kubelets rights secret \
+(($#)) || set -- lone-worker no-udp outage flags membership hosts-entry https-proxy roles own-address shared-address certificates-dir credentials false-kubelets rights secret \
     openshift kubespray k3s rke2 k0s k0s-external-address hosted short-list kops microk8s
 start_cluster
 for part in "$@"; do

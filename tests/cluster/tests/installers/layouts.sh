@@ -23,6 +23,39 @@ own-address() {
     becomes worker-1 protected
 }
 
+shared-address() {
+    step "The load balancer serves another site on the same port, by TLS name"
+    kubeadm_layout api.internal.test:6443
+    certificate other /CN=other.test -addext subjectAltName=DNS:other.test
+    start_unit lb other openssl s_server -www -accept 127.0.0.1:8443 -cert /shared/other.crt -key /shared/other.key
+    printf '%s\n' 'tcp-request inspect-delay 5s' 'tcp-request content accept if { req.ssl_hello_type 1 }' \
+        'use-server other if { req.ssl_sni other.test }' 'server other 127.0.0.1:8443 weight 0' | on lb 'cat >>/etc/haproxy/haproxy.cfg'
+    start_load_balancer
+    enables cp-1 protected
+    enables worker-1 protected
+    quietly on worker-1 curl --fail --max-time 10 --cacert /shared/other.crt --resolve other.test:6443:10.88.0.10 https://other.test:6443
+    proxy_configuration ":$port" | on lb 'cat >/etc/haproxy/haproxy.cfg; systemctl stop other'
+    outlasts_load_balancer worker-1
+
+    step "The endpoint's name has the apiservers' own addresses"
+    clean_up
+    each "$nodes" on 'cp /etc/hosts /run/hosts; printf "%s api.cluster.test\n" 10.88.0.{11,12} >>/etc/hosts'
+    kubeadm_layout api.cluster.test:6443
+    enables cp-2 protected
+    enables worker-1 protected
+    each "cp-2 worker-1" request 10.88.0.11:6443
+    local rule="INPUT -p tcp --dport $port -j REJECT --reject-with tcp-reset"
+    on cp-1 iptables -I "$rule"
+    for node in cp-2 worker-1; do
+        # The agent accepts the connection, so curl fails in the TLS handshake.
+        exits_with 35 request $node 10.88.0.11:6443
+        quietly on $node curl --fail --max-time 10 --cacert /shared/ca.crt --resolve "$endpoint:10.88.0.11" "https://$endpoint/readyz"
+    done
+    prints '10.88.0.11:6443.* does not answer' finding worker-1 reachable
+    on cp-1 iptables -D "$rule"
+    each "$nodes" on cp /run/hosts /etc/hosts
+}
+
 certificates-dir() {
     step "kubeadm has another certificatesDir"
     kubeadm_layout

@@ -1,0 +1,237 @@
+//! Decides whether a redirected connection is meant for this cluster.
+//!
+//! The kernel redirects by address and port, but a load balancer can serve several clusters there,
+//! and a monitor dials one apiserver on purpose. Such a *foreign* connection is passed on to its
+//! original destination. A wrong guess that passes a connection on costs only its protection, while
+//! the opposite guess breaks its client.
+
+use std::collections::BTreeSet;
+
+use super::endpoint::{Endpoint, HealthState, Source};
+use super::selection::Routing;
+
+/// A ClientHello that lists this application protocol is always passed on. `doctor` and `enable` use
+/// it to check the very server that they dial.
+pub(crate) const DIRECT_PROTOCOL: &[u8] = b"prismesh-direct";
+
+/// What the first bytes of a client ask for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Addressee {
+    /// A ClientHello with this server name, in lower case and without a final dot.
+    Named(String),
+    /// A ClientHello without a server name, as clients of an IP address send (RFC 6066, section 3).
+    Unnamed,
+    /// Anything but a readable ClientHello, or a ClientHello with [`DIRECT_PROTOCOL`].
+    #[default]
+    Destination,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    Cluster,
+    Foreign,
+}
+
+/// What the configuration says about the setting `redirect`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Redirected {
+    /// In lower case; [`None`] if the setting is an IP address.
+    pub(crate) name: Option<String>,
+    /// Empty until the name has been resolved.
+    pub(crate) addresses: BTreeSet<Endpoint>,
+    /// The configured apiservers, including those that the routing leaves out.
+    pub(crate) apiservers: BTreeSet<Endpoint>,
+}
+
+impl Redirected {
+    /// Whether [`Redirected::owner`] could still change its answer because the agent has just started.
+    pub(crate) fn lacks_facts(&self, addressee: &Addressee, routing: &Routing) -> bool {
+        !self.is_named_by(addressee)
+            && (self.addresses.is_empty() || !routing.has_available_apiserver())
+    }
+
+    /// `names_of` returns the names in the last certificate of an endpoint, if it has shown one.
+    pub(crate) fn owner(
+        &self,
+        destination: Endpoint,
+        addressee: &Addressee,
+        routing: &Routing,
+        names_of: impl Fn(Endpoint) -> BTreeSet<String>,
+    ) -> Owner {
+        // Whatever else leads to the listener was pointed there on purpose.
+        if self.is_named_by(addressee) || !self.addresses.contains(&destination) {
+            return Owner::Cluster;
+        }
+        let upstreams = &routing.upstreams;
+        let dialled = upstreams.iter().find(|one| one.endpoint == destination);
+        let is_foreign = match addressee {
+            Addressee::Destination => true,
+            // The cluster's clients would send the name, so this client has chosen its apiserver.
+            Addressee::Unnamed => {
+                self.apiservers.contains(&destination)
+                    || dialled.is_some_and(|one| one.sources != [Source::LoadBalancer])
+            }
+            Addressee::Named(name) => {
+                // Any apiserver may get the connection, so the worst certificate counts.
+                let worst = upstreams
+                    .iter()
+                    .filter(|one| !one.is_load_balancer())
+                    .map(|one| names_of(one.endpoint))
+                    .filter(|names| !names.is_empty())
+                    .map(|names| Coverage::of(name, &names))
+                    .min();
+                match worst {
+                    Some(Coverage::Exact) => false,
+                    // A wildcard can cover another cluster's name too. The client therefore keeps
+                    // its destination as long as that works.
+                    Some(Coverage::Wildcard) => {
+                        dialled.is_none_or(|one| one.state != HealthState::Down)
+                    }
+                    Some(Coverage::Missing) | None => true,
+                }
+            }
+        };
+        if is_foreign {
+            Owner::Foreign
+        } else {
+            Owner::Cluster
+        }
+    }
+
+    /// Whether a client of the redirected host would send this.
+    fn is_named_by(&self, addressee: &Addressee) -> bool {
+        match (addressee, &self.name) {
+            (Addressee::Named(name), Some(own)) => name == own.trim_end_matches('.'),
+            (Addressee::Unnamed, None) => true,
+            _ => false,
+        }
+    }
+}
+
+/// How a certificate covers a name; the worst first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Coverage {
+    Missing,
+    Wildcard,
+    Exact,
+}
+
+impl Coverage {
+    fn of(name: &str, certificate: &BTreeSet<String>) -> Coverage {
+        let mut coverage = Coverage::Missing;
+        for entry in certificate {
+            if entry.eq_ignore_ascii_case(name) {
+                return Coverage::Exact;
+            }
+            // A wildcard stands for exactly one label (RFC 9525, section 6.3).
+            if let Some(domain) = entry.strip_prefix("*.")
+                && let Some((_, parent)) = name.split_once('.')
+                && domain.eq_ignore_ascii_case(parent)
+            {
+                coverage = Coverage::Wildcard;
+            }
+        }
+        coverage
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::time::Duration;
+
+    use super::Addressee::{Destination, Unnamed};
+    use super::Owner::{Cluster, Foreign};
+    use super::*;
+    use crate::engine::selection::Upstream;
+
+    fn at(host: u8) -> Endpoint {
+        SocketAddr::from(([10, 0, 0, host], 6443)).into()
+    }
+
+    fn named(name: &str) -> Addressee {
+        Addressee::Named(name.to_owned())
+    }
+
+    /// The apiserver 4 is not in the routing, and the address 9 is not redirected.
+    fn redirected(name: Option<&str>) -> Redirected {
+        Redirected {
+            name: name.map(str::to_owned),
+            addresses: [1, 2, 3, 4, 10, 11].map(at).into(),
+            apiservers: [at(4)].into(),
+        }
+    }
+
+    fn routing() -> Routing {
+        let upstreams = [
+            (1, Source::Gossip, HealthState::Ready),
+            (2, Source::Gossip, HealthState::Ready),
+            (3, Source::Cache, HealthState::Down),
+            (10, Source::LoadBalancer, HealthState::Ready),
+            (11, Source::LoadBalancer, HealthState::Down),
+        ];
+        let upstreams = upstreams.map(|(host, source, state)| Upstream {
+            endpoint: at(host),
+            state,
+            answers_probes: state == HealthState::Ready,
+            group: 0,
+            weight: 1,
+            rtt: None,
+            attempt_delay: Duration::ZERO,
+            dial_timeout: Duration::ZERO,
+            first_byte_timeout: Duration::ZERO,
+            sources: vec![source],
+        });
+        Routing {
+            upstreams: upstreams.into(),
+        }
+    }
+
+    fn names_of(endpoint: Endpoint) -> BTreeSet<String> {
+        if endpoint == at(3) {
+            return BTreeSet::new();
+        }
+        let own = if endpoint == at(1) { "cp-1" } else { "cp-2" };
+        [own, "Alias", "*.example"].map(str::to_owned).into()
+    }
+
+    #[test]
+    fn the_name_and_the_destination_decide_the_owner() {
+        let api = Some("api.example.");
+        for (name, host, addressee, expected) in [
+            (api, 10, named("api.example"), Cluster),
+            (api, 3, named("api.example"), Cluster),
+            (api, 10, named("alias"), Cluster),
+            (api, 10, named("other"), Foreign),
+            (api, 11, named("other"), Foreign),
+            (api, 9, named("other"), Cluster),
+            (api, 1, named("cp-1"), Foreign),
+            (api, 10, named("other.example"), Foreign),
+            (api, 11, named("other.example"), Cluster),
+            (api, 11, named("two.labels.example"), Foreign),
+            (api, 11, named("example"), Foreign),
+            (api, 10, Unnamed, Cluster),
+            (api, 1, Unnamed, Foreign),
+            (api, 3, Unnamed, Foreign),
+            (api, 4, Unnamed, Foreign),
+            (None, 3, Unnamed, Cluster),
+            (None, 10, named("other"), Foreign),
+            (None, 10, Destination, Foreign),
+            (None, 9, Destination, Cluster),
+        ] {
+            let owner = redirected(name).owner(at(host), &addressee, &routing(), names_of);
+            assert_eq!(owner, expected, "{name:?}, {host}, {addressee:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_own_name_needs_no_certificate() {
+        let (redirected, empty) = (redirected(Some("api")), Routing::default());
+        for (name, expected) in [("api", Cluster), ("alias", Foreign)] {
+            let name = named(name);
+            assert_eq!(redirected.owner(at(10), &name, &empty, names_of), expected);
+            assert_eq!(redirected.lacks_facts(&name, &empty), expected == Foreign);
+            assert!(!redirected.lacks_facts(&name, &routing()));
+        }
+    }
+}

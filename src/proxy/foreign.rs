@@ -1,0 +1,67 @@
+//! Finds and dials the original destination of a connection that is not meant for this cluster.
+//!
+//! [`ownership`](crate::engine::ownership) has the rule. The engine never learns of such a
+//! connection, so the connection is no evidence, and is neither moved nor reset.
+
+use tokio::time::{sleep_until, timeout};
+
+use super::clients::ConnectionPermit;
+use super::state::ProxyState;
+use super::stats::RejectReason;
+use crate::engine::ownership::{Addressee, Owner};
+use crate::engine::policy::{CLIENT_WAIT_TIMEOUT, HEARTBEAT_EXPIRY};
+use crate::engine::{Endpoint, Moment};
+use crate::world::Stream;
+
+/// The address that a client has dialled, if the kernel may have redirected the client.
+pub(super) fn destination(shared: &ProxyState, client: &dyn Stream) -> Option<Endpoint> {
+    shared.redirected.borrow().as_ref()?;
+    client.original_destination().map(Endpoint::from)
+}
+
+/// Dials the destination of a foreign connection; [`None`] for a connection of this cluster. Sends
+/// nothing, and is therefore cancel-safe.
+pub(super) async fn dial(
+    shared: &ProxyState,
+    client: &dyn Stream,
+    destination: Endpoint,
+    addressee: &Addressee,
+    permit: &ConnectionPermit,
+) -> Result<Option<Box<dyn Stream>>, RejectReason> {
+    // Another program's rule could lead the agent's own dial back here, again and again.
+    if owner(shared, destination, addressee).await == Owner::Cluster || client.is_from_own_user() {
+        return Ok(None);
+    }
+    if !permit.mark_foreign() {
+        return Err(RejectReason::ForeignLimit);
+    }
+    permit.protect();
+    shared.stats.count_foreign(destination, addressee);
+    match timeout(CLIENT_WAIT_TIMEOUT, shared.net.connect(destination.addr())).await {
+        Ok(Ok(stream)) => Ok(Some(stream)),
+        Ok(Err(_)) | Err(_) => Err(RejectReason::ForeignUnreachable),
+    }
+}
+
+async fn owner(shared: &ProxyState, destination: Endpoint, addressee: &Addressee) -> Owner {
+    let (mut redirected, mut routing) = (shared.redirected.subscribe(), shared.routing.clone());
+    // Until then, the previous agent's heartbeats bring clients to an agent that knows nothing yet.
+    let started = Moment::START + HEARTBEAT_EXPIRY;
+    loop {
+        {
+            let routing = routing.borrow_and_update().clone();
+            let Some(redirected) = &*redirected.borrow_and_update() else {
+                return Owner::Cluster;
+            };
+            if shared.clock.now() >= started || !redirected.lacks_facts(addressee, &routing) {
+                let names_of = |endpoint| shared.prober.certificate_names(endpoint);
+                return redirected.owner(destination, addressee, &routing, names_of);
+            }
+        }
+        tokio::select! {
+            Ok(()) = redirected.changed() => {}
+            Ok(()) = routing.changed() => {}
+            () = sleep_until(shared.clock.instant(started)) => {}
+        }
+    }
+}
