@@ -14,6 +14,7 @@ use crate::support::name_server::{Question, Reply};
 use crate::support::*;
 
 mod firewall;
+mod foreign;
 mod host;
 mod local_users;
 mod node;
