@@ -64,7 +64,7 @@ pub(crate) struct Scan {
     pub(crate) clients: BTreeMap<Inode, Path>,
 }
 
-#[derive(Debug, Default, PartialEq)]
+#[derive(Default)]
 pub(crate) struct Orders {
     pub(crate) reset_lost: Vec<Inode>,
     pub(crate) reset_bypassing: Vec<Inode>,
@@ -136,10 +136,8 @@ impl Sweep {
             && !scan.was_repaired
             && (self.settled_at).is_some_and(|at| now.since(at) < MIN_REDIRECT_HOLD_DOWN);
         match (path, before) {
-            // A firewall that blocks the connection also ends the redirect, which frees the old path.
             (Path::Agent { client, agent }, _)
-                if !scan.is_active
-                    && (client.cannot_reach(agent) || agent.cannot_reach(client)) =>
+                if client.cannot_reach(agent) || agent.cannot_reach(client) =>
             {
                 State::Lost
             }
@@ -250,8 +248,6 @@ mod tests {
         ]
         .map(|(client, agent)| Path::Agent { client, agent });
         let mut node = Node::new();
-        assert_eq!(node.sees_twice(&paths), Orders::default());
-        node.scan = Scan::default();
         assert_eq!(node.sees_twice(&paths).reset_lost, [0, 1, 2]);
     }
 
