@@ -334,11 +334,8 @@ impl Balancer {
         };
         match (&instance.service, &self.kind) {
             (Some((manager, listener)), _) => {
-                let stored = manager.end(process).await?.context("nothing is stored")?;
-                let next = &manager.agent;
-                let next = next.spawn_with_sockets(&[("proxy", listener), ("handover", &stored)]);
-                *process = next?.process;
-                manager.wait_until_taken_over().await
+                *process = manager.restart(process, listener).await?.process;
+                Ok(())
             }
             // An expert reloads: the old workers keep their connections.
             (_, Kind::Haproxy) if self.is_tuned() => process.signal(Signal::USR2),

@@ -1,6 +1,6 @@
 //! Agents: `prismesh run` as a child process, observed through its admin port and its log.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -21,6 +21,17 @@ use crate::time::{POLL_INTERVAL, START_TIMEOUT, TIMEOUT, allowed, is_strict, wai
 /// The name that agents give their cluster.
 pub const CLUSTER: &str = "lab";
 const DEFAULT_HOST: u8 = 31;
+/// The settings whose value is a list. The flag of each has the singular.
+const LISTS: [&str; 8] = [
+    "listen",
+    "seeds",
+    "gossip-allow-cidrs",
+    "allow-cidrs",
+    "apiservers",
+    "load-balancers",
+    "static-endpoints",
+    "service-endpoints",
+];
 
 /// An agent that is not started yet. [`Lab::agent`] creates it.
 #[derive(Clone)]
@@ -33,6 +44,7 @@ pub struct AgentBuilder {
     program: PathBuf,
     flags: Vec<(&'static str, OsString)>,
     shell_setup: Option<String>,
+    launcher: Vec<String>,
     dir: PathBuf,
     subnet: Subnet,
 }
@@ -46,6 +58,7 @@ impl AgentBuilder {
             program: lab.prismesh.clone(),
             flags: Vec::new(),
             shell_setup: None,
+            launcher: Vec::new(),
             dir: lab.dir().to_owned(),
             subnet: lab.subnet.clone(),
         };
@@ -93,6 +106,12 @@ impl AgentBuilder {
         }
     }
 
+    /// Puts a program such as `nsenter` before the agent's command, and after earlier launchers.
+    pub(crate) fn launched_by(mut self, words: &str) -> Self {
+        self.launcher.push(words.to_owned());
+        self
+    }
+
     /// Adds a flag, also if it is there already.
     pub fn flag(mut self, name: &'static str, value: impl Into<OsString>) -> Self {
         self.flags.push((name, value.into()));
@@ -107,6 +126,16 @@ impl AgentBuilder {
     pub fn without_flag(mut self, name: &'static str) -> Self {
         self.flags.retain(|(flag, _)| *flag != name);
         self
+    }
+
+    pub(crate) fn without_flags(mut self) -> Self {
+        self.flags.clear();
+        self
+    }
+
+    pub(crate) fn value(&self, name: &str) -> Option<&OsStr> {
+        let (_, value) = self.flags.iter().find(|(flag, _)| *flag == name)?;
+        Some(value)
     }
 
     /// Adds the apiserver on a host as a static endpoint.
@@ -158,6 +187,23 @@ impl AgentBuilder {
             .collect()
     }
 
+    /// The same settings as the text of a configuration file.
+    pub fn config(&self) -> String {
+        let mut config = serde_json::Map::new();
+        for flag in self.settings().chunks(2) {
+            let (name, value) = (flag[0].to_string_lossy(), flag[1].to_string_lossy());
+            let name = name.trim_start_matches('-');
+            let Some(list) = LISTS.iter().find(|key| key.trim_end_matches('s') == name) else {
+                config.insert(name.to_owned(), value.into());
+                continue;
+            };
+            if let Value::Array(values) = config.entry(*list).or_insert(Value::Array(Vec::new())) {
+                values.push(value.into());
+            }
+        }
+        Value::Object(config).to_string()
+    }
+
     /// Starts the agent without waiting for it.
     pub fn spawn(&self) -> Result<Agent> {
         self.spawn_with_sockets(&[])
@@ -182,18 +228,23 @@ impl AgentBuilder {
             [_] => Some(format!("exec 3<&0 </dev/null; {variables}")),
             _ => Some(format!("exec 3<&0 4>&1 </dev/null >/dev/null; {variables}")),
         };
-        let scripts = inheritance.into_iter().chain(self.shell_setup.clone());
-        let script = scripts.reduce(|first, second| format!("{first}; {second}"));
+        let mut scripts: Vec<_> = inheritance
+            .into_iter()
+            .chain(self.shell_setup.clone())
+            .collect();
+        if !self.launcher.is_empty() || !scripts.is_empty() {
+            scripts.push(format!(r#"exec {} "$0" "$@""#, self.launcher.join(" ")));
+        }
+        let script = scripts
+            .into_iter()
+            .reduce(|first, second| format!("{first}; {second}"));
         let mut command = process::command(if script.is_some() {
             "sh".as_ref()
         } else {
             self.program.as_os_str()
         });
         if let Some(script) = script {
-            command
-                .arg("-c")
-                .arg(format!("{script}; exec \"$0\" \"$@\""))
-                .arg(&self.program);
+            command.arg("-c").arg(script).arg(&self.program);
         }
         command.arg("run").args(self.settings());
         let mut sockets = sockets
@@ -306,6 +357,15 @@ impl Agent {
             .wait_until(&format!("{level}: {reason}"), START_TIMEOUT, is_reached)
             .await;
         waited.map(drop).context(verdict)
+    }
+
+    /// Waits until the agent's only redirect is active.
+    pub async fn wait_for_redirect(&self) -> Result<()> {
+        let is_active =
+            async || self.status().await.unwrap_or_default()["redirects"][0]["state"] == "active";
+        self.wait_until("the redirect is active", START_TIMEOUT, is_active)
+            .await
+            .map(drop)
     }
 
     /// Checks that a note contains this text now.

@@ -27,6 +27,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::apiserver::bulk_bytes;
 use super::ca::CertificateFiles;
+use super::netns::Namespace;
 
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
@@ -42,6 +43,8 @@ pub struct Client {
     pub source_ip: Option<IpAddr>,
     /// Size of the socket's receive buffer in bytes; [`None`]: the kernel's default.
     pub receive_buffer: Option<u32>,
+    /// Where the client runs; [`None`]: in the namespace of the test.
+    pub(crate) namespace: Option<Arc<Namespace>>,
     tls: TlsConnector,
 }
 
@@ -104,6 +107,7 @@ impl Client {
             path: path.to_owned(),
             source_ip: None,
             receive_buffer: None,
+            namespace: None,
             tls: TlsConnector::from(Arc::new(config)),
         })
     }
@@ -160,7 +164,7 @@ impl Client {
     ) -> Result<ApiResponse, RequestError> {
         let first_byte = FirstByte::default();
         let exchange = async {
-            let stream = self.connect_recording(&first_byte).await?;
+            let stream = self.connect_recording(self.socket()?, &first_byte).await?;
             send_request(stream, request?, read_response).await
         };
         let result = match timeout(limit, exchange).await {
@@ -212,14 +216,23 @@ impl Client {
 
     /// Opens a TLS connection.
     pub async fn connect(&self) -> Result<Connection> {
-        self.connect_recording(&FirstByte::default()).await
+        self.connect_socket(self.socket()?).await
     }
 
-    async fn connect_recording(&self, first_byte: &FirstByte) -> Result<Connection> {
-        let socket = if self.addr.is_ipv4() {
-            TcpSocket::new_v4()?
+    /// As [`Client::connect`], with a socket from [`Client::socket`].
+    pub async fn connect_socket(&self, socket: TcpSocket) -> Result<Connection> {
+        self.connect_recording(socket, &FirstByte::default()).await
+    }
+
+    pub fn socket(&self) -> Result<TcpSocket> {
+        let open = if self.addr.is_ipv4() {
+            TcpSocket::new_v4
         } else {
-            TcpSocket::new_v6()?
+            TcpSocket::new_v6
+        };
+        let socket = match &self.namespace {
+            Some(namespace) => namespace.enter(open)??,
+            None => open()?,
         };
         if let Some(ip) = self.source_ip {
             socket.bind((ip, 0).into())?;
@@ -227,6 +240,14 @@ impl Client {
         if let Some(bytes) = self.receive_buffer {
             socket.set_recv_buffer_size(bytes)?;
         }
+        Ok(socket)
+    }
+
+    async fn connect_recording(
+        &self,
+        socket: TcpSocket,
+        first_byte: &FirstByte,
+    ) -> Result<Connection> {
         let stream = socket.connect(self.addr).await.context("connect")?;
         stream.set_nodelay(true)?;
         let stream = FirstByteRecorder {

@@ -13,6 +13,7 @@ use crate::agent::{Agent, AgentBuilder};
 use crate::apiserver::Options;
 use crate::client::Client;
 use crate::fault::{Fault, Target};
+use crate::machine::Machine;
 use crate::network::Blackhole;
 use crate::process::Process;
 use crate::programs::ServerSettings;
@@ -43,6 +44,8 @@ pub struct ClusterConfig {
     pub workers: u8,
     /// Whether a load balancer runs, and the agents are configured with it.
     pub load_balancer: bool,
+    /// Whether each node is a [`Machine`], whose clients dial the load balancer's address.
+    pub redirect: bool,
     /// How long an apiserver reports after SIGTERM that it is not ready, before it closes its port.
     pub shutdown_delay: Duration,
     /// The program that runs real API servers, to use them instead of the lab's own.
@@ -57,6 +60,7 @@ impl Default for ClusterConfig {
             control_planes: 3,
             workers: 2,
             load_balancer: true,
+            redirect: false,
             shutdown_delay: secs(5),
             kubernetes: None,
             prismesh: None,
@@ -69,6 +73,8 @@ pub struct Node {
     /// How the node's agent is started.
     pub settings: AgentBuilder,
     pub agent: Option<Agent>,
+    /// With the redirect, from the first start of the agent on. It keeps the settings of that start.
+    pub machine: Option<Machine>,
 }
 
 impl Node {
@@ -112,6 +118,9 @@ impl Cluster {
             "at most {MAX_NODES} nodes"
         );
         let mut lab = Lab::new(config.prismesh.clone())?;
+        if config.redirect {
+            lab.subnet = lab.subnet.routed()?;
+        }
         lab.create_keyring()?;
         if config.kubernetes.is_some() {
             lab.client_certificate = Some(lab.ca.client_certificate("lab", "system:masters")?);
@@ -131,7 +140,9 @@ impl Cluster {
                 cluster.lab.endpoint(host),
                 &cluster.lab.ca,
             )?;
+            let addrs = [host, LOAD_BALANCER_HOST].map(|host| cluster.lab.subnet.ip(host));
             cluster.apiservers.push(Options {
+                certificate: cluster.lab.ca.server_certificate(&options.name, &addrs)?,
                 shutdown_delay_ms: whole_ms(cluster.config.shutdown_delay),
                 ..options
             });
@@ -163,6 +174,7 @@ impl Cluster {
             name: name.to_owned(),
             settings,
             agent: None,
+            machine: None,
         })
     }
 
@@ -231,6 +243,11 @@ impl Cluster {
                 .wait_until(deadline - Instant::now(), has_converged)
                 .await?;
         }
+        if self.config.redirect {
+            for agent in self.nodes.iter().flat_map(|node| &node.agent) {
+                agent.wait_for_redirect().await?;
+            }
+        }
         Ok(())
     }
 
@@ -243,7 +260,13 @@ impl Cluster {
             (Target::Node(index), _) => {
                 let node = &mut self.nodes[index];
                 node.agent = None;
-                node.agent = Some(node.settings.spawn()?);
+                if self.config.redirect && node.machine.is_none() {
+                    node.machine = Some(Machine::install(&self.lab, &node.settings, listen)?);
+                }
+                node.agent = Some(match &node.machine {
+                    Some(machine) => machine.spawn_agent()?,
+                    None => node.settings.spawn()?,
+                });
                 return Ok(());
             }
             (Target::LoadBalancer, _) => ServerSettings::LoadBalancer {
@@ -339,6 +362,7 @@ impl Cluster {
             Target::Apiserver(index) => self.apiservers[index].listen,
             Target::LoadBalancer => self.lab.endpoint(LOAD_BALANCER_HOST),
             Target::Etcd => self.lab.subnet.addr(ETCD_HOST, ETCD_PORT),
+            Target::Node(_) if self.config.redirect => self.addr(Target::LoadBalancer),
             Target::Node(index) => self.nodes[index].settings.proxy,
         }
     }
@@ -355,7 +379,13 @@ impl Cluster {
     }
 
     pub fn client(&self, target: Target, path: &str) -> Result<Client> {
-        self.lab.client_of(self.addr(target), path)
+        let client = self.lab.client_of(self.addr(target), path)?;
+        if let Target::Node(index) = target
+            && let Some(machine) = &self.nodes[index].machine
+        {
+            return Ok(machine.client(client));
+        }
+        Ok(client)
     }
 
     /// Whether a node considers all apiservers ready.

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | files, a CA and addresses; then single apiservers and agents | [`Lab`], [`agent`] |
 //! | a whole control plane, and faults of its parts | [`cluster`], [`fault`] |
+//! | a node with the redirect and the root service | [`machine`] |
 //! | clients that measure | [`client`], [`load`], [`watcher`], [`leaders`] |
 //! | a restart of an agent with a handover | [`service_manager`] |
 //! | lost or delayed packets | [`network`], inside a [`netns`] |
@@ -13,7 +14,8 @@
 //! | a test that takes the same course in each run | [`virtual_time`], [`seed`] |
 //!
 //! Each server and agent is a child process, so signals such as SIGKILL and SIGSTOP are real. Each
-//! has a loopback address of its own (127.A.B.x), which exists only on Linux.
+//! has a loopback address of its own (127.A.B.x), which exists only on Linux. Machines and their
+//! servers have 10.A.B.x instead, inside a namespace.
 
 pub mod agent;
 pub mod apiserver;
@@ -26,6 +28,7 @@ pub mod kubernetes;
 pub mod leaders;
 pub mod load;
 mod load_balancer;
+pub mod machine;
 pub mod needs;
 pub mod netns;
 pub mod network;

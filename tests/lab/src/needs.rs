@@ -23,6 +23,7 @@ pub enum Need {
     /// Network and mount namespaces that keep the users of the machine.
     RootNamespaces,
     Nftables,
+    Conntrack,
     Fuse,
 }
 
@@ -51,6 +52,10 @@ impl Need {
             Need::Nftables => (
                 "root, IPv6 and nft",
                 "test -e /proc/net/if_inet6 && unshare --net nft add table ip one",
+            ),
+            Need::Conntrack => (
+                "root, nft and conntrack",
+                "unshare --net sh -ec 'nft add table ip one; conntrack -F'",
             ),
             Need::Fuse => ("root and FUSE", "unshare --mount true </dev/fuse"),
         };

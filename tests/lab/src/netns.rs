@@ -4,16 +4,20 @@
 //! whole lab inside. No rule is ever set outside, and only the lab sees what it mounts over /etc.
 
 use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::thread::move_into_link_name_space;
 
 use crate::needs::Need;
 use crate::network::blackhole::PREPARE;
 use crate::own_process;
-use crate::process::output;
+use crate::process::{command, output};
 
 /// Set inside such a namespace. For tests its value is a file to which the test writes its name
 /// when it starts.
@@ -47,17 +51,12 @@ pub fn run_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
 
 /// As [`run_test_inside`], for a test that needs several users. Only root can run it.
 pub fn run_root_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    let keeping_users = |program| {
-        let mut command = Command::new("unshare");
-        command.args(["--net", "--mount", "--"]).arg(program);
-        command
-    };
     run_test(Need::RootNamespaces, keeping_users, Stdio::piped, body)
 }
 
-/// As [`run_test_inside`], for a test whose output is shown while it runs.
+/// As [`run_root_test_inside`], for a test whose output is shown while it runs.
 pub fn run_long_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    run_test(Need::Namespaces, unshare, Stdio::inherit, body)
+    run_test(Need::RootNamespaces, keeping_users, Stdio::inherit, body)
 }
 
 fn run_test(
@@ -84,6 +83,12 @@ fn unshare(program: impl AsRef<OsStr>) -> Command {
     command
         .args(["--user", "--map-root-user", "--net", "--mount", "--"])
         .arg(program);
+    command
+}
+
+fn keeping_users(program: PathBuf) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--mount", "--"]).arg(program);
     command
 }
 
@@ -122,4 +127,80 @@ pub fn flush_conntrack() -> Result<()> {
         "cannot flush conntrack: {message:?}"
     );
     Ok(())
+}
+
+/// Calls a function in the network namespace of this file. Sockets that the function creates, and
+/// processes that it starts, stay there.
+pub fn enter<T>(network: &File, function: impl FnOnce() -> T) -> Result<T> {
+    let own = File::open("/proc/thread-self/ns/net")?;
+    move_into_link_name_space(network.as_fd(), None).context("setns")?;
+    let result = function();
+    move_into_link_name_space(own.as_fd(), None).context("setns")?;
+    Ok(result)
+}
+
+/// A further network and mount namespace. It exists as long as this value, or a process or socket in it.
+pub struct Namespace {
+    network: File,
+    mounts: File,
+}
+
+impl Namespace {
+    pub(crate) fn create() -> Result<Namespace> {
+        // A process creates the namespaces, and is needed until their files are open.
+        let mut holder = Command::new("unshare")
+            .args(["--net", "--mount", "--", "sh", "-c"])
+            .arg("ip link set lo up && echo up && exec cat")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot run unshare")?;
+        let mut line = String::new();
+        BufReader::new(holder.stdout.take().context("its output")?).read_line(&mut line)?;
+        let [network, mounts] =
+            ["net", "mnt"].map(|kind| File::open(format!("/proc/{}/ns/{kind}", holder.id())));
+        holder.kill()?;
+        holder.wait()?;
+        ensure!(line.trim() == "up", "cannot create a network namespace");
+        Ok(Namespace {
+            network: network?,
+            mounts: mounts?,
+        })
+    }
+
+    /// See [`enter`].
+    pub fn enter<T>(&self, function: impl FnOnce() -> T) -> Result<T> {
+        enter(&self.network, function)
+    }
+
+    /// Runs a script in this network, with the files of the test. Returns its standard output.
+    pub async fn shell(&self, script: &str) -> Result<String> {
+        let (network, script) = (self.network.try_clone()?, script.to_owned());
+        tokio::task::spawn_blocking(move || enter(&network, || crate::process::shell(&script))?)
+            .await?
+    }
+
+    /// A command that runs in both namespaces.
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = command("env");
+        command.args(self.launcher().split(' ')).arg(program);
+        command
+    }
+
+    /// The words that make the command after them run in both namespaces.
+    pub(crate) fn launcher(&self) -> String {
+        format!(
+            "nsenter --net={} --mount={}",
+            self.network_path(),
+            path_of(&self.mounts)
+        )
+    }
+
+    pub(crate) fn network_path(&self) -> String {
+        path_of(&self.network)
+    }
+}
+
+fn path_of(file: &File) -> String {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd())
 }

@@ -265,6 +265,11 @@ pub fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// As [`output`], for a script that ends at its first error.
+pub fn shell(script: &str) -> Result<String> {
+    output(command("sh").args(["-ec", script]))
+}
+
 /// Waits for SIGINT, SIGTERM or SIGHUP, and returns the exit code that shells expect after it.
 pub async fn wait_for_signal() -> Result<ExitCode> {
     let mut terminated = signal(SignalKind::terminate())?;

@@ -1,20 +1,23 @@
 //! The part of systemd that an agent needs for a restart: notifications, and the file descriptor
 //! store.
 
+use std::fs::{Permissions, set_permissions};
 use std::io::IoSliceMut;
 use std::mem::MaybeUninit;
+use std::net::TcpListener;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use rustix::process::Signal;
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 use tokio::time::timeout;
 
-use crate::agent::AgentBuilder;
+use crate::agent::{Agent, AgentBuilder};
 use crate::process::Process;
 use crate::time::START_TIMEOUT;
 
@@ -43,13 +46,17 @@ impl ServiceManager {
     fn exporting(agent: AgentBuilder, variables: &str) -> Result<ServiceManager> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("notify");
+        let socket = UnixDatagram::bind(&path)?;
+        // The agent may have a user of its own.
+        set_permissions(dir.path(), Permissions::from_mode(0o755))?;
+        set_permissions(&path, Permissions::from_mode(0o666))?;
         Ok(ServiceManager {
             agent: agent.after_shell(&format!(
                 "export {variables} NOTIFY_SOCKET={}",
                 path.display()
             )),
             has_store: true,
-            socket: UnixDatagram::bind(&path)?,
+            socket,
             path,
             _dir: dir,
         })
@@ -74,6 +81,21 @@ impl ServiceManager {
         };
         let received = self.socket.async_io(Interest::READABLE, receive);
         Ok(timeout(START_TIMEOUT, received).await??)
+    }
+
+    /// Empties the socket's queue, which holds only ten notifications.
+    pub(crate) fn discard_notifications(&self) {
+        while self.socket.try_recv(&mut [0]).is_ok() {}
+    }
+
+    /// Ends an agent, and starts the next agent with its connections and with this listener.
+    pub async fn restart(&self, agent: &mut Process, listener: &TcpListener) -> Result<Agent> {
+        let stored = self.end(agent).await?.context("nothing is stored")?;
+        let next = self
+            .agent
+            .spawn_with_sockets(&[("proxy", listener), ("handover", &stored)])?;
+        self.wait_until_taken_over().await?;
+        Ok(next)
     }
 
     /// Sends the signal of a restart, and returns what is stored when the agent has ended.

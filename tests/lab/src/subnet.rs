@@ -5,7 +5,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
+
+use crate::netns;
 
 /// Port of the apiservers and of the load balancer.
 pub const APISERVER_PORT: u16 = 6443;
@@ -46,6 +48,16 @@ impl Subnet {
             "cannot listen on any of {MAX_ATTEMPTS} loopback addresses (127.A.B.{}): is lo up, is this Linux?",
             CLAIM.0
         )
+    }
+
+    /// Changes the subnet to 10.A.B.0/24, which a [`Machine`](crate::machine::Machine) can reach. All
+    /// addresses but those of machines belong to the test's namespace.
+    pub fn routed(mut self) -> Result<Subnet> {
+        ensure!(netns::is_inside(), "a routed subnet needs a namespace");
+        self.network[0] = 10;
+        netns::run(&format!("ip route replace local {} dev lo", self.cidr()))?;
+        std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
+        Ok(self)
     }
 
     pub fn ip(&self, host: u8) -> IpAddr {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::Result;
+use lab::needs::Need;
 use lab::netns;
 use lab::time::is_strict;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -65,15 +66,18 @@ async fn wait_for_turn() -> (SemaphorePermit<'static>, MachineLock) {
     }
 }
 
-/// As [`check_guarantee`], in a network namespace.
-pub(crate) fn check_guarantee_in_namespace(test: impl AsyncFnOnce(&mut Checks) -> Result<()>) {
+/// As [`check_guarantee`], for a cluster with the redirect. Only root can run it.
+pub(crate) fn check_guarantee_as_root(test: impl AsyncFnOnce(&mut Checks) -> Result<()>) {
+    if Need::Nftables.is_missing() {
+        return;
+    }
     // The process in the namespace takes its own lock.
     let _turn = (!netns::is_inside()).then(wait_for_turn);
     let check = || {
         check_guarantee(test);
         Ok(())
     };
-    netns::run_test_inside(check).unwrap_or_else(|error| panic!("{error:#}"));
+    netns::run_root_test_inside(check).unwrap_or_else(|error| panic!("{error:#}"));
 }
 
 /// Runs a test of a guarantee, and prints all measurements.

@@ -1,15 +1,13 @@
 //! The table of faults in docs/design/TESTING.md, one test for each row.
 
-use std::net::TcpListener;
 use std::time::Duration;
 
-use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::request_log::Request;
 use lab::time::{allowed, millis, secs};
 use prismesh::internal::engine::policy::SLOW_START;
 
-use super::checks::{Checks, check_guarantee, check_guarantee_in_namespace, strict_or_ordinary};
+use super::checks::{Checks, check_guarantee_as_root, strict_or_ordinary};
 use super::loaded_cluster::{LoadedCluster, NOT_LATE};
 
 const FIRST: Target = Target::Apiserver(0);
@@ -21,15 +19,13 @@ const LATE_IF_UNREACHABLE: Duration = millis(300);
 
 #[test]
 fn a_load_balancer_that_refuses_connections_disturbs_no_client() {
-    check_guarantee(async |checks| check_load_balancer(Fault::Killed, checks).await);
+    check_guarantee_as_root(async |checks| check_load_balancer(Fault::Killed, checks).await);
 }
 
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_unreachable_load_balancer_disturbs_no_client() {
-    check_guarantee_in_namespace(async |checks| {
-        check_load_balancer(Fault::Unreachable, checks).await
-    });
+    check_guarantee_as_root(async |checks| check_load_balancer(Fault::Unreachable, checks).await);
 }
 
 async fn check_load_balancer(fault: Fault, checks: &mut Checks) -> anyhow::Result<()> {
@@ -44,7 +40,7 @@ async fn check_load_balancer(fault: Fault, checks: &mut Checks) -> anyhow::Resul
 
 #[test]
 fn a_killed_apiserver_fails_no_request() {
-    check_guarantee(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[FIRST], Fault::Killed)?;
         cluster.sleep_until(secs(4)).await;
@@ -58,7 +54,7 @@ fn a_killed_apiserver_fails_no_request() {
 
 #[test]
 fn an_unreachable_apiserver_fails_no_request() {
-    check_guarantee_in_namespace(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[FIRST], Fault::Unreachable)?;
         check_unreachable(&mut cluster, "api-1", true, checks).await;
@@ -92,7 +88,7 @@ async fn check_unreachable(
 
 #[test]
 fn a_hung_apiserver_fails_no_request() {
-    check_guarantee(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[FIRST], Fault::Suspended)?;
         cluster
@@ -115,7 +111,7 @@ fn a_hung_apiserver_fails_no_request() {
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
-    check_guarantee(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.mark_fault();
         // The times count from before the signal, because the watches must last until 5 s after it.
@@ -155,7 +151,7 @@ fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_unreachable_control_plane_node_fails_no_request() {
-    check_guarantee_in_namespace(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         // The node whose apiserver serves the first worker's watch, so that there is a watch to be
         // reset.
@@ -184,7 +180,7 @@ fn an_unreachable_control_plane_node_fails_no_request() {
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
-    check_guarantee(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[0, 1, 2].map(Target::Apiserver), Fault::Killed)?;
         cluster.sleep_until(secs(5)).await;
@@ -209,7 +205,7 @@ fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_apiserver_that_pauses_for_600_ms_keeps_its_watches() {
-    check_guarantee(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[FIRST], Fault::Suspended)?;
         cluster.sleep_until(millis(600)).await;
@@ -224,7 +220,7 @@ fn an_apiserver_that_pauses_for_600_ms_keeps_its_watches() {
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn a_recovered_apiserver_is_used_again_and_not_overloaded() {
-    check_guarantee(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         // The slow start of the other two apiservers must be over.
         tokio::time::sleep(SLOW_START).await;
@@ -282,26 +278,15 @@ fn a_recovered_apiserver_is_used_again_and_not_overloaded() {
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
-    check_guarantee(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let worker = 4;
-        let mut cluster = Cluster::prepare(ClusterConfig::default())?;
-        let socket = TcpListener::bind(cluster.addr(Target::Node(worker)))?;
-        cluster.start_servers().await?;
-        let start = |cluster: &Cluster| {
-            cluster.nodes[worker]
-                .settings
-                .spawn_with_sockets(&[("proxy", &socket)])
-                .map(Some)
-        };
-        cluster.nodes[worker].agent = start(&cluster)?;
-        cluster.start_agents(0..worker).await?;
-        let mut cluster = LoadedCluster::load(cluster).await?;
+        let mut cluster = LoadedCluster::start().await?;
         cluster.mark_fault();
         let agent = cluster.cluster.process(Target::Node(worker))?;
         agent.terminate()?;
         let status = agent.wait_for_exit(secs(15)).await?;
         checks.add(status.success(), "the agent exits with 0", status);
-        cluster.cluster.nodes[worker].agent = start(&cluster.cluster)?;
+        cluster.cluster.spawn(Target::Node(worker))?;
         cluster.sleep_until(secs(9)).await;
         cluster
             .wait_until(secs(20), async |cluster| cluster.all_watch())

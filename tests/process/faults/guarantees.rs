@@ -11,7 +11,8 @@ use lab::fault::{Fault, Target};
 use lab::time::{START_TIMEOUT, allowed, millis, secs, time_until, wait_until};
 use tokio::time::{Instant, sleep};
 
-use super::checks::{Checks, check_guarantee, strict_or_ordinary};
+use super::checks::{Checks, check_guarantee, check_guarantee_as_root, strict_or_ordinary};
+use super::loaded_cluster::with_redirect;
 
 /// A cluster whose agents are not configured with the load balancer: they know the apiservers only
 /// by gossip.
@@ -275,8 +276,8 @@ async fn check_isolated(cluster: &mut Cluster, outsider: usize, checks: &mut Che
 
 #[test]
 fn a_client_that_pauses_while_reading_loses_no_byte() {
-    check_guarantee(async |checks| {
-        let cluster = Cluster::start(ClusterConfig::default()).await?;
+    check_guarantee_as_root(async |checks| {
+        let cluster = Cluster::start(with_redirect()).await?;
         let pause = strict_or_ordinary(secs(60), secs(6));
         let result = cluster
             .client(Target::Node(3), "/")?
@@ -294,8 +295,8 @@ fn a_client_that_pauses_while_reading_loses_no_byte() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs an optimised build")]
 fn idle_agents_use_little_memory() {
-    check_guarantee(async |checks| {
-        let cluster = Cluster::start(ClusterConfig::default()).await?;
+    check_guarantee_as_root(async |checks| {
+        let cluster = Cluster::start(with_redirect()).await?;
         sleep(secs(15)).await;
         for node in &cluster.nodes {
             let mib = node

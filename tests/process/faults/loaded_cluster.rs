@@ -27,6 +27,13 @@ pub(crate) const NOT_LATE: Duration = millis(50);
 /// The state of an apiserver on a node whose agent does not answer.
 const NO_ANSWER: &str = "no answer";
 
+pub(crate) fn with_redirect() -> ClusterConfig {
+    ClusterConfig {
+        redirect: true,
+        ..ClusterConfig::default()
+    }
+}
+
 /// Half of the clients of a node.
 struct NodeClients {
     node: usize,
@@ -56,11 +63,7 @@ pub(crate) struct LoadedCluster {
 impl LoadedCluster {
     /// Starts a cluster, and loads it until the usual duration of a request is known.
     pub(crate) async fn start() -> Result<LoadedCluster> {
-        LoadedCluster::load(Cluster::start(ClusterConfig::default()).await?).await
-    }
-
-    /// Loads a cluster that runs already.
-    pub(crate) async fn load(cluster: Cluster) -> Result<LoadedCluster> {
+        let cluster = Cluster::start(with_redirect()).await?;
         let options = LoadOptions {
             interval: REQUEST_INTERVAL,
             timeout: REQUEST_TIMEOUT,

@@ -7,7 +7,7 @@ use lab::ca::{Ca, CertificateFiles};
 use lab::fault::{Fault, Target};
 use lab::time::{allowed, secs};
 
-use super::checks::{Checks, check_guarantee};
+use super::checks::{Checks, check_guarantee_as_root};
 use super::loaded_cluster::LoadedCluster;
 
 /// Index of the apiserver that misbehaves: the last of three.
@@ -87,11 +87,14 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn a_misbehaving_apiserver_gets_its_state_and_fails_no_client() {
-    check_guarantee(async |checks| {
+    check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.mark_fault();
         let healthy = cluster.cluster.apiservers[MISBEHAVING].clone();
-        let addrs = [healthy.listen.ip()];
+        let addrs = [
+            healthy.listen.ip(),
+            cluster.cluster.addr(Target::LoadBalancer).ip(),
+        ];
         let certificates = Certificates {
             expired: cluster
                 .cluster

@@ -1,5 +1,6 @@
 //! What prismesh guarantees when something fails, with real sockets, and a process for every agent
-//! and server.
+//! and server. In a cluster with a load balancer, each node has the redirect and the root service,
+//! and clients dial the load balancer's address.
 //!
 //! [`fault_table`] has a test for each row of the table of faults, [`guarantees`] those that do not
 //! depend on a fault, and [`misbehaving`] apiservers that answer wrongly. An ordinary run checks

@@ -1,8 +1,9 @@
-//! Drops all packets of a loopback address.
+//! Drops all packets of an address, on loopback and on the links to machines.
 //!
-//! `tc` redirects the packets, resets included, from the loopback device into a virtual Ethernet
+//! `tc` redirects the packets, resets included, into a virtual Ethernet
 //! pair whose other end discards them. That needs no firewall in the kernel.
 
+use std::io::Write as _;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -10,6 +11,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::netns::run;
+use crate::process::{command, output};
 
 /// Brings loopback up, and makes the pair of devices that discards packets.
 pub(crate) const PREPARE: [&str; 5] = [
@@ -17,7 +19,7 @@ pub(crate) const PREPARE: [&str; 5] = [
     "ip link add blackhole type veth peer name discard",
     "ip link set blackhole up",
     "ip link set discard up",
-    "tc qdisc add dev lo clsact",
+    "tc qdisc add dev lo ingress_block 2 egress_block 1 clsact",
 ];
 
 /// Each filter has a preference of its own, by which it is removed.
@@ -53,7 +55,7 @@ impl Blackhole {
 
     fn with(mut self, addr: IpAddr, direction: Direction) -> Result<Blackhole> {
         let preference = 1 + NEXT_PREFERENCE.fetch_add(1, Ordering::Relaxed) % PREFERENCES;
-        run(&filter(addr, direction, preference))?;
+        change_filters("add", &filter(addr, direction, preference))?;
         self.preferences.push(preference);
         Ok(self)
     }
@@ -62,19 +64,35 @@ impl Blackhole {
 impl Drop for Blackhole {
     fn drop(&mut self) {
         for preference in &self.preferences {
-            let _ = run(&format!("tc filter del dev lo egress pref {preference}"));
+            let _ = change_filters("del", &format!("pref {preference}"));
         }
     }
 }
 
-/// The command that starts dropping packets.
-pub(crate) fn filter(addr: IpAddr, direction: Direction, preference: u32) -> String {
+/// Applies all blackholes to another device too. The devices share a block of filters for each direction.
+pub(crate) fn include(device: &str) -> Result<()> {
+    run(&format!(
+        "tc qdisc add dev {device} ingress_block 2 egress_block 1 clsact"
+    ))
+}
+
+/// Changes both blocks with one process, so that a short fault stays short.
+fn change_filters(verb: &str, filter: &str) -> Result<()> {
+    let (input, mut commands) = std::io::pipe()?;
+    for block in [1, 2] {
+        writeln!(commands, "filter {verb} block {block} {filter}")?;
+    }
+    drop(commands);
+    output(command("tc").args(["-batch", "-"]).stdin(input)).map(drop)
+}
+
+fn filter(addr: IpAddr, direction: Direction, preference: u32) -> String {
     let field = if direction == Direction::To {
         "dst"
     } else {
         "src"
     };
     format!(
-        "tc filter add dev lo egress pref {preference} protocol ip u32 match ip {field} {addr}/32 action mirred egress redirect dev blackhole"
+        "pref {preference} protocol ip u32 match ip {field} {addr}/32 action mirred egress redirect dev blackhole"
     )
 }

@@ -24,24 +24,19 @@ pub(crate) mod blackhole;
 mod link;
 mod router;
 
-use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::AsFd;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use anyhow::{Context, Result, anyhow};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 pub use blackhole::{Blackhole, Direction};
 pub use link::{Counters, Link};
 use router::{LinkTable, Router};
 
-use super::netns;
+use super::netns::{self, Namespace};
 
 /// Host number of the namespace in which the test runs.
 pub const TEST_HOST: u8 = 1;
@@ -133,35 +128,14 @@ impl Drop for Network {
 /// A namespace of the network. It exists as long as this value, or a process or socket in it.
 pub struct Host {
     number: u8,
-    namespace: File,
+    namespace: Namespace,
 }
 
 impl Host {
     fn new(number: u8) -> Result<Host> {
-        // A process creates the namespace. It is not needed any more once the namespace's file is
-        // open.
-        let mut holder = Command::new("unshare")
-            .args([
-                "--net",
-                "--",
-                "sh",
-                "-c",
-                "ip link set lo up && echo up && exec cat",
-            ])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("cannot run unshare")?;
-        let mut line = String::new();
-        BufReader::new(holder.stdout.take().context("its output")?).read_line(&mut line)?;
-        let namespace =
-            File::open(format!("/proc/{}/ns/net", holder.id())).context("the namespace's file");
-        holder.kill()?;
-        holder.wait()?;
-        ensure!(line.trim() == "up", "cannot create a network namespace");
         Ok(Host {
             number,
-            namespace: namespace?,
+            namespace: Namespace::create()?,
         })
     }
 
@@ -173,13 +147,8 @@ impl Host {
     /// Runs a function in this namespace. Sockets that it creates and processes that it starts stay
     /// in the namespace. It runs on a thread of its own, and this call blocks until it returns.
     pub fn run<T: Send>(&self, function: impl FnOnce() -> T + Send) -> Result<T> {
-        let namespace = self.namespace.as_fd();
         std::thread::scope(|scope| {
-            let thread = scope.spawn(move || -> Result<T> {
-                move_into_link_name_space(namespace, Some(LinkNameSpaceType::Network))
-                    .context("setns")?;
-                Ok(function())
-            });
+            let thread = scope.spawn(|| self.namespace.enter(function));
             thread
                 .join()
                 .map_err(|_| anyhow!("a function panicked in its namespace"))?

@@ -2,22 +2,20 @@
 //! has a load balancer, which answers every connection with one byte, and `pod` is a pod of the node.
 
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::sync::mpsc;
 use std::{fs, io, thread};
 
+pub(super) use lab::machine::USER;
+use lab::machine::{AGENT_FILE, root_service, with_own_user};
 use lab::netns;
-use lab::process::{command, output};
-use prismesh::internal::config::Setting;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use lab::process::command;
+pub(super) use lab::process::shell;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::support::name_server::{Etc, NameServer, Protocols, Question, Reply};
 use crate::support::*;
 
-/// No account has this number.
-pub(super) const USER: u32 = 64_992;
 pub(super) const LOAD_BALANCER: &str = "192.0.2.10:6443";
 pub(super) const CLUSTER_IP: &str = "192.0.2.96:443";
 /// The certificates of the lab cover this name.
@@ -54,24 +52,10 @@ pub(super) enum Path {
     Direct,
 }
 
-pub(super) fn shell(script: &str) -> Result<String> {
-    output(command("sh").args(["-ec", script]))
-}
-
-/// Calls `open` on a thread in another namespace. Sockets stay in the namespace of their creation.
-pub(super) fn inside<T: Send>(
-    namespace: &str,
-    open: impl FnOnce() -> io::Result<T> + Send,
-) -> Result<T> {
-    let enter = || {
-        let file = fs::File::open(format!("/run/netns/{namespace}"))?;
-        let network = Some(LinkNameSpaceType::Network);
-        move_into_link_name_space(std::os::fd::AsFd::as_fd(&file), network)?;
-        open()
-    };
-    Ok(thread::scope(|scope| scope.spawn(enter).join())
-        .ok()
-        .context("a panic")??)
+/// Calls `open` in another namespace. Sockets stay in the namespace of their creation.
+pub(super) fn inside<T>(namespace: &str, open: impl FnOnce() -> io::Result<T>) -> Result<T> {
+    let file = fs::File::open(format!("/run/netns/{namespace}"))?;
+    Ok(netns::enter(&file, open)??)
 }
 
 /// Connects from the pod or from the node, and finds out who answers a ClientHello.
@@ -154,23 +138,12 @@ impl Node {
         });
         let env = TestEnv::new().await?;
         let firewall = start_firewall(&env).await?;
-        fs::set_permissions(env.dir(), fs::Permissions::from_mode(0o755))?;
-        fs::create_dir(env.path("agent-state"))?;
-        chown(env.path("agent-state"), Some(USER), Some(USER))?;
-        let program = env.path("prismesh");
-        output(command("install").arg(&env.prismesh).arg(&program))?;
         let certificate =
             (env.ca).server_certificate("named", &[address.parse::<SocketAddr>()?.ip()])?;
         let apiserver = env
             .start_apiserver_with(11, |options| options.certificate = certificate)
             .await?;
-        let as_user = format!(
-            r#"exec setpriv --reuid {USER} --regid {USER} --clear-groups --pdeathsig KILL "$0" "$@""#
-        );
-        let agent = env
-            .agent()
-            .program(program)
-            .after_shell(&as_user)
+        let agent = with_own_user(&env, env.agent())?
             .endpoint(11)
             .flag(flag, address);
         // nft prints the names of protocols if it knows them.
@@ -207,25 +180,12 @@ impl Node {
 
     /// Writes the agent's flags to the operator's file.
     pub(super) fn write_config(&self) -> Result<()> {
-        let mut settings = serde_json::json!({});
-        let flags = self.agent.settings();
-        for setting in Setting::all() {
-            let name = format!("--{}", setting.flag);
-            let given = flags.chunks(2).filter(|flag| flag[0] == *name);
-            let values: Vec<_> = given.map(|flag| flag[1].to_string_lossy()).collect();
-            match &values[..] {
-                [] => {}
-                [value] if !setting.is_list => settings[&setting.key] = value.clone().into(),
-                _ => settings[&setting.key] = values.into(),
-            }
-        }
-        self.etc.write(CONFIG, settings.to_string())
+        self.etc.write(CONFIG, self.agent.config())
     }
 
     /// Starts the root service, and waits until its log, whose name is `name`, has this text.
     pub(super) async fn start_service(&self, name: &str, user: u32, text: &str) -> Result<Process> {
-        let mut service = command(&self.env.prismesh);
-        service.args(["root-service", "--user", &user.to_string()]);
+        let service = root_service(command(&self.env.prismesh), user);
         let service = Process::start(name, self.env.dir(), service)?;
         let has_text = async || service.output().contains(text);
         wait_until(text, TIMEOUT, has_text)
@@ -247,7 +207,7 @@ impl Node {
             .clone()
             .without_flag("--redirect")
             .without_flag("--static-endpoint");
-        agent.flag("--config", "/var/lib/prismesh-root/agent.yaml")
+        agent.flag("--config", AGENT_FILE)
     }
 }
 

@@ -1,0 +1,148 @@
+//! A node with prismesh as its package installs it: the root service loads the rules, the agent runs
+//! under its own user from root's file, and clients dial the load balancer's address.
+//!
+//! Each machine has its own network, `/etc` and `/var/lib`. The namespace of the test has the servers,
+//! and routes between the machines. This needs root, and a [routed](crate::subnet::Subnet::routed)
+//! subnet.
+
+use std::fs::{self, Permissions};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+
+use crate::Lab;
+use crate::agent::{Agent, AgentBuilder};
+use crate::client::Client;
+use crate::netns::{self, Namespace};
+use crate::network::blackhole;
+use crate::process::{Process, command, output, shell};
+use crate::service_manager::ServiceManager;
+use crate::subnet::PROXY_PORT;
+
+/// The user and group of an installed agent. No account has this number.
+pub const USER: u32 = 64_992;
+/// The configuration that the root service writes for the agent.
+pub const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
+const LISTENER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), PROXY_PORT);
+const GATEWAY_HOST: u8 = 254;
+
+/// The root service runs until this is dropped. The caller owns the agent.
+pub struct Machine {
+    pub root_service: Process,
+    pub namespace: Arc<Namespace>,
+    manager: ServiceManager,
+    /// The socket of `prismesh.socket`, which outlives each agent.
+    listener: TcpListener,
+    /// The test's end of the link to this machine.
+    device: String,
+}
+
+impl Machine {
+    /// Starts the root service with an agent's settings. The machine gets the address of the agent's
+    /// admin port.
+    pub fn install(lab: &Lab, agent: &AgentBuilder, load_balancer: SocketAddr) -> Result<Machine> {
+        let namespace = Arc::new(Namespace::create()?);
+        let device = agent.admin.ip().to_string();
+        let (ip, gateway) = (agent.admin.ip(), lab.subnet.ip(GATEWAY_HOST));
+        shell(&format!(
+            "ip link add {device} up type veth peer name eth0 netns {}
+            ip address add {gateway}/32 dev {device}
+            ip route add {ip} dev {device} table local",
+            namespace.network_path()
+        ))?;
+        blackhole::include(&device)?;
+
+        let mut agent = agent.clone().flag("--redirect", load_balancer.to_string());
+        agent.proxy = LISTENER;
+        let agent = with_own_user(lab, agent.launched_by(&namespace.launcher()))?;
+        let setup = format!(
+            r#"ip address add {ip}/32 dev eth0
+            ip link set eth0 up
+            ip route add default via {gateway} dev eth0 onlink
+            mount -t tmpfs -o mode=755 none /var/lib
+            mount -t tmpfs -o mode=755 none /etc
+            umask 022
+            mkdir /etc/prismesh
+            echo 127.0.0.1 localhost >/etc/hosts
+            printf %s "$0" >/etc/prismesh/config.yaml"#
+        );
+        output(
+            namespace
+                .command("sh")
+                .args(["-ec", &setup, &agent.config()]),
+        )?;
+
+        let program = std::path::absolute(&lab.prismesh)?;
+        output(root_service(namespace.command(&program), USER).arg("--once"))?;
+        let service = root_service(namespace.command(&program), USER);
+        let listener = namespace.enter(|| TcpListener::bind(LISTENER))??;
+        // The value of the socket unit, instead of 128.
+        rustix::net::listen(&listener, 4096)?;
+        let node = agent.value("--node").unwrap_or_default().display();
+        Ok(Machine {
+            root_service: Process::start(&format!("{node}-root"), lab.dir(), service)?,
+            manager: ServiceManager::new(agent.without_flags().flag("--config", AGENT_FILE))?,
+            namespace,
+            listener,
+            device,
+        })
+    }
+
+    /// Starts an agent without waiting for it.
+    pub fn spawn_agent(&self) -> Result<Agent> {
+        self.manager.discard_notifications();
+        self.manager
+            .agent
+            .spawn_with_sockets(&[("proxy", &self.listener)])
+    }
+
+    /// Replaces the agent as `systemctl restart` does, with a handover of its connections.
+    pub async fn restart(&self, agent: &mut Agent) -> Result<()> {
+        self.manager.discard_notifications();
+        *agent = self
+            .manager
+            .restart(&mut agent.process, &self.listener)
+            .await?;
+        Ok(())
+    }
+
+    /// Moves a client to this machine.
+    pub fn client(&self, mut client: Client) -> Client {
+        client.namespace = Some(self.namespace.clone());
+        client
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        // Sockets keep a namespace for a while, and the next machine may have the same address.
+        let _ = netns::run(&format!("ip link delete {}", self.device));
+    }
+}
+
+/// Lets an agent run as [`USER`], and gives that user the files that the agent needs.
+pub fn with_own_user(lab: &Lab, agent: AgentBuilder) -> Result<AgentBuilder> {
+    fs::set_permissions(lab.dir(), Permissions::from_mode(0o755))?;
+    let state = agent.value("--state-dir").context("no state directory")?;
+    fs::create_dir_all(state)?;
+    for path in agent.value("--keyring").into_iter().chain([state]) {
+        chown(path, Some(USER), Some(USER))?;
+    }
+    // The target directory may be in root's home.
+    let program = lab.path("prismesh");
+    if !program.exists() {
+        output(command("install").arg(&lab.prismesh).arg(&program))?;
+    }
+    Ok(agent.program(program).launched_by(&format!(
+        "setpriv --reuid {USER} --regid {USER} --clear-groups --pdeathsig KILL"
+    )))
+}
+
+/// Makes a command that runs `prismesh` run the root service, for an agent with this user.
+pub fn root_service(mut prismesh: Command, user: u32) -> Command {
+    prismesh.args(["root-service", "--user", &user.to_string()]);
+    prismesh
+}
