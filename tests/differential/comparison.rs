@@ -5,7 +5,10 @@ use std::fmt;
 use std::time::Duration;
 
 use super::exemption::{Exemption, Outage, exemption, exit_after};
+use super::last_answer::READING_TIME;
+use super::node_history::{Failure, NodeHistory};
 use super::pair::{ClientResult, PairResult};
+use super::virtual_address::HOLDER;
 
 /// If both clients fail, the client of prismesh may fail this much earlier: their kernels notice at
 /// different times.
@@ -24,7 +27,7 @@ pub(crate) enum Comparison {
     BothFailed,
     /// Only the client of prismesh survived.
     DirectFailedAlone,
-    /// Only the direct client survived, and clients want the reset of the other one.
+    /// Only the direct client survived, and the error of the other one has an accepted reason.
     Exempt(Exemption),
     /// Only the direct client survived, or it failed later.
     Difference(String),
@@ -42,11 +45,14 @@ impl fmt::Display for Comparison {
     }
 }
 
-pub(crate) fn compare(pair: &PairResult, outages: &[Outage]) -> Comparison {
+pub(crate) fn compare(pair: &PairResult, outages: &[Outage], node: &NodeHistory) -> Comparison {
+    // A client that goes past the agent cannot fail over.
+    let had_no_choice = pair.proxied.local.is_none() && node.may_have_lapsed(pair.connected);
     let comparisons: Vec<Comparison> = pair
         .direct
         .iter()
-        .map(|(apiserver, direct)| compare_with(pair, *apiserver, direct, outages))
+        .filter(|(apiserver, _)| !had_no_choice || *apiserver == HOLDER)
+        .map(|(apiserver, direct)| compare_with(pair, *apiserver, direct, outages, node))
         .collect();
     // Where prismesh connected to no apiserver there is a direct client for each, and the worst
     // comparison counts.
@@ -67,6 +73,7 @@ fn compare_with(
     apiserver: usize,
     direct: &ClientResult,
     outages: &[Outage],
+    node: &NodeHistory,
 ) -> Comparison {
     let proxied = &pair.proxied;
     let Err(error) = &proxied.result else {
@@ -76,9 +83,16 @@ fn compare_with(
             Comparison::DirectFailedAlone
         };
     };
+    // Without the agent, both clients hang if the reset of a killed apiserver is lost.
+    if proxied.hangs() && !(direct.hangs() && pair.was_redirected == Some(false)) {
+        return Comparison::Difference("with prismesh the client hangs".to_owned());
+    }
     let direct_survived = direct.result.is_ok() || direct.at > proxied.at + SIMULTANEOUS;
     if !direct_survived {
         return Comparison::BothFailed;
+    }
+    if let Some(exemption) = node.exemption(failure(pair)) {
+        return Comparison::Exempt(exemption);
     }
     let difference = || {
         let direct = match &direct.result {
@@ -113,12 +127,26 @@ fn compare_with(
             let exit = exit_after(outages, apiserver, pair.connected).unwrap_or_default();
             let duration = direct.at.saturating_sub(pair.connected);
             let margin = MIN_MARGIN_BEFORE_EXIT.max(duration / MARGIN_SHARE);
-            if direct.at + margin >= exit {
+            if direct.at + margin + node.delay(pair.connected, exit) >= exit {
                 Comparison::Exempt(Exemption::Dead)
             } else {
                 difference()
             }
         }
         Some(other) => Comparison::Exempt(other),
+    }
+}
+
+fn failure(pair: &PairResult) -> Failure {
+    let mut waits_from = pair.connected;
+    if pair.pair.kind.is_last_answer() && pair.proxied.local.is_some() {
+        waits_from += pair.pair.duration.saturating_sub(READING_TIME);
+    }
+    Failure {
+        port: pair.port,
+        was_redirected: pair.was_redirected,
+        connected: pair.connected,
+        waits_from,
+        at: pair.proxied.at,
     }
 }

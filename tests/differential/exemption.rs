@@ -60,6 +60,27 @@ pub(crate) enum Exemption {
     Etcd,
     /// The process had exited.
     Dead,
+    /// The root service has logged its reset of this client, which had gone past the agent.
+    Bypass,
+    /// The root service has logged its reset of this client, which had lost the agent.
+    Lost,
+    /// The ruleset was flushed, and the root service has logged its repair.
+    Flushed,
+    /// The agent was killed while it had this connection.
+    Killed,
+}
+
+impl Exemption {
+    pub(crate) const ALL: [Exemption; 8] = [
+        Exemption::Silent,
+        Exemption::Hung,
+        Exemption::Etcd,
+        Exemption::Dead,
+        Exemption::Bypass,
+        Exemption::Lost,
+        Exemption::Flushed,
+        Exemption::Killed,
+    ];
 }
 
 /// The exemption for a client that connected to this apiserver at `connected` and was reset at

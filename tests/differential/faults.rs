@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::exemption::{Outage, OutageKind};
 use super::trial::PlannedFault;
+use super::virtual_address::HOLDER;
 
 /// How often terminated processes are checked for their exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -137,11 +138,17 @@ impl FaultInjector<'_> {
     /// would seem to answer during a gap of the whole network.
     fn begin(&mut self, fault: &PlannedFault) -> Result<()> {
         let now = self.began.elapsed();
+        if hits_virtual_address(fault) {
+            self.cluster.begin(Target::LoadBalancer, fault.kind)?;
+        }
         let mut targets = fault.targets.iter();
         targets.try_for_each(|target| self.begin_at(*target, fault.kind, now))
     }
 
     fn end(&mut self, fault: &PlannedFault) -> Result<()> {
+        if hits_virtual_address(fault) {
+            self.cluster.end(Target::LoadBalancer, fault.kind)?;
+        }
         for target in &fault.targets {
             self.end_at(*target, fault.kind)?;
         }
@@ -194,6 +201,10 @@ impl FaultInjector<'_> {
         }
         Ok(())
     }
+}
+
+fn hits_virtual_address(fault: &PlannedFault) -> bool {
+    fault.drops_packets() && fault.targets.contains(&Target::Apiserver(HOLDER))
 }
 
 /// The outage that begins and ends with a fault. That of a terminated process begins only when the

@@ -14,7 +14,7 @@ use super::trial::ClientKind;
 /// More than the client's socket takes, and less than the agent's sockets.
 const ANSWER_BYTES: u64 = 1_000_000;
 /// The client reads the answer during this last part of the exchange, and pauses before.
-const READING_TIME: Duration = Duration::from_secs(5);
+pub(crate) const READING_TIME: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(100);
 
 /// Succeeds if all bytes arrive, and then the kind of end that the apiserver has sent.

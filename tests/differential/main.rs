@@ -1,12 +1,13 @@
 //! Tests that prismesh causes no failure of its own: whatever a client survives without prismesh,
 //! it must survive with it.
 //!
-//! Pairs of equal clients do the same at the same time, on real sockets. One uses a real agent, the
-//! other one connects directly to the apiserver that the agent chose for the first. Faults are
+//! Pairs of equal clients do the same at the same time, on real sockets. Both run on a node with
+//! the redirect. One dials the load balancer's address, and the other one connects directly to the
+//! apiserver that the first has reached. Faults are
 //! drawn at random, and overlap. A client *survives* if its exchange ends as it would have without
 //! a fault: all bytes arrive, and nothing is reset. A pair *differs* if only the direct client
 //! survived, or if it failed later; one pair that differs fails the run. Resets that clients want
-//! are exempt: see [`exemption`].
+//! are exempt: see [`exemption`]. So are some errors after a fault of the node: see [`node_history`].
 //!
 //! The test assumes nothing about the agent's policy except the limits that prismesh promises.
 
@@ -17,26 +18,29 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Parser;
-use futures_util::future::try_join_all;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::Target;
 use lab::kubernetes::{self, create_widget, keep_changing_widget};
 use lab::needs::{Need, skip};
 use lab::{netns, print, span};
+use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use report::Results;
-use trial::{ApiserverKind, Capabilities, Trial};
+use trial::{ApiserverKind, Trial};
 
 mod comparison;
 mod exchange;
 mod exemption;
 mod faults;
 mod last_answer;
+mod node_faults;
+mod node_history;
 mod pair;
 mod report;
 mod runner;
 mod trial;
+mod virtual_address;
 
 /// No trial starts later than this before the end of the run. Only a trial with a long pause or a
 /// long gap of the network takes longer.
@@ -80,7 +84,10 @@ lab::server_entry_point!();
 fn clients_survive_with_prismesh_what_they_survive_without() -> Result<()> {
     let line = std::env::var("PRISMESH_DIFFERENTIAL").unwrap_or_default();
     let options = Options::try_parse_from(line.split_whitespace())?;
-    let runtime = tokio::runtime::Runtime::new()?;
+    if Need::Conntrack.is_missing() {
+        return Ok(());
+    }
+    let runtime = Runtime::new()?;
     let kubernetes = if options.lab_only {
         None
     } else {
@@ -89,18 +96,13 @@ fn clients_survive_with_prismesh_what_they_survive_without() -> Result<()> {
             .map_err(|error| skip(&anyhow!("no real API servers: {error:#}")))
             .ok()
     };
-    let run = |packet_loss| runtime.block_on(run(&options, packet_loss, kubernetes));
-    if Need::Namespaces.is_missing() {
-        // Only the faults that drop packets are left out.
-        return run(false);
-    }
-    netns::run_long_test_inside(|| run(true))
+    netns::run_long_test_inside(|| run(&runtime, &options, kubernetes))
 }
 
 /// Hands out the trials of the run.
 struct Queue {
     seed: u64,
-    capabilities: Capabilities,
+    has_kubernetes: bool,
     only: Option<u64>,
     end: Instant,
     /// The first number that was not examined yet, for each kind of apiservers.
@@ -116,7 +118,7 @@ impl Queue {
             return None;
         }
         let numbers = self.only.map_or(first..u64::MAX, |only| only..only + 1);
-        let mut trials = numbers.map(|number| Trial::draw(self.seed, number, self.capabilities));
+        let mut trials = numbers.map(|number| Trial::draw(self.seed, number, self.has_kubernetes));
         let trial = trials.find(|trial| trial.apiservers == apiservers)?;
         next.insert(apiservers, trial.number + 1);
         Some(trial)
@@ -124,17 +126,13 @@ impl Queue {
 }
 
 /// `kubernetes` is the program that runs real API servers.
-async fn run(options: &Options, packet_loss: bool, kubernetes: Option<PathBuf>) -> Result<()> {
+fn run(runtime: &Runtime, options: &Options, kubernetes: Option<PathBuf>) -> Result<()> {
     let seed = options
         .seed
         .unwrap_or_else(|| rand::random_range(1..1_000_000));
-    let capabilities = Capabilities {
-        packet_loss,
-        kubernetes: kubernetes.is_some(),
-    };
     let queue = Queue {
         seed,
-        capabilities,
+        has_kubernetes: kubernetes.is_some(),
         only: options.trial,
         end: Instant::now() + Duration::from_millis(options.duration_ms),
         next: Mutex::default(),
@@ -146,6 +144,7 @@ async fn run(options: &Options, packet_loss: bool, kubernetes: Option<PathBuf>) 
     let config = |kubernetes| ClusterConfig {
         workers: 0,
         load_balancer: false,
+        redirect: true,
         // Without a delay the port closes immediately, and pending requests go on.
         shutdown_delay: Duration::ZERO,
         kubernetes,
@@ -153,7 +152,22 @@ async fn run(options: &Options, packet_loss: bool, kubernetes: Option<PathBuf>) 
         ..ClusterConfig::default()
     };
     let lanes = (0..options.lanes).map(|_| None).chain(kubernetes.map(Some));
-    try_join_all(lanes.map(|kubernetes| run_lane(&queue, config(kubernetes), &report))).await?;
+    // A thread for each lane, because a lane blocks while it runs a command.
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for config in lanes.map(config) {
+            threads.push(scope.spawn(|| {
+                if let Err(error) = runtime.block_on(run_lane(&queue, config, &report)) {
+                    print(&format!("a lane has failed: {error:#}"));
+                    return Err(error);
+                }
+                Ok(())
+            }));
+        }
+        threads
+            .into_iter()
+            .try_for_each(|lane| lane.join().expect("no lane panics"))
+    })?;
     let report = report
         .into_inner()
         .unwrap_or_else(std::sync::PoisonError::into_inner);

@@ -3,13 +3,15 @@
 //! apiserver. The choice is not known in advance, so direct connections to all apiservers are
 //! started at the same moment, and those to the others are dropped.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lab::client::{Client, Connection};
+use lab::netns::Namespace;
 use lab::status::admin_page;
-use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -20,6 +22,7 @@ use super::trial::{ApiserverKind, ClientKind, Pair};
 
 /// client-go gives up a connection or a TLS handshake after this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const NO_END: &str = "it did not end";
 
 /// What a pair has to know about its trial.
 #[derive(Clone)]
@@ -34,6 +37,7 @@ pub(crate) struct TrialContext {
     /// The certificate of each apiserver.
     pub(crate) certificates: Vec<rustls::pki_types::CertificateDer<'static>>,
     pub(crate) admin: SocketAddr,
+    pub(crate) node: Arc<Namespace>,
     pub(crate) outages: OutageLog,
 }
 
@@ -47,6 +51,12 @@ pub(crate) struct ClientResult {
     pub(crate) result: Result<String, String>,
 }
 
+impl ClientResult {
+    pub(crate) fn hangs(&self) -> bool {
+        self.result.as_ref().is_err_and(|error| error == NO_END)
+    }
+}
+
 /// How both clients of a pair ended.
 #[derive(Clone, Debug)]
 pub(crate) struct PairResult {
@@ -54,6 +64,10 @@ pub(crate) struct PairResult {
     /// When both started to connect.
     pub(crate) connected: Duration,
     pub(crate) proxied: ClientResult,
+    /// The port of that client, also if its handshake failed.
+    pub(crate) port: u16,
+    /// Whether the agent had that client's connection; [`None`] if the handshake failed.
+    pub(crate) was_redirected: Option<bool>,
     /// The direct client of the apiserver that prismesh chose, or of each apiserver if it chose
     /// none.
     pub(crate) direct: Vec<(usize, ClientResult)>,
@@ -67,19 +81,22 @@ pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
     let connected = context.began.elapsed();
     let connecting: Vec<JoinHandle<Result<Connection>>> = context
         .direct
-        .iter()
-        .map(|client| tokio::spawn(connect(client.clone(), pair.kind)))
+        .clone()
+        .into_iter()
+        .map(|client| tokio::spawn(async move { connect(client, pair.kind, &mut 0).await }))
         .collect();
-    let proxied = match connect(context.proxied.clone(), pair.kind).await {
+    let mut port = 0;
+    let proxied = match connect(context.proxied.clone(), pair.kind, &mut port).await {
         Ok(connection) => connection,
         Err(error) => {
-            return without_connection(pair, &context, connected, &error, connecting).await;
+            return without_connection(pair, &context, connected, port, &error, connecting).await;
         }
     };
     let Some(chosen) = context.apiserver_of(&proxied) else {
         let error = anyhow::anyhow!("the certificate belongs to none of the apiservers");
-        return without_connection(pair, &context, connected, &error, connecting).await;
+        return without_connection(pair, &context, connected, port, &error, connecting).await;
     };
+    let was_redirected = context.agent_has_client(port).await;
     let mut direct = None;
     for (index, task) in connecting.into_iter().enumerate() {
         if index == chosen {
@@ -105,7 +122,7 @@ pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
             .is_some()
         };
         let diagnostics = if result.result.is_err() && !is_exempt() {
-            Some(context.diagnostics(chosen).await)
+            Some(context.diagnostics(port).await)
         } else {
             None
         };
@@ -116,6 +133,8 @@ pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
         pair,
         connected,
         proxied,
+        port,
+        was_redirected,
         direct: vec![(chosen, direct)],
         diagnostics,
     }
@@ -127,11 +146,11 @@ async fn without_connection(
     pair: Pair,
     context: &TrialContext,
     connected: Duration,
+    port: u16,
     error: &anyhow::Error,
     connecting: Vec<JoinHandle<Result<Connection>>>,
 ) -> PairResult {
     let proxied = context.failure(None, error);
-    let diagnostics = context.diagnostics(0).await;
     let mut direct = Vec::new();
     for (index, task) in connecting.into_iter().enumerate() {
         let connection = join(task).await;
@@ -152,8 +171,10 @@ async fn without_connection(
         pair,
         connected,
         proxied,
+        port,
+        was_redirected: None,
         direct,
-        diagnostics: Some(diagnostics),
+        diagnostics: Some(context.diagnostics(port).await),
     }
 }
 
@@ -161,16 +182,25 @@ async fn join(task: JoinHandle<Result<Connection>>) -> Result<Connection> {
     task.await.context("the client panicked")?
 }
 
-async fn connect(mut client: Client, kind: ClientKind) -> Result<Connection> {
+/// Sets `port` to the port that the kernel has chosen.
+async fn connect(mut client: Client, kind: ClientKind, port: &mut u16) -> Result<Connection> {
     if kind == ClientKind::Http2Pings {
         client = client.offering_http2();
     }
     client.receive_buffer = (kind == ClientKind::SlowList).then_some(SMALL_RECEIVE_BUFFER);
-    let connection = timeout(CONNECT_TIMEOUT, client.connect()).await;
+    let socket = client.socket()?;
+    let copy = TcpStream::from(socket.as_fd().try_clone_to_owned()?);
+    let connection = timeout(CONNECT_TIMEOUT, client.connect_socket(socket)).await;
+    *port = copy.local_addr()?.port();
     connection.with_context(|| format!("no handshake within {CONNECT_TIMEOUT:?}"))?
 }
 
 impl TrialContext {
+    async fn agent_has_client(&self, port: u16) -> Option<bool> {
+        let list = format!("exec ss -4tnH src 127.0.0.1 dport = {port}");
+        Some(!self.node.shell(&list).await.ok()?.is_empty())
+    }
+
     fn apiserver_of(&self, connection: &Connection) -> Option<usize> {
         let presented = connection.get_ref().1.peer_certificates()?.first()?;
         self.certificates
@@ -186,7 +216,7 @@ impl TrialContext {
         let local = connection.get_ref().0.get_ref().local_addr().ok();
         let exchange = exchange::run(pair.kind, self.apiservers, connection, pair.duration);
         let result = timeout_at(self.began + self.deadline, exchange).await;
-        match result.unwrap_or_else(|_| Err(anyhow::anyhow!("it did not end"))) {
+        match result.unwrap_or_else(|_| Err(anyhow::anyhow!(NO_END))) {
             Ok(result) => ClientResult {
                 local,
                 at: self.began.elapsed(),
@@ -204,21 +234,16 @@ impl TrialContext {
         }
     }
 
-    /// The kernel's view of all connections to an apiserver, and the agent's status.
-    async fn diagnostics(&self, apiserver: usize) -> String {
-        let addr = self
-            .direct
-            .get(apiserver)
-            .map_or_else(String::new, |client| client.addr.to_string());
-        let sockets = Command::new("ss")
-            .args(["-tinoH", "dst", &addr])
-            .kill_on_drop(true)
-            .output()
-            .await;
-        let sockets = sockets.map_or_else(
-            |error| error.to_string(),
-            |output| String::from_utf8_lossy(&output.stdout).into_owned(),
+    /// The kernel's view of a client's connection, and the agent's status.
+    async fn diagnostics(&self, port: u16) -> String {
+        let list = format!(
+            "date -u +%T.%N; ss -tinoH sport = {port} or dport = {port}; conntrack -L | grep ={port} || true"
         );
+        let sockets = self
+            .node
+            .shell(&list)
+            .await
+            .unwrap_or_else(|error| format!("{error:#}"));
         let status = admin_page(self.admin, "/status")
             .await
             .unwrap_or_else(|error| format!("{error:#}"));
@@ -229,9 +254,6 @@ impl TrialContext {
             .lines()
             .filter(|line| line.starts_with("prismesh_upstream_resets_total"))
             .collect();
-        format!(
-            "sockets to {addr}:\n{sockets}\nresets: {}\nstatus: {status}",
-            resets.join(", ")
-        )
+        format!("{sockets}\nresets: {}\nstatus: {status}", resets.join(", "))
     }
 }

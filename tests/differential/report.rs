@@ -22,6 +22,8 @@ const LOG_LINES: usize = 60;
 #[derive(Clone, Debug, Default, Serialize)]
 struct Counts {
     pairs: u64,
+    /// The pairs whose first client is known to have reached the agent.
+    redirected: u64,
     both_survived: u64,
     both_failed: u64,
     direct_failed_alone: u64,
@@ -37,8 +39,8 @@ pub(crate) struct Results {
     trials: BTreeMap<ApiserverKind, u64>,
     /// Number of trials that were not, because this machine was stalled.
     not_evaluated: u64,
-    /// Number of trials in which a pair was exempt as `silent`, `hung` or `etcd`.
-    trials_with_exemptions: u64,
+    /// Number of faults of the node in the evaluated trials.
+    node_faults: BTreeMap<String, u64>,
     kinds: BTreeMap<ClientKind, Counts>,
     /// One line for each pair.
     pairs: Vec<String>,
@@ -56,7 +58,7 @@ impl Results {
 
     pub(crate) fn passed(&self) -> bool {
         self.differences.is_empty()
-            && !self.kinds.is_empty()
+            && self.kinds.values().any(|counts| counts.redirected > 0)
             && self.not_evaluated <= self.evaluated()
     }
 
@@ -82,6 +84,7 @@ impl Results {
             self.pairs.push(pair_line(result, pair, comparison));
             let counts = self.kinds.entry(pair.pair.kind).or_default();
             counts.pairs += 1;
+            counts.redirected += u64::from(pair.was_redirected == Some(true));
             match comparison {
                 Comparison::BothSurvived => counts.both_survived += 1,
                 Comparison::BothFailed => counts.both_failed += 1,
@@ -100,13 +103,13 @@ impl Results {
                 result.trial.number, self.seed
             ));
         }
-        let exempt = |(_, comparison): &(PairResult, Comparison)| {
-            matches!(
-                comparison,
-                Comparison::Exempt(Exemption::Silent | Exemption::Hung | Exemption::Etcd)
-            )
-        };
-        self.trials_with_exemptions += u64::from(result.pairs.iter().any(exempt));
+        for (_, fault) in &result.trial.node_faults {
+            let name = format!("{fault:?}")
+                .chars()
+                .take_while(char::is_ascii_alphabetic)
+                .collect();
+            *self.node_faults.entry(name).or_default() += 1;
+        }
         for difference in &self.differences[before..] {
             let _ = write!(text, "\n{difference}");
         }
@@ -122,7 +125,7 @@ impl Results {
         let TrialResult {
             trial,
             outages,
-            agent_log,
+            node,
             longest_stall,
             ..
         } = result;
@@ -132,9 +135,11 @@ impl Results {
         );
         let _ = writeln!(
             text,
-            "  connected at {:.2} s, for {:?}",
+            "  connected at {:.2} s, for {:?}, from port {}; redirected: {:?}",
             pair.connected.as_secs_f64(),
-            pair.pair.duration
+            pair.pair.duration,
+            pair.port,
+            pair.was_redirected
         );
         let _ = writeln!(text, "  with prismesh: {}", describe_client(&pair.proxied));
         for (apiserver, client) in &pair.direct {
@@ -159,6 +164,12 @@ impl Results {
                 outage.kind
             );
         }
+        for event in &node.events {
+            let _ = writeln!(text, "  actual fault: {event:.3?}");
+        }
+        for line in node.root_log.lines() {
+            let _ = writeln!(text, "  root: {line}");
+        }
         let _ = writeln!(text, "  longest stall of this machine: {longest_stall:?}");
         let _ = writeln!(
             text,
@@ -166,7 +177,8 @@ impl Results {
             pair.diagnostics.as_deref().unwrap_or("not recorded")
         );
         // At log level debug each notice is logged a second time in its internal form.
-        let lines: Vec<&str> = agent_log
+        let lines: Vec<&str> = node
+            .agent_log
             .lines()
             .filter(|line| !line.contains("notice="))
             .collect();
@@ -184,39 +196,39 @@ impl Results {
             .map(|(apiservers, count)| format!("{count} {apiservers:?}"))
             .collect();
         let mut text = format!(
-            "\nseed {}: {} trials ({}), {} of them with exemptions; {} more were not evaluated, because this machine was \
+            "\nseed {}: {} trials ({}); {} more were not evaluated, because this machine was \
              stalled\n\n",
             self.seed,
             self.evaluated(),
             trials.join(", "),
-            self.trials_with_exemptions,
             self.not_evaluated
         );
-        text += "               pairs     both   both direct prismesh exempt:\n";
-        text += "                     survived failed failed   failed  silent  hung  etcd  dead\n";
+        let _ = writeln!(text, "faults of the node: {:?}\n", self.node_faults);
+        text += "               pairs through     both   both direct prismesh exempt:\n";
+        text += "                       agent survived failed failed   failed";
+        for exemption in Exemption::ALL {
+            let _ = write!(text, "{:>8}", format!("{exemption:?}"));
+        }
         for (kind, counts) in &self.kinds {
             let Counts {
                 pairs,
+                redirected,
                 both_survived,
                 both_failed,
                 direct_failed_alone: direct,
                 prismesh_failed_alone: prismesh,
                 exempt,
             } = counts;
-            let [silent, hung, etcd, dead] = [
-                Exemption::Silent,
-                Exemption::Hung,
-                Exemption::Etcd,
-                Exemption::Dead,
-            ]
-            .map(|kind| exempt.get(&kind).unwrap_or(&0));
-            let _ = writeln!(
+            let _ = write!(
                 text,
-                "{:<14} {pairs:>5} {both_survived:>8} {both_failed:>6} {direct:>6} {prismesh:>8} {silent:>7} {hung:>5} {etcd:>5} {dead:>5}",
+                "\n{:<14} {pairs:>5} {redirected:>7} {both_survived:>8} {both_failed:>6} {direct:>6} {prismesh:>8}",
                 format!("{kind:?}")
             );
+            for exemption in Exemption::ALL {
+                let _ = write!(text, "{:>8}", exempt.get(&exemption).unwrap_or(&0));
+            }
         }
-        let _ = write!(text, "\n{} differences", self.differences.len());
+        let _ = write!(text, "\n\n{} differences", self.differences.len());
         if self.not_evaluated > self.evaluated() {
             text.push_str(", but too few trials were evaluated for a result");
         }
@@ -275,6 +287,13 @@ fn summarise(result: &TrialResult) -> String {
         .faults
         .iter()
         .map(ToString::to_string)
+        .chain(
+            result
+                .node
+                .events
+                .iter()
+                .map(|event| format!("{:?} {:.2?}", event.fault, event.from)),
+        )
         .collect();
     let Trial {
         number, apiservers, ..

@@ -13,10 +13,13 @@ use serde::Serialize;
 use lab::fault::{Fault, Target};
 use lab::network::Direction;
 
+use super::node_faults::{Blocked, NodeFault};
+
 pub(crate) const APISERVERS: usize = 3;
 /// When faults start, in milliseconds after the start of the trial.
 const FAULT_START_MS: RangeInclusive<u64> = 1_000..=14_000;
 const FAULTS_PER_TRIAL: RangeInclusive<usize> = 2..=6;
+const NODE_FAULTS_PER_TRIAL: RangeInclusive<usize> = 0..=3;
 /// Pairs of each [`ClientKind`] in a trial.
 const PAIRS_PER_KIND: usize = 2;
 /// One pair in this many starts during the faults, not before.
@@ -133,7 +136,7 @@ impl PlannedFault {
         }
     }
 
-    fn drops_packets(&self) -> bool {
+    pub(crate) fn drops_packets(&self) -> bool {
         matches!(self.kind, Fault::PacketLoss(_) | Fault::Unreachable)
     }
 }
@@ -162,20 +165,13 @@ pub(crate) struct Trial {
     pub(crate) pairs: Vec<Pair>,
     /// In the order of their start.
     pub(crate) faults: Vec<PlannedFault>,
-}
-
-/// What this machine supports.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Capabilities {
-    /// Packets can be dropped.
-    pub(crate) packet_loss: bool,
-    /// Real API servers can be started.
-    pub(crate) kubernetes: bool,
+    /// Each with its start, in that order.
+    pub(crate) node_faults: Vec<(Duration, NodeFault)>,
 }
 
 impl Trial {
     /// The trial of this seed and number. On the same machine it is always the same one.
-    pub(crate) fn draw(seed: u64, number: u64, capabilities: Capabilities) -> Trial {
+    pub(crate) fn draw(seed: u64, number: u64, has_kubernetes: bool) -> Trial {
         // Neighbouring seeds must not share their trials.
         let mut random = StdRng::seed_from_u64(
             seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -184,7 +180,7 @@ impl Trial {
         // Drawn even if there are no real API servers, so that other draws depend as little as
         // possible on the machine.
         let real = random.random_ratio(1, 3);
-        let apiservers = if real && capabilities.kubernetes {
+        let apiservers = if real && has_kubernetes {
             ApiserverKind::Kubernetes
         } else {
             ApiserverKind::Lab
@@ -194,6 +190,7 @@ impl Trial {
             apiservers,
             pairs: draw_pairs(&mut random, apiservers),
             faults: Vec::new(),
+            node_faults: Vec::new(),
         };
         let gap = PlannedFault {
             kind: Fault::Unreachable,
@@ -201,19 +198,26 @@ impl Trial {
             start: millis(&mut random, FAULT_START_MS),
             duration: millis(&mut random, GAP_MS),
         };
-        if random.random_ratio(1, GAP_RATIO) && trial.allows(&gap, capabilities) {
+        if random.random_ratio(1, GAP_RATIO) && trial.allows(&gap) {
             trial.faults.push(gap);
         }
         for _ in 0..random.random_range(FAULTS_PER_TRIAL) {
             let mut attempts = (0..FAULT_ATTEMPTS).map(|_| draw_fault(&mut random, apiservers));
-            let fault = attempts.find(|fault| trial.allows(fault, capabilities));
+            let fault = attempts.find(|fault| trial.allows(fault));
             trial.faults.extend(fault);
         }
         trial.faults.sort_by_key(|fault| fault.start);
+        for _ in 0..random.random_range(NODE_FAULTS_PER_TRIAL) {
+            let start = millis(&mut random, FAULT_START_MS);
+            trial
+                .node_faults
+                .push((start, draw_node_fault(&mut random)));
+        }
+        trial.node_faults.sort_by_key(|(start, _)| *start);
         trial
     }
 
-    fn allows(&self, new: &PlannedFault, capabilities: Capabilities) -> bool {
+    fn allows(&self, new: &PlannedFault) -> bool {
         let conflicts = |old: &PlannedFault| {
             let same = old.group() == new.group()
                 && old
@@ -222,7 +226,7 @@ impl Trial {
                     .any(|target| new.targets.contains(target));
             same && old.start <= new.start + new.duration && new.start <= old.start + old.duration
         };
-        (capabilities.packet_loss || !new.drops_packets()) && !self.faults.iter().any(conflicts)
+        !self.faults.iter().any(conflicts)
     }
 
     /// The end of the last fault.
@@ -230,6 +234,7 @@ impl Trial {
         self.faults
             .iter()
             .map(|fault| fault.start + fault.duration)
+            .chain(self.node_faults.iter().map(|(start, _)| *start))
             .max()
             .unwrap_or_default()
     }
@@ -314,6 +319,26 @@ fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> PlannedFault {
     }
 }
 
+fn draw_node_fault(random: &mut StdRng) -> NodeFault {
+    // The end of a rule would rescue a client that hangs, so half of the rules stay.
+    let mut duration = None;
+    if random.random() {
+        duration = Some(mostly_short(random, 200..=3_000, 3_000..=12_000));
+    }
+    match random.random_range(0..12) {
+        0 => NodeFault::RulesetFlushed,
+        1 => NodeFault::RulesetReloaded,
+        2 | 3 => NodeFault::ConntrackFlushed,
+        4 => NodeFault::Firewall(Blocked::NewConnections, duration),
+        5 => NodeFault::Firewall(Blocked::AgentPort, duration),
+        6 => NodeFault::Firewall(Blocked::Loopback, duration),
+        // After a longer stall, systemd's watchdog kills the agent.
+        7 | 8 => NodeFault::AgentStalled(millis(random, 500..=4_000)),
+        9 => NodeFault::AgentKilled,
+        _ => NodeFault::AgentRestarted,
+    }
+}
+
 /// Short faults are more interesting: after a long one prismesh is expected to reset connections.
 fn mostly_short(
     random: &mut StdRng,
@@ -335,19 +360,16 @@ fn millis(random: &mut impl Rng, range: RangeInclusive<u64>) -> Duration {
 mod tests {
     use super::*;
 
-    const ALL: Capabilities = Capabilities {
-        packet_loss: true,
-        kubernetes: true,
-    };
-
     #[test]
     fn the_next_trial_of_a_seed_is_not_the_first_of_the_next_seed() {
-        assert_ne!(Trial::draw(7, 1, ALL), Trial::draw(8, 0, ALL));
+        assert_ne!(Trial::draw(7, 1, true), Trial::draw(8, 0, true));
     }
 
     #[test]
     fn every_kind_of_client_and_fault_is_drawn() {
-        let trials: Vec<Trial> = (0..200).map(|number| Trial::draw(1, number, ALL)).collect();
+        let trials: Vec<Trial> = (0..200)
+            .map(|number| Trial::draw(1, number, true))
+            .collect();
         for kind in ClientKind::ALL {
             assert!(
                 trials
@@ -362,6 +384,11 @@ mod tests {
             .map(|fault| (fault.group(), fault.targets == [Target::Etcd]))
             .collect();
         assert_eq!(groups.len(), 9, "{groups:?}");
+        let node_faults = trials.iter().flat_map(|trial| &trial.node_faults);
+        let kinds: std::collections::HashSet<_> = node_faults
+            .map(|(_, fault)| std::mem::discriminant(fault))
+            .collect();
+        assert_eq!(kinds.len(), 7);
         let is_gap =
             |fault: &PlannedFault| fault.drops_packets() && fault.targets.len() == APISERVERS;
         assert!(trials.iter().flat_map(|trial| &trial.faults).any(is_gap));
@@ -373,17 +400,9 @@ mod tests {
     }
 
     #[test]
-    fn only_supported_faults_and_apiservers_are_drawn() {
-        let none = Capabilities {
-            packet_loss: false,
-            kubernetes: false,
-        };
-        for trial in (0..200).map(|number| Trial::draw(1, number, none)) {
-            assert_eq!(trial.apiservers, ApiserverKind::Lab);
-            assert!(
-                !trial.faults.iter().any(|fault| fault.drops_packets()),
-                "{trial:?}"
-            );
+    fn real_apiservers_are_drawn_only_if_they_exist() {
+        for number in 0..200 {
+            assert_eq!(Trial::draw(1, number, false).apiservers, ApiserverKind::Lab);
         }
     }
 }
