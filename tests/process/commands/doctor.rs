@@ -66,7 +66,6 @@ async fn a_healthy_node_passes_and_each_check_is_documented() -> Result<()> {
         &control_plane_agent(&cluster.env, "first", CONTROL_PLANE, 11),
     )?;
     let checks = checks(&[], &gossip_agent(&cluster.env, "worker", WORKER))?;
-    expect(&of_control_plane, "seed-names", "skipped", "no other")?;
     for id in ["key-ids", "versions"] {
         expect(&of_control_plane, id, "success", "")?;
         expect(&checks, id, "skipped", "run this on a control-plane node")?;
@@ -113,7 +112,10 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
     fs::set_permissions(&open_keyring, fs::Permissions::from_mode(0o644))?;
     let other_ca = Ca::create(env.dir(), "other")?.cert_file();
     let _other_program = TcpListener::bind(node().proxy)?;
+    let alone = || env.agent().node("new", 43).gossip(env.keyring());
     for (agent, id, result, detail) in [
+        (alone(), "seed-names", "warning", "is empty"),
+        (alone().apiserver(11), "seed-names", "skipped", "no other"),
         (
             node(),
             "ports",
