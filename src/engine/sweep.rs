@@ -62,12 +62,16 @@ pub(crate) struct Scan {
     pub(crate) was_repaired: bool,
     /// The sockets of all users but the agent's.
     pub(crate) clients: BTreeMap<Inode, Path>,
+    /// The sockets whose SYN was redirected, and has no answer yet.
+    pub(crate) dials: Vec<Inode>,
 }
 
 #[derive(Default)]
 pub(crate) struct Orders {
     pub(crate) reset_lost: Vec<Inode>,
     pub(crate) reset_bypassing: Vec<Inode>,
+    /// These dials lose their translation, so that their next SYN takes the old path.
+    pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
     /// These connections missed a redirect that worked. So would their successors, and they stay.
@@ -96,6 +100,10 @@ pub(crate) struct Sweep {
 impl Sweep {
     pub(crate) fn handle_scan(&mut self, now: Moment, scan: &Scan) -> Orders {
         let mut orders = Orders::default();
+        // A retransmitted SYN follows the first one, even into a firewall that has ended the redirect.
+        if !scan.is_active {
+            orders.release.clone_from(&scan.dials);
+        }
         let mut states = BTreeMap::new();
         for (&inode, &path) in &scan.clients {
             let before = self.states.get(&inode).copied();
@@ -249,6 +257,15 @@ mod tests {
         .map(|(client, agent)| Path::Agent { client, agent });
         let mut node = Node::new();
         assert_eq!(node.sees_twice(&paths).reset_lost, [0, 1, 2]);
+    }
+
+    #[test]
+    fn an_unanswered_dial_is_released_when_the_redirect_has_lapsed() {
+        let mut node = Node::new();
+        node.scan.dials = vec![7];
+        assert!(node.sees(&[]).release.is_empty());
+        node.scan.is_active = false;
+        assert_eq!(node.sees(&[]).release, [7]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Looks one connection up in conntrack: see `linux/netfilter/nfnetlink_conntrack.h`.
+//! Looks up or deletes one connection in conntrack: see `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,6 +8,7 @@ use crate::world::real::netlink::{self, ParsedAttributes, attributes, octets};
 
 const NFNL_SUBSYS_CTNETLINK: u8 = 1;
 const IPCTNL_MSG_CT_GET: u8 = 1;
+const IPCTNL_MSG_CT_DELETE: u8 = 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_TUPLE_IP: u16 = 1;
@@ -24,12 +25,24 @@ pub(super) type Tuple = [SocketAddr; 2];
 
 /// The addresses of the socket at the other end, after all translations; [`None`] without an entry.
 pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
-    let family = socket[0].ip();
-    let ip_kinds = if family.is_ipv4() {
-        CTA_IP_V4
-    } else {
-        CTA_IP_V6
+    let Some(answers) = request(IPCTNL_MSG_CT_GET, socket)? else {
+        return Ok(None);
     };
+    // The kernel finds an entry by the tuple of either direction.
+    let entry = parse_answer(answers.first().ok_or(io::ErrorKind::InvalidData)?)?;
+    let original = parse_tuple(&entry.nested(CTA_TUPLE_ORIG)?, ip_kinds(socket))?;
+    let reply = parse_tuple(&entry.nested(CTA_TUPLE_REPLY)?, ip_kinds(socket))?;
+    Ok(Some(if original == socket { reply } else { original }))
+}
+
+/// Deletes the entry, so that the rules decide anew about the next packet of the connection.
+pub(super) fn forget(socket: Tuple) -> io::Result<()> {
+    request(IPCTNL_MSG_CT_DELETE, socket).map(drop)
+}
+
+/// The kernel's answers; [`None`] without an entry.
+fn request(kind: u8, socket: Tuple) -> io::Result<Option<Vec<Vec<u8>>>> {
+    let (family, ip_kinds) = (socket[0].ip(), ip_kinds(socket));
     let (mut ips, mut ports) = (attributes(), attributes().bytes(CTA_PROTO_NUM, &TCP));
     for (side, address) in socket.iter().enumerate() {
         ips = ips.bytes(ip_kinds[side], &octets(address.ip()));
@@ -39,21 +52,23 @@ pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
         .nested(CTA_TUPLE_IP, &ips)
         .nested(CTA_TUPLE_PROTO, &ports);
     let request = netlink::message(
-        u16::from_be_bytes([NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_GET]),
+        u16::from_be_bytes([NFNL_SUBSYS_CTNETLINK, kind]),
         0,
         &nfgenmsg(netlink::family(family), 0),
         &attributes().nested(CTA_TUPLE_ORIG, &tuple),
     );
-    let answers = match netlink::exchange(libc::NETLINK_NETFILTER, &request) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        answers => answers?,
-    };
+    match netlink::exchange(libc::NETLINK_NETFILTER, &request) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        answers => answers.map(Some),
+    }
+}
 
-    // The kernel finds an entry by the tuple of either direction.
-    let entry = parse_answer(answers.first().ok_or(io::ErrorKind::InvalidData)?)?;
-    let original = parse_tuple(&entry.nested(CTA_TUPLE_ORIG)?, ip_kinds)?;
-    let reply = parse_tuple(&entry.nested(CTA_TUPLE_REPLY)?, ip_kinds)?;
-    Ok(Some(if original == socket { reply } else { original }))
+fn ip_kinds(socket: Tuple) -> [u16; 2] {
+    if socket[0].is_ipv4() {
+        CTA_IP_V4
+    } else {
+        CTA_IP_V6
+    }
 }
 
 fn parse_tuple(tuple: &ParsedAttributes<'_>, ip_kinds: [u16; 2]) -> io::Result<Tuple> {

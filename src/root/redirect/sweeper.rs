@@ -107,12 +107,21 @@ impl Sweeper {
                 is_active: table.elements(rules::ACTIVE).contains(&address.ip()),
                 is_settled: path_works && table.elements(rules::SETTLED).contains(&address.ip()),
                 was_repaired,
-                clients: BTreeMap::new(),
+                ..Scan::default()
             };
             for socket in &sockets {
-                if socket.remote == address && socket.user != self.user && socket.is_open() {
+                if socket.remote != address || socket.user == self.user {
+                    continue;
+                }
+                if socket.is_open() {
                     scan.clients
                         .insert(socket.inode, path_of(socket, listener, &by_tuple)?);
+                } else if socket.is_dialling()
+                    && let Some([server, _]) =
+                        conntrack::other_end([socket.local, address]).context(NO_CONNTRACK)?
+                    && server == listener
+                {
+                    scan.dials.push(socket.inode);
                 }
             }
 
@@ -122,6 +131,7 @@ impl Sweeper {
                 .entry(address)
                 .or_default()
                 .handle_scan(now, &scan);
+            release(address, orders.release.iter().map(|inode| by_inode[inode]))?;
             for (reason, inodes, count) in [
                 ("lost", orders.reset_lost, &mut self.counts.lost_resets),
                 (
@@ -195,6 +205,20 @@ impl Sweeper {
         }
         &self.named.1
     }
+}
+
+fn release<'a>(address: SocketAddr, dials: impl Iterator<Item = &'a Socket>) -> Result<()> {
+    let mut count = 0;
+    for dial in dials {
+        conntrack::forget([dial.local, address]).context(NO_CONNTRACK)?;
+        count += 1;
+    }
+    if count > 0 {
+        print_error(&format!(
+            "has released dials to {address} that the agent did not answer: {count}"
+        ));
+    }
+    Ok(())
 }
 
 fn path_of(client: &Socket, listener: SocketAddr, all: &BTreeMap<Tuple, &Socket>) -> Result<Path> {

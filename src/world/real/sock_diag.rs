@@ -19,10 +19,11 @@ const INET_DIAG_BC_D_COND: u8 = 8;
 const IPPROTO_TCP: u8 = 6;
 
 pub(super) const TCP_ESTABLISHED: u8 = 1;
+const TCP_SYN_SENT: u8 = 2;
 const TCP_FIN_WAIT1: u8 = 4;
 const TCP_FIN_WAIT2: u8 = 5;
-/// A bit for each state but SYN-SENT (2), TIME-WAIT (6), CLOSE (7) and LISTEN (10).
-const CONNECTED_STATES: u32 = 0b1011_0011_1010;
+/// A bit for each state but TIME-WAIT (6), CLOSE (7) and LISTEN (10).
+const LIVE_STATES: u32 = 0b1011_0011_1110;
 
 /// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
 type SocketId = [u8; 48];
@@ -55,13 +56,13 @@ impl Socket {
         Socket::parse(answers.first().ok_or(io::ErrorKind::InvalidData)?)
     }
 
-    /// The connected sockets that have one of these local addresses, or one of these remote addresses.
+    /// The live sockets that have one of these local addresses, or one of these remote addresses.
     pub(crate) fn all(local: &[SocketAddr], remote: &[SocketAddr]) -> io::Result<Vec<Socket>> {
         // `struct inet_diag_req`. This older request walks the kernel's table once for both families.
         let header = [
             &[0, 0, 0, 1 << (INET_DIAG_INFO - 1)][..],
             &[0; size_of::<SocketId>()],
-            &CONNECTED_STATES.to_ne_bytes(),
+            &LIVE_STATES.to_ne_bytes(),
             &[0; 4],
         ];
         let filter = attributes().bytes(INET_DIAG_REQ_BYTECODE, &filter(local, remote));
@@ -73,6 +74,10 @@ impl Socket {
     /// Whether a process holds the socket, and may wait for data.
     pub(crate) fn is_open(&self) -> bool {
         self.inode != 0 && matches!(self.state, TCP_ESTABLISHED | TCP_FIN_WAIT1 | TCP_FIN_WAIT2)
+    }
+
+    pub(crate) fn is_dialling(&self) -> bool {
+        self.state == TCP_SYN_SENT
     }
 
     /// Ends the connection with `ECONNABORTED`. Needs `CAP_NET_ADMIN` and `CONFIG_INET_DIAG_DESTROY`.

@@ -127,6 +127,8 @@ fn a_new_firewall_rule_ends_only_the_connections_that_it_blocks() -> Result<()> 
                 "nft 'table ip firewall { chain input {
                     type filter hook input priority 0; ct state new tcp dport 7445 drop; }; }'",
             )?;
+            // This dial meets the firewall before the redirect has lapsed.
+            ensure!(connect(false, LOAD_BALANCER).await?.0 == Path::Direct);
             host.agent.wait_for_note("heartbeats do not arrive").await?;
             ask(&mut connection).await?;
             shell(&format!("nft add rule ip firewall input {rule} drop"))?;
