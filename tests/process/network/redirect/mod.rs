@@ -496,8 +496,9 @@ async fn check_saved_ruleset(load_balancer: &str, cluster_ip: &str) -> Result<()
     wait_for_path(true, cluster_ip, Path::Agent).await?;
     let saved = node.env.path("ruleset");
     let saved = saved.display();
+    // nft cannot load some rules of ufw, with or without prismesh.
     shell(&format!(
-        "nft add table inet firewall; nft list ruleset >{saved}"
+        "nft add table inet firewall; nft list ruleset | grep -vw xt >{saved}"
     ))?;
     agent.stop().await?;
 
@@ -690,7 +691,8 @@ fn disable_removes_everything_whatever_the_operators_file_holds() -> Result<()> 
             node.etc.write(CONFIG, text)?;
 
             ensure!(shell(&disable)?.contains("\nchanged: "));
-            ensure!(shell("nft list tables; ls /var/lib")?.is_empty());
+            ensure!(!shell("nft list tables")?.contains("prismesh"));
+            ensure!(shell("ls /var/lib")?.is_empty());
             ensure!(shell("cat /etc/prismesh/config.yaml")? == text);
             let calls = unwrapped(&shell(
                 "grep -E '^(disable|stop)' /run/calls; rm /run/calls",
