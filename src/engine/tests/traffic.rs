@@ -283,7 +283,7 @@ fn only_a_client_hello_of_the_same_size_refutes_its_failure() {
 #[test]
 fn a_suspicion_that_no_probe_can_refute_expires_after_a_minute() {
     let mut harness = Harness::with_apiservers(3, 1);
-    let since = harness.now;
+
     harness.observe(
         apiserver(1),
         UpstreamEvent::NoFirstByte {
