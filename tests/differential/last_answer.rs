@@ -1,6 +1,7 @@
 //! Exchanges in which the apiserver ends the connection while its client has not read the answer.
 
 use std::io::ErrorKind;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,10 +13,12 @@ use tokio::time::{Instant, sleep};
 use super::trial::ClientKind;
 
 /// More than the client's socket takes, and less than the agent's sockets.
-const ANSWER_BYTES: u64 = 1_000_000;
+const ANSWER_BYTES: usize = 1_000_000;
 /// The client reads the answer during this last part of the exchange, and pauses before.
 pub(crate) const READING_TIME: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(100);
+static ANSWER: LazyLock<Vec<u8>> =
+    LazyLock::new(|| (0..).map(bulk_byte).take(ANSWER_BYTES).collect());
 
 /// Succeeds if all bytes arrive, and then the kind of end that the apiserver has sent.
 pub(crate) async fn run(
@@ -36,7 +39,7 @@ pub(crate) async fn run(
         head.push(connection.read_u8().await.context("no answer")?);
     }
     let reading_begins = Instant::now() + duration.saturating_sub(READING_TIME);
-    let (mut read, mut buffer) = (0, [0; 4096]);
+    let (mut read, mut buffer) = (0_usize, [0; 4096]);
     let end = loop {
         let share = reading_begins.elapsed().div_duration_f64(READING_TIME);
         // A client that was reset reads at once, because exemptions depend on the time of a reset.
@@ -52,12 +55,11 @@ pub(crate) async fn run(
         match connection.read(&mut buffer).await {
             Ok(0) => break None,
             Ok(count) => {
-                let expected = (read..).map(bulk_byte).take(count);
                 ensure!(
-                    expected.eq(buffer[..count].iter().copied()),
+                    ANSWER[read..].starts_with(&buffer[..count]),
                     "wrong bytes after {read} B"
                 );
-                read += count as u64;
+                read += count;
             }
             Err(error) => break Some(error.kind()),
         }

@@ -87,16 +87,15 @@ fn clients_survive_with_prismesh_what_they_survive_without() -> Result<()> {
     if Need::Conntrack.is_missing() {
         return Ok(());
     }
-    let runtime = Runtime::new()?;
     let kubernetes = if options.lab_only {
         None
     } else {
-        let built = runtime.block_on(kubernetes::build());
+        let built = Runtime::new()?.block_on(kubernetes::build());
         built
             .map_err(|error| skip(&anyhow!("no real API servers: {error:#}")))
             .ok()
     };
-    netns::run_long_test_inside(|| run(&runtime, &options, kubernetes))
+    netns::run_long_test_inside(|| run(&options, kubernetes))
 }
 
 /// Hands out the trials of the run.
@@ -126,7 +125,7 @@ impl Queue {
 }
 
 /// `kubernetes` is the program that runs real API servers.
-fn run(runtime: &Runtime, options: &Options, kubernetes: Option<PathBuf>) -> Result<()> {
+fn run(options: &Options, kubernetes: Option<PathBuf>) -> Result<()> {
     let seed = options
         .seed
         .unwrap_or_else(|| rand::random_range(1..1_000_000));
@@ -152,12 +151,12 @@ fn run(runtime: &Runtime, options: &Options, kubernetes: Option<PathBuf>) -> Res
         ..ClusterConfig::default()
     };
     let lanes = (0..options.lanes).map(|_| None).chain(kubernetes.map(Some));
-    // A thread for each lane, because a lane blocks while it runs a command.
+    // Each lane has its own threads, so that its commands and uploads hold up no other lane.
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for config in lanes.map(config) {
             threads.push(scope.spawn(|| {
-                if let Err(error) = runtime.block_on(run_lane(&queue, config, &report)) {
+                if let Err(error) = Runtime::new()?.block_on(run_lane(&queue, config, &report)) {
                     print(&format!("a lane has failed: {error:#}"));
                     return Err(error);
                 }

@@ -39,7 +39,9 @@ impl NodeHistory {
         let is_repaired = self.root_log.contains("has loaded the rules again");
         self.events.iter().find_map(|event| {
             let latest = event.effective.max(failure.waits_from) + ERROR_BOUND;
-            if !(event.from..=latest).contains(&failure.at) {
+            // The kernel first delivers what a killed agent had written, at the pace of the client.
+            let is_late = failure.at > latest && (is_lost || event.fault != NodeFault::AgentKilled);
+            if failure.at < event.from || is_late {
                 return None;
             }
             let was_hit =
