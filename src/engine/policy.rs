@@ -155,11 +155,11 @@ pub(crate) const MAX_LEADER_INTERVAL: Duration = Duration::from_secs(3);
 /// client that has closed its socket from a client that has half-closed it and waits.
 /// The keepalive also shows within 8 s that a firewall has cut an idle redirected connection.
 pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
-/// Time between two unacknowledged keepalives to a client.
-pub(crate) const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Unacknowledged keepalives after which the kernel ends a client connection: 54 s in all.
+/// Time between two keepalives to a client. Linux waits this long after an acknowledged keepalive too.
+pub(crate) const CLIENT_KEEPALIVE_INTERVAL: Duration = CLIENT_KEEPALIVE_IDLE;
+/// Unacknowledged keepalives after which the kernel ends a client connection: 52 s in all.
 /// The kernel's defaults (9 keepalives, 75 s apart) take twelve minutes.
-pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 5;
+pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 12;
 /// A connection whose client has gone is reset if the upstream has accepted none of the client's
 /// last bytes for this long. No client is left that could give up on a stuck upstream.
 pub(crate) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -176,12 +176,7 @@ impl Results {
             "  state after the failure: {}",
             pair.diagnostics.as_deref().unwrap_or("not recorded")
         );
-        // At log level debug each notice is logged a second time in its internal form.
-        let lines: Vec<&str> = node
-            .agent_log
-            .lines()
-            .filter(|line| !line.contains("notice="))
-            .collect();
+        let lines: Vec<&str> = node.agent_log.lines().collect();
         for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
             let _ = writeln!(text, "  log: {line}");
         }

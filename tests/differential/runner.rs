@@ -101,7 +101,6 @@ async fn start_node(trial: &Trial, cluster: &Cluster) -> Result<(Machine, Agent)
         .lab
         .agent()
         .node(&format!("agent-{}", trial.number), FIRST_NODE_HOST)
-        .flag("--log-level", "debug")
         .endpoints(&hosts);
     let machine = Machine::install(&cluster.lab, &settings, cluster.addr(Target::LoadBalancer))?;
     let mut agent = machine.spawn_agent()?;
