@@ -38,6 +38,7 @@ impl AdminBackend {
         let proxy = self.proxy.stats();
         self.add_agent(&mut metrics, engine);
         self.add_faults(&mut metrics, &proxy);
+        self.add_redirect(&mut metrics);
         proxy.add_client_metrics(&mut metrics);
         let expiry = self.world.prober.certificate_expiry();
         add_upstream_gauges(&mut metrics, &engine.endpoints, &proxy, &expiry);
@@ -109,13 +110,6 @@ impl AdminBackend {
             help,
             conditions.reload_failures,
         );
-        let help = "Times that a redirect has expired for lack of heartbeats";
-        metrics.counter(
-            "prismesh_redirect_lapses_total",
-            help,
-            conditions.redirect_lapses,
-        );
-        conditions.root.counts.export(metrics);
         let unresolved = self.unresolved.borrow();
         let help = "Names whose last look-up failed in an address family. Their last known addresses stay in use";
         metrics.gauge(
@@ -123,6 +117,17 @@ impl AdminBackend {
             help,
             unresolved.names.len() as u64,
         );
+    }
+
+    fn add_redirect(&self, metrics: &mut Metrics) {
+        let conditions = self.conditions.lock();
+        let help = "Times that a redirect has expired for lack of heartbeats";
+        metrics.counter(
+            "prismesh_redirect_lapses_total",
+            help,
+            conditions.redirect_lapses,
+        );
+        conditions.root.counts.export(metrics);
     }
 
     fn add_faults(&self, metrics: &mut Metrics, proxy: &ProxyStats) {

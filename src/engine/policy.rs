@@ -157,9 +157,9 @@ pub(crate) const MAX_LEADER_INTERVAL: Duration = Duration::from_secs(3);
 pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 /// Time between two keepalives to a client. Linux waits this long after an acknowledged keepalive too.
 pub(crate) const CLIENT_KEEPALIVE_INTERVAL: Duration = CLIENT_KEEPALIVE_IDLE;
-/// Unacknowledged keepalives after which the kernel ends a client connection: 52 s in all.
+/// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all.
 /// The kernel's defaults (9 keepalives, 75 s apart) take twelve minutes.
-pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 12;
+pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 14;
 /// A connection whose client has gone is reset if the upstream has accepted none of the client's
 /// last bytes for this long. No client is left that could give up on a stuck upstream.
 pub(crate) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -139,7 +139,11 @@ impl Schedule {
             && now.since(last) >= HEARTBEAT_EXPIRY
             && (!self.has_lapsed || reason.is_some())
         {
-            (self.has_lapsed, self.held_since) = (true, Some(now));
+            self.has_lapsed = true;
+            // A pause lets the redirect expire, which is no further fault.
+            if self.pause.is_none() || reason.is_some() {
+                self.held_since = Some(now);
+            }
             // The rules for pods reset older connections as soon as the redirect returns.
             if self.load_balancer.is_none() {
                 self.pause.get_or_insert(RedirectState::HeldDown);

@@ -29,7 +29,6 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-use super::net::allow_nonlocal;
 use super::netlink::has_local_route;
 use super::socket_table::udp_sockets_at;
 use crate::support::mutex::Mutex;
@@ -59,6 +58,15 @@ impl Datagram for RealDatagram {
 
     fn is_own_address(&self, ip: IpAddr) -> bool {
         is_own_address(SocketAddr::new(ip, 0))
+    }
+}
+
+/// Allows the socket to be bound to an address that this machine does not have.
+pub(super) fn allow_nonlocal(socket: &Socket, addr: SocketAddr) -> io::Result<()> {
+    if addr.is_ipv6() {
+        socket.set_freebind_v6(true)
+    } else {
+        socket.set_freebind_v4(true)
     }
 }
 

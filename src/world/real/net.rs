@@ -22,7 +22,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use super::datagram::has_route;
+use super::datagram::{allow_nonlocal, has_route};
 use super::sock_diag;
 use super::socket_table::canonical;
 use super::tcp_info::{ack_state, silence};
@@ -136,15 +136,6 @@ fn connected(stream: TcpStream, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
         ));
     }
     Ok(Box::new(RealStream(stream)))
-}
-
-/// Allows the socket to be bound to an address that this machine does not have.
-pub(super) fn allow_nonlocal(socket: &Socket, addr: SocketAddr) -> io::Result<()> {
-    if addr.is_ipv6() {
-        socket.set_freebind_v6(true)
-    } else {
-        socket.set_freebind_v4(true)
-    }
 }
 
 #[derive(Debug)]
