@@ -247,6 +247,14 @@ fn credits(
         to: from + STARTUP,
         probes: TO_VERIFY + AT_STARTUP,
     }));
+    // Unanswered clients prompt at most one probe in each periodic interval, and change no state.
+    if result.plan.cluster.stalling > 0 {
+        credits.extend((0..result.ended).step_by(1_000).map(|from| Credit {
+            from,
+            to: from + 999,
+            probes: 1,
+        }));
+    }
     credits.sort_by_key(|credit| credit.from);
     credits
 }
