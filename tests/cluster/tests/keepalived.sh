@@ -38,7 +38,7 @@ prints secondary ip -netns cp-1 address show to $virtual_address
 each "$protected worker-2" prepare_for_containers
 follow cp-1 containers#install-with-helm
 within 60 holds cp-1
-within 30 prints 'has that address itself' on cp-1 prismesh status
+within 30 prints '"state": ?"local"' on cp-1 prismesh status --json
 gets_verdict cp-1 protected
 follow cp-1 containers#uninstall-with-helm
 for node in $protected worker-2; do within 60 has_no_process "$node"; done
