@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use lab::cluster::ClusterConfig;
 use lab::fault::{Fault, Target};
 use lab::request_log::Request;
 use lab::time::{allowed, millis, secs};
 use prismesh::internal::engine::policy::SLOW_START;
 
-use super::checks::{Checks, check_guarantee_as_root, strict_or_ordinary};
+use super::checks::{Checks, check_guarantee, check_guarantee_as_root, strict_or_ordinary};
 use super::loaded_cluster::{LoadedCluster, NOT_LATE};
 
 const FIRST: Target = Target::Apiserver(0);
@@ -180,8 +181,9 @@ fn an_unreachable_control_plane_node_fails_no_request() {
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
-    check_guarantee_as_root(async |checks| {
-        let mut cluster = LoadedCluster::start().await?;
+    check_guarantee(async |checks| {
+        // Only clients of the agent's own port wait. A redirect ends, as the next test shows.
+        let mut cluster = LoadedCluster::start_with(ClusterConfig::default()).await?;
         cluster.begin(&[0, 1, 2].map(Target::Apiserver), Fault::Killed)?;
         cluster.sleep_until(secs(5)).await;
         for index in 0..3 {
@@ -198,6 +200,31 @@ fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
             .filter(|request| request.took() > secs(1))
             .count();
         checks.add(waited > 0, "clients have waited", waited);
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs an idle machine: .ci/run bounds"]
+fn the_redirect_ends_without_apiservers_and_returns_with_them() {
+    check_guarantee_as_root(async |checks| {
+        let mut cluster = LoadedCluster::start().await?;
+        cluster.begin(&[0, 1, 2].map(Target::Apiserver), Fault::Killed)?;
+        for agent in cluster.cluster.nodes.iter().flat_map(|node| &node.agent) {
+            agent.wait_for_log(&["has lapsed"], secs(4)).await?;
+        }
+        // Only the redirect can serve the clients from now on.
+        cluster.cluster.begin(Target::LoadBalancer, Fault::Killed)?;
+        cluster.cluster.spawn(FIRST)?;
+        cluster.restart_clock();
+        let back = cluster
+            .wait_until(allowed(secs(5)), async |cluster| cluster.all_watch())
+            .await;
+        checks.add(
+            back.is_some(),
+            "all watches are back within 5 s",
+            format!("{back:.2?}"),
+        );
         Ok(())
     });
 }
@@ -287,12 +314,14 @@ fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
         let status = agent.wait_for_exit(secs(15)).await?;
         checks.add(status.success(), "the agent exits with 0", status);
         cluster.cluster.spawn(Target::Node(worker))?;
-        cluster.sleep_until(secs(9)).await;
+        cluster.sleep_until(secs(12)).await;
         cluster
             .wait_until(secs(20), async |cluster| cluster.all_watch())
             .await;
         cluster.finish(checks).await;
-        cluster.check_watch_of_node_ended(worker, millis(4500), secs(7), checks);
+        // The drain of 5 s begins when the redirect has expired.
+        let expiry = millis(2500);
+        cluster.check_watch_of_node_ended(worker, millis(4500), expiry + secs(7), checks);
         Ok(())
     });
 }

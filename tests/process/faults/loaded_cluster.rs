@@ -63,7 +63,11 @@ pub(crate) struct LoadedCluster {
 impl LoadedCluster {
     /// Starts a cluster, and loads it until the usual duration of a request is known.
     pub(crate) async fn start() -> Result<LoadedCluster> {
-        let cluster = Cluster::start(with_redirect()).await?;
+        LoadedCluster::start_with(with_redirect()).await
+    }
+
+    pub(crate) async fn start_with(config: ClusterConfig) -> Result<LoadedCluster> {
+        let cluster = Cluster::start(config).await?;
         let options = LoadOptions {
             interval: REQUEST_INTERVAL,
             timeout: REQUEST_TIMEOUT,
