@@ -27,6 +27,8 @@ pub(crate) enum Path {
     Nowhere,
     /// conntrack knows the connection, and does not translate its destination.
     Direct,
+    /// As `Direct`, but the SYN has no answer yet.
+    Dialling,
     /// Another program's rule has translated the destination.
     Elsewhere,
     /// The agent has no end of the connection, and conntrack has no entry.
@@ -109,6 +111,10 @@ impl Sweep {
             let before = self.states.get(&inode).copied();
             let state = self.state_of(now, scan, path, before);
             states.insert(inode, state);
+            // A dial can outlast the hold-down. Its state remembers that it began during the lapse.
+            if matches!(path, Path::Dialling) {
+                continue;
+            }
             let is_confirmed = before == Some(state);
             match state {
                 State::Lost if is_confirmed && orders.reset_lost.len() < MAX_LOST_RESETS => {
@@ -266,6 +272,20 @@ mod tests {
         assert!(node.sees(&[]).release.is_empty());
         node.scan.is_active = false;
         assert_eq!(node.sees(&[]).release, [7]);
+    }
+
+    #[test]
+    fn a_dial_that_outlasts_the_hold_down_is_reset_once_it_connects() {
+        let mut node = Node::new();
+        node.scan.is_settled = false;
+        node.sees(&[Path::Dialling]);
+        node.scan.is_settled = true;
+        assert!(
+            node.sees_twice(&[Path::Dialling])
+                .reset_bypassing
+                .is_empty()
+        );
+        assert_eq!(node.sees(&[Path::Direct]).reset_bypassing, [0]);
     }
 
     #[test]

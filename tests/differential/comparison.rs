@@ -114,13 +114,8 @@ fn compare_with(
     // handshake that was about to fail over, so the other apiservers do not matter for a handshake.
     let mut relevant = outages.to_vec();
     relevant.retain(|outage| proxied.local.is_some() || outage.apiserver == apiserver);
-    match exemption(
-        &relevant,
-        pair.pair.kind,
-        apiserver,
-        pair.connected,
-        proxied.at,
-    ) {
+    let mut times = [proxied.at, node.before_stalls(proxied.at)].into_iter();
+    match times.find_map(|at| exemption(&relevant, pair.pair.kind, apiserver, pair.connected, at)) {
         None => difference(),
         Some(Exemption::Dead) if direct.result.is_err() => Comparison::BothFailed,
         Some(Exemption::Dead) => {

@@ -20,7 +20,7 @@ const TOLERATED_SUSPENSION: Duration = Duration::from_secs(3);
 /// because the apiserver repeats the result of its last check.
 const TOLERATED_WITHOUT_ETCD: Duration = Duration::from_secs(3);
 /// A client may see a reset this much later than the end of the fault that caused it.
-const RESET_DELAY: Duration = Duration::from_secs(2);
+pub(crate) const RESET_DELAY: Duration = Duration::from_secs(2);
 /// A process that runs for less than this time between two suspensions may not have answered any
 /// client.
 const MIN_RUNNING_TIME: Duration = Duration::from_secs(1);

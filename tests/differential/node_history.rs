@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lab::time::secs;
 
-use super::exemption::Exemption;
+use super::exemption::{Exemption, RESET_DELAY};
 use super::node_faults::{NodeEvent, NodeFault};
 
 /// A client whose connection does not survive gets an error within this time.
@@ -22,7 +22,7 @@ pub(crate) struct NodeHistory {
 #[derive(Clone, Copy)]
 pub(crate) struct Failure {
     pub(crate) port: u16,
-    /// [`None`] if the handshake failed.
+    /// [`None`] if the connection ended too early to tell.
     pub(crate) was_redirected: Option<bool>,
     pub(crate) connected: Duration,
     /// A client that pauses is not kept waiting before this time.
@@ -65,7 +65,7 @@ impl NodeHistory {
         self.agent_log.contains("has lapsed") || self.events.iter().any(|event| event.from <= at)
     }
 
-    /// For how long faults that began in this period have held up the agent's connections.
+    /// For how long faults in this period have held up the agent's connections.
     pub(crate) fn delay(&self, from: Duration, to: Duration) -> Duration {
         let mut delay = Duration::ZERO;
         for event in &self.events {
@@ -74,6 +74,18 @@ impl NodeHistory {
             }
         }
         delay
+    }
+
+    /// When the agent may have ordered a reset that arrived at this time. A stall postpones the reset.
+    pub(crate) fn before_stalls(&self, mut reset: Duration) -> Duration {
+        for event in self.events.iter().rev() {
+            if matches!(event.fault, NodeFault::AgentStalled(_))
+                && (event.from..=event.to + RESET_DELAY).contains(&reset)
+            {
+                reset = event.from;
+            }
+        }
+        reset
     }
 
     fn has_reset(&self, port: u16, reason: &str) -> bool {

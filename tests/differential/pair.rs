@@ -66,7 +66,7 @@ pub(crate) struct PairResult {
     pub(crate) proxied: ClientResult,
     /// The port of that client, also if its handshake failed.
     pub(crate) port: u16,
-    /// Whether the agent had that client's connection; [`None`] if the handshake failed.
+    /// Whether the agent had that client's connection; [`None`] if it ended too early to tell.
     pub(crate) was_redirected: Option<bool>,
     /// The direct client of the apiserver that prismesh chose, or of each apiserver if it chose
     /// none.
@@ -197,8 +197,15 @@ async fn connect(mut client: Client, kind: ClientKind, port: &mut u16) -> Result
 
 impl TrialContext {
     async fn agent_has_client(&self, port: u16) -> Option<bool> {
-        let list = format!("exec ss -4tnH src 127.0.0.1 dport = {port}");
-        Some(!self.node.shell(&list).await.ok()?.is_empty())
+        let address = self.proxied.addr;
+        let list = format!(
+            "exec ss -4tnH '( src 127.0.0.1 dport = {port} ) or ( dst {address} sport = {port} )'"
+        );
+        let sockets = self.node.shell(&list).await.ok()?;
+        if sockets.contains("127.0.0.1") {
+            return Some(true);
+        }
+        sockets.contains("ESTAB").then_some(false)
     }
 
     fn apiserver_of(&self, connection: &Connection) -> Option<usize> {

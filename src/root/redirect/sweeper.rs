@@ -119,9 +119,12 @@ impl Sweeper {
                 } else if socket.is_dialling()
                     && let Some([server, _]) =
                         conntrack::other_end([socket.local, address]).context(NO_CONNTRACK)?
-                    && server == listener
                 {
-                    scan.dials.push(socket.inode);
+                    if server == listener {
+                        scan.dials.push(socket.inode);
+                    } else if server == address {
+                        scan.clients.insert(socket.inode, Path::Dialling);
+                    }
                 }
             }
 
