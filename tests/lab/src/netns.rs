@@ -174,6 +174,7 @@ impl Namespace {
     }
 
     /// Runs a script in this network, with the files of the test. Returns its standard output.
+    #[expect(clippy::disallowed_methods, reason = "namespaces use real time")]
     pub async fn shell(&self, script: &str) -> Result<String> {
         let (network, script) = (self.network.try_clone()?, script.to_owned());
         tokio::task::spawn_blocking(move || enter(&network, || crate::process::shell(&script))?)
