@@ -149,14 +149,15 @@ flush() {
     prints "$kubelet" connections_of worker-1 kubelet
 
     step "After nft flush ruleset, the rules return, and no client hangs"
-    on worker-1 nft flush ruleset
+    on worker-1 'iptables-save >/run/iptables; nft flush ruleset'
     watch_notices after-flush
     within 30 has_renewed_lease worker-1 "$EPOCHSECONDS"
     within 60 has_counted worker-1 'repairs_total.*rules'
     prints 'has loaded the rules again' on worker-1 journalctl --unit prismesh-root
     on worker-1 'systemctl stop kubectl 2>/dev/null || true'
     quietly kubectl delete configmap after-conntrack after-flush
-    # kube-proxy has lost its rules too, and takes up to a minute to notice.
+    # Nothing restores the rules of the pod network and of the ingress's host port. kube-proxy takes up to a minute.
+    on worker-1 iptables-restore /run/iptables
     within 120 new_service_answers worker-1 5
     recover
     [[ $(ready_since worker-1) == "$before" ]]
