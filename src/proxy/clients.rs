@@ -45,6 +45,8 @@ struct Table {
     unprivileged: BTreeMap<u64, CancellationToken>,
     /// Clients that are passed on to their original destination.
     foreign: BTreeSet<u64>,
+    /// Those of them that are root's.
+    foreign_of_root: BTreeSet<u64>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
     /// Endpoints whose trust was withdrawn, until they are routed again.
     distrusted: BTreeSet<Endpoint>,
@@ -312,6 +314,7 @@ impl Table {
         self.silent.remove(&id);
         self.of_root.remove(&id);
         self.foreign.remove(&id);
+        self.foreign_of_root.remove(&id);
         self.unprivileged.remove(&id);
     }
 }
@@ -344,7 +347,9 @@ impl ConnectionPermit {
     }
 
     /// Counts the connection as foreign. Returns false if that exceeds the limit of such connections.
-    pub(super) fn mark_foreign(&self) -> bool {
+    /// Against root, only root's own connections count, so that no other user can keep root out.
+    pub(super) fn mark_foreign(&self, client: &dyn Stream) -> bool {
+        let is_root = client.is_from_root();
         let limit = self
             .clients
             .max_connections
@@ -352,6 +357,10 @@ impl ConnectionPermit {
             .div_ceil(100);
         let mut table = self.clients.table.lock();
         table.foreign.insert(self.id);
+        if is_root {
+            table.foreign_of_root.insert(self.id);
+            return table.foreign_of_root.len() <= limit;
+        }
         table.foreign.len() <= limit
     }
 

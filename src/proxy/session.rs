@@ -140,7 +140,7 @@ async fn establish(
     if let Some((upstream, route)) = upstream {
         if route.is_foreign {
             // An inherited connection continues even beyond the limit.
-            permit.mark_foreign();
+            permit.mark_foreign(&*client.stream);
         }
         return Some(Established::inherited(
             shared,

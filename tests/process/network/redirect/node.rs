@@ -2,6 +2,7 @@
 //! has a load balancer, which answers every connection with one byte, and `pod` is a pod of the node.
 
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::fchown;
 use std::sync::mpsc;
 use std::{fs, io, thread};
 
@@ -11,7 +12,7 @@ use lab::netns;
 use lab::process::command;
 pub(super) use lab::process::shell;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::name_server::{Etc, NameServer, Protocols, Question, Reply};
 use crate::support::*;
@@ -25,6 +26,7 @@ pub(super) const CONFIG: &str = "prismesh/config.yaml";
 pub(super) const LOADED: &str = "has loaded the rules";
 /// If this variable is set, it names the script that gives each node a firewall.
 pub(super) const FIREWALL: &str = "LAB_FIREWALL";
+const NOBODY: u32 = 65_534;
 const NETWORK: &str = "mount -t tmpfs none /run
     for pair in servers:1 pod:2; do
         name=${pair%:*} n=${pair#*:}
@@ -79,6 +81,12 @@ pub(super) async fn connect(is_pod: bool, address: &str) -> Result<(Path, TcpStr
         },
         stream,
     ))
+}
+
+pub(super) async fn dial_as_nobody(to: SocketAddr) -> Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    fchown(&socket, Some(NOBODY), None)?;
+    Ok(socket.connect(to).await?)
 }
 
 pub(super) async fn wait_for_path(is_pod: bool, address: &str, path: Path) -> Result<Duration> {
