@@ -12,11 +12,19 @@ use std::time::Duration;
 
 use super::policy::{
     CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, MIN_REDIRECT_HOLD_DOWN,
+    REDIRECT_HOLD_DOWN,
 };
 use super::time::Moment;
 
 /// Identifies a client's socket.
 pub(crate) type Inode = u32;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Client {
+    /// The owner of the socket.
+    pub(crate) user: u32,
+    pub(crate) path: Path,
+}
 
 /// Where a client's connection leads.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +71,7 @@ pub(crate) struct Scan {
     /// The rules were missing or wrong at some time since the last scan.
     pub(crate) was_repaired: bool,
     /// The sockets of all users but the agent's.
-    pub(crate) clients: BTreeMap<Inode, Path>,
+    pub(crate) clients: BTreeMap<Inode, Client>,
     /// The sockets whose SYN was redirected, and has no answer yet.
     pub(crate) dials: Vec<Inode>,
 }
@@ -76,7 +84,9 @@ pub(crate) struct Orders {
     pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
-    /// These connections missed a redirect that worked. So would their successors, and they stay.
+    /// The redirect has been active for two hold-downs, and has still not settled.
+    pub(crate) is_overdue: bool,
+    /// These connections missed a redirect that worked, and their successors would probably miss it too.
     pub(crate) unredirectable: Vec<Inode>,
     /// The next scan will probably order a reset.
     pub(crate) is_urgent: bool,
@@ -90,13 +100,37 @@ enum State {
     Unredirectable,
 }
 
+#[derive(Clone, Copy)]
+struct Connection {
+    state: State,
+    /// The resets that were ordered. A connection that is still there has outlasted them.
+    attempts: u32,
+}
+
+/// The order of resets. The fields are in the order of their priority.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Turn {
+    /// Sockets that cannot be ended must not use up the limit.
+    attempts: u32,
+    /// kubelet and kube-proxy run as root, and one user can have many user IDs.
+    is_unprivileged: bool,
+    /// How many sockets of the same user come first. Users thus take turns.
+    place: usize,
+    inode: Inode,
+}
+
 #[derive(Default)]
 pub(crate) struct Sweep {
-    /// The state of each connection at the last scan.
-    states: BTreeMap<Inode, State>,
+    /// The connections of the last scan.
+    connections: BTreeMap<Inode, Connection>,
+    scanned_at: Moment,
     was_active: bool,
-    /// The last scan, if the redirect had settled then.
-    settled_at: Option<Moment>,
+    was_settled: bool,
+    /// For how long the redirect has been active since it was last settled.
+    unsettled: Duration,
+    /// When connections that missed a working redirect are reset next, and the last pause before that.
+    retry_at: Moment,
+    retry_backoff: Duration,
 }
 
 impl Sweep {
@@ -106,49 +140,93 @@ impl Sweep {
         if !scan.is_active {
             orders.release.clone_from(&scan.dials);
         }
-        let mut states = BTreeMap::new();
-        for (&inode, &path) in &scan.clients {
-            let before = self.states.get(&inode).copied();
-            let state = self.state_of(now, scan, path, before);
-            states.insert(inode, state);
+
+        let can_retry = scan.is_settled && now >= self.retry_at;
+        let mut has_retried = false;
+        let mut connections = BTreeMap::new();
+        for (&inode, &Client { path, .. }) in &scan.clients {
+            let known = self.connections.get(&inode);
+            let before = known.map(|known| known.state);
+            let mut state = self.state_of(now, scan, path, before);
+            // No rule has translated or hidden this connection, so it has probably met a lapse that
+            // was too short to be noticed.
+            if can_retry && state == State::Unredirectable && matches!(path, Path::Direct) {
+                (state, has_retried) = (State::Bypassing, true);
+            }
+            let attempts = known.map_or(0, |known| known.attempts);
+            connections.insert(inode, Connection { state, attempts });
             // A dial can outlast the hold-down. Its state remembers that it began during the lapse.
             if matches!(path, Path::Dialling) {
                 continue;
             }
             let is_confirmed = before == Some(state);
             match state {
-                State::Lost if is_confirmed && orders.reset_lost.len() < MAX_LOST_RESETS => {
-                    orders.reset_lost.push(inode);
-                }
+                State::Lost if is_confirmed => orders.reset_lost.push(inode),
                 State::Lost => orders.is_urgent = true,
-                State::Bypassing
-                    if is_confirmed
-                        && scan.is_settled
-                        && orders.reset_bypassing.len() < MAX_BYPASS_RESETS =>
-                {
+                State::Bypassing if is_confirmed && scan.is_settled => {
                     orders.reset_bypassing.push(inode);
                 }
-                State::Bypassing => {
-                    orders.is_urgent |= scan.is_settled;
-                    orders.waiting.push(inode);
-                }
+                State::Bypassing => orders.waiting.push(inode),
                 State::Unredirectable if is_confirmed => orders.unredirectable.push(inode),
                 State::Unredirectable | State::Served => {}
             }
         }
-        *self = Sweep {
-            states,
-            was_active: scan.is_active,
-            settled_at: scan.is_settled.then_some(now),
-        };
+        self.connections = connections;
+
+        let later = self.limit(&mut orders.reset_lost, MAX_LOST_RESETS, scan);
+        orders.is_urgent |= !later.is_empty();
+        let later = self.limit(&mut orders.reset_bypassing, MAX_BYPASS_RESETS, scan);
+        orders.waiting.extend(later);
+        orders.is_urgent |= scan.is_settled && !orders.waiting.is_empty();
+
+        // If the successors miss the redirect too, the guess was wrong, and must become rare.
+        if has_retried {
+            self.retry_backoff = REDIRECT_HOLD_DOWN.max(2 * self.retry_backoff);
+            self.retry_at = now + self.retry_backoff;
+        }
+        if scan.is_settled {
+            self.unsettled = Duration::ZERO;
+        } else if scan.is_active && self.was_active {
+            self.unsettled += now.since(self.scanned_at);
+        }
+        orders.is_overdue = self.unsettled >= 2 * REDIRECT_HOLD_DOWN;
+        (self.scanned_at, self.was_active, self.was_settled) =
+            (now, scan.is_active, scan.is_settled);
         orders
+    }
+
+    /// Keeps the first `max` resets by their [`Turn`], and returns the others.
+    fn limit(&mut self, resets: &mut Vec<Inode>, max: usize, scan: &Scan) -> Vec<Inode> {
+        let mut places = BTreeMap::<u32, usize>::new();
+        let mut turns = Vec::new();
+        for inode in resets.drain(..) {
+            let user = scan.clients[&inode].user;
+            let place = places.entry(user).or_default();
+            turns.push(Turn {
+                attempts: self.connections[&inode].attempts,
+                is_unprivileged: user != 0,
+                place: *place,
+                inode,
+            });
+            *place += 1;
+        }
+        turns.sort();
+        resets.extend(turns.iter().map(|turn| turn.inode));
+        let later = resets.split_off(max.min(resets.len()));
+        for inode in resets {
+            self.connections
+                .entry(*inode)
+                .and_modify(|known| known.attempts = known.attempts.saturating_add(1));
+        }
+        later
     }
 
     fn state_of(&self, now: Moment, scan: &Scan, path: Path, before: Option<State>) -> State {
         // No lapse and its hold-down fit between two scans that are this close.
         let has_worked_throughout = scan.is_settled
             && !scan.was_repaired
-            && (self.settled_at).is_some_and(|at| now.since(at) < MIN_REDIRECT_HOLD_DOWN);
+            && self.was_settled
+            && now.since(self.scanned_at) < MIN_REDIRECT_HOLD_DOWN;
         match (path, before) {
             (Path::Agent { client, agent }, _)
                 if client.cannot_reach(agent) || agent.cannot_reach(client) =>
@@ -195,8 +273,12 @@ mod tests {
         }
 
         fn sees(&mut self, paths: &[Path]) -> Orders {
+            self.sees_clients(paths.iter().map(|&path| Client { user: 0, path }))
+        }
+
+        fn sees_clients(&mut self, clients: impl Iterator<Item = Client>) -> Orders {
             self.now += Duration::from_secs(2);
-            self.scan.clients = (0..).zip(paths.iter().copied()).collect();
+            self.scan.clients = (0..).zip(clients).collect();
             self.sweep.handle_scan(self.now, &self.scan)
         }
 
@@ -301,14 +383,65 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_missed_a_working_redirect_is_only_named() {
-        let paths = [Path::Direct, Path::Untracked, Path::Elsewhere];
-        assert_eq!(Node::new().sees_twice(&paths).unredirectable, [0, 1, 2]);
+    fn root_comes_first_and_other_users_take_turns() {
+        let mut node = Node::new();
+        let users = [vec![1000; 500], vec![1001, 0]].concat();
+        let clients = users.iter().map(|&user| Client {
+            user,
+            path: Path::Nowhere,
+        });
+        node.sees_clients(clients.clone());
+        assert_eq!(node.sees_clients(clients).reset_lost[..4], [501, 0, 500, 1]);
+    }
+
+    #[test]
+    fn sockets_that_outlast_their_resets_do_not_hold_up_the_others() {
+        let mut node = Node::new();
+        let paths = [Path::Nowhere].repeat(MAX_LOST_RESETS + 1);
+        let last = Inode::try_from(MAX_LOST_RESETS).unwrap();
+        assert!(!node.sees_twice(&paths).reset_lost.contains(&last));
+        assert!(node.sees(&paths).reset_lost.contains(&last));
+    }
+
+    #[test]
+    fn a_redirect_that_keeps_lapsing_is_overdue_and_a_long_lapse_is_not() {
+        let mut node = Node::new();
+        node.scan = Scan::default();
+        node.now += Duration::from_secs(600);
+        let mut scans = 0;
+        while !node.sees(&[Path::Direct]).is_overdue {
+            scans += 1;
+            node.scan.is_active = scans % 10 != 0;
+            assert!(scans < 45);
+        }
+        assert!(scans > 30);
+        node.scan.is_settled = true;
+        assert!(!node.sees(&[Path::Direct]).is_overdue);
+    }
+
+    #[test]
+    fn a_connection_that_missed_the_redirect_is_reset_ever_more_rarely() {
+        let mut node = Node::new();
+        let mut resets = Vec::new();
+        while node.now < Moment::START + Duration::from_secs(3_600) {
+            // Each successor misses the redirect too.
+            if !node.sees(&[Path::Direct]).reset_bypassing.is_empty() {
+                resets.push(node.now.since(Moment::START).as_secs());
+                node.sees(&[]);
+            }
+        }
+        assert_eq!(resets, [6, 36, 96, 216, 456, 936, 1_896]);
+    }
+
+    #[test]
+    fn a_connection_that_another_rule_keeps_from_the_agent_is_only_named() {
+        let paths = [Path::Untracked, Path::Elsewhere];
+        assert_eq!(Node::new().sees_twice(&paths).unredirectable, [0, 1]);
 
         // A root service that was frozen may have missed a lapse.
         let mut node = Node::new();
         node.now += Duration::from_secs(60);
-        assert_eq!(node.sees_twice(&paths).reset_bypassing, [0, 1]);
+        assert_eq!(node.sees_twice(&paths).reset_bypassing, [0]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Error, anyhow};
 use socket2::{Domain, Type};
 use tokio::time::sleep;
 
@@ -25,10 +25,17 @@ use crate::world::real::sock_diag::Socket;
 /// The kernel usually resets a socket during the call that sends the SYN.
 const RESET_TIME: Duration = Duration::from_millis(100);
 
-/// Ends these connections to a redirected address.
-pub(super) async fn reset(server: SocketAddr, sockets: &[&Socket]) -> Result<()> {
+/// Ends these connections to a redirected address. Returns the clients whose connection has ended,
+/// and the reason why others remain.
+pub(super) async fn reset(
+    server: SocketAddr,
+    sockets: &[&Socket],
+) -> io::Result<(Vec<SocketAddr>, Option<Error>)> {
+    if sockets.is_empty() {
+        return Ok((Vec::new(), None));
+    }
     let (table, set) = (Table::new(server.ip()), rules::resets_of(server));
-    let clients: Vec<_> = sockets.iter().map(|socket| socket.local).collect();
+    let mut clients: Vec<_> = sockets.iter().map(|socket| socket.local).collect();
     let sent = (table.fill(&set, &clients)).and_then(|()| send_syns(server, &clients));
     if !still_open(server, sockets)?.is_empty() {
         sleep(RESET_TIME).await;
@@ -36,21 +43,28 @@ pub(super) async fn reset(server: SocketAddr, sockets: &[&Socket]) -> Result<()>
     // A new connection may get the same port. If this fails, the elements expire.
     let _ = table.fill(&set, &[]);
 
-    let remaining = still_open(server, sockets)?;
-    if remaining.is_empty() {
-        return Ok(());
-    }
     let reason = match sent {
         Ok(()) => "a reset does not reach them through the loopback interface".to_owned(),
         Err(error) => format!("a reset cannot be sent: {error}"),
     };
-    remaining.iter().try_for_each(Socket::abort).with_context(|| {
-        format!("cannot end connections to {server}, because {reason}, and because SOCK_DESTROY fails")
-    })?;
-    print_error(&format!(
-        "has aborted connections to {server}, because {reason}"
-    ));
-    Ok(())
+    let (mut aborted, mut failure) = (0, None);
+    for socket in still_open(server, sockets)? {
+        match socket.abort() {
+            Ok(()) => aborted += 1,
+            Err(error) => {
+                clients.retain(|client| *client != socket.local);
+                failure = Some(anyhow!(
+                    "cannot end connections to {server}, because {reason}, and because SOCK_DESTROY fails: {error}"
+                ));
+            }
+        }
+    }
+    if aborted > 0 {
+        print_error(&format!(
+            "has aborted connections to {server}, because {reason}"
+        ));
+    }
+    Ok((clients, failure))
 }
 
 fn still_open(server: SocketAddr, sockets: &[&Socket]) -> io::Result<Vec<Socket>> {
@@ -62,14 +76,15 @@ fn still_open(server: SocketAddr, sockets: &[&Socket]) -> io::Result<Vec<Socket>
 fn send_syns(server: SocketAddr, clients: &[SocketAddr]) -> io::Result<()> {
     let (kind, protocol) = (Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into()));
     let raw = socket2::Socket::new(Domain::for_address(server), kind, protocol)?;
+    let mut result = Ok(());
     // The packet must not leave the node, as it would for a virtual address that has moved away.
     for &client in clients.iter().filter(|client| is_own_address(**client)) {
-        raw.send_to(
-            &syn(server, client),
-            &SocketAddr::new(client.ip(), 0).into(),
-        )?;
+        let to = SocketAddr::new(client.ip(), 0).into();
+        if let Err(error) = raw.send_to(&syn(server, client), &to) {
+            result = Err(error);
+        }
     }
-    Ok(())
+    result
 }
 
 /// A packet without options or data (RFC 791, RFC 8200, RFC 9293).

@@ -15,7 +15,7 @@ use super::reset::reset;
 use super::rules;
 use crate::agent::root_problems::Counts;
 use crate::engine::Moment;
-use crate::engine::sweep::{Inode, Path, Scan, Sweep};
+use crate::engine::sweep::{Client, Inode, Path, Scan, Sweep};
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
 use crate::world::real::sock_diag::Socket;
@@ -99,7 +99,7 @@ impl Sweeper {
             sockets.iter().map(|one| (one.inode, one)).collect();
 
         let (mut waiting, mut unredirectable) = (Owners::new(), Owners::new());
-        let mut is_restored = false;
+        let (mut is_restored, mut is_overdue, mut failure) = (false, false, None);
         for (&address, &listener) in redirects {
             let table = Table::new(address.ip());
             is_restored |= !table.elements(rules::RESTORED).is_empty();
@@ -113,9 +113,10 @@ impl Sweeper {
                 if socket.remote != address || socket.user == self.user {
                     continue;
                 }
+                let user = socket.user;
                 if socket.is_open() {
-                    scan.clients
-                        .insert(socket.inode, path_of(socket, listener, &by_tuple)?);
+                    let path = self.path_of(socket, listener, &by_tuple)?;
+                    scan.clients.insert(socket.inode, Client { user, path });
                 } else if socket.is_dialling()
                     && let Some([server, _]) =
                         conntrack::other_end([socket.local, address]).context(NO_CONNTRACK)?
@@ -123,7 +124,8 @@ impl Sweeper {
                     if server == listener {
                         scan.dials.push(socket.inode);
                     } else if server == address {
-                        scan.clients.insert(socket.inode, Path::Dialling);
+                        let path = Path::Dialling;
+                        scan.clients.insert(socket.inode, Client { user, path });
                     }
                 }
             }
@@ -144,10 +146,12 @@ impl Sweeper {
                 ),
             ] {
                 let doomed: Vec<_> = inodes.iter().map(|inode| by_inode[inode]).collect();
-                if !doomed.is_empty() {
-                    reset(address, &doomed).await?;
-                    *count += doomed.len() as u64;
-                    let clients: Vec<_> = doomed.iter().map(|one| one.local.to_string()).collect();
+                let (ended, error) = reset(address, &doomed).await?;
+                // A socket that cannot be ended must not hold up the other addresses.
+                failure = failure.or(error);
+                if !ended.is_empty() {
+                    *count += ended.len() as u64;
+                    let clients: Vec<_> = ended.iter().map(SocketAddr::to_string).collect();
                     let clients = clients.join(", ");
                     print_error(&format!(
                         "has reset connections to {address} ({reason}): {clients}"
@@ -158,6 +162,7 @@ impl Sweeper {
             // Without a redirect all programs bypass the agent, and the verdict has the reason.
             if scan.is_active {
                 let owner = |inode: &Inode| (u64::from(*inode), by_inode[inode].user);
+                is_overdue |= orders.is_overdue && !orders.waiting.is_empty();
                 waiting.extend(orders.waiting.iter().map(owner));
                 unredirectable.extend(orders.unredirectable.iter().map(owner));
             }
@@ -170,10 +175,58 @@ impl Sweeper {
             );
         }
         self.was_restored = is_restored;
-        Ok(self.judge(waiting, unredirectable)?)
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        Ok(self.judge(waiting, is_overdue, unredirectable)?)
     }
 
-    fn judge(&mut self, waiting: Owners, unredirectable: Owners) -> Result<(), Finding> {
+    fn path_of(
+        &self,
+        client: &Socket,
+        listener: SocketAddr,
+        all: &BTreeMap<Tuple, &Socket>,
+    ) -> Result<Path> {
+        let through = |agent: &Socket| Path::Agent {
+            client: client.end,
+            agent: agent.end,
+        };
+        if let Some(agent) = all.get(&[listener, client.local]) {
+            return Ok(through(agent));
+        }
+        let address = client.remote;
+        let Some([server, source]) =
+            conntrack::other_end([client.local, address]).context(NO_CONNTRACK)?
+        else {
+            let clients = rules::clients_of(address);
+            let was_redirected = Table::new(address.ip()).contains(&clients, client.local);
+            return Ok(if was_redirected {
+                Path::Nowhere
+            } else {
+                Path::Untracked
+            });
+        };
+        if server == address {
+            return Ok(Path::Direct);
+        }
+        // The translation changes the client's port if two connections would otherwise collide.
+        if server == listener {
+            let agent = all.get(&[server, source]);
+            return Ok(agent.map_or(Path::Nowhere, |agent| through(agent)));
+        }
+        // An agent with a new `listen` has inherited the connections of the earlier listener.
+        Ok(match Socket::find(server, source) {
+            Ok(agent) if agent.is_open() && agent.user == self.user => through(&agent),
+            Ok(_) | Err(_) => Path::Elsewhere,
+        })
+    }
+
+    fn judge(
+        &mut self,
+        waiting: Owners,
+        is_overdue: bool,
+        unredirectable: Owners,
+    ) -> Result<(), Finding> {
         if !unredirectable.is_empty() {
             return Err(Finding::degraded(
                 format!(
@@ -181,6 +234,15 @@ impl Sweeper {
                     self.programs(unredirectable)
                 ),
                 "look for a rule that translates them or hides them from conntrack, and restart these programs",
+            ));
+        }
+        if is_overdue {
+            return Err(Finding::degraded(
+                format!(
+                    "connections of {} still bypass the agent, because the redirect has not worked for 30 s in a row",
+                    self.programs(waiting)
+                ),
+                "look for lapses in the agent's log, and check that the agent gets CPU time",
             ));
         }
         if !waiting.is_empty() {
@@ -222,27 +284,4 @@ fn release<'a>(address: SocketAddr, dials: impl Iterator<Item = &'a Socket>) -> 
         ));
     }
     Ok(())
-}
-
-fn path_of(client: &Socket, listener: SocketAddr, all: &BTreeMap<Tuple, &Socket>) -> Result<Path> {
-    let mut other_end = [listener, client.local];
-    // The translation changes the client's port if two connections would otherwise collide.
-    if !all.contains_key(&other_end) {
-        let address = client.remote;
-        match conntrack::other_end([client.local, address]).context(NO_CONNTRACK)? {
-            Some([server, _]) if server == address => return Ok(Path::Direct),
-            Some([server, _]) if server != listener => return Ok(Path::Elsewhere),
-            Some(translated) => other_end = translated,
-            None if Table::new(address.ip())
-                .contains(&rules::clients_of(address), client.local) => {}
-            None => return Ok(Path::Untracked),
-        }
-    }
-    Ok(match all.get(&other_end) {
-        Some(agent) => Path::Agent {
-            client: client.end,
-            agent: agent.end,
-        },
-        None => Path::Nowhere,
-    })
 }

@@ -13,6 +13,7 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 const INET_DIAG_REQ_BYTECODE: u16 = 1;
 const INET_DIAG_INFO: u16 = 2;
+const WITH_TCP_INFO: u8 = 1 << (INET_DIAG_INFO - 1);
 const INET_DIAG_BC_JMP: u8 = 1;
 const INET_DIAG_BC_S_COND: u8 = 7;
 const INET_DIAG_BC_D_COND: u8 = 8;
@@ -43,7 +44,7 @@ pub(crate) struct Socket {
 
 impl Socket {
     /// The socket with these addresses. Without such a connection, the kernel returns the listener.
-    pub(super) fn find(local: SocketAddr, remote: SocketAddr) -> io::Result<Socket> {
+    pub(crate) fn find(local: SocketAddr, remote: SocketAddr) -> io::Result<Socket> {
         let mut id = [local.port(), remote.port()].map(u16::to_be_bytes).concat();
         for ip in [local.ip(), remote.ip()] {
             let mut padded = octets(ip);
@@ -60,7 +61,7 @@ impl Socket {
     pub(crate) fn all(local: &[SocketAddr], remote: &[SocketAddr]) -> io::Result<Vec<Socket>> {
         // `struct inet_diag_req`. This older request walks the kernel's table once for both families.
         let header = [
-            &[0, 0, 0, 1 << (INET_DIAG_INFO - 1)][..],
+            &[0, 0, 0, WITH_TCP_INFO][..],
             &[0; size_of::<SocketId>()],
             &LIVE_STATES.to_ne_bytes(),
             &[0; 4],
@@ -125,9 +126,9 @@ impl Socket {
     }
 }
 
-/// Sends `struct inet_diag_req_v2` for one socket: without extensions, and in any state.
+/// Sends `struct inet_diag_req_v2` for one socket, in any state.
 fn request(kind: u16, family: u8, id: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-    let header = [&[family, IPPROTO_TCP, 0, 0], &[!0; 4], id].concat();
+    let header = [&[family, IPPROTO_TCP, WITH_TCP_INFO, 0], &[!0; 4], id].concat();
     let message = netlink::message(kind, 0, &header, &attributes());
     netlink::exchange(libc::NETLINK_SOCK_DIAG, &message)
 }

@@ -2,15 +2,13 @@
 //! probe, so kubelet depends on the agent.
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::fs::fchown;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 
 use super::node::*;
 use crate::support::*;
 
-const NOBODY: u32 = 65_534;
 /// A redirect without heartbeats has ended after this time.
 const EXPIRED: Duration = Duration::from_secs(3);
 
@@ -54,9 +52,7 @@ fn pauses_inside_requests_make_no_apiserver_suspect() -> Result<()> {
 }
 
 async fn connect_as_nobody(to: SocketAddr) -> Result<TcpStream> {
-    let socket = TcpSocket::new_v4()?;
-    fchown(&socket, Some(NOBODY), None)?;
-    let mut stream = socket.connect(to).await?;
+    let mut stream = dial_as_nobody(to).await?;
     stream.write_all(&client_hello()?).await?;
     timeout(allowed(TIMEOUT), stream.read_u8()).await??;
     Ok(stream)
@@ -79,6 +75,28 @@ fn a_user_who_fills_the_agent_does_not_keep_root_out() -> Result<()> {
         let evicted = agent.metric_with("prismesh_client_rejections_total", "evicted");
         ensure!(evicted.await? >= 1.0);
         Ok(())
+    })
+}
+
+#[test]
+fn the_many_sockets_of_a_user_do_not_delay_the_reset_of_roots() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut held = Vec::new();
+        for _ in 0..100 {
+            held.push(connect_as_nobody(LOAD_BALANCER.parse()?).await?);
+        }
+        let (_, kubelet) = connect(false, LOAD_BALANCER).await?;
+        let address = kubelet.local_addr()?.to_string();
+        let (service, _agent) = start(&node).await?;
+        check_is_reset(kubelet).await?;
+        eventually(async || {
+            let log = service.output();
+            let first = log.lines().find(|line| line.contains("(bypass): "));
+            ensure!(first.is_some_and(|line| line.contains(&address)), "{log}");
+            Ok(())
+        })
+        .await
     })
 }
 

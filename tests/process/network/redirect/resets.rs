@@ -4,7 +4,9 @@ use std::io::{self, ErrorKind};
 
 use lab::client::Connection;
 use lab::netns::flush_conntrack;
+use lab::service_manager::ServiceManager;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpSocket;
 
 use super::node::*;
 use crate::support::name_server::{Question, Reply};
@@ -36,14 +38,18 @@ impl Protected {
         })
     }
 
-    /// An idle connection through the agent. The load balancer speaks no TLS.
     async fn connect(&self) -> Result<Connection> {
-        let client = self.node.env.client_of(self.address.parse()?, "/")?;
-        wait_for_path(false, self.address, Path::Agent).await?;
-        let mut connection = None;
-        eventually(async || ask(connection.insert(client.connect().await?)).await).await?;
-        connection.context("no connection")
+        connect_through_agent(&self.node, self.address).await
     }
+}
+
+/// An idle connection through the agent. The load balancer speaks no TLS.
+async fn connect_through_agent(node: &Node, address: &str) -> Result<Connection> {
+    let client = node.env.client_of(address.parse()?, "/")?;
+    wait_for_path(false, address, Path::Agent).await?;
+    let mut connection = None;
+    eventually(async || ask(connection.insert(client.connect().await?)).await).await?;
+    connection.context("no connection")
 }
 
 /// Sends a request, and reads the whole answer.
@@ -209,6 +215,55 @@ fn a_connection_that_another_rule_translates_is_named_and_not_reset() -> Result<
         io::Write::write_all(&mut node.server_of(&translated)?, b"e")?;
         timeout(allowed(TIMEOUT), translated.read_u8()).await??;
         Ok(())
+    })
+}
+
+#[test]
+fn a_connection_that_missed_a_settled_redirect_is_reset() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let (_, older) = connect(false, LOAD_BALANCER).await?;
+        let _service = node.load().await?;
+        let _agent = node.agent.start_ready(&[11]).await?;
+        // This reset shows that the redirect has settled.
+        check_is_reset(older).await?;
+        let socket = TcpSocket::new_v4()?;
+        socket.bind("0.0.0.0:0".parse()?)?;
+        // This translation changes nothing, and leaves the same trace as a short lapse.
+        shell(&format!(
+            "nft 'table ip gap {{ chain output {{ type nat hook output priority -120;
+                ip daddr 192.0.2.10 tcp sport {} dnat to 192.0.2.10; }}; }}'",
+            socket.local_addr()?.port()
+        ))?;
+        let mut missed = socket.connect(LOAD_BALANCER.parse()?).await?;
+        ensure!(missed.read_u8().await? == b'd');
+        shell("nft delete table ip gap")?;
+        check_is_reset(missed).await
+    })
+}
+
+#[test]
+fn connections_survive_a_restart_with_another_listener() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let service = node.load().await?;
+        let manager = ServiceManager::new(node.agent.clone())?;
+        let agent = manager.agent.start_ready(&[11]).await?;
+        let mut connection = connect_through_agent(&node, LOAD_BALANCER).await?;
+        let mut process = agent.process;
+
+        node.agent = node.agent.set_flag("--listen", "127.0.0.1:7555");
+        let stored = manager.end(&mut process).await?;
+        let stored = stored.context("nothing is stored")?;
+        let next = manager.agent.clone().set_flag("--listen", "127.0.0.1:7555");
+        let _agent = next.spawn_with_sockets(&[("handover", &stored)])?;
+        manager.wait_until_taken_over().await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        let (_, direct) = connect(false, LOAD_BALANCER).await?;
+        node.write_config()?;
+        // This reset shows that the service has scanned the sockets with the new rules.
+        check_is_reset(direct).await?;
+        ask(&mut connection).await.with_context(|| service.output())
     })
 }
 
