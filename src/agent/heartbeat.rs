@@ -25,7 +25,7 @@ use super::cache::DISK_TIMEOUT;
 use super::state_files;
 use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
-use crate::config::redirect::{Clients, Redirect};
+use crate::config::redirect::{Clients, HEARTBEAT_PORT, Redirect, SETTLED_PORT};
 use crate::config::{Config, HostPort};
 use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
 use crate::engine::redirect::{RedirectState, Schedule, Situation};
@@ -52,7 +52,7 @@ struct State {
     listeners: Vec<SocketAddr>,
     /// The addresses that the configuration redirects.
     redirected: BTreeSet<SocketAddr>,
-    /// The heartbeats that are under way, by their source address.
+    /// The heartbeats that are under way, by their destination.
     expected: BTreeMap<SocketAddr, oneshot::Sender<()>>,
     last_arrival: Option<Instant>,
     is_stopping: bool,
@@ -197,26 +197,29 @@ impl Heartbeat {
 
     /// Succeeds when one of this agent's listeners has accepted the heartbeat.
     async fn send(&self, to: SocketAddr) -> io::Result<()> {
-        let (source, dial) = real::dial_from_own_port(to)?;
         let (arrived, arrival) = oneshot::channel();
-        self.state.lock().expected.insert(source, arrived);
-        let mut stream = dial.await?;
+        self.state.lock().expected.insert(to, arrived);
+        let mut stream = real::dial_from_own_port(to).await?;
         stream.reset_on_drop();
         arrival.await.map_err(io::Error::other)?;
         // The kernel completes a handshake without the agent, so only data activates the redirect.
         stream.write_all(&[0]).await
     }
 
-    /// Whether an accepted connection is a heartbeat.
-    fn takes(&self, from: SocketAddr) -> bool {
-        let mut state = self.state.lock();
-        let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-        let Some(arrived) = state.expected.remove(&from) else {
+    /// Whether an accepted connection is a heartbeat. Its source would not tell: the kernel changes a
+    /// port that another connection to the listener has had recently, and any user can cause that.
+    fn takes(&self, stream: &dyn Stream) -> bool {
+        let Some(to) = stream.original_destination() else {
             return false;
         };
-        state.last_arrival = Some(Instant::now());
-        let _ = arrived.send(());
-        true
+        let mut state = self.state.lock();
+        if let Some(arrived) = state.expected.remove(&to) {
+            state.last_arrival = Some(Instant::now());
+            let _ = arrived.send(());
+        }
+        // A heartbeat that comes too late is no client either.
+        [HEARTBEAT_PORT, SETTLED_PORT].contains(&to.port())
+            && state.redirected.iter().any(|one| one.ip() == to.ip())
     }
 }
 
@@ -232,7 +235,7 @@ impl Net for Heartbeat {
         if !self.is_used.load(Relaxed) || !self.state.lock().redirected.contains(&to) {
             return RealNet.connect(to);
         }
-        Box::pin(async move { real::dial_from_own_port(to)?.1.await })
+        Box::pin(real::dial_from_own_port(to))
     }
 }
 
@@ -256,7 +259,7 @@ impl Listener for ClientListener {
         Box::pin(async {
             loop {
                 let (stream, from) = self.0.accept().await?;
-                if !self.1.takes(from) {
+                if !self.1.takes(&*stream) {
                     return Ok((stream, from));
                 }
             }

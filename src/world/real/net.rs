@@ -54,31 +54,12 @@ impl Net for RealNet {
     }
 }
 
-/// Begins a dial from a port that no other socket has, or from a shared port if there is no such
-/// port. Returns the source address, and the rest of the dial.
-pub(crate) fn dial_from_own_port(
-    to: SocketAddr,
-) -> io::Result<(
-    SocketAddr,
-    impl Future<Output = io::Result<Box<dyn Stream>>>,
-)> {
+/// Dials from a port that no other socket has, or from a shared port if there is no such port.
+pub(crate) async fn dial_from_own_port(to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     let socket = upstream_socket(to)?;
-    let socket = SockRef::from(&socket).try_clone()?;
     // One program's connections can leave no port for `bind`, while `connect` still shares them.
-    let _ = socket.bind(&wildcard_for(to).into());
-    if let Err(error) = socket.connect(&to.into())
-        && error.raw_os_error() != Some(libc::EINPROGRESS)
-    {
-        return Err(dial_error(error, to));
-    }
-    let stream = TcpStream::from_std(socket.into())?;
-    Ok((stream.local_addr()?, async move {
-        stream.writable().await?;
-        match stream.take_error()? {
-            Some(error) => Err(error),
-            None => connected(stream, to),
-        }
-    }))
+    let _ = socket.bind(wildcard_for(to));
+    dial(socket, to).await
 }
 
 /// A socket for a dial to `to`, on which both ends send only small packets.
