@@ -11,8 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::policy::{
-    CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, MIN_REDIRECT_HOLD_DOWN,
-    REDIRECT_HOLD_DOWN,
+    CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, REDIRECT_HOLD_DOWN,
 };
 use super::time::Moment;
 
@@ -119,6 +118,36 @@ struct Turn {
     inode: Inode,
 }
 
+/// Limits the resets of connections that have missed a working redirect. If their successors miss
+/// the redirect too, the resets are useless, and must become rare.
+#[derive(Default)]
+struct Retries {
+    last: Moment,
+    backoff: Duration,
+}
+
+impl Retries {
+    /// All connections of one scan count as one retry.
+    fn allow(&mut self, now: Moment) -> bool {
+        let pause = now.since(self.last);
+        if now == self.last {
+            return true;
+        }
+        if pause < self.backoff {
+            return false;
+        }
+        // A successor that misses the redirect is retried as soon as the backoff is over.
+        let has_helped = pause >= 2 * self.backoff;
+        self.backoff = if has_helped {
+            REDIRECT_HOLD_DOWN
+        } else {
+            2 * self.backoff
+        };
+        self.last = now;
+        true
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Sweep {
     /// The connections of the last scan.
@@ -128,9 +157,9 @@ pub(crate) struct Sweep {
     was_settled: bool,
     /// For how long the redirect has been active since it was last settled.
     unsettled: Duration,
-    /// When connections that missed a working redirect are reset next, and the last pause before that.
-    retry_at: Moment,
-    retry_backoff: Duration,
+    /// Other users can miss the redirect on purpose, and must not delay root's connections.
+    retries_of_root: Retries,
+    retries_of_others: Retries,
 }
 
 impl Sweep {
@@ -141,17 +170,23 @@ impl Sweep {
             orders.release.clone_from(&scan.dials);
         }
 
-        let can_retry = scan.is_settled && now >= self.retry_at;
-        let mut has_retried = false;
         let mut connections = BTreeMap::new();
-        for (&inode, &Client { path, .. }) in &scan.clients {
+        for (&inode, &Client { user, path }) in &scan.clients {
             let known = self.connections.get(&inode);
             let before = known.map(|known| known.state);
-            let mut state = self.state_of(now, scan, path, before);
+            let mut state = self.state_of(scan, path, before);
+            let retries = match user {
+                0 => &mut self.retries_of_root,
+                _ => &mut self.retries_of_others,
+            };
             // No rule has translated or hidden this connection, so it has probably met a lapse that
-            // was too short to be noticed.
-            if can_retry && state == State::Unredirectable && matches!(path, Path::Direct) {
-                (state, has_retried) = (State::Bypassing, true);
+            // the scans have not seen.
+            if scan.is_settled
+                && state == State::Unredirectable
+                && matches!(path, Path::Direct)
+                && retries.allow(now)
+            {
+                state = State::Bypassing;
             }
             let attempts = known.map_or(0, |known| known.attempts);
             connections.insert(inode, Connection { state, attempts });
@@ -179,11 +214,6 @@ impl Sweep {
         orders.waiting.extend(later);
         orders.is_urgent |= scan.is_settled && !orders.waiting.is_empty();
 
-        // If the successors miss the redirect too, the guess was wrong, and must become rare.
-        if has_retried {
-            self.retry_backoff = REDIRECT_HOLD_DOWN.max(2 * self.retry_backoff);
-            self.retry_at = now + self.retry_backoff;
-        }
         if scan.is_settled {
             self.unsettled = Duration::ZERO;
         } else if scan.is_active && self.was_active {
@@ -221,12 +251,8 @@ impl Sweep {
         later
     }
 
-    fn state_of(&self, now: Moment, scan: &Scan, path: Path, before: Option<State>) -> State {
-        // No lapse and its hold-down fit between two scans that are this close.
-        let has_worked_throughout = scan.is_settled
-            && !scan.was_repaired
-            && self.was_settled
-            && now.since(self.scanned_at) < MIN_REDIRECT_HOLD_DOWN;
+    fn state_of(&self, scan: &Scan, path: Path, before: Option<State>) -> State {
+        let has_worked_throughout = scan.is_settled && self.was_settled && !scan.was_repaired;
         match (path, before) {
             (Path::Agent { client, agent }, _)
                 if client.cannot_reach(agent) || agent.cannot_reach(client) =>
@@ -431,6 +457,20 @@ mod tests {
             }
         }
         assert_eq!(resets, [6, 36, 96, 216, 456, 936, 1_896]);
+
+        // The backoff is not that of other users, and ends when no connection has missed for as long.
+        let other = [Client {
+            user: 1000,
+            path: Path::Direct,
+        }];
+        node.sees(&[]);
+        node.sees_clients(other.into_iter());
+        assert_eq!(node.sees_clients(other.into_iter()).reset_bypassing, [0]);
+        for pause in [3_600, 30] {
+            node.sees(&[]);
+            node.now += Duration::from_secs(pause);
+            assert_eq!(node.sees_twice(&[Path::Direct]).reset_bypassing, [0]);
+        }
     }
 
     #[test]
@@ -438,10 +478,10 @@ mod tests {
         let paths = [Path::Untracked, Path::Elsewhere];
         assert_eq!(Node::new().sees_twice(&paths).unredirectable, [0, 1]);
 
-        // A root service that was frozen may have missed a lapse.
+        // A slow pass is no reason to reset them.
         let mut node = Node::new();
         node.now += Duration::from_secs(60);
-        assert_eq!(node.sees_twice(&paths).reset_bypassing, [0]);
+        assert!(node.sees_twice(&paths).reset_bypassing.is_empty());
     }
 
     #[test]

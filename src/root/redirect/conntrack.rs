@@ -11,6 +11,8 @@ const IPCTNL_MSG_CT_GET: u8 = 1;
 const IPCTNL_MSG_CT_DELETE: u8 = 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const IPS_SEEN_REPLY: u32 = 1 << 1;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
@@ -33,6 +35,16 @@ pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
     let original = parse_tuple(&entry.nested(CTA_TUPLE_ORIG)?, ip_kinds(socket))?;
     let reply = parse_tuple(&entry.nested(CTA_TUPLE_REPLY)?, ip_kinds(socket))?;
     Ok(Some(if original == socket { reply } else { original }))
+}
+
+/// Whether the connection has an entry, and that entry has seen no answer.
+pub(super) fn is_unanswered(socket: Tuple) -> io::Result<bool> {
+    let Some(answers) = request(IPCTNL_MSG_CT_GET, socket)? else {
+        return Ok(false);
+    };
+    let entry = parse_answer(answers.first().ok_or(io::ErrorKind::InvalidData)?)?;
+    let status = u32::from_be_bytes(netlink::take(&mut entry.bytes(CTA_STATUS))?);
+    Ok(status & IPS_SEEN_REPLY == 0)
 }
 
 /// Deletes the entry, so that the rules decide anew about the next packet of the connection.

@@ -21,6 +21,7 @@ use crate::report::user::check_is_dedicated;
 use crate::world::address::{POD_LISTENERS, pod_listener};
 use crate::world::real;
 use crate::world::real::netlink;
+use crate::world::real::sock_diag::Socket;
 use crate::world::real::socket_table::{Protocol, holders_of, listening_users, peer_user};
 
 mod conntrack;
@@ -119,6 +120,10 @@ impl Loader {
             table.fill(rules::ACTIVE, &[])?;
             change = Change::Repaired;
         }
+        if change == Change::Repaired {
+            // The sweep reports a kernel that lacks the modules, and the rules must return anyway.
+            let _ = self.forget_unanswered_dials();
+        }
         if change != Change::None {
             if !table.apply()? {
                 change = Change::None;
@@ -127,6 +132,19 @@ impl Loader {
             self.tables.insert(family, (table, snapshot));
         }
         Ok(change)
+    }
+
+    /// conntrack keeps the translation of a SYN that the agent never got. While the rules were gone, the
+    /// next SYN may have reached the load balancer, and the returning rules would break that connection.
+    fn forget_unanswered_dials(&self) -> std::io::Result<()> {
+        let addresses: Vec<_> = self.host_redirects.keys().copied().collect();
+        for socket in Socket::all(&[], &addresses)? {
+            let tuple = [socket.local, socket.remote];
+            if conntrack::is_unanswered(tuple)? {
+                conntrack::forget(tuple)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -227,7 +245,10 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
     let connect = async {
         let stream = TcpStream::connect(address).await?;
         let own: SocketAddr = stream.local_addr()?;
-        while peer_user(own, listener) != Some(user) {
+        // The translation changes the port if two connections would otherwise collide.
+        let other_end = conntrack::other_end([own, address]).ok().flatten();
+        let [server, source] = other_end.unwrap_or([listener, own]);
+        while peer_user(source, server) != Some(user) {
             sleep(Duration::from_millis(10)).await;
         }
         anyhow::Ok(stream)

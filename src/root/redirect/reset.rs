@@ -11,7 +11,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Error, anyhow};
 use socket2::{Domain, Type};
 use tokio::time::sleep;
 
@@ -25,14 +24,18 @@ use crate::world::real::sock_diag::Socket;
 /// The kernel usually resets a socket during the call that sends the SYN.
 const RESET_TIME: Duration = Duration::from_millis(100);
 
-/// Ends these connections to a redirected address. Returns the clients whose connection has ended,
-/// and the reason why others remain.
-pub(super) async fn reset(
-    server: SocketAddr,
-    sockets: &[&Socket],
-) -> io::Result<(Vec<SocketAddr>, Option<Error>)> {
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// The clients whose connection has ended.
+    pub(super) ended: Vec<SocketAddr>,
+    /// The owners of the other sockets, and why these sockets remain.
+    pub(super) survivors: Option<(Vec<u32>, String)>,
+}
+
+/// Ends these connections to a redirected address.
+pub(super) async fn reset(server: SocketAddr, sockets: &[&Socket]) -> io::Result<Outcome> {
     if sockets.is_empty() {
-        return Ok((Vec::new(), None));
+        return Ok(Outcome::default());
     }
     let (table, set) = (Table::new(server.ip()), rules::resets_of(server));
     let mut clients: Vec<_> = sockets.iter().map(|socket| socket.local).collect();
@@ -47,15 +50,17 @@ pub(super) async fn reset(
         Ok(()) => "a reset does not reach them through the loopback interface".to_owned(),
         Err(error) => format!("a reset cannot be sent: {error}"),
     };
-    let (mut aborted, mut failure) = (0, None);
+    let (mut aborted, mut survivors) = (0, None);
     for socket in still_open(server, sockets)? {
         match socket.abort() {
             Ok(()) => aborted += 1,
             Err(error) => {
                 clients.retain(|client| *client != socket.local);
-                failure = Some(anyhow!(
-                    "cannot end connections to {server}, because {reason}, and because SOCK_DESTROY fails: {error}"
-                ));
+                let (users, _) = survivors.get_or_insert_with(|| {
+                    let text = format!("cannot end connections to {server}, because {reason}, and because SOCK_DESTROY fails: {error}");
+                    (Vec::new(), text)
+                });
+                users.push(socket.user);
             }
         }
     }
@@ -64,7 +69,10 @@ pub(super) async fn reset(
             "has aborted connections to {server}, because {reason}"
         ));
     }
-    Ok((clients, failure))
+    Ok(Outcome {
+        ended: clients,
+        survivors,
+    })
 }
 
 fn still_open(server: SocketAddr, sockets: &[&Socket]) -> io::Result<Vec<Socket>> {

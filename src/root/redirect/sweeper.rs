@@ -11,17 +11,19 @@ use tokio::time::Instant;
 
 use super::conntrack::{self, Tuple};
 use super::nftables::Table;
-use super::reset::reset;
+use super::reset::{Outcome, reset};
 use super::rules;
 use crate::agent::root_problems::Counts;
 use crate::engine::Moment;
 use crate::engine::sweep::{Client, Inode, Path, Scan, Sweep};
-use crate::engine::verdict::Finding;
+use crate::engine::verdict::{Finding, Level};
 use crate::report::output::print_error;
 use crate::world::real::sock_diag::Socket;
 use crate::world::real::socket_table::holders;
 
 const MAX_NAMED_PROGRAMS: usize = 5;
+/// The search for the programs blocks the service, and any user can open a million descriptors.
+const MAX_DESCRIPTORS: usize = 50_000;
 const NO_SOCK_DIAG: &str = "cannot list the sockets, which needs the kernel's module tcp_diag";
 const NO_CONNTRACK: &str =
     "cannot read conntrack, which needs the kernel's module nf_conntrack_netlink";
@@ -99,7 +101,8 @@ impl Sweeper {
             sockets.iter().map(|one| (one.inode, one)).collect();
 
         let (mut waiting, mut unredirectable) = (Owners::new(), Owners::new());
-        let (mut is_restored, mut is_overdue, mut failure) = (false, false, None);
+        let (mut is_restored, mut is_overdue) = (false, false);
+        let mut findings = Vec::new();
         for (&address, &listener) in redirects {
             let table = Table::new(address.ip());
             is_restored |= !table.elements(rules::RESTORED).is_empty();
@@ -115,7 +118,7 @@ impl Sweeper {
                 }
                 let user = socket.user;
                 if socket.is_open() {
-                    let path = self.path_of(socket, listener, &by_tuple)?;
+                    let path = self.path_of(socket, listener, &by_tuple, was_repaired)?;
                     scan.clients.insert(socket.inode, Client { user, path });
                 } else if socket.is_dialling()
                     && let Some([server, _]) =
@@ -146,9 +149,13 @@ impl Sweeper {
                 ),
             ] {
                 let doomed: Vec<_> = inodes.iter().map(|inode| by_inode[inode]).collect();
-                let (ended, error) = reset(address, &doomed).await?;
+                let Outcome { ended, survivors } = reset(address, &doomed).await?;
                 // A socket that cannot be ended must not hold up the other addresses.
-                failure = failure.or(error);
+                if let Some((users, reason)) = survivors {
+                    let remedy =
+                        "restart their programs, and allow traffic on the loopback interface";
+                    findings.push(Finding::new(level_for(users), reason, remedy));
+                }
                 if !ended.is_empty() {
                     *count += ended.len() as u64;
                     let clients: Vec<_> = ended.iter().map(SocketAddr::to_string).collect();
@@ -175,50 +182,49 @@ impl Sweeper {
             );
         }
         self.was_restored = is_restored;
-        if let Some(error) = failure {
-            return Err(error);
+        findings.extend(self.judge(waiting, is_overdue, unredirectable).err());
+        match findings.into_iter().max_by_key(|finding| finding.level) {
+            Some(worst) => Err(worst.into()),
+            None => Ok(()),
         }
-        Ok(self.judge(waiting, is_overdue, unredirectable)?)
     }
 
+    /// Only conntrack can say which socket of the agent belongs to a client. Several connections can
+    /// share a port, and the translation then changes one of them.
     fn path_of(
         &self,
         client: &Socket,
         listener: SocketAddr,
         all: &BTreeMap<Tuple, &Socket>,
+        was_repaired: bool,
     ) -> Result<Path> {
+        let (address, guess) = (client.remote, [listener, client.local]);
+        let is_remembered =
+            || Table::new(address.ip()).contains(&rules::clients_of(address), client.local);
         let through = |agent: &Socket| Path::Agent {
             client: client.end,
             agent: agent.end,
         };
-        if let Some(agent) = all.get(&[listener, client.local]) {
-            return Ok(through(agent));
-        }
-        let address = client.remote;
-        let Some([server, source]) =
-            conntrack::other_end([client.local, address]).context(NO_CONNTRACK)?
-        else {
-            let clients = rules::clients_of(address);
-            let was_redirected = Table::new(address.ip()).contains(&clients, client.local);
-            return Ok(if was_redirected {
-                Path::Nowhere
-            } else {
-                Path::Untracked
-            });
+        let agent_end = match conntrack::other_end([client.local, address]).context(NO_CONNTRACK)? {
+            Some([server, source]) if server == listener => [server, source],
+            // conntrack has picked a redirected connection up anew while the rules were gone.
+            Some([server, _]) if server == address && was_repaired && all.contains_key(&guess) => {
+                return Ok(Path::Nowhere);
+            }
+            Some([server, _]) if server == address => return Ok(Path::Direct),
+            // An agent with a new `listen` has inherited the connections of the earlier listener.
+            Some([server, source]) => {
+                return Ok(match Socket::find(server, source) {
+                    Ok(agent) if agent.is_open() && agent.user == self.user => through(&agent),
+                    Ok(_) | Err(_) => Path::Elsewhere,
+                });
+            }
+            // The next packet restores the translation.
+            None if is_remembered() => guess,
+            None => return Ok(Path::Untracked),
         };
-        if server == address {
-            return Ok(Path::Direct);
-        }
-        // The translation changes the client's port if two connections would otherwise collide.
-        if server == listener {
-            let agent = all.get(&[server, source]);
-            return Ok(agent.map_or(Path::Nowhere, |agent| through(agent)));
-        }
-        // An agent with a new `listen` has inherited the connections of the earlier listener.
-        Ok(match Socket::find(server, source) {
-            Ok(agent) if agent.is_open() && agent.user == self.user => through(&agent),
-            Ok(_) | Err(_) => Path::Elsewhere,
-        })
+        let agent = all.get(&agent_end);
+        Ok(agent.map_or(Path::Nowhere, |agent| through(agent)))
     }
 
     fn judge(
@@ -227,15 +233,6 @@ impl Sweeper {
         is_overdue: bool,
         unredirectable: Owners,
     ) -> Result<(), Finding> {
-        if !unredirectable.is_empty() {
-            return Err(Finding::degraded(
-                format!(
-                    "connections of {} bypass the agent, although the redirect is active",
-                    self.programs(unredirectable)
-                ),
-                "look for a rule that translates them or hides them from conntrack, and restart these programs",
-            ));
-        }
         if is_overdue {
             return Err(Finding::degraded(
                 format!(
@@ -243,6 +240,16 @@ impl Sweeper {
                     self.programs(waiting)
                 ),
                 "look for lapses in the agent's log, and check that the agent gets CPU time",
+            ));
+        }
+        if !unredirectable.is_empty() {
+            return Err(Finding::new(
+                level_for(unredirectable.values().copied()),
+                format!(
+                    "connections of {} bypass the agent, although the redirect is active",
+                    self.programs(unredirectable)
+                ),
+                "look for a rule that translates them or hides them from conntrack, and restart these programs",
             ));
         }
         if !waiting.is_empty() {
@@ -259,9 +266,11 @@ impl Sweeper {
 
     fn programs(&mut self, sockets: Owners) -> &str {
         if sockets != self.named.0 {
-            let mut names: BTreeSet<_> =
-                holders(&sockets).into_iter().map(|one| one.name).collect();
-            // A pod does not see the node's processes.
+            let mut names: BTreeSet<_> = holders(&sockets, MAX_DESCRIPTORS)
+                .into_iter()
+                .map(|one| one.name)
+                .collect();
+            // A pod does not see the node's processes, and the search can end early.
             if names.is_empty() {
                 names.extend(sockets.values().map(|user| format!("user {user}")));
             }
@@ -269,6 +278,16 @@ impl Sweeper {
             self.named = (sockets, names.join(", "));
         }
         &self.named.1
+    }
+}
+
+/// The level of a finding about the sockets of these users. Any user can open a socket that misses
+/// the redirect or ignores a reset, and must not decide the node's verdict.
+fn level_for(users: impl IntoIterator<Item = u32>) -> Level {
+    if users.into_iter().any(|user| user == 0) {
+        Level::Degraded
+    } else {
+        Level::Protected
     }
 }
 

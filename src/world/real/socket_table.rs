@@ -42,7 +42,7 @@ impl fmt::Display for Holder {
 /// [`None`] if no socket has it. Only root sees the processes of other users.
 pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
     let found = sockets_at(protocol, addr);
-    (!found.is_empty()).then(|| holders(&found))
+    (!found.is_empty()).then(|| holders(&found, usize::MAX))
 }
 
 /// The owners of the TCP sockets that listen at this address. Unlike their processes, the owners are
@@ -67,9 +67,10 @@ fn sockets_at(protocol: Protocol, addr: SocketAddr) -> BTreeMap<u64, u32> {
 
 /// The processes that listen at exactly this TCP address.
 pub(crate) fn listeners_at(addr: SocketAddr) -> BTreeSet<Holder> {
-    holders(&sockets(Protocol::Tcp, |local, remote| {
+    let found = sockets(Protocol::Tcp, |local, remote| {
         local == addr && remote.port() == 0
-    }))
+    });
+    holders(&found, usize::MAX)
 }
 
 /// The user who has accepted the other end of this TCP connection; [`None`] while no process of
@@ -123,16 +124,25 @@ pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// The processes that hold these sockets, which are given by their inodes and owners.
-pub(crate) fn holders(sockets: &BTreeMap<u64, u32>) -> BTreeSet<Holder> {
-    let processes = all_processes().into_iter().flatten();
-    processes
-        .filter_map(|process| holder(&process.ok()?, sockets))
-        .collect()
+/// The processes that hold these sockets, which are given by their inodes and owners. The search ends
+/// after `max_descriptors` descriptors of all processes together.
+pub(crate) fn holders(
+    sockets: &BTreeMap<u64, u32>,
+    mut max_descriptors: usize,
+) -> BTreeSet<Holder> {
+    let mut found = BTreeSet::new();
+    for process in all_processes().into_iter().flatten().flatten() {
+        found.extend(holder(&process, sockets, &mut max_descriptors));
+        if max_descriptors == 0 {
+            break;
+        }
+    }
+    found
 }
 
-fn holder(process: &Process, sockets: &BTreeMap<u64, u32>) -> Option<Holder> {
+fn holder(process: &Process, sockets: &BTreeMap<u64, u32>, budget: &mut usize) -> Option<Holder> {
     for descriptor in process.fd().ok()?.flatten() {
+        *budget = budget.checked_sub(1)?;
         if let FDTarget::Socket(inode) = descriptor.target
             && let Some(&user) = sockets.get(&inode)
         {

@@ -4,7 +4,7 @@
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 
 use super::node::*;
 use crate::support::*;
@@ -97,6 +97,54 @@ fn the_many_sockets_of_a_user_do_not_delay_the_reset_of_roots() -> Result<()> {
             Ok(())
         })
         .await
+    })
+}
+
+/// A socket that shares this port of the node with other such sockets.
+fn socket_at(port: u16) -> Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.set_zero_linger()?;
+    socket.bind(([198, 51, 1, 1], port).into())?;
+    Ok(socket)
+}
+
+#[test]
+fn ports_that_a_user_has_just_used_do_not_stop_the_redirect() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        // conntrack remembers each of these connections, and so must change the port of each
+        // heartbeat, and of the root service's check.
+        shell(
+            "nft 'table ip firewall { chain input {
+                type filter hook input priority 0; ct state established accept; }; }'
+            echo 600 >/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close
+            echo 62000 62299 >/proc/sys/net/ipv4/ip_local_port_range",
+        )?;
+        for port in 62_000..62_300 {
+            socket_at(port)?.connect(agent.proxy).await?;
+        }
+        let (_, older) = connect(false, LOAD_BALANCER).await?;
+        let _service = node.load().await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        // This needs both the heartbeats and the check.
+        check_is_reset(older).await
+    })
+}
+
+#[test]
+fn a_connection_from_the_same_port_does_not_hide_a_bypass() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        let older = socket_at(62_000)?.connect(LOAD_BALANCER.parse()?).await?;
+        let client = node.env.client(&agent, "/")?;
+        let _twin = client.connect_socket(socket_at(62_000)?).await?;
+        let service = node.load().await?;
+        check_is_reset(older).await?;
+        let is_logged = async || service.output().contains("(bypass): 198.51.1.1:62000");
+        wait_until("the reset", TIMEOUT, is_logged).await.map(drop)
     })
 }
 

@@ -146,6 +146,42 @@ fn a_new_firewall_rule_ends_only_the_connections_that_it_blocks() -> Result<()> 
 }
 
 #[test]
+fn returning_rules_do_not_break_a_dial_that_has_gone_direct() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut host = Protected::start(LOAD_BALANCER).await?;
+        host.connect().await?;
+        host.service.suspend()?;
+        let socket = TcpSocket::new_v4()?;
+        socket.bind("0.0.0.0:0".parse()?)?;
+        let port = socket.local_addr()?.port();
+        // conntrack keeps the translation of the first SYN. The second SYN meets no rules.
+        shell(&format!(
+            "nft 'table ip firewall {{ chain input {{
+                type filter hook input priority 0; tcp sport {port} counter drop; }}; }}'"
+        ))?;
+        let dial = tokio::spawn(socket.connect(LOAD_BALANCER.parse()?));
+        let is_dropped = async || {
+            dial.is_finished()
+                || shell("nft list table ip firewall").is_ok_and(|text| !text.contains("packets 0"))
+        };
+        wait_until("the SYN is dropped", TIMEOUT, is_dropped).await?;
+        shell("nft flush ruleset")?;
+        let mut direct = dial.await??;
+        ensure!(direct.read_u8().await? == b'd');
+
+        host.service.resume()?;
+        let is_repaired = async || host.service.output().contains(REPAIRED);
+        wait_until("the rules return", TIMEOUT, is_repaired).await?;
+        // The connection works until the service resets it on purpose.
+        check_is_reset(direct).await?;
+        let is_logged = async || host.service.output().contains(&format!(":{port}"));
+        wait_until("the reset is logged", TIMEOUT, is_logged)
+            .await
+            .map(drop)
+    })
+}
+
+#[test]
 fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect", LOAD_BALANCER).await?;
