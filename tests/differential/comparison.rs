@@ -140,6 +140,7 @@ fn failure(pair: &PairResult) -> Failure {
     Failure {
         port: pair.port,
         was_redirected: pair.was_redirected,
+        found_port_closed: pair.found_port_closed,
         connected: pair.connected,
         waits_from,
         at: pair.proxied.at,

@@ -68,10 +68,12 @@ pub(crate) enum Exemption {
     Flushed,
     /// The agent was killed while it had this connection.
     Killed,
+    /// A firewall held the dial up until the root service released it. Meanwhile the server had closed its port.
+    Delayed,
 }
 
 impl Exemption {
-    pub(crate) const ALL: [Exemption; 8] = [
+    pub(crate) const ALL: [Exemption; 9] = [
         Exemption::Silent,
         Exemption::Hung,
         Exemption::Etcd,
@@ -80,6 +82,7 @@ impl Exemption {
         Exemption::Lost,
         Exemption::Flushed,
         Exemption::Killed,
+        Exemption::Delayed,
     ];
 }
 

@@ -24,6 +24,7 @@ pub(crate) struct Failure {
     pub(crate) port: u16,
     /// [`None`] if the connection ended too early to tell.
     pub(crate) was_redirected: Option<bool>,
+    pub(crate) found_port_closed: bool,
     pub(crate) connected: Duration,
     /// A client that pauses is not kept waiting before this time.
     pub(crate) waits_from: Duration,
@@ -37,6 +38,7 @@ impl NodeHistory {
         }
         let is_lost = self.has_reset(failure.port, "(lost)");
         let is_repaired = self.root_log.contains("has loaded the rules again");
+        let is_delayed = failure.found_port_closed && self.root_log.contains("has released dials");
         self.events.iter().find_map(|event| {
             let latest = event.effective.max(failure.waits_from) + ERROR_BOUND;
             // The kernel first delivers what a killed agent had written, at the pace of the client.
@@ -49,6 +51,7 @@ impl NodeHistory {
             match event.fault {
                 NodeFault::AgentStalled(_) | NodeFault::AgentRestarted => None,
                 _ if is_lost => Some(Exemption::Lost),
+                NodeFault::Firewall(..) if is_delayed => Some(Exemption::Delayed),
                 NodeFault::AgentKilled if was_hit => Some(Exemption::Killed),
                 NodeFault::RulesetFlushed | NodeFault::RulesetReloaded
                     if was_hit && is_repaired =>
@@ -106,6 +109,7 @@ mod tests {
     const FAILURE: Failure = Failure {
         port: 40_000,
         was_redirected: Some(true),
+        found_port_closed: false,
         connected: secs(0),
         waits_from: secs(0),
         at: secs(13),

@@ -3,6 +3,7 @@
 //! apiserver. The choice is not known in advance, so direct connections to all apiservers are
 //! started at the same moment, and those to the others are dropped.
 
+use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use super::exchange::{self, SMALL_RECEIVE_BUFFER};
 use super::exemption::exemption;
 use super::faults::OutageLog;
 use super::trial::{ApiserverKind, ClientKind, Pair};
+use super::virtual_address::HOLDER;
 
 /// client-go gives up a connection or a TLS handshake after this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,6 +70,8 @@ pub(crate) struct PairResult {
     pub(crate) port: u16,
     /// Whether the agent had that client's connection; [`None`] if it ended too early to tell.
     pub(crate) was_redirected: Option<bool>,
+    /// That client was refused, and so was a direct client of the address's holder right afterwards.
+    pub(crate) found_port_closed: bool,
     /// The direct client of the apiserver that prismesh chose, or of each apiserver if it chose
     /// none.
     pub(crate) direct: Vec<(usize, ClientResult)>,
@@ -135,6 +139,7 @@ pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
         proxied,
         port,
         was_redirected,
+        found_port_closed: false,
         direct: vec![(chosen, direct)],
         diagnostics,
     }
@@ -151,6 +156,10 @@ async fn without_connection(
     connecting: Vec<JoinHandle<Result<Connection>>>,
 ) -> PairResult {
     let proxied = context.failure(None, error);
+    let found_port_closed = is_refusal(error)
+        && connect(context.direct[HOLDER].clone(), pair.kind, &mut 0)
+            .await
+            .is_err_and(|error| is_refusal(&error));
     let mut direct = Vec::new();
     for (index, task) in connecting.into_iter().enumerate() {
         let connection = join(task).await;
@@ -173,9 +182,15 @@ async fn without_connection(
         proxied,
         port,
         was_redirected: None,
+        found_port_closed,
         direct,
         diagnostics: Some(context.diagnostics(port).await),
     }
+}
+
+fn is_refusal(error: &anyhow::Error) -> bool {
+    let cause = error.root_cause().downcast_ref::<io::Error>();
+    cause.is_some_and(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 async fn join(task: JoinHandle<Result<Connection>>) -> Result<Connection> {
