@@ -21,6 +21,8 @@ const TOLERATED_SUSPENSION: Duration = Duration::from_secs(3);
 const TOLERATED_WITHOUT_ETCD: Duration = Duration::from_secs(3);
 /// A client may see a reset this much later than the end of the fault that caused it.
 pub(crate) const RESET_DELAY: Duration = Duration::from_secs(2);
+/// Linux's `TCP_RTO_MIN`. Data is sent again after 0.2, 0.6, 1.4 and 3 s.
+const FIRST_RETRANSMISSION: Duration = Duration::from_millis(200);
 /// A process that runs for less than this time between two suspensions may not have answered any
 /// client.
 const MIN_RUNNING_TIME: Duration = Duration::from_secs(1);
@@ -106,9 +108,11 @@ pub(crate) fn exemption(
         return Some(Exemption::Dead);
     }
     // A kernel retransmits after delays that double, so the next attempt may come as long after a
-    // silence as the silence was. A shorter gap between two silences may have passed without a
-    // packet.
-    let silences = merge(of(OutageKind::PacketLoss), |silence, gap| gap < silence);
+    // silence as the silence was, plus the first delay. A shorter gap between two silences may have
+    // passed without a packet.
+    let silences = merge(of(OutageKind::PacketLoss), |silence, gap| {
+        gap < silence + FIRST_RETRANSMISSION
+    });
     // An apiserver without etcd still answers, but only a ready one can replace another for etcd.
     let mut unanswered = outages.to_vec();
     unanswered.retain(|outage| outage.kind != OutageKind::WithoutEtcd);
@@ -311,13 +315,13 @@ mod tests {
 
     #[test]
     fn gaps_in_which_no_packet_can_arrive_are_ignored() {
-        // After a loss of 2 s the kernel may retransmit only 2 s later.
+        // After a loss of 2 s the kernel may retransmit only 2.2 s later.
         assert_eq!(
             exemption(&[loss(1.0, 3.0), loss(4.5, 6.0)], 1, secs(0.0), secs(5.0)),
             Some(Exemption::Silent)
         );
         assert_eq!(
-            exemption(&[loss(1.0, 3.0), loss(5.1, 7.0)], 1, secs(0.0), secs(7.0)),
+            exemption(&[loss(1.0, 3.0), loss(5.3, 7.0)], 1, secs(0.0), secs(7.0)),
             None
         );
         let suspensions = [suspension(1.0, 3.0), suspension(3.5, 5.5)];
