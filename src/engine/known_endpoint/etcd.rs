@@ -48,6 +48,12 @@ impl Etcd {
         sent < self.stale_until
     }
 
+    /// The endpoint answers after a failed probe. No client may have reached the apiserver meanwhile, so
+    /// its last result can have any age, and a new check may have begun just now.
+    pub(crate) fn record_return(&mut self, now: Moment) {
+        self.stale_until = self.stale_until.max(now + ETCD_CHECK_TIMEOUT);
+    }
+
     /// Begins an inquiry at `from`, because of a sign of trouble that this node had at `sign`.
     pub(crate) fn inquire(&mut self, sign: Moment, from: Moment) {
         self.stale_until = self.stale_until.max(sign + ETCD_CHECK_TIMEOUT);

@@ -119,6 +119,9 @@ impl Engine {
                     received: now,
                     readiness: answer.readiness,
                 });
+                if known.health.failures() > 0 {
+                    known.etcd.record_return(now);
+                }
                 if let Some(rtt) = probe.rtt {
                     known.latency.add_sample(rtt);
                 }

@@ -312,6 +312,28 @@ fn a_200_during_a_pending_check_of_etcd_is_no_control_answer() {
     }
 }
 
+/// The same for an apiserver that was cut off, where another client's request starts the check.
+#[test]
+fn the_first_200_after_an_outage_is_no_control_answer() {
+    for seed in 0..10 {
+        let mut harness = Harness::with_connections(2, seed);
+        let fault = harness.now;
+        harness.set_server(apiserver(2), Server::Silent);
+        harness.set_connections(apiserver(2), 0);
+        harness.run_for(secs(5));
+        harness.lose_etcd(1);
+        harness.run_for(secs(3));
+        harness.set_server(apiserver(2), Server::Status(200));
+        harness.run_until(secs(15), |harness| {
+            harness.state(apiserver(2)) == HealthState::Ready
+        });
+        harness.run_for(ms(1_500));
+        harness.set_server(apiserver(2), Server::WithoutEtcd(secs(2)));
+        harness.run_for(secs(10));
+        assert_eq!(harness.orders(apiserver(1), fault), [], "seed {seed}");
+    }
+}
+
 #[test]
 fn an_apiserver_that_stays_without_etcd_after_a_stall_is_emptied() {
     for delay in [Duration::ZERO, secs(2)] {
