@@ -4,9 +4,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::exemption::{Exemption, Outage, exemption, exit_after};
+use super::exemption::{Exemption, Outage, OutageKind, exemption, exit_after};
 use super::last_answer::READING_TIME;
-use super::node_history::{Failure, NodeHistory};
+use super::node_history::{Failure, LAPSE_BOUND, NodeHistory};
 use super::pair::{ClientResult, PairResult};
 use super::virtual_address::HOLDER;
 
@@ -91,7 +91,7 @@ fn compare_with(
     if !direct_survived {
         return Comparison::BothFailed;
     }
-    if let Some(exemption) = node.exemption(failure(pair)) {
+    if let Some(exemption) = node.exemption(failure(pair, outages)) {
         return Comparison::Exempt(exemption);
     }
     let difference = || {
@@ -132,7 +132,12 @@ fn compare_with(
     }
 }
 
-fn failure(pair: &PairResult) -> Failure {
+fn failure(pair: &PairResult, outages: &[Outage]) -> Failure {
+    let has_server_failed = outages.iter().any(|outage| {
+        outage.apiserver == HOLDER
+            && outage.kind != OutageKind::WithoutEtcd
+            && (pair.connected..=pair.connected + LAPSE_BOUND).contains(&outage.from)
+    });
     let mut waits_from = pair.connected;
     if pair.pair.kind.is_last_answer() && pair.proxied.local.is_some() {
         waits_from += pair.pair.duration.saturating_sub(READING_TIME);
@@ -140,7 +145,8 @@ fn failure(pair: &PairResult) -> Failure {
     Failure {
         port: pair.port,
         was_redirected: pair.was_redirected,
-        found_port_closed: pair.found_port_closed,
+        has_missed_server: pair.proxied.local.is_none()
+            && (pair.found_port_closed || has_server_failed),
         connected: pair.connected,
         waits_from,
         at: pair.proxied.at,

@@ -70,7 +70,7 @@ pub(crate) enum Exemption {
     Flushed,
     /// The agent was killed while it had this connection.
     Killed,
-    /// A firewall held the dial up until the root service released it. Meanwhile the server had closed its port.
+    /// A firewall held the dial up until the root service released it. Meanwhile the server had failed.
     Delayed,
 }
 

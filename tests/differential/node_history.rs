@@ -10,6 +10,8 @@ use super::node_faults::{NodeEvent, NodeFault};
 
 /// A client whose connection does not survive gets an error within this time.
 const ERROR_BOUND: Duration = secs(8);
+/// New connections take their old path within this time after the agent has become unreachable.
+pub(crate) const LAPSE_BOUND: Duration = secs(4);
 
 /// What happened on the node during a trial.
 pub(crate) struct NodeHistory {
@@ -24,7 +26,8 @@ pub(crate) struct Failure {
     pub(crate) port: u16,
     /// [`None`] if the connection ended too early to tell.
     pub(crate) was_redirected: Option<bool>,
-    pub(crate) found_port_closed: bool,
+    /// The client never connected, and the holder of the address failed soon after its first SYN.
+    pub(crate) has_missed_server: bool,
     pub(crate) connected: Duration,
     /// A client that pauses is not kept waiting before this time.
     pub(crate) waits_from: Duration,
@@ -36,9 +39,11 @@ impl NodeHistory {
         if failure.was_redirected != Some(true) && self.has_reset(failure.port, "(bypass)") {
             return Some(Exemption::Bypass);
         }
+        if failure.has_missed_server && self.has_delayed(failure.connected) {
+            return Some(Exemption::Delayed);
+        }
         let is_lost = self.has_reset(failure.port, "(lost)");
         let is_repaired = self.root_log.contains("has loaded the rules again");
-        let is_delayed = failure.found_port_closed && self.root_log.contains("has released dials");
         self.events.iter().find_map(|event| {
             let latest = event.effective.max(failure.waits_from) + ERROR_BOUND;
             // The kernel first delivers what a killed agent had written, at the pace of the client.
@@ -51,7 +56,6 @@ impl NodeHistory {
             match event.fault {
                 NodeFault::AgentStalled(_) | NodeFault::AgentRestarted => None,
                 _ if is_lost => Some(Exemption::Lost),
-                NodeFault::Firewall(..) if is_delayed => Some(Exemption::Delayed),
                 NodeFault::AgentKilled if was_hit => Some(Exemption::Killed),
                 NodeFault::RulesetFlushed | NodeFault::RulesetReloaded
                     if was_hit && is_repaired =>
@@ -91,6 +95,15 @@ impl NodeHistory {
         reset
     }
 
+    /// Whether a dial at this time has met a new firewall rule before the redirect could lapse.
+    fn has_delayed(&self, dialled: Duration) -> bool {
+        self.root_log.contains("has released dials")
+            && self.events.iter().any(|event| {
+                matches!(event.fault, NodeFault::Firewall(..))
+                    && (event.from..=event.effective + LAPSE_BOUND).contains(&dialled)
+            })
+    }
+
     fn has_reset(&self, port: u16, reason: &str) -> bool {
         let lists = self
             .root_log
@@ -109,7 +122,7 @@ mod tests {
     const FAILURE: Failure = Failure {
         port: 40_000,
         was_redirected: Some(true),
-        found_port_closed: false,
+        has_missed_server: false,
         connected: secs(0),
         waits_from: secs(0),
         at: secs(13),
