@@ -282,7 +282,9 @@ impl Engine {
             let is_ready = answer.readiness == Readiness::Ready;
             let is_good = if reason == ResetReason::EtcdLost {
                 // The failing endpoint is `not-ready`. Clients would return to it from a worse state.
+                // Behind a load balancer, the apiserver and thus the age of its result are unknown.
                 is_ready
+                    && control.is_single_apiserver()
                     && control.health.state() == HealthState::Ready
                     && !control.etcd.may_be_stale(answer.sent)
             } else {

@@ -403,6 +403,15 @@ fn lost_etcd_resets_nothing_unless_another_apiserver_answers_200() {
 }
 
 #[test]
+fn the_200_of_a_load_balancer_is_no_control_answer_for_lost_etcd() {
+    let (mut harness, _) = Harness::with_connections(1, 1).with_load_balancer();
+    let fault = harness.now;
+    harness.lose_etcd(1);
+    harness.run_for(secs(60));
+    assert_eq!(harness.orders(apiserver(1), fault), []);
+}
+
+#[test]
 fn a_failed_check_of_etcd_through_a_load_balancer_resets_nothing() {
     let (mut harness, load_balancer) = Harness::with_connections(3, 1).with_load_balancer();
     let fault = harness.now;
