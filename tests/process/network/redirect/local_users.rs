@@ -119,12 +119,13 @@ fn ports_that_a_user_has_just_used_do_not_stop_the_redirect() -> Result<()> {
         shell(
             "nft 'table ip firewall { chain input {
                 type filter hook input priority 0; ct state established accept; }; }'
-            echo 600 >/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close
-            echo 62000 62299 >/proc/sys/net/ipv4/ip_local_port_range",
+            echo 600 >/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close",
         )?;
         for port in 62_000..62_300 {
             socket_at(port)?.connect(agent.proxy).await?;
         }
+        // Not earlier, because the agent would take some of these ports.
+        shell("echo 62000 62299 >/proc/sys/net/ipv4/ip_local_port_range")?;
         let (_, older) = connect(false, LOAD_BALANCER).await?;
         let _service = node.load().await?;
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
