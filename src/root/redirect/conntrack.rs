@@ -25,8 +25,27 @@ const TCP: [u8; 1] = [6];
 /// The local and the remote address of a socket.
 pub(super) type Tuple = [SocketAddr; 2];
 
+struct Entry {
+    other_end: Tuple,
+    status: u32,
+}
+
 /// The addresses of the socket at the other end, after all translations; [`None`] without an entry.
 pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
+    Ok(find(socket)?.map(|entry| entry.other_end))
+}
+
+/// Whether the connection has an entry, and that entry has seen no answer.
+pub(super) fn is_unanswered(socket: Tuple) -> io::Result<bool> {
+    Ok(find(socket)?.is_some_and(|entry| entry.status & IPS_SEEN_REPLY == 0))
+}
+
+/// Deletes the entry, so that the rules decide anew about the next packet of the connection.
+pub(super) fn forget(socket: Tuple) -> io::Result<()> {
+    request(IPCTNL_MSG_CT_DELETE, socket).map(drop)
+}
+
+fn find(socket: Tuple) -> io::Result<Option<Entry>> {
     let Some(answers) = request(IPCTNL_MSG_CT_GET, socket)? else {
         return Ok(None);
     };
@@ -34,22 +53,10 @@ pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
     let entry = parse_answer(answers.first().ok_or(io::ErrorKind::InvalidData)?)?;
     let original = parse_tuple(&entry.nested(CTA_TUPLE_ORIG)?, ip_kinds(socket))?;
     let reply = parse_tuple(&entry.nested(CTA_TUPLE_REPLY)?, ip_kinds(socket))?;
-    Ok(Some(if original == socket { reply } else { original }))
-}
-
-/// Whether the connection has an entry, and that entry has seen no answer.
-pub(super) fn is_unanswered(socket: Tuple) -> io::Result<bool> {
-    let Some(answers) = request(IPCTNL_MSG_CT_GET, socket)? else {
-        return Ok(false);
-    };
-    let entry = parse_answer(answers.first().ok_or(io::ErrorKind::InvalidData)?)?;
-    let status = u32::from_be_bytes(netlink::take(&mut entry.bytes(CTA_STATUS))?);
-    Ok(status & IPS_SEEN_REPLY == 0)
-}
-
-/// Deletes the entry, so that the rules decide anew about the next packet of the connection.
-pub(super) fn forget(socket: Tuple) -> io::Result<()> {
-    request(IPCTNL_MSG_CT_DELETE, socket).map(drop)
+    Ok(Some(Entry {
+        other_end: if original == socket { reply } else { original },
+        status: u32::from_be_bytes(netlink::take(&mut entry.bytes(CTA_STATUS))?),
+    }))
 }
 
 /// The kernel's answers; [`None`] without an entry.
