@@ -15,6 +15,10 @@ use super::policy::{
 };
 use super::time::Moment;
 
+/// A socket is aborted only at its second reset. Linux sends no challenge ACK within 500 ms of its
+/// answer to a keepalive (`tcp_invalid_ratelimit`), so the first reset may have no effect.
+const RESETS_PER_ABORT: u32 = 2;
+
 /// Identifies a client's socket.
 pub(crate) type Inode = u32;
 
@@ -110,7 +114,7 @@ struct Connection {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Turn {
     /// Sockets that cannot be ended must not use up the limit.
-    attempts: u32,
+    aborts: u32,
     /// kubelet and kube-proxy run as root, and one user can have many user IDs.
     is_unprivileged: bool,
     /// How many sockets of the same user come first. Users thus take turns.
@@ -225,6 +229,12 @@ impl Sweep {
         orders
     }
 
+    /// Whether the socket is aborted if it outlasts the reset that the last scan has ordered.
+    pub(crate) fn may_abort(&self, inode: Inode) -> bool {
+        let known = self.connections.get(&inode);
+        known.is_some_and(|known| known.attempts >= RESETS_PER_ABORT)
+    }
+
     /// Keeps the first `max` resets by their [`Turn`], and returns the others.
     fn limit(&mut self, resets: &mut Vec<Inode>, max: usize, scan: &Scan) -> Vec<Inode> {
         let mut places = BTreeMap::<u32, usize>::new();
@@ -233,7 +243,7 @@ impl Sweep {
             let user = scan.clients[&inode].user;
             let place = places.entry(user).or_default();
             turns.push(Turn {
-                attempts: self.connections[&inode].attempts,
+                aborts: self.connections[&inode].attempts / RESETS_PER_ABORT,
                 is_unprivileged: user != 0,
                 place: *place,
                 inode,

@@ -28,12 +28,18 @@ const RESET_TIME: Duration = Duration::from_millis(100);
 pub(super) struct Outcome {
     /// The clients whose connection has ended.
     pub(super) ended: Vec<SocketAddr>,
-    /// The owners of the other sockets, and why these sockets remain.
+    /// A socket that may not be aborted has outlasted its reset.
+    pub(super) needs_retry: bool,
+    /// The owners of the sockets that cannot be ended, and why these sockets remain.
     pub(super) survivors: Option<(Vec<u32>, String)>,
 }
 
 /// Ends these connections to a redirected address.
-pub(super) async fn reset(server: SocketAddr, sockets: &[&Socket]) -> io::Result<Outcome> {
+pub(super) async fn reset(
+    server: SocketAddr,
+    sockets: &[&Socket],
+    may_abort: impl Fn(&Socket) -> bool,
+) -> io::Result<Outcome> {
     if sockets.is_empty() {
         return Ok(Outcome::default());
     }
@@ -50,8 +56,13 @@ pub(super) async fn reset(server: SocketAddr, sockets: &[&Socket]) -> io::Result
         Ok(()) => "a reset does not reach them through the loopback interface".to_owned(),
         Err(error) => format!("a reset cannot be sent: {error}"),
     };
-    let (mut aborted, mut survivors) = (0, None);
+    let (mut aborted, mut needs_retry, mut survivors) = (0, false, None);
     for socket in still_open(server, sockets)? {
+        if !may_abort(&socket) {
+            clients.retain(|client| *client != socket.local);
+            needs_retry = true;
+            continue;
+        }
         match socket.abort() {
             Ok(()) => aborted += 1,
             Err(error) => {
@@ -71,6 +82,7 @@ pub(super) async fn reset(server: SocketAddr, sockets: &[&Socket]) -> io::Result
     }
     Ok(Outcome {
         ended: clients,
+        needs_retry,
         survivors,
     })
 }

@@ -134,11 +134,8 @@ impl Sweeper {
             }
 
             let now = Moment::START + self.started.elapsed();
-            let orders = self
-                .sweeps
-                .entry(address)
-                .or_default()
-                .handle_scan(now, &scan);
+            let sweep = self.sweeps.entry(address).or_default();
+            let orders = sweep.handle_scan(now, &scan);
             release(address, orders.release.iter().map(|inode| by_inode[inode]))?;
             for (reason, inodes, count) in [
                 ("lost", orders.reset_lost, &mut self.counts.lost_resets),
@@ -149,7 +146,12 @@ impl Sweeper {
                 ),
             ] {
                 let doomed: Vec<_> = inodes.iter().map(|inode| by_inode[inode]).collect();
-                let Outcome { ended, survivors } = reset(address, &doomed).await?;
+                let Outcome {
+                    ended,
+                    needs_retry,
+                    survivors,
+                } = reset(address, &doomed, |socket| sweep.may_abort(socket.inode)).await?;
+                self.is_urgent |= needs_retry;
                 // A socket that cannot be ended must not hold up the other addresses.
                 if let Some((users, reason)) = survivors {
                     let remedy =

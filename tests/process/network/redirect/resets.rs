@@ -146,6 +146,25 @@ fn a_new_firewall_rule_ends_only_the_connections_that_it_blocks() -> Result<()> 
 }
 
 #[test]
+fn a_reset_without_effect_is_repeated_before_the_socket_is_aborted() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let (_, mut older) = connect(false, LOAD_BALANCER).await?;
+        // The client sends no challenge ACK for the first SYN, as just after a keepalive.
+        shell(&format!(
+            "nft 'table ip loss {{ chain input {{ type filter hook input priority 0;
+                iif lo tcp dport {} tcp flags syn limit rate 1/minute burst 1 packets drop; }}; }}'",
+            older.local_addr()?.port()
+        ))?;
+        let _service = node.load().await?;
+        let _agent = node.agent.start_ready(&[11]).await?;
+        let error = error_of(&mut older).await?;
+        ensure!(error == ErrorKind::ConnectionReset, "{error}");
+        Ok(())
+    })
+}
+
+#[test]
 fn returning_rules_do_not_break_a_dial_that_has_gone_direct() -> Result<()> {
     in_namespace_as_root(async {
         let mut host = Protected::start(LOAD_BALANCER).await?;
