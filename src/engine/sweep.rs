@@ -436,6 +436,8 @@ mod tests {
         let paths = [Path::Nowhere].repeat(MAX_LOST_RESETS + 1);
         let last = Inode::try_from(MAX_LOST_RESETS).unwrap();
         assert!(!node.sees_twice(&paths).reset_lost.contains(&last));
+        assert!(!node.sweep.may_abort(0));
+        assert!(node.sees(&paths).reset_lost.contains(&0) && node.sweep.may_abort(0));
         assert!(node.sees(&paths).reset_lost.contains(&last));
     }
 
