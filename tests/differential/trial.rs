@@ -33,6 +33,8 @@ const GAP_RATIO: u32 = 4;
 const GAP_MS: RangeInclusive<u64> = 3_000..=30_000;
 /// Attempts to draw a fault that is compatible with those that were drawn before.
 const FAULT_ATTEMPTS: usize = 20;
+/// Both clients of a pair have sent their first request after this time.
+const FIRST_REQUEST_TIME: Duration = Duration::from_millis(300);
 
 /// The apiservers of a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -214,7 +216,22 @@ impl Trial {
                 .push((start, draw_node_fault(&mut random)));
         }
         trial.node_faults.sort_by_key(|(start, _)| *start);
+        trial.avoid_ties();
         trial
+    }
+
+    /// An apiserver that shuts down closes the connections whose first request it has not read yet.
+    /// Chance would decide which client of a pair is ahead, so such a pair starts earlier.
+    fn avoid_ties(&mut self) {
+        let shutdowns = self.faults.iter().rev();
+        for fault in shutdowns.filter(|fault| fault.kind == Fault::Terminated) {
+            let tie = fault.start.saturating_sub(FIRST_REQUEST_TIME)..=fault.start;
+            for pair in &mut self.pairs {
+                if tie.contains(&pair.start) {
+                    pair.start = *tie.start();
+                }
+            }
+        }
     }
 
     fn allows(&self, new: &PlannedFault) -> bool {
