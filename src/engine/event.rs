@@ -174,6 +174,8 @@ pub enum ApiserverState {
     NotReady,
     /// The apiserver is not ready, and has named a failed check of etcd.
     WithoutEtcd,
+    /// The apiserver's TLS handshakes time out, or they are slow and it is not ready.
+    Unresponsive,
     Down,
     /// The apiserver answers 401 or 403. Without this state, its node would have nothing to announce
     /// when an apiserver that starts goes from 403 to 200.
@@ -182,7 +184,12 @@ pub enum ApiserverState {
 
 impl ApiserverState {
     pub(super) fn is_failing(self) -> bool {
-        matches!(self, Self::NotReady | Self::WithoutEtcd | Self::Down)
+        matches!(self, Self::NotReady | Self::Down) || self.is_sick()
+    }
+
+    /// Whether nodes leave an apiserver in this state.
+    pub(super) fn is_sick(self) -> bool {
+        matches!(self, Self::WithoutEtcd | Self::Unresponsive)
     }
 }
 

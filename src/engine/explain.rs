@@ -4,12 +4,13 @@
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-use super::event::{HealthState, ProbeOutcome, UnverifiedReason, UpstreamEvent};
+use super::event::{HealthState, ProbeOutcome, ResetReason, UnverifiedReason, UpstreamEvent};
 use super::known_endpoint::{Dropped, KnownEndpoint, Latency, Life, Readiness};
 use super::policy::SLOW_START;
 use super::selection::{Distance, FailureMode, Locality, Path, Score, rank};
 use super::{Endpoint, Engine, HealthReason, Moment, RemovalReason, Source};
 
+const LOSES_PACKETS: &str = "the path to it loses packets";
 const LOST_ETCD: &str = "its check of etcd fails";
 const UNLISTED: &str = "a last resort: the Service `kubernetes` does not list it";
 
@@ -79,8 +80,8 @@ impl Engine {
             Explanation {
                 endpoint: known.endpoint,
                 state: known.health.state(),
-                reason: match known.etcd.lost_since() {
-                    Some(_) if known.health.state() == HealthState::NotReady => LOST_ETCD.into(),
+                reason: match known.health.state() {
+                    HealthState::NotReady if known.sickness.has_lost_etcd() => LOST_ETCD.into(),
                     _ if known.is_standby && known.health.is_answering() => UNLISTED.into(),
                     _ => known.reason().to_string(),
                 },
@@ -163,10 +164,14 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
             .unsupported_algorithm
             .clone()
             .map(|name| UnverifiedReason::Algorithm(name).to_string()),
-        known
-            .etcd
-            .lost_since()
-            .map(|since| format!("{LOST_ETCD}, first seen {}", ago(since))),
+        known.sickness.since().map(|since| {
+            let symptom = match known.sickness.symptom() {
+                _ if known.sickness.has_lost_etcd() => LOST_ETCD,
+                Some(ResetReason::PacketLoss) => LOSES_PACKETS,
+                _ => "its TLS handshakes are slow or time out",
+            };
+            format!("{symptom}, first seen {}", ago(since))
+        }),
         exclusion,
         slow_start.map(|began| {
             format!(
@@ -262,6 +267,7 @@ impl Display for HealthReason {
             Traffic(UpstreamEvent::FellSilent(_)) => {
                 "an established connection is not acknowledged"
             }
+            Traffic(UpstreamEvent::DialLost) => LOSES_PACKETS,
             Traffic(UpstreamEvent::ClientWaits) => "a client waits for an answer",
             Traffic(UpstreamEvent::Unanswered) => "a client gets no answer",
             Traffic(UpstreamEvent::TakesOverflow) => {
@@ -276,7 +282,7 @@ impl Display for HealthReason {
                 "its TLS handshake takes longer than a client waits for its first byte"
             }
             Self::FailingElsewhere => "other nodes report that it fails",
-            Self::ClaimedDown => "its own node reports that it is down",
+            Self::ClaimedDown => "its own node reports that it is down or unresponsive",
             Self::ClaimedNotReady => "its own node reports that it is not ready",
             Self::RejectedByNewCa(error) => {
                 return write!(f, "the new CA rejects its certificate: {error}");

@@ -14,10 +14,12 @@
 use std::time::Duration;
 
 use super::policy::{
-    DIAL_TIMEOUT_ROUND_TRIPS, LIVENESS_DIAL_DELAY, LIVENESS_DIAL_INTERVAL, MAX_ROUND_TRIP,
-    MIN_ATTEMPT_DELAY_ROUND_TRIPS, MIN_WINDOW_PROBES, SILENCE_TIMEOUT,
-    SILENCE_TIMEOUT_WHILE_REACHABLE, SILENCE_TIMEOUT_WITHOUT_CONTROL, UPSTREAM_KEEPALIVE_IDLE,
+    DIAL_TIMEOUT_ROUND_TRIPS, HTTP2_SILENCE_TIMEOUT, LIVENESS_DIAL_DELAY, LIVENESS_DIAL_INTERVAL,
+    MAX_ROUND_TRIP, MAX_TIMER_LATENESS, MIN_ATTEMPT_DELAY_ROUND_TRIPS, MIN_WINDOW_PROBES,
+    SILENCE_TIMEOUT, SILENCE_TIMEOUT_WHILE_REACHABLE, SILENCE_TIMEOUT_WITHOUT_CONTROL,
+    UPSTREAM_KEEPALIVE_IDLE,
 };
+use super::reset::ResetScope;
 use super::time::Moment;
 
 /// The silence of one endpoint's connections, as the proxy reports it.
@@ -36,12 +38,18 @@ pub struct Silence {
 }
 
 impl Silence {
-    /// Connections that have been silent since the returned moment have to be reset; [`None`] if
-    /// there is no such connection. `is_confirmed`: a control endpoint shows that the fault is not
-    /// this node's.
-    pub(super) fn cutoff(&self, is_confirmed: bool) -> Option<Moment> {
-        let timeout = match self.unreachable_since {
+    pub(super) fn duration(&self) -> Duration {
+        self.seen.since(self.since)
+    }
+
+    /// The silence after which the connections in this scope are reset. `is_confirmed`: a control
+    /// endpoint shows that the fault is not this node's.
+    pub(super) fn timeout(&self, scope: ResetScope, is_confirmed: bool) -> Duration {
+        match self.unreachable_since {
             Some(_) if is_confirmed => SILENCE_TIMEOUT.saturating_add(self.round_trip),
+            Some(_) if scope == ResetScope::Http2 => {
+                HTTP2_SILENCE_TIMEOUT.saturating_add(self.round_trip)
+            }
             Some(_) => SILENCE_TIMEOUT_WITHOUT_CONTROL,
             // The kernel doubles the time between retransmissions. After an outage, the next
             // retransmission can take as long again as the outage has lasted.
@@ -49,8 +57,7 @@ impl Silence {
                 SILENCE_TIMEOUT_WHILE_REACHABLE
                     + 2 * self.unreachable_for.min(SILENCE_TIMEOUT_WITHOUT_CONTROL)
             }
-        };
-        (self.seen.since(self.since) >= timeout).then(|| self.seen - timeout)
+        }
     }
 }
 
@@ -223,6 +230,8 @@ pub(crate) struct DialHistory {
     /// When the first and the last of the consecutive unanswered dials began.
     unanswered: Option<(Moment, Moment)>,
     unreachable_for: Duration,
+    /// When a dial last turned out to be unanswered.
+    last_loss: Option<Moment>,
 }
 
 impl DialHistory {
@@ -237,7 +246,7 @@ impl DialHistory {
     /// Whether the next dial has to begin now. If so, the dial is recorded.
     pub(crate) fn take_due_dial(&mut self, now: Moment, round_trip: Duration) -> bool {
         if let Some(last) = self.last_dial {
-            let delay = if self.is_answered {
+            let delay = if self.is_answered && !self.has_recent_loss(last) {
                 dial_timeout(round_trip)
             } else {
                 LIVENESS_DIAL_DELAY.max(round_trip.mul_f64(MIN_ATTEMPT_DELAY_ROUND_TRIPS))
@@ -250,10 +259,30 @@ impl DialHistory {
                 // A longer time means that this agent was stalled, or that the path is very long.
                 self.unreachable_for += now.since(last).min(dial_timeout(round_trip));
                 self.answers = 0;
+                // A stalled agent may have missed the answer.
+                if now.since(last) < delay + MAX_TIMER_LATENESS {
+                    self.last_loss = Some(now);
+                }
             }
         }
         (self.last_dial, self.is_answered) = (Some(now), false);
         true
+    }
+
+    /// Whether the last dial has no answer yet, or an earlier dial had none a moment ago. Only many
+    /// dials can tell a path that loses packets from one lost packet.
+    pub(crate) fn is_measuring_loss(&self) -> bool {
+        self.last_dial
+            .is_some_and(|last| !self.is_answered || self.has_recent_loss(last))
+    }
+
+    pub(crate) fn last_loss(&self) -> Option<Moment> {
+        self.last_loss
+    }
+
+    fn has_recent_loss(&self, at: Moment) -> bool {
+        self.last_loss
+            .is_some_and(|loss| at.since(loss) < LIVENESS_DIAL_INTERVAL)
     }
 
     /// Whether the address answers; [`None`] while the dials do not tell. One answer is not enough:
@@ -261,7 +290,12 @@ impl DialHistory {
     pub(crate) fn is_reachable(&self) -> Option<bool> {
         match self.unanswered {
             Some(_) => Some(false),
-            None => (self.answers >= 2).then_some(true),
+            None => {
+                let is_recovering = self
+                    .last_dial
+                    .is_some_and(|last| self.has_recent_loss(last));
+                (self.answers >= 2 && !is_recovering).then_some(true)
+            }
         }
     }
 
@@ -318,7 +352,9 @@ mod tests {
             if has_dialled && answers_dial(*ms) {
                 dials.record_answer();
             }
-            silence.is_some_and(|silence| silence.cutoff(is_confirmed).is_some())
+            silence.is_some_and(|silence| {
+                silence.duration() >= silence.timeout(ResetScope::All, is_confirmed)
+            })
         })
     }
 

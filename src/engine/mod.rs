@@ -58,7 +58,7 @@ pub use time::Moment;
 
 use cluster::Cluster;
 use known_endpoint::{KnownEndpoint, Life};
-use rules::{LeftOut, Moves, OwnListeners, Published};
+use rules::{LeftOut, Moves, OwnListeners, Published, Turn};
 
 /// What the engine needs to know about its own node.
 #[derive(Clone, Debug)]
@@ -106,6 +106,7 @@ pub struct Engine {
     ranked_at: Moment,
     published: Published,
     moves: Moves,
+    turn: Option<Turn>,
     /// The effects of the current event. Empty between two calls of [`Engine::handle`].
     effects: Vec<Effect>,
 }
@@ -133,6 +134,7 @@ impl Engine {
             ranked_at: Moment::START,
             published: Published::default(),
             moves: Moves::default(),
+            turn: None,
             effects: Vec::new(),
         }
     }
@@ -149,7 +151,8 @@ impl Engine {
             Event::Wake
                 | Event::Traffic {
                     event: event::UpstreamEvent::Answered { .. }
-                        | event::UpstreamEvent::ClientWaits,
+                        | event::UpstreamEvent::ClientWaits
+                        | event::UpstreamEvent::DialLost,
                     ..
                 }
         );
@@ -207,12 +210,9 @@ impl Engine {
                 }
                 _ => None,
             };
-            // A reset that is overdue waits for the results of probes, and not for a time.
-            let reset = known.reset_due().filter(|due| *due > self.now);
             [
                 Some(known.next_probe()),
                 life_change,
-                reset,
                 known.next_fault_step(),
                 known.health.suspicion_expiry(),
             ]

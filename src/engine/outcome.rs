@@ -93,6 +93,9 @@ pub enum UpstreamEvent {
     /// The upstream leaves data or keepalives of an established connection unacknowledged.
     /// Repeated at each check of the connections.
     FellSilent(Silence),
+    /// The proxy has dialled the address because a connection lost packets, and got no answer before
+    /// its next check.
+    DialLost,
     /// A client of an established connection waits for an answer, or sends every few seconds as a
     /// leader does. This is no evidence against the upstream. Repeated at most once a second.
     ClientWaits,

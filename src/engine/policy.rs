@@ -78,8 +78,8 @@ pub(crate) const MAX_FOREIGN_USAGE: usize = 25;
 /// instead of using the load balancer. Verifying an apiserver takes about four round trips.
 pub(crate) const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
 /// Maximum time in the wait queue, counted from the client's first byte. client-go abandons a TLS
-/// handshake after 10 s.
-pub(crate) const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// handshake after 10 s. It repeats a read after a reset, but not after its own timeout.
+pub(crate) const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_millis(9_500);
 /// Capacity of the wait queue. Further clients are reset.
 pub(crate) const MAX_WAITING_CLIENTS: usize = 1024;
 /// Clients released from the wait queue at once, so that a returning apiserver does not receive all
@@ -121,9 +121,9 @@ pub(crate) const SILENCE_TIMEOUT_WHILE_REACHABLE: Duration = Duration::from_secs
 /// Time without an ack after which an upstream is silent although no other endpoint answers. The
 /// client has nowhere better to go, and client-go itself gives up after this time.
 pub(crate) const SILENCE_TIMEOUT_WITHOUT_CONTROL: Duration = Duration::from_secs(45);
-/// A silence that the proxy has not confirmed for this long is over. On the longest path, the proxy
-/// waits 15 s for a dial ([`MAX_ROUND_TRIP`]).
-pub(crate) const MAX_SILENCE_REPORT_GAP: Duration = Duration::from_secs(20);
+/// [`SILENCE_TIMEOUT_WITHOUT_CONTROL`] for HTTP/2. Both kernels have just retransmitted in vain, and
+/// try next after 13 s. A new connection works as soon as the path does, in time for a leader.
+pub(crate) const HTTP2_SILENCE_TIMEOUT: Duration = Duration::from_millis(6_500);
 /// Unacknowledged zero-window probes before an upstream with a closed window can be silent while
 /// its address answers dials. The kernel sends these probes with exponential backoff.
 pub(crate) const MIN_WINDOW_PROBES: u32 = 3;
@@ -138,13 +138,14 @@ pub(crate) const LIVENESS_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// that connection has unacked data, the proxy checks all connections to the endpoint.
 pub(crate) const LIVENESS_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks of all connections to an endpoint that must find none suspect to end a
-/// silence.
-pub(crate) const LIVENESS_SUSPECT_CHECKS: u32 = 4;
+/// silence. They take less than [`MIN_FAULT_DURATION`], so one lost packet causes no reset, even if
+/// all dials are lost for another reason.
+pub(crate) const LIVENESS_SUSPECT_CHECKS: u32 = 12;
 /// A connection that has neither received anything nor been checked for this long is checked, in
 /// case the network loses only this connection.
 pub(crate) const MAX_LIVENESS_CHECK_GAP: Duration = Duration::from_secs(20);
 /// Time between two answered dials to the address of an upstream that leaves data unacknowledged,
-/// and minimum timeout of such a dial.
+/// and minimum timeout of such a dial. For this time after a lost dial, each check dials.
 pub(crate) const LIVENESS_DIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time after which such a dial counts as unanswered, and the next dial begins.
 pub(crate) const LIVENESS_DIAL_DELAY: Duration = Duration::from_millis(200);
@@ -273,14 +274,17 @@ pub const REJECTED_CERTIFICATE_GRACE: Duration = Duration::from_secs(3);
 /// Minimum timeout for the TLS handshake of a probe that confirms a hang: a slow process does not
 /// hang.
 pub(crate) const HUNG_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Consecutive probes without a TLS handshake that confirm a hang.
-pub(crate) const MIN_HUNG_PROBES: u32 = 2;
-/// [`MIN_HUNG_PROBES`] for a load balancer or a DNS name: two probes in a row may have reached the
-/// same one of several apiservers.
-pub(crate) const MIN_HUNG_PROBES_LOAD_BALANCER: u32 = 3;
-/// Time without a received byte after which a connection to a hung process is reset, counted from
-/// when a failed probe was sent.
-pub(crate) const HUNG_RESET_DELAY: Duration = Duration::from_secs(4);
+/// A fault causes resets when it has lasted this long. A pause of 3 s, as in a live migration, must
+/// cause none, and until it ends a hang looks the same.
+pub(crate) const MIN_FAULT_DURATION: Duration = Duration::from_millis(3_500);
+/// Longest time between two symptoms that count as one fault. A probe can wait 4 s for its checks of
+/// etcd, and then proves a failure in the last 2 s.
+pub(crate) const MAX_FAULT_GAP: Duration = Duration::from_millis(4_500);
+/// After a sick apiserver was emptied, no other is emptied for this time. All nodes have moved their
+/// connections after 15 s, and an overload that they cause has shown soon after.
+pub(crate) const MIN_TURN_PAUSE: Duration = Duration::from_secs(30);
+/// Maximum of the doubled [`MIN_TURN_PAUSE`].
+pub(crate) const MAX_TURN_PAUSE: Duration = Duration::from_mins(16);
 /// Time for which a client must have continued to send without an answer before that prompts a
 /// probe. A kubelet sends a request every 10 s.
 pub(crate) const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(8);
@@ -290,18 +294,15 @@ pub(crate) const CONTROL_GAP: Duration = Duration::from_secs(1);
 /// Time for which a node sends additional probes to find a control endpoint. This covers several
 /// elections of etcd's leader.
 pub(crate) const CONTROL_SEARCH_TIME: Duration = Duration::from_secs(15);
-/// Time between two additional probes for a control endpoint, or of an inquiry about etcd. Five
+/// Time between two additional probes for a control endpoint, or of an inquiry. Five
 /// of these cover two steps of [`CONTROL_GAP`] and the control endpoint's answer.
 pub(crate) const FAULT_PROBE_INTERVAL: Duration = Duration::from_millis(450);
 /// Time after which kube-apiserver's check of etcd fails, by default.
 pub(crate) const ETCD_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which an inquiry about etcd sends probes, unless an answer ends it.
+/// Time for which an inquiry sends probes, unless an answer ends it.
 pub(crate) const INQUIRY_TIME: Duration = Duration::from_secs(3);
 /// Time between two inquiries about an apiserver whose `/readyz` is always late.
 pub(crate) const MIN_INQUIRY_GAP: Duration = Duration::from_secs(30);
-/// Longest time between two failed checks of etcd that count as one fault: two steps of
-/// [`CONTROL_GAP`], and an answer that waits for two checks.
-pub(crate) const MAX_ETCD_FAILURE_GAP: Duration = Duration::from_millis(6_500);
 /// Time for which a client counts as waiting after the proxy has said so. A leader sends nothing
 /// more while its request is stuck, and the claim of the apiserver's node takes up to 4 s.
 pub(crate) const CLIENT_WAITS_FOR: Duration = Duration::from_secs(5);
@@ -320,10 +321,8 @@ pub(crate) const MAX_CLAIM_CHECKS: u32 = 4;
 /// many such claims, and must leave tokens for a hang and for lost etcd.
 pub(crate) const MAX_NOT_READY_CLAIM_CHECKS: u32 = 2;
 /// Period over which resets are spread, so that the clients do not reconnect all at once. A
-/// leader has this much time left after a hang is confirmed.
-pub(crate) const RESET_SPREAD: Duration = Duration::from_millis(500);
-/// [`RESET_SPREAD`] for lost etcd, whose confirmation leaves a leader less time.
-pub(crate) const ETCD_RESET_SPREAD: Duration = Duration::from_millis(200);
+/// leader has this much time left after a fault is confirmed.
+pub(crate) const RESET_SPREAD: Duration = Duration::from_millis(200);
 /// Lifetime of a suspicion that no probe can refute, because the client's ClientHello was larger
 /// than a probe's.
 pub(crate) const TRAFFIC_SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);

@@ -132,7 +132,7 @@ impl Schedule {
     /// When the next probe is due: at the earliest of the requested deadlines and the regular time.
     /// The order of the requests does not matter.
     ///
-    /// `confirmation` is the time of the probe that confirms a failure, a recovery or a hang. It
+    /// `confirmation` is the time of the probe that confirms a failure or a recovery. It
     /// replaces the periodic time, because an earlier probe could confirm nothing.
     pub(super) fn next_probe(&self, confirmation: Option<Moment>) -> Moment {
         // If the confirming probe was sent and showed nothing, its time has passed and would cause

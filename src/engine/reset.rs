@@ -71,6 +71,10 @@ pub enum ResetReason {
     Silent,
     /// The process accepts connections and does not answer TLS, while another apiserver answers.
     Hung,
+    /// The apiserver's TLS handshakes are slow, while another apiserver is ready.
+    Slow,
+    /// The path loses many packets, while another apiserver is ready.
+    PacketLoss,
     /// The apiserver's check of etcd fails, while another apiserver is ready.
     EtcdLost,
     /// The configuration no longer trusts the endpoint.
@@ -84,9 +88,11 @@ pub enum ResetReason {
 
 impl ResetReason {
     /// All variants, for metrics.
-    pub const ALL: [ResetReason; 6] = [
+    pub const ALL: [ResetReason; 8] = [
         ResetReason::Silent,
         ResetReason::Hung,
+        ResetReason::Slow,
+        ResetReason::PacketLoss,
         ResetReason::EtcdLost,
         ResetReason::TrustWithdrawn,
         ResetReason::Drain,
@@ -103,6 +109,8 @@ impl ResetReason {
         match self {
             ResetReason::Silent => "peer_silent",
             ResetReason::Hung => "hung",
+            ResetReason::Slow => "slow",
+            ResetReason::PacketLoss => "packet_loss",
             ResetReason::EtcdLost => "etcd_lost",
             ResetReason::TrustWithdrawn => "trust_withdrawn",
             ResetReason::Drain => "drain",

@@ -219,25 +219,29 @@ impl EndpointLiveness {
         is_healthy && !self.is_busy && self.suspect_ticks == 0
     }
 
-    /// Reports the longest silence of these connections, as soon as dials show whether the address
-    /// answers.
+    /// Reports lost dials, and the longest silence of these connections as soon as dials show whether
+    /// the address answers.
     fn report_silence(
         &mut self,
         now: Moment,
         suspects: &[AckHistory],
         report: &mut impl FnMut(UpstreamEvent),
     ) {
-        let Some(round_trip) = suspects.iter().map(AckHistory::round_trip).max() else {
-            self.is_dial_due = false;
+        if let Some(round_trip) = suspects.iter().map(AckHistory::round_trip).max() {
+            (self.suspect_ticks, self.round_trip) = (LIVENESS_SUSPECT_CHECKS, round_trip);
+        } else {
             // After a late tick no check is recent, although the silence may last.
             self.suspect_ticks = self.suspect_ticks.saturating_sub(1);
             if self.suspect_ticks == 0 {
                 self.dials = DialHistory::default();
             }
-            return;
-        };
-        (self.suspect_ticks, self.round_trip) = (LIVENESS_SUSPECT_CHECKS, round_trip);
-        self.is_dial_due = self.dials.take_due_dial(now, round_trip);
+        }
+        let round_trip = self.round_trip;
+        self.is_dial_due = (!suspects.is_empty() || self.dials.is_measuring_loss())
+            && self.dials.take_due_dial(now, round_trip);
+        if self.dials.last_loss() == Some(now) {
+            report(UpstreamEvent::DialLost);
+        }
         let since = self.dials.is_reachable().and_then(|is_reachable| {
             let each = suspects
                 .iter()

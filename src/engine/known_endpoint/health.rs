@@ -8,18 +8,14 @@
 //! newer evidence of the same kind refutes it. False evidence therefore costs one probe and takes
 //! no endpoint out of service.
 //!
-//! `down` only tells new clients to prefer other endpoints. Established connections are reset if
-//! the process *hangs*, which is one of several ways to be `down`.
-
-use std::collections::VecDeque;
+//! `down` only tells new clients to prefer other endpoints, and resets no connection.
 
 use super::damping::Damping;
 use super::probe_assessment::{Answer, Failure, Readiness};
 use super::suspicion::{Evidence, Suspicion};
 use crate::engine::event::{ApiserverState, HealthState, ProbeOutcome, ProbeResult};
 use crate::engine::policy::{
-    CONFIRM_DELAY, HUNG_RESET_DELAY, LOAD_BALANCER_DETECTION_TIME, MIN_HUNG_PROBES,
-    MIN_HUNG_PROBES_LOAD_BALANCER, RECOVERY_GAP, TRAFFIC_SUSPICION_TIMEOUT,
+    CONFIRM_DELAY, LOAD_BALANCER_DETECTION_TIME, RECOVERY_GAP, TRAFFIC_SUSPICION_TIMEOUT,
 };
 use crate::engine::selection::FailureMode;
 use crate::engine::{HealthReason, Moment, NodeId};
@@ -66,10 +62,8 @@ struct FailureRun {
     first_sent: Moment,
     count: u32,
     failure_mode: FailureMode,
-    /// How many of the latest probes in a row found that the process hangs.
-    hung_probes: u32,
-    /// The send times of those probes, unless a reset was ordered for them already.
-    pending_resets: VecDeque<Moment>,
+    /// The last probe found that the process hangs.
+    is_hung: bool,
 }
 
 /// Whether the endpoint is an apiserver of this cluster, as its certificate shows.
@@ -304,10 +298,8 @@ impl Health {
             self.damping.set_waived(false);
         }
         if let ProbeState::Down(run) = &self.probes {
-            // Only consecutive probes can confirm a hang.
             let run = FailureRun {
-                hung_probes: 0,
-                pending_resets: VecDeque::new(),
+                is_hung: false,
                 ..*run
             };
             self.probes = ProbeState::Recovering {
@@ -333,7 +325,7 @@ impl Health {
             .take_if(|claim| claim.received <= probe.sent && is_refuted(claim));
     }
 
-    pub(crate) fn record_failure(&mut self, now: Moment, probe: &ProbeResult, failure: Failure) {
+    pub(crate) fn record_failure(&mut self, probe: &ProbeResult, failure: Failure) {
         self.damping.set_waived(false);
         self.reason = match &probe.outcome {
             ProbeOutcome::Unverified { reason, .. } if failure == Failure::Unverifiable => {
@@ -349,7 +341,7 @@ impl Health {
         let earlier = self
             .failure_run()
             .filter(|_| failure == Failure::Unverifiable || !self.is_unverifiable());
-        let run = FailureRun::extend(earlier, now, probe.sent, failure);
+        let run = FailureRun::extend(earlier, probe.sent, failure);
         let is_confirmed =
             earlier.is_some() && probe.fresh && probe.sent >= run.first_sent + CONFIRM_DELAY;
         self.probes = match self.probes {
@@ -398,6 +390,14 @@ impl Health {
         }
     }
 
+    /// Raises a suspicion that only a probe from this moment on can refute. An endpoint that is `down`
+    /// recovers as usual.
+    pub(crate) fn suspect_until(&mut self, until: Moment, reason: HealthReason) {
+        if self.state() != HealthState::Down {
+            self.suspicion = Some(Suspicion::new(until, reason));
+        }
+    }
+
     /// The endpoint has answered a client's ClientHello of this size.
     pub(crate) fn record_answered_hello(&mut self, hello_bytes: u32) {
         self.suspicion
@@ -426,7 +426,7 @@ impl Health {
         // The node probes its apiserver most often, and has damped its claim already.
         self.damping.set_waived(!state.is_failing());
         if state.is_failing() {
-            let is_down = state == ApiserverState::Down;
+            let is_down = matches!(state, ApiserverState::Down | ApiserverState::Unresponsive);
             self.owner_claim = Some(OwnerClaim {
                 node,
                 is_down,
@@ -445,17 +445,10 @@ impl Health {
         }
     }
 
-    /// When to send the probe that confirms a failure, a recovery or a hang.
-    pub(crate) fn confirmation_due(&self, may_be_load_balancer: bool) -> Option<Moment> {
+    /// When to send the probe that confirms a failure or a recovery.
+    pub(crate) fn confirmation_due(&self) -> Option<Moment> {
         match &self.probes {
             ProbeState::Failing { run, .. } => Some(run.first_sent + CONFIRM_DELAY),
-            // Two failures make an endpoint `down`. A load balancer needs one more to count as
-            // hung.
-            ProbeState::Down(run)
-                if may_be_load_balancer && run.hung_probes < MIN_HUNG_PROBES_LOAD_BALANCER =>
-            {
-                run.pending_resets.back().map(|sent| *sent + CONFIRM_DELAY)
-            }
             _ => self.recovery_due(),
         }
     }
@@ -470,7 +463,7 @@ impl Health {
 
     /// Whether the last probe found that the process hangs.
     pub(crate) fn is_hung(&self) -> bool {
-        self.failure_run().is_some_and(|run| run.hung_probes > 0)
+        self.failure_run().is_some_and(|run| run.is_hung)
     }
 
     /// Whether a load balancer may still choose this endpoint although it does not answer. A load
@@ -478,57 +471,18 @@ impl Health {
     /// hangs.
     pub(crate) fn may_still_be_chosen(&self, now: Moment) -> bool {
         self.failure_run().is_some_and(|run| {
-            run.hung_probes > 0
+            run.is_hung
                 || run.failure_mode == FailureMode::Silent
                     && now.since(run.first_sent) < LOAD_BALANCER_DETECTION_TIME
         })
-    }
-
-    /// When the next reset of connections to a hung process is due. Each failed probe causes a
-    /// reset, because a connection that was not silent at the first probe may be silent at a later
-    /// probe.
-    pub(crate) fn reset_due(&self, may_be_load_balancer: bool) -> Option<Moment> {
-        let ProbeState::Down(run) = &self.probes else {
-            return None;
-        };
-        let min_probes = if may_be_load_balancer {
-            MIN_HUNG_PROBES_LOAD_BALANCER
-        } else {
-            MIN_HUNG_PROBES
-        };
-        run.pending_resets
-            .front()
-            .filter(|_| run.hung_probes >= min_probes)
-            .map(|sent| *sent + HUNG_RESET_DELAY)
-    }
-
-    /// Takes the resets that are due. Returns since when the connections to reset must have been
-    /// silent; [`None`] if no reset is due.
-    pub(crate) fn take_due_reset(
-        &mut self,
-        now: Moment,
-        may_be_load_balancer: bool,
-    ) -> Option<Moment> {
-        self.reset_due(may_be_load_balancer)
-            .filter(|due| *due <= now)?;
-        let ProbeState::Down(run) = &mut self.probes else {
-            return None;
-        };
-        run.merge_due_resets(now);
-        run.pending_resets.pop_front()
     }
 }
 
 impl FailureRun {
     /// Adds a failed probe to the `earlier` run, or begins a run.
-    fn extend(
-        earlier: Option<&FailureRun>,
-        now: Moment,
-        sent: Moment,
-        failure: Failure,
-    ) -> FailureRun {
+    fn extend(earlier: Option<&FailureRun>, sent: Moment, failure: Failure) -> FailureRun {
         let is_silent = matches!(failure, Failure::Silent | Failure::Hung);
-        let mut run = FailureRun {
+        FailureRun {
             first_sent: earlier.map_or(sent, |run| run.first_sent),
             count: earlier.map_or(1, |run| run.count.saturating_add(1)),
             failure_mode: if is_silent {
@@ -536,29 +490,7 @@ impl FailureRun {
             } else {
                 FailureMode::Refuses
             },
-            hung_probes: 0,
-            pending_resets: VecDeque::new(),
-        };
-        if failure == Failure::Hung {
-            run.hung_probes = earlier.map_or(1, |run| run.hung_probes.saturating_add(1));
-            run.pending_resets = earlier
-                .map(|run| run.pending_resets.clone())
-                .unwrap_or_default();
-            run.pending_resets.push_back(sent);
-            run.merge_due_resets(now);
-        }
-        run
-    }
-
-    /// Keeps only the latest of the resets that are due. It covers all connections that the earlier
-    /// resets would.
-    fn merge_due_resets(&mut self, now: Moment) {
-        while self
-            .pending_resets
-            .get(1)
-            .is_some_and(|next| *next + HUNG_RESET_DELAY <= now)
-        {
-            self.pending_resets.pop_front();
+            is_hung: failure == Failure::Hung,
         }
     }
 }

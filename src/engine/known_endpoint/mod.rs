@@ -2,30 +2,34 @@
 //! and why it may have to be removed.
 
 mod damping;
-mod etcd;
 mod fault;
 mod health;
 mod latency;
 mod probe_assessment;
+mod sickness;
 mod suspicion;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::event::{
-    ApiserverState, Configured, HealthState, ProbeLimits, ResetReason, UpstreamEvent,
+    ApiserverState, Configured, HealthState, ProbeLimits, ProbeResult, ResetReason, UpstreamEvent,
 };
+use super::liveness::Silence;
 use super::policy::{
-    GONE_TIMEOUT, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_PROBE_PHASE_TIMEOUT,
-    MIN_PROBE_PHASE_TIMEOUT, PROBE_PHASE_TIMEOUT_ROUND_TRIPS, UNNAMED_ENDPOINT_TIMEOUT,
+    GONE_TIMEOUT, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_FAULT_GAP,
+    MAX_PROBE_PHASE_TIMEOUT, MIN_FAULT_DURATION, MIN_PROBE_PHASE_TIMEOUT,
+    PROBE_PHASE_TIMEOUT_ROUND_TRIPS, UNNAMED_ENDPOINT_TIMEOUT,
 };
 use super::probing::{Pace, Schedule};
 use super::selection::{Candidate, Distance, Score, first_byte_timeout};
 use super::{Endpoint, EndpointTag, HealthReason, Moment, NodeId, RemovalReason, Source};
-use etcd::Etcd;
+use fault::Sighting;
 use health::Health;
+use sickness::Sickness;
 
-pub(super) use fault::Fault;
+pub(super) use fault::{Fault, Severity};
 pub(super) use latency::Latency;
 pub(super) use probe_assessment::{Failure, ProbeAssessment, Readiness};
 
@@ -64,10 +68,9 @@ pub(super) struct KnownEndpoint {
     /// The algorithm that this build lacks to verify the endpoint's certificate.
     pub(super) unsupported_algorithm: Option<String>,
 
-    /// The address answers no dials, and a connection gets no acks.
-    pub(super) silence: Option<Fault>,
-    pub(super) hang: Option<Fault>,
-    pub(super) etcd: Etcd,
+    /// The process hangs; or the address answers no dials, and a connection gets no acks.
+    pub(super) outage: Option<Fault>,
+    pub(super) sickness: Sickness,
     pub(super) claim_check: Option<ClaimCheck>,
     /// A token bucket for the checks of claims: the time at which the bucket is full again.
     pub(super) claim_checks_refilled: Moment,
@@ -142,13 +145,6 @@ pub(super) enum DialError {
 }
 
 impl KnownEndpoint {
-    /// The reasons for which an endpoint can have a [`Fault`].
-    pub(super) const FAULTS: [ResetReason; 3] = [
-        ResetReason::Silent,
-        ResetReason::Hung,
-        ResetReason::EtcdLost,
-    ];
-
     pub(super) fn new(endpoint: Endpoint, now: Moment) -> KnownEndpoint {
         KnownEndpoint {
             endpoint,
@@ -169,9 +165,8 @@ impl KnownEndpoint {
             had_slow_handshake: false,
             overtaken_dials: 0,
             unsupported_algorithm: None,
-            silence: None,
-            hang: None,
-            etcd: Etcd::default(),
+            outage: None,
+            sickness: Sickness::default(),
             claim_check: None,
             claim_checks_refilled: now,
             client_waited: None,
@@ -321,71 +316,130 @@ impl KnownEndpoint {
 
     /// Whether a TLS handshake or a request took longer than a client waits for its first byte.
     pub(super) fn is_slow(&self, took: Option<Duration>) -> bool {
-        took > Some(first_byte_timeout(
-            self.latency.own_estimate().unwrap_or_default(),
-        ))
+        took > Some(self.first_byte_timeout())
     }
 
-    pub(super) fn fault(&self, reason: ResetReason) -> Option<Fault> {
-        match reason {
-            ResetReason::Silent => self.silence,
-            ResetReason::Hung => self.hang,
-            _ => self.etcd.fault.filter(|_| !self.etcd.is_emptied),
+    pub(super) fn first_byte_timeout(&self) -> Duration {
+        first_byte_timeout(self.latency.own_estimate().unwrap_or_default())
+    }
+
+    pub(super) fn fault(&self, severity: Severity) -> Option<Fault> {
+        match severity {
+            Severity::Outage => self.outage,
+            Severity::Sickness => self.sickness.fault,
         }
     }
 
-    pub(super) fn fault_mut(&mut self, reason: ResetReason) -> &mut Option<Fault> {
-        match reason {
-            ResetReason::Silent => &mut self.silence,
-            ResetReason::Hung => &mut self.hang,
-            _ => &mut self.etcd.fault,
+    pub(super) fn fault_mut(&mut self, severity: Severity) -> &mut Option<Fault> {
+        match severity {
+            Severity::Outage => &mut self.outage,
+            Severity::Sickness => &mut self.sickness.fault,
         }
     }
 
-    /// Forgets lost etcd if probes can no longer show the end of that fault. Otherwise the fault
-    /// would hold back the resets for other apiservers for ever.
-    pub(super) fn forget_obsolete_etcd_fault(&mut self) {
-        if !self.is_single_apiserver() || self.health.state() == HealthState::Down {
-            self.etcd = Etcd::default();
+    fn sighting(&self, symptom: ResetReason, period: Range<Moment>) -> Sighting {
+        // A pause looks longer by the time that packets travel.
+        let pause = MIN_FAULT_DURATION + 2 * self.latency.own_estimate().unwrap_or_default();
+        Sighting {
+            symptom,
+            from: period.start,
+            to: period.end,
+            min_duration: match symptom {
+                // The order checks each connection's own silence.
+                ResetReason::Silent => Duration::ZERO,
+                // Two probes in a row may have reached the same one of several apiservers.
+                ResetReason::Hung if self.may_be_load_balancer() => 2 * MIN_FAULT_DURATION,
+                _ => pause,
+            },
         }
+    }
+
+    /// Begins or continues an outage with this symptom. [`None`] ends such an outage.
+    pub(super) fn record_outage(&mut self, symptom: ResetReason, period: Option<Range<Moment>>) {
+        let Some(period) = period else {
+            self.outage.take_if(|fault| fault.symptom == symptom);
+            return;
+        };
+        self.outage.take_if(|fault| fault.symptom != symptom);
+        let seen = self.sighting(symptom, period);
+        Fault::record(&mut self.outage, seen);
+    }
+
+    /// Only an address that does not answer dials has an outage.
+    pub(super) fn record_silence(&mut self, silence: Silence) {
+        let since = silence.unreachable_since;
+        self.outage
+            .take_if(|fault| fault.symptom == ResetReason::Silent && Some(fault.since) != since);
+        if self.outage.is_none() {
+            // A control endpoint's answer counts from the first unanswered dial on.
+            self.record_outage(ResetReason::Silent, since.map(|since| since..since));
+        }
+        self.record_outage(ResetReason::Silent, since.map(|since| since..silence.seen));
+    }
+
+    pub(super) fn record_lost_dial(&mut self, now: Moment) {
+        let seen = self.sighting(ResetReason::PacketLoss, now..now);
+        self.sickness.record_symptom(now, now, seen);
+    }
+
+    /// Applies the result of an ordinary probe, or of a probe of an inquiry, to the sickness.
+    pub(super) fn diagnose(&mut self, now: Moment, probe: &ProbeResult, is_ordinary: bool) {
+        // The path may have become longer than the estimate says.
+        let timeout = first_byte_timeout(probe.rtt.unwrap_or_default());
+        let is_slow = self.is_slow(probe.handshake) && probe.handshake > Some(timeout);
+        if let Some((symptom, period)) = sickness::symptom_of(now, probe, is_slow) {
+            let seen = self.sighting(symptom, period);
+            self.sickness.record_symptom(now, probe.sent, seen);
+        } else if !probe.fresh && self.is_slow(probe.rtt) {
+            // Only the handshake of the next probe can tell a slow process from a slow `/readyz`.
+            self.sickness.record_slowness(now);
+        } else {
+            self.sickness.record_probe(now, probe, is_ordinary);
+        }
+    }
+
+    pub(super) fn forget_obsolete_faults(&mut self, now: Moment) {
+        // Behind a load balancer or a DNS name, the next probe may reach another apiserver.
+        if !self.is_single_apiserver() {
+            self.sickness = Sickness::default();
+        }
+        // The proxy does not report the end of a silence.
+        self.outage.take_if(|fault| {
+            fault.symptom == ResetReason::Silent && now.since(fault.last_seen) > MAX_FAULT_GAP
+        });
     }
 
     /// The state that this node publishes about its own apiserver; [`None`] while the probes are
     /// not conclusive.
     pub(super) fn claim(&self) -> Option<ApiserverState> {
-        self.health.apiserver_state().map(|state| match state {
-            ApiserverState::NotReady if self.etcd.fault.is_some() => ApiserverState::WithoutEtcd,
+        let state = self.health.apiserver_state()?;
+        Some(match (state, self.sickness.symptom()) {
+            (ApiserverState::Down, _) if self.health.is_hung() => ApiserverState::Unresponsive,
+            (ApiserverState::NotReady, Some(ResetReason::Slow)) => ApiserverState::Unresponsive,
+            (ApiserverState::NotReady, Some(ResetReason::EtcdLost)) => ApiserverState::WithoutEtcd,
             _ => state,
         })
     }
 
     /// Whether the engine has a fault of this endpoint to confirm, or a sign of a fault to check.
     pub(super) fn may_have_fault(&self) -> bool {
-        self.next_fault_step().is_some()
-            || Self::FAULTS
-                .into_iter()
-                .any(|reason| self.fault(reason).is_some())
+        self.next_fault_step().is_some() || self.outage.is_some() || self.sickness.fault.is_some()
     }
 
-    /// When the next probe is due that checks or confirms a fault.
+    /// When the next step is due that checks or confirms a fault.
     pub(super) fn next_fault_step(&self) -> Option<Moment> {
-        let searches = Self::FAULTS
+        let searches = Severity::ALL
             .into_iter()
-            .filter_map(|reason| self.fault(reason)?.search_due());
+            .filter_map(|severity| self.fault(severity)?.search_due());
         searches
             .chain(self.claim_check.map(|check| check.due))
-            .chain(self.etcd.next_probe())
+            .chain(self.sickness.claim.and_then(|claim| claim.takes_effect))
+            .chain(self.sickness.next_probe())
             .min()
     }
 
-    /// When the next reset of connections is due because the process hangs.
-    pub(super) fn reset_due(&self) -> Option<Moment> {
-        self.health.reset_due(self.may_be_load_balancer())
-    }
-
     pub(super) fn next_probe(&self) -> Moment {
-        self.schedule
-            .next_probe(self.health.confirmation_due(self.may_be_load_balancer()))
+        self.schedule.next_probe(self.health.confirmation_due())
     }
 
     pub(super) fn pace(&self, cluster_size: u32) -> Pace {

@@ -13,11 +13,11 @@
 
 use std::time::Duration;
 
-use crate::engine::event::{Notice, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent};
-use crate::engine::jitter::{hash, share};
-use crate::engine::known_endpoint::{
-    DialError, Failure, Fault, LastAnswer, ProbeAssessment, Readiness,
+use crate::engine::event::{
+    Notice, ProbeOutcome, ProbeResult, ResetReason, UnverifiedReason, UpstreamEvent,
 };
+use crate::engine::jitter::{hash, share};
+use crate::engine::known_endpoint::{DialError, Failure, LastAnswer, ProbeAssessment, Readiness};
 use crate::engine::policy::{
     CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_NEEDED_PROBE_DELAY,
     MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS, MIN_PROBE_INTERVAL,
@@ -32,10 +32,7 @@ impl Engine {
             return;
         };
         let was_pending = known.schedule.finish(probe.id);
-        // Behind a load balancer, the next probe may reach another apiserver.
-        if known.is_single_apiserver() {
-            known.etcd.record_probe(now, probe, was_pending);
-        }
+        known.diagnose(now, probe, was_pending);
         let mut assessment =
             ProbeAssessment::of(&probe.outcome, known.needs_verification(), probe.fresh);
         if !was_pending {
@@ -72,9 +69,9 @@ impl Engine {
         self.apply_assessment(probe, assessment);
         let known = self.known(endpoint);
         if !known.health.is_hung() {
-            known.hang = None;
+            known.record_outage(ResetReason::Hung, None);
         } else if assessment == ProbeAssessment::Failed(Failure::Hung) {
-            known.hang.get_or_insert(Fault::new(now, now)).last_seen = now;
+            known.record_outage(ResetReason::Hung, Some(probe.sent..now));
         }
     }
 
@@ -120,7 +117,7 @@ impl Engine {
                     readiness: answer.readiness,
                 });
                 if known.health.failures() > 0 {
-                    known.etcd.record_return(now);
+                    known.sickness.record_return(now);
                 }
                 if let Some(rtt) = probe.rtt {
                     known.latency.add_sample(rtt);
@@ -152,7 +149,7 @@ impl Engine {
                 known.had_slow_handshake = is_slow || known.had_slow_handshake && !probe.fresh;
                 self.has_new_answer = true;
             }
-            ProbeAssessment::Failed(failure) => known.health.record_failure(now, probe, failure),
+            ProbeAssessment::Failed(failure) => known.health.record_failure(probe, failure),
             ProbeAssessment::Inconclusive => {
                 known.health.suspect(now, HealthReason::KeptProbeTimedOut);
                 known.schedule.request_fresh(now);
@@ -188,6 +185,7 @@ impl Engine {
                     check.due = check.due.min(now);
                 }
             }
+            UpstreamEvent::DialLost => known.record_lost_dial(now),
             UpstreamEvent::Unanswered => {
                 self.client_unanswered_at = Some(now);
                 self.prompt_probe(endpoint);
@@ -204,7 +202,7 @@ impl Engine {
             }
             UpstreamEvent::Answered { hello_bytes } => {
                 known.health.record_answered_hello(hello_bytes);
-                known.etcd.record_client(now);
+                known.sickness.record_client(now);
                 self.has_new_answer = true;
             }
             UpstreamEvent::LocalError(error) => known.dial_error = Some(DialError::Local(error)),

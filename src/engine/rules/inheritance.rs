@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use super::trust::reset;
 use crate::engine::event::{Configured, Notice, ProbeOutcome, ProbeResult};
 use crate::engine::known_endpoint::Dropped;
+use crate::engine::policy::FAULT_PROBE_INTERVAL;
 use crate::engine::{Endpoint, Engine, Source};
 
 impl Engine {
@@ -36,6 +37,9 @@ impl Engine {
             }
             if let Some(known) = self.endpoints.get_mut(&endpoint) {
                 known.has_unverified_connections = true;
+                // The previous agent may have been about to confirm a fault, and a first probe waits
+                // long. Its answer ends this inquiry.
+                known.sickness.probe_from(self.now + FAULT_PROBE_INTERVAL);
             }
         }
         self.moves.spare(endpoints);

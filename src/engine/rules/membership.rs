@@ -150,13 +150,11 @@ impl Engine {
             let is_failing = state.is_failing();
             let due = now + self.prompt_delay(endpoint);
             let known = self.known(endpoint);
-            let etcd = &mut known.etcd;
-            etcd.claimed = (state == ApiserverState::WithoutEtcd).then_some(now);
-            // A claim of lost etcd often follows a claim of `not-ready` whose check has found that.
-            let is_seen = etcd.claimed.is_some()
-                && etcd
-                    .fault
-                    .is_some_and(|it| now.since(it.last_seen) <= ETCD_CHECK_TIMEOUT);
+            known.sickness.record_claim(now, state);
+            // A claim of sickness often follows a claim of `not-ready` whose check has found that.
+            let is_seen = state.is_sick()
+                && (known.sickness.fault)
+                    .is_some_and(|fault| now.since(fault.last_seen) <= ETCD_CHECK_TIMEOUT);
             known.claim_check = (is_failing && !is_seen).then_some(ClaimCheck {
                 state,
                 received: now,

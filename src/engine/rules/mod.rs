@@ -17,5 +17,7 @@ mod service;
 mod state;
 mod termination;
 mod trust;
+mod turns;
 
 pub(super) use state::{LeftOut, Moves, OwnListeners, Published};
+pub(super) use turns::Turn;

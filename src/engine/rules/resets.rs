@@ -1,23 +1,25 @@
 //! Orders resets when an endpoint cannot serve its connections and another endpoint can.
-//! [`Fault`] has the sequence that confirms this. A health state alone affects only new connections.
 //!
-//! | fault | seen by | the control endpoint must | reset | after about |
-//! |---|---|---|---|---|
-//! | silence | the proxy, on the connections and by dials | answer | connections that are still silent | 6 s; 10 s for a round trip of 1 s |
-//! | hang | probes | answer | all connections, unless one still receives data | 5.5 s in a small cluster; 3 s more through a load balancer |
-//! | lost etcd | probes | be ready | HTTP/2 connections | 6 s, plus an election in etcd |
+//! The rule is the same for each symptom: the fault has outlasted a pause, and a control endpoint has
+//! answered meanwhile ([`Fault`]). The [`Severity`] decides what is worth giving up:
 //!
-//! A much longer silence needs no control endpoint ([`Silence::cutoff`]). The other reasons for a
-//! reset are in [`trust`](super::trust) and [`moves`](super::moves).
+//! | severity | symptoms | the control endpoint must | reset |
+//! |---|---|---|---|
+//! | outage | silence; a hang | answer | all connections that get nothing |
+//! | sickness | slow handshakes; lost etcd; lost packets | be ready, and not be sick | all HTTP/2 connections, in the apiserver's [turn](super::turns) |
+//!
+//! Clients with HTTP/2 reconnect and resume. The others, such as `kubectl exec`, lose their work.
+//! A longer silence needs no control endpoint ([`Silence::timeout`]). The other reasons for a reset
+//! are in [`trust`](super::trust) and [`moves`](super::moves).
 //!
 //! # The bound of 8 s
 //!
 //! With client-go's defaults, a leader loses its lease about 9 s after its apiserver fails. A
 //! connection whose client sends every 2 s is therefore reset within 8 s, at every cluster size. This
-//! assumes working gossip, no restart of the agent, a direct connection and a round trip below
-//! 100 ms. Silence shows on the connection itself. For the other two faults, the apiserver's own node
-//! claims a failure after 2 to 3 s. This node checks that claim within 0.5 s if a client waits for an
-//! answer or sends every few seconds, and otherwise within 1 s for each 100 nodes, at most 10 s.
+//! assumes working gossip, a direct connection and a round trip below 100 ms. Silence shows on the
+//! connection itself. Of the other faults, the apiserver's own node claims a failure after 2 to 3 s.
+//! This node checks that claim within 0.5 s if a client waits for an answer or sends every few
+//! seconds, and otherwise within 1 s for each 100 nodes, at most 10 s. Random loss allows no bound.
 //!
 //! # What causes no reset
 //!
@@ -25,46 +27,42 @@
 //!   nothing about existing connections. An apiserver that shuts down closes its port first, and its
 //!   connections later.
 //! - A pause of up to 3 s of a process, a machine or the network is shorter than all timeouts.
-//! - A hang while no other apiserver answers, and an outage of the whole network of up to 30 s, may
-//!   be this node's own fault.
-//! - While etcd stalls for all apiservers or elects a leader, no other apiserver is ready.
-//! - The silence of an apiserver behind a load balancer is left to its clients, which notice it as
-//!   they would without prismesh.
+//! - A hang while no other apiserver answers may be this node's own fault.
+//! - While all apiservers are overloaded, or etcd stalls for all, no other apiserver is ready.
+//! - A fault of an apiserver behind a load balancer is left to its clients, which notice it as they
+//!   would without prismesh.
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::engine::event::{
     ApiserverState, HealthState, ProbeLimits, ProbeRequest, ResetCondition, ResetOrder,
-    ResetReason, ResetScope,
+    ResetReason, ResetScope, UpstreamEvent,
 };
-use crate::engine::known_endpoint::{Fault, KnownEndpoint, Readiness};
+use crate::engine::known_endpoint::{Fault, KnownEndpoint, Readiness, Severity};
 use crate::engine::liveness::Silence;
 use crate::engine::policy::{
-    CONFIRM_DELAY, ETCD_RESET_SPREAD, FAULT_PROBE_INTERVAL, MAX_CLAIM_CHECKS, MAX_ETCD_FAILURE_GAP,
-    MAX_NOT_READY_CLAIM_CHECKS, MAX_PROBE_GAP_IN_USE, MAX_PROBE_PHASE_TIMEOUT,
-    MAX_SILENCE_REPORT_GAP, MIN_PROBE_INTERVAL, RESET_SPREAD,
+    CONTROL_GAP, FAULT_PROBE_INTERVAL, MAX_CLAIM_CHECKS, MAX_DAMPING, MAX_NOT_READY_CLAIM_CHECKS,
+    MAX_PROBE_GAP_IN_USE, MAX_PROBE_PHASE_TIMEOUT, MIN_FAULT_DURATION, MIN_PROBE_INTERVAL,
+    RESET_SPREAD,
 };
-use crate::engine::{Effect, Endpoint, Engine, Moment};
+use crate::engine::{Effect, Endpoint, Engine, HealthReason, Moment};
 
 impl Engine {
     /// Takes the next step for each fault.
     pub(super) fn pursue_faults(&mut self) {
+        let now = self.now;
         for known in self.endpoints.values_mut() {
-            known.forget_obsolete_etcd_fault();
+            known.forget_obsolete_faults(now);
         }
         for endpoint in self.select(KnownEndpoint::may_have_fault) {
             self.check_claim(endpoint);
-            // The proxy does not report the end of a silence.
-            let now = self.now;
-            self.known(endpoint)
-                .silence
-                .take_if(|fault| now.since(fault.last_seen) > MAX_SILENCE_REPORT_GAP);
-            for reason in KnownEndpoint::FAULTS {
-                self.find_control(endpoint, reason);
+            self.follow_claimed_turn(endpoint);
+            for severity in Severity::ALL {
+                self.find_control(endpoint, severity);
+                self.reset_if_confirmed(endpoint, severity);
+                self.watch_fault(endpoint, severity);
             }
-            self.reset_if_hung(endpoint);
-            self.reset_if_etcd_lost(endpoint);
             self.send_inquiry_probe(endpoint);
         }
     }
@@ -72,89 +70,106 @@ impl Engine {
     /// Applies what the proxy reports about silent connections. Returns whether the silence has
     /// lasted long enough to count against the endpoint.
     pub(super) fn handle_silence(&mut self, endpoint: Endpoint, silence: Silence) -> bool {
-        let known = self.known(endpoint);
-        // Only an address that does not answer dials has a fault to confirm.
-        if let Some(since) = silence.unreachable_since {
-            let mut fault = match known.silence {
-                Some(fault) if fault.since == since => fault,
-                _ => Fault::new(since, since),
-            };
-            fault.last_seen = silence.seen;
-            known.silence = Some(fault);
-        } else {
-            known.silence = None;
-        }
-        self.find_control(endpoint, ResetReason::Silent);
+        self.known(endpoint).record_silence(silence);
+        self.find_control(endpoint, Severity::Outage);
+        let outage = self.known(endpoint).outage;
+        let is_confirmed = outage.is_some_and(|fault| fault.is_confirmed());
 
-        let fault = self.known(endpoint).silence;
-        let is_confirmed = fault.is_some_and(|fault| fault.is_confirmed());
-        if let Some(since) = silence.cutoff(is_confirmed) {
-            self.effects.push(Effect::Reset(ResetOrder {
-                endpoint,
-                reason: ResetReason::Silent,
-                scope: ResetScope::All,
-                condition: ResetCondition::SilentSince {
-                    since,
-                    is_reachable: fault.is_none(),
-                },
-                spread: Duration::ZERO,
-            }));
+        let mut shortest = Duration::MAX;
+        for scope in [ResetScope::All, ResetScope::Http2] {
+            let timeout = silence.timeout(scope, is_confirmed);
+            if timeout < shortest && silence.duration() >= timeout {
+                shortest = timeout;
+                self.effects.push(Effect::Reset(ResetOrder {
+                    endpoint,
+                    reason: ResetReason::Silent,
+                    scope,
+                    condition: ResetCondition::SilentSince {
+                        since: silence.seen - timeout,
+                        is_reachable: silence.unreachable_since.is_none(),
+                    },
+                    spread: Duration::ZERO,
+                }));
+            }
         }
         // The health state does not wait for a control endpoint.
-        silence.cutoff(true).is_some()
+        silence.duration() >= silence.timeout(ResetScope::All, true)
     }
 
-    fn reset_if_hung(&mut self, endpoint: Endpoint) {
+    fn reset_if_confirmed(&mut self, endpoint: Endpoint, severity: Severity) {
         let now = self.now;
         let known = self.known(endpoint);
-        let Some(fault) = known.hang else {
+        let hung_since = known.outage.filter(|_| known.health.is_hung());
+        let hung_since = hung_since.map(|hang| hang.since);
+        let Some(fault) = known.fault_mut(severity) else {
             return;
         };
-        if !fault.is_confirmed() {
-            // Step 3 needs another probe. In a large cluster, the next periodic probe may be a minute
-            // away.
-            if fault.control.is_some()
-                && known.connections > 0
-                && known.schedule.is_idle()
-                && let Some(sent) = known.schedule.last_sent()
-            {
-                known.schedule.request_fresh(sent + CONFIRM_DELAY);
-            }
+        // Each report of a silence has its own order. Each hung probe has one too, because a
+        // connection that the last order spared may get nothing now.
+        if !fault.is_confirmed()
+            || fault.symptom == ResetReason::Silent
+            || fault.ordered == Some(fault.last_seen)
+        {
+            return;
+        }
+        if fault.ordered.replace(fault.last_seen).is_some() && severity == Severity::Sickness {
             return;
         }
 
-        let may_be_load_balancer = known.may_be_load_balancer();
-        let Some(since) = known.health.take_due_reset(now, may_be_load_balancer) else {
-            return;
-        };
-        // The fault was real, so the token bucket of `check_claim` is full again.
-        known.claim_checks_refilled = Moment::START;
-        self.effects.push(Effect::Reset(ResetOrder {
+        let mut order = ResetOrder {
             endpoint,
-            reason: ResetReason::Hung,
-            scope: ResetScope::All,
-            // A process without free file descriptors fails all probes, and still serves its clients.
-            condition: ResetCondition::NothingReceivedSince(since),
-            spread: RESET_SPREAD,
-        }));
-    }
-
-    fn reset_if_etcd_lost(&mut self, endpoint: Endpoint) {
-        let known = self.known(endpoint);
-        let is_confirmed = known.etcd.fault.is_some_and(|fault| fault.is_confirmed());
-        if !is_confirmed || known.etcd.is_emptied {
-            return;
-        }
-        known.etcd.is_emptied = true;
-        known.claim_checks_refilled = Moment::START;
-        self.effects.push(Effect::Reset(ResetOrder {
-            endpoint,
-            reason: ResetReason::EtcdLost,
-            // The other connections, such as `kubectl exec` and `port-forward`, need no etcd.
+            reason: fault.symptom,
             scope: ResetScope::Http2,
             condition: ResetCondition::Always,
-            spread: ETCD_RESET_SPREAD,
-        }));
+            spread: RESET_SPREAD,
+        };
+        if severity == Severity::Outage {
+            order.scope = ResetScope::All;
+            // A process without free file descriptors fails all probes, and still serves its clients.
+            order.condition = ResetCondition::NothingReceivedSince(now - MIN_FAULT_DURATION);
+        } else if hung_since.is_some_and(|since| since <= fault.since + CONTROL_GAP) {
+            order.reason = ResetReason::Hung;
+        } else if fault.symptom == ResetReason::PacketLoss {
+            // Most probes pass, so the clients would return at once.
+            let reason = HealthReason::Traffic(UpstreamEvent::DialLost);
+            known.health.suspect_until(now + MAX_DAMPING, reason);
+        }
+        // The fault was real, so the token bucket of `check_claim` is full again.
+        known.claim_checks_refilled = Moment::START;
+        self.effects.push(Effect::Reset(order));
+        if severity == Severity::Sickness {
+            self.take_turn(endpoint);
+        }
+    }
+
+    /// Requests the probe that shows whether the fault lasts. In a large cluster, the next periodic
+    /// probe may be a minute away.
+    fn watch_fault(&mut self, endpoint: Endpoint, severity: Severity) {
+        let now = self.now;
+        let known = self.known(endpoint);
+        let Some(fault) = known.fault(severity) else {
+            return;
+        };
+        // The proxy watches a silence, and only an inquiry waits long enough for a check of etcd.
+        let needs_probes = !matches!(fault.symptom, ResetReason::Silent | ResetReason::EtcdLost);
+        // Without a control endpoint, the probes of all nodes would only add to an overload.
+        let is_useful = fault.control.is_some() || now < fault.outlasts_pause;
+        if !needs_probes
+            || !is_useful
+            || fault.ordered.is_some()
+            || known.connections == 0
+            || !known.schedule.is_idle()
+        {
+            return;
+        }
+        let sent = known.schedule.last_sent().unwrap_or_default();
+        let cure_from = fault.last_seen + CONTROL_GAP;
+        let due = if severity == Severity::Sickness && sent < cure_from {
+            cure_from
+        } else {
+            sent + CONTROL_GAP
+        };
+        known.schedule.request_fresh(due);
     }
 
     /// Probes an endpoint with connections when the time has come to check its node's claim.
@@ -183,10 +198,10 @@ impl Engine {
         }
         known.claim_checks_refilled = refilled;
 
-        // The ordinary probe finds a hang, and the inquiry finds lost etcd.
+        // The ordinary probe finds a slow process, and the inquiry finds lost etcd.
         known.schedule.request_fresh(now);
         known
-            .etcd
+            .sickness
             .inquire(check.received, now + FAULT_PROBE_INTERVAL);
     }
 
@@ -194,20 +209,23 @@ impl Engine {
     fn send_inquiry_probe(&mut self, endpoint: Endpoint) {
         let now = self.now;
         let known = self.known(endpoint);
-        if !known.etcd.take_due_probe(now) {
+        if !known.sickness.take_due_probe(now) {
             return;
         }
         // The own apiserver matters without connections too, because other nodes await the claim.
-        if known.connections == 0 && !known.is_local() {
+        if known.connections == 0 && !known.has_unverified_connections && !known.is_local() {
             return;
         }
-        // A failed check through a load balancer or a DNS name counts for nothing: the next probe may
-        // reach another apiserver.
-        if !known.is_single_apiserver() || !known.health.is_answering() {
+        // Behind a load balancer or a DNS name, the next probe may reach another apiserver.
+        if !known.is_single_apiserver() {
+            return;
+        }
+        if known.health.failures() > 0 && known.sickness.fault.is_none() {
             return;
         }
 
         let limits = ProbeLimits {
+            handshake: known.first_byte_timeout(),
             answer: MAX_PROBE_PHASE_TIMEOUT,
             ..known.probe_limits(true)
         };
@@ -224,46 +242,41 @@ impl Engine {
     }
 
     /// Step 2 of a [`Fault`]: notes the answer of a control endpoint, or probes for an answer.
-    fn find_control(&mut self, endpoint: Endpoint, reason: ResetReason) {
+    fn find_control(&mut self, endpoint: Endpoint, severity: Severity) {
         let now = self.now;
         let failing = &self.endpoints[&endpoint];
-        let Some(mut fault) = failing.fault(reason) else {
+        let Some(mut fault) = failing.fault(severity) else {
             return;
         };
-        let is_etcd = reason == ResetReason::EtcdLost;
-        let lost_earlier =
-            self.select(|other| is_etcd && !other.is_standby && lost_etcd_first(other, failing));
+        if severity == Severity::Sickness {
+            if fault.ordered.is_some() {
+                return;
+            }
+            fault.hold(now, self.turn_of(failing));
+        }
         let previous = fault.control;
-        fault.control = if lost_earlier.is_empty() {
-            self.control_answer(failing, reason, &fault)
-        } else {
-            None
-        };
+        fault.control = self.control_answer(failing, severity, &fault);
 
         // Additional probes are worth their cost only if there are connections to reset.
-        let is_search_due = fault.take_due_search(now);
-        if failing.connections > 0 {
-            let next = if is_search_due {
-                self.control_to_probe(failing, reason, &fault, &lost_earlier)
-            } else {
-                None
-            };
-            for first in lost_earlier {
-                self.watch_first_without_etcd(first, fault.since);
-            }
-            if let Some(next) = next {
-                self.known(next).schedule.request(now);
-            }
+        if fault.take_due_search(now)
+            && failing.connections > 0
+            && let Some(next) = self.control_to_probe(failing, severity, &fault)
+        {
+            self.known(next).schedule.request(now);
         }
 
         let known = self.known(endpoint);
-        *known.fault_mut(reason) = Some(fault);
-        // Step 3 needs another failed check of etcd after the new answer.
-        if is_etcd
+        *known.fault_mut(severity) = Some(fault);
+        // Step 3 needs another symptom after the new answer. A slow handshake takes time to show.
+        if severity == Severity::Sickness
             && fault.control != previous
             && let Some(from) = fault.confirmable_from()
         {
-            known.etcd.probe_from(from.max(now));
+            let lead = match fault.symptom {
+                ResetReason::EtcdLost => Duration::ZERO,
+                _ => FAULT_PROBE_INTERVAL,
+            };
+            known.sickness.probe_from(now.max(from - lead));
         }
     }
 
@@ -271,27 +284,31 @@ impl Engine {
     fn control_answer(
         &self,
         failing: &KnownEndpoint,
-        reason: ResetReason,
+        severity: Severity,
         fault: &Fault,
     ) -> Option<(Endpoint, Moment)> {
         let mut earliest = None;
-        for control in self.controls(failing, reason) {
+        for control in self.controls(failing, fault) {
             let Some(answer) = control.last_answer else {
                 continue;
             };
             let is_ready = answer.readiness == Readiness::Ready;
-            let is_good = if reason == ResetReason::EtcdLost {
-                // The failing endpoint is `not-ready`. Clients would return to it from a worse state.
-                // Behind a load balancer, the apiserver and thus the age of its result are unknown.
-                is_ready
-                    && control.is_single_apiserver()
-                    && control.health.state() == HealthState::Ready
-                    && !control.etcd.may_be_stale(answer.sent)
-            } else {
+            let is_good = match severity {
                 // Any answer from another machine shows that this node's network works.
-                is_ready || !self.may_be_own_apiserver(control)
+                Severity::Outage => is_ready || !self.may_be_own_apiserver(control),
+                // Clients would return to the sick endpoint from a worse state. Behind a load balancer,
+                // the apiserver and thus the age of its result are unknown.
+                Severity::Sickness => {
+                    let may_do = fault.symptom != ResetReason::EtcdLost
+                        && !self.may_be_own_apiserver(control);
+                    (is_ready || may_do)
+                        && control.is_single_apiserver()
+                        && control.health.state() == HealthState::Ready
+                        && control.sickness.fault.is_none()
+                        && !control.sickness.may_be_stale(answer.sent)
+                }
             };
-            if !is_good || answer.sent < fault.control_from {
+            if !is_good || answer.sent < fault.control_from() {
                 continue;
             }
             // The first answer counts for as long as its endpoint continues to answer. Otherwise each
@@ -308,35 +325,29 @@ impl Engine {
         earliest
     }
 
-    /// The endpoint whose answer is most likely to complete step 2. `lost_earlier` are the apiservers
-    /// that have lost etcd before `failing`.
+    /// The endpoint whose answer is most likely to complete step 2.
     fn control_to_probe(
         &self,
         failing: &KnownEndpoint,
-        reason: ResetReason,
+        severity: Severity,
         fault: &Fault,
-        lost_earlier: &[Endpoint],
     ) -> Option<Endpoint> {
         let mut candidates = Vec::new();
-        for other in self.controls(failing, reason) {
+        for other in self.controls(failing, fault) {
             // The own apiserver is probed often enough.
             if other.is_local() || !other.health.is_answering() || !other.schedule.is_idle() {
                 continue;
             }
-            // No other answer counts until the earlier faults are over.
-            if !lost_earlier.is_empty() && !lost_earlier.contains(&other.endpoint) {
-                continue;
-            }
-            // In a stall of all of etcd, the claims keep a large cluster from probing apiservers that
+            // In a fault of all apiservers, the claims keep a large cluster from probing those that
             // cannot be ready. A load balancer has no claims.
-            if reason == ResetReason::EtcdLost
+            if severity == Severity::Sickness
                 && (!other.is_single_apiserver() || self.cluster.claims_failure(&other.members))
             {
                 continue;
             }
             // Only the first probe for this fault is exempt from the minimum interval.
             let sent = other.schedule.last_sent().unwrap_or_default();
-            if sent < fault.control_from || self.now.since(sent) >= MIN_PROBE_INTERVAL {
+            if sent < fault.control_from() || self.now.since(sent) >= MIN_PROBE_INTERVAL {
                 candidates.push(other);
             }
         }
@@ -345,21 +356,6 @@ impl Engine {
             .into_iter()
             .max_by_key(|other| (Reverse(other.health.state()), other.health.last_answer()))
             .map(|other| other.endpoint)
-    }
-
-    /// Probes an apiserver that holds back the resets for a fault that began at `since`. Its machine
-    /// may have been deleted, and then its claim never ends. The resets follow when the endpoint is
-    /// `down`, which can add 3 s to the bound of 8 s.
-    fn watch_first_without_etcd(&mut self, first: Endpoint, since: Moment) {
-        let now = self.now;
-        let schedule = &mut self.known(first).schedule;
-        match schedule.last_sent() {
-            // The apiserver was probed during this fault or just before it.
-            Some(sent) if since.since(sent) <= MAX_ETCD_FAILURE_GAP => {
-                schedule.request(sent + MAX_PROBE_GAP_IN_USE);
-            }
-            _ => schedule.request(now),
-        }
     }
 
     /// Whether the endpoint may lead to this node's own apiserver, which answers even if the node
@@ -400,12 +396,13 @@ impl Engine {
     fn controls<'e>(
         &'e self,
         failing: &'e KnownEndpoint,
-        reason: ResetReason,
+        fault: &Fault,
     ) -> impl Iterator<Item = &'e KnownEndpoint> {
+        let is_silent = fault.symptom == ResetReason::Silent;
         self.endpoints.values().filter(move |known| {
             known.is_eligible()
                 && known.endpoint != failing.endpoint
-                && (reason == ResetReason::Silent || known.is_independent_of(failing))
+                && (is_silent || known.is_independent_of(failing))
         })
     }
 
@@ -427,22 +424,5 @@ impl Engine {
                 (!known.needs_verification() || known.health.was_verified())
                     && known.health.may_still_be_chosen(self.now)
             })
-    }
-}
-
-/// Whether `other` is another apiserver that has lost etcd before `failing`. Only the first one is
-/// emptied: the rest of etcd may be about to fail too, and the remaining apiservers must bear all
-/// clients. Nodes may disagree about the order of two faults that begin within about 2 s.
-fn lost_etcd_first(other: &KnownEndpoint, failing: &KnownEndpoint) -> bool {
-    // Two addresses of one node lead to the same apiserver.
-    if other.node.is_some() && other.node == failing.node {
-        return false;
-    }
-    match (other.etcd.lost_since(), failing.etcd.lost_since()) {
-        // The address breaks a tie.
-        (Some(other_since), Some(since)) => {
-            (other_since, other.endpoint) < (since, failing.endpoint)
-        }
-        _ => false,
     }
 }

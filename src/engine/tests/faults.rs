@@ -1,19 +1,8 @@
-//! The sequence that confirms silence, a hang and lost etcd, and its time in large clusters.
+//! The sequence that confirms a fault, and its time in large clusters.
 
 use super::*;
 
-/// A leader loses its lease if its connection is reset later than this after the fault.
-const LEADER_LIMIT: Duration = Duration::from_secs(8);
-
 impl Harness {
-    /// The orders for an endpoint, with their times.
-    fn orders(&self, of: Endpoint, since: Moment) -> Vec<(Moment, ResetOrder)> {
-        self.effects_since(since, |effect| match effect {
-            Effect::Reset(order) if order.endpoint == of => Some(*order),
-            _ => None,
-        })
-    }
-
     /// For this time, the proxy reports that the first apiserver has been silent since `since`,
     /// and has answered no dial from 2 s later on.
     fn report_silence(&mut self, since: Moment, duration: Duration) {
@@ -79,24 +68,29 @@ fn silence_is_reset_after_5_s_at_any_size_if_another_apiserver_answers() {
 }
 
 #[test]
-fn silence_is_reset_after_45_s_if_no_other_apiserver_answers() {
+fn without_a_control_endpoint_silence_lasts_7_s_for_http_2_and_else_45_s() {
     let mut harness = Harness::with_connections(3, 1);
     let fault = harness.now;
     harness.is_cut_off = true;
     harness.report_silence(fault, secs(50));
-    let (when, _) = harness.orders(apiserver(1), fault)[0];
+    let (when, order) = harness.orders(apiserver(1), fault)[0];
+    assert_eq!(
+        (when.since(fault), order.scope),
+        (secs(7), ResetScope::Http2)
+    );
+    let (when, _) = harness.resets_of_all(apiserver(1), fault)[0];
     assert_eq!(when.since(fault), ms(45_250));
 }
 
 #[test]
-fn an_address_that_returns_just_after_another_one_keeps_its_connections() {
+fn an_address_that_returns_just_after_another_one_keeps_its_exec() {
     for gap in (6_000..30_000).step_by(700) {
         let (mut harness, fault) = Harness::with_silent_apiserver(5, 1);
         harness.is_cut_off = true;
         harness.report_silence(fault, ms(gap));
         harness.is_cut_off = false;
         harness.report_silence(fault, secs(1));
-        assert_eq!(harness.orders(apiserver(1), fault), [], "{gap} ms");
+        assert_eq!(harness.resets_of_all(apiserver(1), fault), [], "{gap} ms");
     }
 }
 
@@ -107,7 +101,7 @@ fn the_control_endpoint_of_an_earlier_silence_does_not_count() {
     let second = harness.now;
     harness.is_cut_off = true;
     harness.report_silence(second, secs(20));
-    assert_eq!(harness.orders(apiserver(1), first), []);
+    assert_eq!(harness.resets_of_all(apiserver(1), first), []);
 }
 
 /// A control-plane node reaches its own apiserver without a network: at the local address, at the
@@ -139,7 +133,7 @@ fn the_own_apiserver_is_no_control_endpoint_unless_it_is_ready() {
             let fault = harness.now;
             harness.set_server(apiserver(1), Server::Silent);
             harness.report_silence(fault, secs(10));
-            let is_reset = !harness.orders(apiserver(1), fault).is_empty();
+            let is_reset = !harness.resets_of_all(apiserver(1), fault).is_empty();
             assert_eq!(is_reset, code == 200 || !is_own, "{code} from {second}");
         }
     }
@@ -163,6 +157,8 @@ fn apiservers_that_hang_and_continue_together_keep_their_connections() {
 fn a_waiting_client_leaves_within_8_s_at_any_size() {
     let faults = [
         Server::Hung,
+        Server::Slow(ms(700)),
+        Server::Slow(secs(2)),
         Server::WithoutEtcd(Duration::ZERO),
         Server::WithoutEtcd(ms(1_900)),
         Server::WithoutEtcd(secs(2)),
@@ -209,7 +205,7 @@ fn a_node_says_that_its_apiserver_hangs_before_it_has_confirmed_that() {
         harness.set_server(local, Server::Hung);
         harness.run_for(secs(10));
         let (when, state) = harness.published_apiserver_states(fault)[0];
-        assert_eq!(state, ApiserverState::Down);
+        assert_eq!(state, ApiserverState::Unresponsive);
         assert!(when.since(fault) <= ms(2_300), "after {before}");
     }
 }
@@ -348,28 +344,6 @@ fn an_apiserver_that_stays_without_etcd_after_a_stall_is_emptied() {
         }
         harness.run_for(LEADER_LIMIT);
         assert_eq!(harness.orders(apiserver(3), back).len(), 1, "{delay:?}");
-    }
-}
-
-#[test]
-fn while_one_apiserver_is_out_for_etcd_no_second_one_is_emptied() {
-    for later in [Duration::ZERO, secs(20)] {
-        let mut harness = Harness::with_connections(5, 1);
-        let fault = harness.now;
-        harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
-        harness.run_for(later);
-        harness.set_server(apiserver(2), Server::WithoutEtcd(Duration::ZERO));
-        harness.run_for(secs(30));
-        let is_emptied = |harness: &Harness, n| !harness.orders(apiserver(n), fault).is_empty();
-        assert_ne!(is_emptied(&harness, 1), is_emptied(&harness, 2));
-        let (first, second) = if is_emptied(&harness, 1) {
-            (1, 2)
-        } else {
-            (2, 1)
-        };
-        harness.set_server(apiserver(first), Server::Status(200));
-        harness.run_for(LEADER_LIMIT);
-        assert!(is_emptied(&harness, second));
     }
 }
 
@@ -521,7 +495,7 @@ fn an_emptied_apiserver_stays_the_first_after_an_inconclusive_probe() {
         harness.run_until(secs(2), |it| !it.probes(apiserver(1), since).is_empty());
         harness.run_for(ms(5));
         harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
-        harness.run_for(secs(20));
+        harness.run_for(secs(10));
         assert_eq!(harness.orders(apiserver(2), since), [], "{server:?}");
     }
 }
@@ -541,20 +515,17 @@ fn a_node_without_connections_to_the_first_apiserver_empties_no_second_one() {
 }
 
 #[test]
-fn an_emptied_apiserver_that_was_deleted_holds_back_no_other_one() {
-    for (is_deleted_first, limit) in [(true, secs(6)), (false, secs(66))] {
+fn an_apiserver_that_was_emptied_long_ago_holds_back_no_other_one() {
+    for later in [Server::Silent, Server::WithoutEtcd(Duration::ZERO)] {
         let mut harness = Harness::in_cluster_of(5_000, 1);
         harness.lose_etcd(1);
         harness.run_for(secs(5));
         harness.set_connections(apiserver(1), 0);
+        harness.set_server(apiserver(1), later);
         harness.run_for(secs(65));
         let fault = harness.now;
         harness.lose_etcd(2);
-        if !is_deleted_first {
-            harness.run_for(secs(5));
-        }
-        harness.set_server(apiserver(1), Server::Silent);
-        harness.run_until(limit, |it| !it.orders(apiserver(2), fault).is_empty());
+        harness.run_until(secs(6), |it| !it.orders(apiserver(2), fault).is_empty());
     }
 }
 
@@ -565,13 +536,13 @@ fn lost_etcd_behind_a_name_is_forgotten_when_the_record_expires() {
         by_name: true,
         ..configured(apiserver(1), Source::Static)
     }]));
-    harness.lose_etcd(1);
-    harness.run_for(secs(10));
-    harness.handle(Event::RecordExpired(control_plane(1)));
-    harness.set_server(apiserver(1), Server::Status(200));
     let fault = harness.now;
+    harness.lose_etcd(1);
+    harness.run_for(secs(1));
+    harness.handle(Event::RecordExpired(control_plane(1)));
     harness.lose_etcd(2);
     harness.run_for(LEADER_LIMIT);
+    assert_eq!(harness.orders(apiserver(1), fault), []);
     assert_eq!(harness.orders(apiserver(2), fault).len(), 1);
 }
 
@@ -612,7 +583,7 @@ fn a_waiting_client_leaves_within_8_s_after_false_alarms() {
     for (alarms, server, state) in [
         (1, without_etcd.clone(), ApiserverState::NotReady),
         (60, without_etcd, ApiserverState::WithoutEtcd),
-        (60, Server::Hung, ApiserverState::Down),
+        (60, Server::Hung, ApiserverState::Unresponsive),
     ] {
         let mut harness = Harness::in_cluster_of(5_000, 1);
         for _ in 0..alarms {

@@ -37,6 +37,7 @@ mod redirect;
 mod removal;
 mod resets;
 mod service;
+mod sickness;
 mod stability;
 mod traffic;
 mod trust;
@@ -71,6 +72,8 @@ enum Server {
 struct PendingProbe {
     request: ProbeRequest,
     sent: Moment,
+    /// The probe has waited for `/readyz`, whatever its server does later.
+    has_shaken_hands: bool,
 }
 
 /// One node's engine, and the servers that it can reach.
@@ -95,6 +98,8 @@ struct Harness {
 }
 
 const RTT: Duration = Duration::from_millis(1);
+/// A leader loses its lease if its connection is reset later than this after the fault.
+const LEADER_LIMIT: Duration = Duration::from_secs(8);
 /// Size of the ClientHello of probes and clients.
 const HELLO_BYTES: u32 = 1_700;
 
@@ -371,6 +376,7 @@ impl Harness {
             PendingProbe {
                 request,
                 sent: self.now,
+                has_shaken_hands: false,
             },
         );
     }
@@ -423,7 +429,7 @@ impl Harness {
     }
 
     /// Ends a probe, or moves it to the next moment at which something can happen to it.
-    fn advance_probe(&mut self, when: Moment, id: u64, probe: PendingProbe) {
+    fn advance_probe(&mut self, when: Moment, id: u64, mut probe: PendingProbe) {
         let (limits, fresh) = (probe.request.limits, probe.request.fresh);
         let server = if self.is_cut_off {
             &Server::Silent
@@ -434,12 +440,10 @@ impl Harness {
         };
         // The outcome if the server does not answer, and the timeout for it. A probe on a kept
         // connection has only the last phase.
+        probe.has_shaken_hands |= matches!(server, Server::NoAnswer | Server::WithoutEtcd(_));
         let (timed_out, timeout) = match server {
-            _ if !fresh => (ProbeOutcome::AnswerTimedOut, limits.answer),
+            _ if !fresh || probe.has_shaken_hands => (ProbeOutcome::AnswerTimedOut, limits.answer),
             Server::Silent => (ProbeOutcome::DialTimedOut, limits.dial),
-            Server::NoAnswer | Server::WithoutEtcd(_) => {
-                (ProbeOutcome::AnswerTimedOut, limits.answer)
-            }
             _ => (
                 ProbeOutcome::HandshakeTimedOut { hung: true },
                 limits.handshake,
@@ -612,6 +616,23 @@ impl Harness {
             }),
             _ => None,
         })
+    }
+
+    /// The orders for an endpoint, with their times.
+    fn orders(&self, of: Endpoint, since: Moment) -> Vec<(Moment, ResetOrder)> {
+        self.effects_since(since, |effect| match effect {
+            Effect::Reset(order) if order.endpoint == of => Some(*order),
+            _ => None,
+        })
+    }
+
+    /// As [`Harness::resets`], but only the orders that include connections without HTTP/2.
+    fn resets_of_all(&self, of: Endpoint, since: Moment) -> Vec<(Moment, Moment)> {
+        let orders = self.orders(of, since).into_iter();
+        (orders.zip(self.resets(of, since)))
+            .filter(|((_, order), _)| order.scope == ResetScope::All)
+            .map(|(_, reset)| reset)
+            .collect()
     }
 
     /// The new health states of an endpoint, in order.

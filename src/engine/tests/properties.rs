@@ -104,6 +104,7 @@ fn traffic() -> impl Strategy<Value = Event> {
         deadline.prop_map(|deadline| UpstreamEvent::DialTimedOut { deadline }),
         any::<u32>().prop_map(|hello_bytes| UpstreamEvent::NoFirstByte { hello_bytes }),
         a_silence().prop_map(UpstreamEvent::FellSilent),
+        Just(UpstreamEvent::DialLost),
         Just(UpstreamEvent::ClientWaits),
         Just(UpstreamEvent::Unanswered),
         Just(UpstreamEvent::TakesOverflow),
@@ -338,7 +339,7 @@ impl Checker {
             ),
             (ResetReason::Hung, ResetCondition::NothingReceivedSince(since)) => {
                 assert!(
-                    self.now.since(since) >= policy::HUNG_RESET_DELAY,
+                    self.now.since(since) >= policy::MIN_FAULT_DURATION,
                     "the reset is too early"
                 );
                 assert_eq!(
@@ -348,7 +349,13 @@ impl Checker {
                 );
                 assert!(self.hung.contains(&endpoint), "the last probe found a hang");
             }
-            (ResetReason::EtcdLost, ResetCondition::Always) => {
+            (
+                ResetReason::EtcdLost
+                | ResetReason::Hung
+                | ResetReason::Slow
+                | ResetReason::PacketLoss,
+                ResetCondition::Always,
+            ) => {
                 assert_eq!(order.scope, ResetScope::Http2);
             }
             (ResetReason::Silent, ResetCondition::SilentSince { .. }) => {}

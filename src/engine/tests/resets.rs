@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The time until the first reset for apiserver 1, after its server begins to behave like this at
+/// The time until all connections to apiserver 1 are first reset, after its server begins to behave like this at
 /// this phase of the periodic probes.
 fn time_to_reset(server: Server, seed: u64, phase: Duration) -> Option<Duration> {
     let mut harness = Harness::with_connections(3, seed);
@@ -11,7 +11,7 @@ fn time_to_reset(server: Server, seed: u64, phase: Duration) -> Option<Duration>
     harness.set_server(apiserver(1), server);
     harness.run_for(secs(20));
     harness
-        .resets(apiserver(1), fault)
+        .resets_of_all(apiserver(1), fault)
         .first()
         .map(|(when, _)| when.since(fault))
 }
@@ -26,7 +26,7 @@ fn connections_to_a_hung_process_are_reset_after_4_to_9_s() {
                 "seed {seed}, phase {phase} ms: {reset:?}"
             );
             assert!(
-                reset >= policy::HUNG_RESET_DELAY,
+                reset >= policy::MIN_FAULT_DURATION,
                 "seed {seed}, phase {phase} ms: {reset:?}"
             );
         }
@@ -34,7 +34,7 @@ fn connections_to_a_hung_process_are_reset_after_4_to_9_s() {
 }
 
 #[test]
-fn no_other_failure_than_a_hang_resets_connections() {
+fn no_other_failure_than_a_hang_resets_all_connections() {
     let others = [
         Server::Silent,
         Server::NoAnswer,
@@ -123,22 +123,10 @@ fn a_reset_follows_each_failed_probe_and_spares_active_connections() {
     let fault = harness.now;
     harness.set_server(apiserver(1), Server::Hung);
     harness.run_for(secs(20));
-    let fresh = harness
-        .probes(apiserver(1), fault)
-        .into_iter()
-        .filter(|(_, request)| request.fresh);
-    let fresh: Vec<Moment> = fresh.map(|(sent, _)| sent).collect();
-    let resets = harness.resets(apiserver(1), fault);
-    assert_eq!(
-        resets[0].1, fresh[0],
-        "since the first probe that could find the hang"
-    );
+    let resets = harness.resets_of_all(apiserver(1), fault);
+    assert!(resets.len() > 3);
     for (when, silent_since) in &resets {
-        assert!(
-            fresh.contains(silent_since),
-            "since a failed probe was sent"
-        );
-        assert!(when.since(*silent_since) >= policy::HUNG_RESET_DELAY);
+        assert_eq!(when.since(*silent_since), policy::MIN_FAULT_DURATION);
     }
     assert!(
         resets.windows(2).all(|pair| pair[0].1 < pair[1].1),
@@ -159,19 +147,13 @@ fn connections_that_fall_silent_while_down_are_reset() {
     assert_eq!(harness.state(apiserver(1)), HealthState::Down);
 
     let hung = harness.now;
-    harness.run_for(policy::HUNG_RESET_DELAY + secs(2));
-    let (when, silent_since) = harness
-        .resets(apiserver(1), hung)
-        .into_iter()
-        .find(|(_, silent_since)| *silent_since >= hung)
-        .expect("connections that are silent since the hang are reset");
-    let failed = harness.probes(apiserver(1), hung);
-    assert!(failed.iter().any(|(sent, _)| *sent == silent_since));
-    assert!(when.since(silent_since) >= policy::HUNG_RESET_DELAY);
+    harness.run_for(policy::MIN_FAULT_DURATION + secs(2));
+    let resets = harness.resets_of_all(apiserver(1), hung);
+    assert!(resets.iter().any(|(_, silent_since)| *silent_since >= hung));
 }
 
 #[test]
-fn a_pause_of_less_than_4_s_resets_nothing() {
+fn a_pause_of_less_than_4_s_resets_no_exec() {
     for pause in [ms(600), secs(3), ms(3900)] {
         for phase in (0..1200).step_by(100) {
             let mut harness = Harness::with_connections(3, 1);
@@ -180,7 +162,7 @@ fn a_pause_of_less_than_4_s_resets_nothing() {
             harness.set_server(apiserver(1), Server::PausedUntil(fault + pause));
             harness.run_for(secs(20));
             assert!(
-                harness.resets(apiserver(1), fault).is_empty(),
+                harness.resets_of_all(apiserver(1), fault).is_empty(),
                 "{pause:?}, phase {phase} ms"
             );
             assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
@@ -199,7 +181,7 @@ fn in_a_large_cluster_the_reset_follows_the_failed_probe_as_soon() {
         let (mut harness, fault) = Harness::with_silent_apiserver(200, seed);
         harness.set_server(apiserver(1), Server::Hung);
         harness.run_for(secs(40));
-        let (when, silent_since) = harness.resets(apiserver(1), fault)[0];
+        let (when, silent_since) = harness.resets_of_all(apiserver(1), fault)[0];
         assert!(
             silent_since.since(fault) <= longest_interval(200) + policy::MIN_PROBE_PHASE_TIMEOUT,
             "seed {seed}"

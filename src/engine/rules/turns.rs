@@ -1,0 +1,103 @@
+//! Lets only one sick apiserver at a time be emptied.
+//!
+//! Its clients may overload the next apiserver, or the rest of etcd may be about to fail too. Moving
+//! them again would spread the fault. So the apiserver that fell sick first has the *turn*, and all
+//! others wait for a pause. The pause doubles whenever another apiserver falls sick before it is over.
+//!
+//! Each node keeps its own turns. Claims make them agree: a node without connections to the first
+//! apiserver waits too. Nodes may disagree about the order of faults that begin within about 2 s.
+
+use std::time::Duration;
+
+use crate::engine::known_endpoint::KnownEndpoint;
+use crate::engine::policy::{MAX_TURN_PAUSE, MIN_TURN_PAUSE};
+use crate::engine::{Endpoint, Engine, Moment, NodeId};
+
+/// The apiserver that was emptied last.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Turn {
+    apiserver: Apiserver,
+    began: Moment,
+    pause: Duration,
+}
+
+/// All addresses of one node lead to the same apiserver.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Apiserver {
+    OfNode(NodeId),
+    At(Endpoint),
+}
+
+impl Engine {
+    /// From when the sick apiserver may be emptied, unless an earlier fault ends sooner.
+    pub(super) fn turn_of(&self, sick: &KnownEndpoint) -> Moment {
+        let apiserver = self.apiserver_of(sick);
+        let mut turn = match self.turn {
+            Some(last) if last.apiserver != apiserver => last.began + last.pause,
+            _ => Moment::START,
+        };
+        for other in self.endpoints.values() {
+            // Without connections or a claim, this node would not notice soon that the fault is over.
+            let is_watched = other.connections > 0 || other.sickness.claim.is_some();
+            if let Some(since) = other.sickness.since()
+                && is_watched
+                && !other.is_standby
+                && self.apiserver_of(other) != apiserver
+                // The address breaks a tie.
+                && (Some(since), other.endpoint) < (sick.sickness.since(), sick.endpoint)
+            {
+                turn = turn.max(since + MIN_TURN_PAUSE);
+            }
+        }
+        turn
+    }
+
+    /// Records that the sick apiserver is emptied now.
+    pub(super) fn take_turn(&mut self, endpoint: Endpoint) {
+        let sick = &self.endpoints[&endpoint];
+        let (apiserver, since) = (self.apiserver_of(sick), sick.sickness.since());
+        let pause = match self.turn {
+            Some(last) if since <= Some(last.began + last.pause) => {
+                // An apiserver that is emptied again and again must not hold the others back for ever.
+                if last.apiserver == apiserver {
+                    return;
+                }
+                MAX_TURN_PAUSE.min(2 * last.pause)
+            }
+            _ => MIN_TURN_PAUSE,
+        };
+        self.turn = Some(Turn {
+            apiserver,
+            began: self.now,
+            pause,
+        });
+    }
+
+    /// Gives the turn to an apiserver whose claim has lasted so long that other nodes leave it.
+    pub(super) fn follow_claimed_turn(&mut self, endpoint: Endpoint) {
+        let now = self.now;
+        let Some(claim) = &mut self.known(endpoint).sickness.claim else {
+            return;
+        };
+        if claim.takes_effect.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+        let sick = &self.endpoints[&endpoint];
+        // If the others fail too, as while etcd elects a leader, no client has anywhere to go.
+        let is_alone = self.endpoints.values().all(|other| {
+            other.sickness.claim.is_none() || self.apiserver_of(other) == self.apiserver_of(sick)
+        });
+        if is_alone && self.turn_of(sick) <= now {
+            self.take_turn(endpoint);
+        }
+    }
+
+    fn apiserver_of(&self, known: &KnownEndpoint) -> Apiserver {
+        if known.is_local() || self.settings.advertised.contains(&known.endpoint) {
+            return Apiserver::OfNode(self.cluster.this_node);
+        }
+        known
+            .node
+            .map_or(Apiserver::At(known.endpoint), Apiserver::OfNode)
+    }
+}
