@@ -35,7 +35,7 @@ macro_rules! sizes {
 
 /// With 5,000 nodes each run takes minutes, so only the events that burden gossip most have that
 /// size, and the faults that leaders must survive.
-pub(super) const BY_EVENT: [&[Scenario]; 12] = [
+pub(super) const BY_EVENT: [&[Scenario]; 16] = [
     sizes!(5 50 200 1000: "workers-join", "One worker in ten joins, all at the same moment.", workers_join, invariants_only),
     sizes!(5 50 200 1000: "apiserver-dies", "The process of an apiserver dies.", apiserver_dies, invariants_only),
     sizes!(5 50 200 1000: "machine-lost", "A control plane loses power.", machine_lost, invariants_only),
@@ -47,6 +47,10 @@ pub(super) const BY_EVENT: [&[Scenario]; 12] = [
     sizes!(5 200 1000 5000: "leaders-lose-etcd", "The apiserver of some leaders loses its etcd.", leaders_lose_etcd, leaders_leave),
     sizes!(5 200 1000 5000: "leaders-hang", "The apiserver of some leaders hangs.", leaders_hang, leaders_leave),
     sizes!(5 200 1000 5000: "leaders-lose-machine", "The control plane of some leaders loses power.", leaders_lose_machine, leaders_leave),
+    sizes!(5 200 1000 5000: "leaders-slow", "The apiserver of some leaders answers 6 s later.", leaders_slow, leaders_leave),
+    sizes!(200 5000: "overload-of-one", "An apiserver loses half its capacity, and the others can bear its clients.", overload_of_one, no_lease_lost),
+    sizes!(200 5000: "overload-spreads", "An apiserver loses half its capacity, and the others cannot bear its clients.", overload_spreads, few_resets),
+    sizes!(200 5000: "overload-of-all", "All apiservers lose a third of their capacity.", overload_of_all, nobody_moves),
     sizes!(200 5000: "no-udp", "No gossip ever passes, and an apiserver hangs.", hang_without_udp, no_flood),
 ];
 
@@ -169,6 +173,56 @@ fn leaders_hang(plan: Plan) -> Plan {
 
 fn leaders_lose_machine(plan: Plan) -> Plan {
     machine_lost(with_leaders(plan))
+}
+
+fn leaders_slow(plan: Plan) -> Plan {
+    let (of, mode) = (named("cp-2"), Mode::Slow(6_000));
+    with_leaders(plan).fault(EVENT_AT, 29_000, Fault::Apiserver { of, mode })
+}
+
+/// From the event on, each apiserver can bear this percentage of its load.
+fn with_capacities(plan: Plan, percentages: [u32; CONTROL_PLANES], lasts: Ms) -> Plan {
+    let mut plan = with_leaders(plan);
+    plan.lasts = EVENT_AT + lasts;
+    for (number, percent) in (1..).zip(percentages) {
+        let (of, mode) = (named(format!("cp-{number}")), Mode::Capacity(percent));
+        plan = plan.step(EVENT_AT, Fault::Apiserver { of, mode });
+    }
+    plan
+}
+
+fn overload_of_one(plan: Plan) -> Plan {
+    with_capacities(plan, [50, 250, 250], 60_000)
+}
+
+fn overload_spreads(plan: Plan) -> Plan {
+    with_capacities(plan, [50, 120, 120], 240_000)
+}
+
+fn overload_of_all(plan: Plan) -> Plan {
+    with_capacities(plan, [67; CONTROL_PLANES], 60_000)
+}
+
+fn no_lease_lost(run: &Expectations<'_>) {
+    run.figure("lost_leases", run.lost_leases() as f64, 0.0);
+    resets_per_node(run, 1.0);
+}
+
+/// Pauses of 30, 60 and 120 s allow four turns in four minutes. In each turn, a node has two
+/// connections to lose at most.
+fn few_resets(run: &Expectations<'_>) {
+    run.figure("lost_leases", run.lost_leases() as f64, None);
+    resets_per_node(run, 4.0);
+}
+
+fn nobody_moves(run: &Expectations<'_>) {
+    run.figure("lost_leases", run.lost_leases() as f64, None);
+    run.no_resets(..);
+}
+
+fn resets_per_node(run: &Expectations<'_>, max: f64) {
+    let resets = run.resets().count() as f64;
+    run.figure("resets_per_node", resets / run.names.len() as f64, max);
 }
 
 fn leaders_leave(run: &Expectations<'_>) {

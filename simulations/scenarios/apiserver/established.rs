@@ -68,7 +68,7 @@ pub(in super::super) const ETCD_LEADER_LOST: Scenario = Scenario {
 pub(in super::super) const TWO_LOSE_ETCD: Scenario = Scenario {
     name: "two-apiservers-lose-etcd",
     description: "A second apiserver loses its etcd while the first is still without it. Only the first apiserver loses its \
-                  connections, because the rest of etcd may be about to fail.",
+                  connections at once, because the rest of etcd may be about to fail.",
     plan: |setup| {
         let first = setup.moment("when", 12_000, 15_000);
         let second = first + setup.moment("the second follows after", 10_000, 14_000);
@@ -126,14 +126,74 @@ pub(in super::super) const HANGS_UNDER_LEADERS: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+pub(in super::super) const SLOW_UNDER_LEADERS: Scenario = Scenario {
+    name: "apiserver-slow-under-leaders",
+    description: "Each answer of one apiserver takes 1.2 to 6 s longer, while its watches still get events. Leaders leave it \
+                  within 8 s, and keep their leases. Connections without HTTP/2 stay.",
+    plan: |setup| {
+        let cluster = with_leaders(setup, &[2, 3, 5]);
+        let of = named(setup.control_plane(&cluster, "who"));
+        let mode = Mode::Slow(setup.draw.choose("by", &[6_000, 1_200, 2_500]));
+        let at = setup.moment("when", 12_000, 15_000);
+        Plan::new(cluster, 50_000).fault(at, 20_000, Fault::Apiserver { of, mode })
+    },
+    expect: |run| {
+        run.leaders_leave_within(8_000, &run.step(0)).execs_stay();
+        run.figure("lost_leases", run.lost_leases() as f64, 0.0);
+    },
+    ..Scenario::QUICK
+};
+
+pub(in super::super) const PAUSES_REPEATEDLY: Scenario = Scenario {
+    name: "apiserver-pauses-repeatedly",
+    description: "One apiserver, or its network, pauses three times for 3 s, with 4 to 9 s in between. No connection is reset.",
+    plan: |setup| {
+        let cluster = with_leaders(setup, &[2, 3, 5]);
+        let of = named(setup.control_plane(&cluster, "who"));
+        let mode = setup.draw.choose("how", &[Mode::Hung, Mode::Unrouted]);
+        let (mut plan, mut at) = (Plan::new(cluster, 60_000), 8_000);
+        for pause in 0..3 {
+            at += setup.moment(&format!("before pause {pause}"), 4_000, 9_000);
+            let of = of.clone();
+            plan = plan.fault(at, 3_000, Fault::Apiserver { of, mode });
+            at += 3_000;
+        }
+        plan
+    },
+    expect: |run| {
+        run.no_resets(..);
+    },
+    ..Scenario::QUICK
+};
+
+pub(in super::super) const LOSS_UNDER_LEADERS: Scenario = Scenario {
+    name: "control-plane-loses-packets",
+    description: "One control plane loses 30% of its packets in each direction. At most one of 20 leaders loses its lease.",
+    plan: |setup| {
+        let cluster = with_leaders(setup, &[3]);
+        let of = named(setup.control_plane(&cluster, "who"));
+        let at = setup.moment("when", 12_000, 15_000);
+        Plan::new(cluster, 80_000).fault(at, 60_000, Fault::Loss { of, share: 0.3 })
+    },
+    expect: |run| {
+        let allowed = run.plan.cluster.leaders.div_ceil(20);
+        run.figure("lost_leases", run.lost_leases() as f64, allowed as f64);
+    },
+    ..Scenario::QUICK
+};
+
 pub(in super::super) const NETWORK_GAP: Scenario = Scenario {
     name: "node-without-network",
-    description: "Some workers have no network for 6 to 30 s, so no apiserver answers them. Their clients have nowhere better \
-                  to go, and keep all their connections, even those whose next retransmission comes much later.",
+    description: "Some workers have no network for 4 to 30 s, so no apiserver answers them. A gap of 4 s resets nothing, and \
+                  after 8 s leaders still have their leases. Connections without HTTP/2 always stay, even those whose next \
+                  retransmission comes much later.",
     plan: |setup| {
+        let cluster = setup.cluster_with_exchanges(&[3, 1, 5]);
         let cluster = Cluster {
             direct_clients: true,
-            ..setup.cluster_with_exchanges(&[3, 1, 5])
+            leaders: cluster.nodes.len(),
+            execs: 2,
+            ..cluster
         };
         let gap = Fault::Partition {
             from: setup.workers(&cluster, "who", 0.5),
@@ -144,11 +204,18 @@ pub(in super::super) const NETWORK_GAP: Scenario = Scenario {
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup
             .draw
-            .choose("for how long", &[6_000, 8_000, 14_000, 27_000, 30_000]);
+            .choose("for how long", &[4_000, 8_000, 14_000, 27_000, 30_000]);
         Plan::new(cluster, 85_000).fault(at, lasts, gap)
     },
     expect: |run| {
-        run.no_resets(..);
+        let gap = run.step(0);
+        run.execs_stay().no_resets(0..gap.from + 4_500);
+        if gap.to - gap.from <= 4_000 {
+            run.no_resets(..);
+        }
+        if gap.to - gap.from <= 8_000 {
+            run.figure("lost_leases", run.lost_leases() as f64, 0.0);
+        }
     },
     ..Scenario::QUICK
 };

@@ -35,6 +35,8 @@ pub(crate) struct Log {
     pub(crate) health_changes: Vec<HealthChange>,
     pub(crate) runs: BTreeMap<RunId, AgentRun>,
     pub(crate) leases: BTreeMap<MachineId, Vec<Ms>>,
+    /// The same for the node's leader.
+    pub(crate) leader_leases: BTreeMap<MachineId, Vec<Ms>>,
     /// Gossip bytes sent in each second, with IP and UDP headers.
     pub(crate) gossip: BTreeMap<MachineId, Vec<u64>>,
     pub(crate) longest_datagrams: BTreeMap<MachineId, usize>,

@@ -186,6 +186,9 @@ pub(crate) enum Mode {
     Unrouted,
     /// Each answer takes this many ms longer.
     Slow(u32),
+    /// Can bear this percentage of the load that it has when the mode begins. Beyond that its answers
+    /// take longer, up to [`MAX_OVERLOAD_DELAY`].
+    Capacity(u32),
     /// Answers `/readyz` with 429, and each answer takes 300 ms longer.
     Overloaded,
     /// Answers `/readyz` after a delay drawn from this range in ms, sometimes with 500.
@@ -219,6 +222,9 @@ pub(crate) const HELLO_DURATION: Ms = 2;
 
 /// Time to answer a small request, in ms.
 pub(crate) const REQUEST_DURATION: Ms = 1;
+
+/// Additional time for an answer of an apiserver with twice the load that it can bear, in ms.
+pub(crate) const MAX_OVERLOAD_DELAY: Ms = 10_000;
 
 /// Without etcd, `/readyz` takes up to this long in ms, as measured with real apiservers.
 const MAX_READYZ_WITHOUT_ETCD: Ms = 4_100;
@@ -255,10 +261,11 @@ impl Server {
 }
 
 impl Mode {
-    /// Additional delay of an answer, in ms.
+    /// Maximum additional delay of an answer, in ms.
     pub(crate) fn delay(self) -> u64 {
         match self {
             Mode::Slow(ms) => ms.into(),
+            Mode::Capacity(_) => MAX_OVERLOAD_DELAY,
             Mode::Overloaded => 300,
             _ => 0,
         }
@@ -284,6 +291,7 @@ impl Mode {
                 | Mode::DeniesReadyz(_)
                 | Mode::Overloaded
                 | Mode::Slow(_)
+                | Mode::Capacity(_)
                 | Mode::NotReading
         )
     }

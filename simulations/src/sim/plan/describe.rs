@@ -195,6 +195,7 @@ fn describe_mode(mode: Mode) -> String {
         Mode::Dropping => "drops all packets".to_owned(),
         Mode::Unrouted => "can be reached only from its own machine".to_owned(),
         Mode::Slow(ms) => format!("answers {ms} ms later"),
+        Mode::Capacity(percent) => format!("can bear {percent}% of its load"),
         Mode::WrongCertificate => "presents a wrong certificate".to_owned(),
         Mode::NotTls => "speaks no TLS".to_owned(),
         Mode::LateReadyz(min, max) => format!("answers /readyz after {min} to {max} ms"),

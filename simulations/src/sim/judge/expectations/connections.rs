@@ -1,5 +1,7 @@
 //! Requirements on clients' connections, leases and data.
 
+use std::net::SocketAddr;
+
 use lab::stats::quantile;
 
 use super::{Endpoints, Expectations, Machines, NO_DELAY, Period, PlayedStep, USUAL};
@@ -7,6 +9,9 @@ use crate::sim::model::log::{ClientConn, ClientEnd, ClientKind, UpstreamConn};
 use crate::sim::model::state::{Ms, ProcessState, RunId, State};
 
 /// New connections: failures and waits.
+/// A leader tries to renew its lease 2 s after the last renewal, and gives up after 10 s more.
+const LEADER_DEADLINE: Ms = 12_000;
+
 impl Expectations<'_> {
     pub(crate) fn no_failures(&self) -> &Self {
         self.no_failures_in(..)
@@ -298,18 +303,23 @@ impl Expectations<'_> {
         self
     }
 
-    /// No agent ends an established connection by itself.
-    pub(crate) fn no_resets(&self, period: impl Into<Period>) -> &Self {
-        let period = self.in_run(period);
-        for client in self
-            .log
-            .clients
-            .iter()
-            .filter(|client| client.first_byte.is_some())
-        {
+    /// The leaders that went without a renewal for longer than client-go allows.
+    pub(crate) fn lost_leases(&self) -> usize {
+        let is_lost = |renewals: &&Vec<Ms>| {
+            let next = renewals.iter().skip(1).chain([&self.ended]);
+            (renewals.iter().zip(next)).any(|(last, next)| next - last > LEADER_DEADLINE)
+        };
+        self.log.leader_leases.values().filter(is_lost).count()
+    }
+
+    /// The established connections that an agent has ended by itself, with their endpoints and the
+    /// times.
+    pub(crate) fn resets(&self) -> impl Iterator<Item = (&ClientConn, SocketAddr, Ms)> {
+        let established = (self.log.clients.iter()).filter(|client| client.first_byte.is_some());
+        established.filter_map(|client| {
             let (Some(upstream), Some((at, false))) = (self.upstream(client), client.agent_ended)
             else {
-                continue;
+                return None;
             };
             let stopped = self
                 .log
@@ -317,14 +327,28 @@ impl Expectations<'_> {
                 .get(&upstream.holder)
                 .and_then(|run| run.gone)
                 .is_some_and(|gone| gone <= at);
-            if period.contains(at)
-                && upstream.ended.is_some_and(|(_, peer_first)| !peer_first)
-                && !stopped
-            {
+            let is_reset = upstream.ended.is_some_and(|(_, peer_first)| !peer_first) && !stopped;
+            is_reset.then_some((client, upstream.to, at))
+        })
+    }
+
+    /// No agent ends an established connection by itself.
+    pub(crate) fn no_resets(&self, period: impl Into<Period>) -> &Self {
+        let period = self.in_run(period);
+        self.none_is_reset(|_, at| period.contains(at))
+    }
+
+    /// No agent ends a connection without HTTP/2 by itself.
+    pub(crate) fn execs_stay(&self) -> &Self {
+        self.none_is_reset(|client, _| !client.kind.is_http2())
+    }
+
+    fn none_is_reset(&self, must_stay: impl Fn(&ClientConn, Ms) -> bool) -> &Self {
+        for (client, endpoint, at) in self.resets() {
+            if must_stay(client, at) {
+                let node = self.name(client.node);
                 self.fail(format!(
-                    "{}: a connection to {} was reset at {at} ms",
-                    self.name(client.node),
-                    upstream.to
+                    "{node}: a connection to {endpoint} was reset at {at} ms"
                 ));
             }
         }

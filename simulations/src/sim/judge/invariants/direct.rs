@@ -7,7 +7,7 @@
 use super::InvariantTally;
 use super::conditions::{Conditions, ServerBehaviour};
 use super::moves::may_move;
-use super::resets::{EXCUSED_FOR, alone_lost_etcd, loss_is_low, server_was_silent, trusts};
+use super::resets::{EXCUSED_FOR, loss_is_low, server_was_silent, trusts, was_sick};
 use crate::sim::model::log::{ClientConn, ClientEnd, ClientPair, UpstreamConn};
 use crate::sim::model::state::{Ms, State};
 use crate::sim::play::run::RunResult;
@@ -100,7 +100,7 @@ fn is_excused(
             loss_is_low(state, n, e) && trusts(state, n, e)
         })
         || may_move(result, proxied, upstream, at)
-        || proxied.kind.is_http2() && alone_lost_etcd(result, n, e, at)
+        || proxied.kind.is_http2() && was_sick(result, n, e, at)
         || server_was_silent(result, conditions, proxied, upstream, at)
 }
 

@@ -36,8 +36,14 @@ const CLEAR_ORDER: Ms = 5_000;
 /// While no other endpoint answers, a silence justifies a reset after this time: 45 s after the
 /// last ack, which can be 2 s older than the silence.
 const MIN_LONE_SILENCE: Ms = 43_000;
-/// A connection to a silent peer is gone after this time, even if no other endpoint answers.
-const LONE_SILENT_LIMIT: Ms = 47_000;
+/// The same for HTTP/2: 6.5 s after the last ack.
+const MIN_LONE_HTTP2_SILENCE: Ms = 4_500;
+/// A connection to a silent peer is gone this much later, even if no other endpoint answers.
+const LONE_SILENCE_MARGIN: Ms = 4_000;
+/// An apiserver is slow if its answers take at least this much longer.
+const SLOW: Ms = 490;
+/// After an apiserver was emptied, the next one may have to wait for this time.
+const TURN_PAUSE: Ms = 30_000;
 /// Longest probe interval for which [`HUNG_LIMIT`] holds unchanged: that of 200 nodes.
 const MAX_PROBE_INTERVAL: Ms = 12_000;
 
@@ -55,7 +61,7 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
         let is_open = |transfer: Transfer| transfer.remote_end == RemoteEnd::Open;
         if client.kind != ClientKind::Pausing || upstream.transfer.is_some_and(is_open) {
             check_lingering(result, &conditions, client, upstream, &mut lingering);
-            check_without_etcd(result, client, upstream, &mut lingering);
+            check_sick(result, client, upstream, &mut lingering);
         }
     }
     [resets, lingering]
@@ -113,13 +119,13 @@ fn check_reset(
     if !trusted
         || swallowed
         || may_move(result, client, upstream, at)
-        || client.kind.is_http2() && alone_lost_etcd(result, n, upstream.to, at)
+        || client.kind.is_http2() && was_sick(result, n, upstream.to, at)
     {
         return;
     }
     let fault = if !server_was_silent(result, conditions, client, upstream, at) {
         "whose peer was neither silent nor hung"
-    } else if had_nowhere_to_go(result, conditions, upstream, at) {
+    } else if had_nowhere_to_go(result, conditions, client, upstream, at) {
         "although no other endpoint answered"
     } else {
         return;
@@ -134,10 +140,11 @@ fn check_reset(
 }
 
 /// Whether no other endpoint has answered the node during the outage of this connection's endpoint,
-/// which is still shorter than [`MIN_LONE_SILENCE`].
+/// which is still too short for a reset.
 fn had_nowhere_to_go(
     result: &RunResult,
     conditions: &Conditions<'_>,
+    client: &ClientConn,
     upstream: &UpstreamConn,
     at: Ms,
 ) -> bool {
@@ -161,8 +168,44 @@ fn had_nowhere_to_go(
     };
     let mut others = result.history.at(at).servers.keys();
     to + RESET_WITHIN >= at
-        && at < outage.from + MIN_LONE_SILENCE
+        && at < outage.from + min_lone_silence(client, outage.behaviour)
         && !others.any(|other| *other != upstream.to && answered(other))
+}
+
+fn min_lone_silence(client: &ClientConn, behaviour: ServerBehaviour) -> Ms {
+    if client.kind.is_http2() && behaviour != ServerBehaviour::Hung {
+        MIN_LONE_HTTP2_SILENCE
+    } else {
+        MIN_LONE_SILENCE
+    }
+}
+
+/// Whether the agent of `n` may have emptied the apiserver of its HTTP/2 connections.
+pub(crate) fn was_sick(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
+    alone_lost_etcd(result, n, e, at) || alone_was_slow(result, e, at)
+}
+
+/// Whether the handshakes of an apiserver were slow for [`MIN_SILENCE`] until a moment ago, while
+/// those of another apiserver could be quick.
+fn alone_was_slow(result: &RunResult, e: SocketAddr, at: Ms) -> bool {
+    let is_slow = |state: &State| {
+        state.servers.get(&e).is_some_and(|server| {
+            server.mode.delay() >= SLOW || matches!(server.mode, Mode::NoDescriptors | Mode::Hung)
+        })
+    };
+    let is_alone = |state: &State| {
+        let mut others = state.servers.iter().filter(|(other, _)| **other != e);
+        is_slow(state)
+            && others.any(|(_, other)| {
+                let may_be_quick =
+                    other.mode.delay() < SLOW || matches!(other.mode, Mode::Capacity(_));
+                other.backends.is_none() && other.mode.serves() && may_be_quick
+            })
+    };
+    let until = at.saturating_sub(RESET_WITHIN);
+    let since = result.history.since(until, is_slow);
+    since.is_some_and(|since| since + MIN_SILENCE <= at)
+        && result.history.during(until, at).any(is_alone)
 }
 
 fn has_lost_etcd(state: &State, e: SocketAddr) -> bool {
@@ -174,8 +217,8 @@ fn has_lost_etcd(state: &State, e: SocketAddr) -> bool {
 
 /// Whether an apiserver was without etcd for [`MIN_SILENCE`] until a moment ago, and another
 /// apiserver had etcd for some of that time. An apiserver does not count while `n` knows of another
-/// that lost etcd clearly before it.
-pub(crate) fn alone_lost_etcd(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
+/// that lost etcd clearly before it, and less than [`TURN_PAUSE`] ago.
+fn alone_lost_etcd(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
     // The last failed check may be a second older than the order.
     let until = at.saturating_sub(RESET_WITHIN + 1_000);
     let is_alone = |state: &State| {
@@ -188,9 +231,13 @@ pub(crate) fn alone_lost_etcd(result: &RunResult, n: MachineId, e: SocketAddr, a
         let servers = &result.history.at(at).servers;
         let is_first = |other: SocketAddr| {
             let from = since.saturating_sub(CLEAR_ORDER);
-            result.history.throughout(from, at, |state| {
-                has_lost_etcd(state, other) && hears_claims(state, n, other)
-            })
+            let began = result
+                .history
+                .since(at, |state| has_lost_etcd(state, other));
+            began.is_some_and(|began| at < began + TURN_PAUSE)
+                && result.history.throughout(from, at, |state| {
+                    has_lost_etcd(state, other) && hears_claims(state, n, other)
+                })
         };
         servers.iter().any(|(other, server)| {
             servers
@@ -311,7 +358,8 @@ fn check_lingering(
             bound => bound,
         };
         // The window of an upload may be closed, and is then probed only every two minutes.
-        let alone = Some(dead.from + LONE_SILENT_LIMIT).filter(|by| {
+        let limit = min_lone_silence(client, dead.behaviour) + LONE_SILENCE_MARGIN;
+        let alone = Some(dead.from + limit).filter(|by| {
             dead.behaviour == ServerBehaviour::Silent
                 && dead.bound == SILENT_LIMIT
                 && client.kind != ClientKind::Exchange
@@ -383,8 +431,9 @@ fn limit_with_claims(
         .then_some(limit)
 }
 
-/// Checks that an HTTP/2 connection leaves the only apiserver that has lost etcd.
-fn check_without_etcd(
+/// Checks that an HTTP/2 connection leaves an apiserver that has lost etcd or is very slow, if that
+/// apiserver has the turn.
+fn check_sick(
     result: &RunResult,
     client: &ClientConn,
     upstream: &UpstreamConn,
@@ -393,11 +442,25 @@ fn check_without_etcd(
     let (n, e) = (upstream.by.0, upstream.to);
     let (opened, open_until) = lifetime(result, client, upstream);
     let is_the_only_one = |state: &State| {
-        let mut others = state.servers.iter();
-        has_lost_etcd(state, e)
-            && others.all(|(_, other)| {
-                other.mode != Mode::EtcdFrozen || other.machine == state.servers[&e].machine
-            })
+        state.servers.get(&e).is_some_and(|sick| {
+            let mut others = state.servers.values();
+            matches!(sick.mode, Mode::EtcdFrozen | Mode::Slow(1_100..))
+                && others
+                    .all(|other| other.mode != Mode::EtcdFrozen || other.machine == sick.machine)
+        })
+    };
+    // A fault of another apiserver, or of the path to it, may have taken the turn.
+    let has_turn = |state: &State| {
+        state.servers.iter().all(|(other, server)| {
+            *other == e
+                || server.backends.is_some()
+                || state.both_directions(n, server.machine, Traffic::Api, 0.0)
+                    && !matches!(
+                        server.mode,
+                        Mode::Hung | Mode::NoDescriptors | Mode::Dropping
+                    )
+                    && server.mode.delay() < SLOW
+        })
     };
     let changes = result.history.changes();
     for from in changes.filter(|at| (opened..=open_until).contains(at)) {
@@ -411,6 +474,9 @@ fn check_without_etcd(
         if by > result.ended
             || !client.kind.is_http2()
             || !result.history.throughout(from, by, is_the_only_one)
+            || !result
+                .history
+                .throughout(from.saturating_sub(TURN_PAUSE), by, has_turn)
             || result.history.all_usable(n, (from, by), 0.0).is_empty()
         {
             continue;
@@ -419,7 +485,7 @@ fn check_without_etcd(
         if open_until > by {
             tally.violation(by, || {
                 format!(
-                    "{} still had a connection to {}, without etcd since {from} ms, at {by} ms; it ended at {open_until} ms",
+                    "{} still had a connection to {}, sick since {from} ms, at {by} ms; it ended at {open_until} ms",
                     result.names[n],
                     result.name_of(e),
                 )

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use rand::RngExt;
 
 use super::etcd_checks::{EtcdChecks, Readyz};
+use super::load::{INFORMER_HANDSHAKES, Load};
 use super::tcp::{Owner, Piece};
 use super::{Core, WorldEvent};
 use crate::sim::model::state::{ConnId, HELLO_DURATION, Mode, Ms, REQUEST_DURATION, State};
@@ -30,6 +31,7 @@ pub(crate) struct Apiservers {
     /// Answers postponed until the process, or its etcd, continues.
     postponed: Vec<Answer>,
     pub(super) etcd: EtcdChecks,
+    loads: BTreeMap<SocketAddr, Load>,
 }
 
 #[derive(Debug)]
@@ -93,7 +95,15 @@ impl Core {
     }
 
     pub(crate) fn apiserver_lost(&mut self, conn: ConnId) {
-        self.apiservers.served.remove(&conn);
+        if let Some(served) = self.apiservers.served.remove(&conn)
+            && served.watched
+        {
+            self.load(served.server).watchers -= 1;
+        }
+    }
+
+    fn load(&mut self, server: SocketAddr) -> &mut Load {
+        self.apiservers.loads.entry(server).or_default()
     }
 
     pub(crate) fn apiserver_connections(&self) -> usize {
@@ -148,6 +158,8 @@ impl Core {
             if server.mode == Mode::Hung {
                 return;
             }
+            let load = self.apiservers.loads.entry(served.server).or_default();
+            let delay = load.delay(self.now, server.mode);
             if server.mode == Mode::NotTls && !served.read.is_empty() {
                 served.read.clear();
                 self.prepare(
@@ -163,6 +175,7 @@ impl Core {
             match kind {
                 wire::HANDSHAKE if !served.greeted => {
                     served.greeted = true;
+                    load.add_handshakes(self.now, 1);
                     let ca = match server.mode {
                         Mode::WrongCertificate => wire::UNKNOWN_CA,
                         Mode::UnsupportedCertificate => wire::UNSUPPORTED,
@@ -174,18 +187,14 @@ impl Core {
                         ca,
                         expired: server.expired,
                     };
-                    self.prepare(
-                        conn,
-                        HELLO_DURATION + server.mode.delay(),
-                        wire::server_hello(shown),
-                    );
+                    self.prepare(conn, HELLO_DURATION + delay, wire::server_hello(shown));
                 }
                 wire::DATA => match Frame::decode(&content) {
                     Some(Frame {
                         verb: verb @ (Verb::AnswerAndClose | Verb::AnswerAndReset),
                         ..
                     }) => self.answer_and_end(conn, verb),
-                    Some(frame) => self.request(conn, frame, server.mode),
+                    Some(frame) => self.request(conn, frame, server.mode, delay),
                     None => {}
                 },
                 _ => {}
@@ -203,7 +212,7 @@ impl Core {
         }
     }
 
-    fn request(&mut self, conn: ConnId, frame: Frame, mode: Mode) {
+    fn request(&mut self, conn: ConnId, frame: Frame, mode: Mode, delay: Ms) {
         if frame.verb == Verb::Readyz
             && matches!(mode, Mode::Ready | Mode::EtcdFrozen)
             && let Some(served) = self.apiservers.served.get(&conn)
@@ -220,9 +229,9 @@ impl Core {
             return;
         }
         let (status, later) = if frame.verb == Verb::Readyz {
-            self.readyz(mode)
+            self.readyz(mode, delay)
         } else {
-            (200, mode.delay())
+            (200, delay)
         };
         if frame.verb == Verb::Watch
             && let Some(served) = self.apiservers.served.get_mut(&conn)
@@ -242,7 +251,12 @@ impl Core {
         };
         if let Some(served) = self.apiservers.served.get_mut(&conn) {
             served.busy_until = served.busy_until.max(self.now + later);
-            served.watched |= matches!(frame.verb, Verb::Watch | Verb::QuietWatch);
+            if matches!(frame.verb, Verb::Watch | Verb::QuietWatch) && !served.watched {
+                served.watched = true;
+                let load = self.apiservers.loads.entry(served.server).or_default();
+                load.watchers += 1;
+                load.add_handshakes(self.now, INFORMER_HANDSHAKES);
+            }
             // The request that ends an upload.
             served.uploads &= frame.verb != Verb::Get;
         }
@@ -259,11 +273,11 @@ impl Core {
     }
 
     /// The status of `/readyz` and its additional delay.
-    fn readyz(&mut self, mode: Mode) -> (u16, Ms) {
+    fn readyz(&mut self, mode: Mode, delay: Ms) -> (u16, Ms) {
         match mode {
-            Mode::NotReady => (500, mode.delay()),
+            Mode::NotReady => (500, delay),
             Mode::DeniesReadyz(status) => (status, 0),
-            Mode::Overloaded => (429, mode.delay()),
+            Mode::Overloaded => (429, delay),
             Mode::LateReadyz(min, max) => {
                 let status = if self.chance.random_bool(LATE_NOT_READY_SHARE) {
                     500
@@ -272,7 +286,7 @@ impl Core {
                 };
                 (status, self.chance.random_range(min.into()..=max.into()))
             }
-            _ => (200, mode.delay()),
+            _ => (200, delay),
         }
     }
 
@@ -373,6 +387,10 @@ impl Core {
             let Some(was) = before.servers.get(addr) else {
                 continue;
             };
+            if was.mode != server.mode {
+                let now = self.now;
+                self.load(*addr).take_as_usual(now);
+            }
             let ended = was.incarnation != server.incarnation
                 || (matches!(server.mode, Mode::Refusing | Mode::Gone) && was.mode != server.mode);
             if ended {

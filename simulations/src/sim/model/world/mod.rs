@@ -28,6 +28,7 @@ pub(crate) mod apiserver;
 pub(crate) mod disk;
 mod etcd_checks;
 pub(crate) mod host;
+mod load;
 pub(crate) mod tcp;
 pub(crate) mod udp;
 
