@@ -2,6 +2,7 @@
 //! a line of JSON on the apiserver's standard input, which works even while the server's packets
 //! are dropped.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
@@ -65,7 +66,7 @@ pub(super) fn from_stdin(initial: Behaviour) -> watch::Receiver<Behaviour> {
 #[derive(Default)]
 pub(super) struct EtcdCheck {
     /// When the last check began, and whether the last finished check has failed.
-    last: Mutex<(Option<Instant>, bool)>,
+    last: Arc<Mutex<(Option<Instant>, bool)>>,
 }
 
 impl EtcdCheck {
@@ -77,10 +78,15 @@ impl EtcdCheck {
             }
             *began = Some(Instant::now());
         }
-        let answers = behaviour.wait_for(|behaviour| !behaviour.etcd_lost);
-        let has_failed = timeout(Duration::from_secs(2), answers).await.is_err();
-        self.last.lock().await.1 = has_failed;
-        has_failed
+        // The check goes on if its client gives up.
+        let last = self.last.clone();
+        let check = tokio::spawn(async move {
+            let answers = behaviour.wait_for(|behaviour| !behaviour.etcd_lost);
+            let has_failed = timeout(Duration::from_secs(2), answers).await.is_err();
+            last.lock().await.1 = has_failed;
+            has_failed
+        });
+        check.await.unwrap_or(true)
     }
 }
 
