@@ -4,7 +4,8 @@
 //! `src/agent/heartbeat.rs` drives it.
 //!
 //! The agent sends no heartbeat while no apiserver answers directly, or near the connection limit,
-//! because the clients' old path may still work. It sends none for an address of this node, because
+//! because the clients' old path may still work. If that path fails too, clients first wait at the
+//! agent, which hides a short outage. The agent sends none for an address of this node, because
 //! health checks of a virtual address must reach its real server.
 //!
 //! A *hold-down* follows any lapse. The redirect has *settled* when the hold-down is over, and only
@@ -14,8 +15,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::policy::{
-    HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, MAX_HEARTBEAT_PAUSE, MAX_USAGE_TO_REDIRECT_PODS,
-    MIN_REDIRECT_HOLD_DOWN, REDIRECT_HOLD_DOWN,
+    CLIENT_WAIT_TIMEOUT, HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, MAX_HEARTBEAT_PAUSE,
+    MAX_USAGE_TO_REDIRECT_PODS, MIN_REDIRECT_HOLD_DOWN, REDIRECT_HOLD_DOWN,
 };
 use super::{Endpoint, Moment, Routing};
 
@@ -72,6 +73,8 @@ pub(crate) struct Schedule {
     pause: Option<RedirectState>,
     /// When the clients' old path last worked. kube-proxy's path is assumed to work always.
     old_path_worked: Moment,
+    /// When an apiserver last answered directly.
+    apiserver_answered: Option<Moment>,
 }
 
 impl Schedule {
@@ -101,7 +104,10 @@ impl Schedule {
 
     /// To be called once in each [`HEARTBEAT_INTERVAL`]. Returns whether to send a heartbeat.
     pub(crate) fn handle_beat(&mut self, now: Moment, situation: &Situation<'_>) -> bool {
-        let reason = self.reason_to_rest(situation);
+        if situation.routing.has_available_apiserver() {
+            self.apiserver_answered = Some(now);
+        }
+        let reason = self.reason_to_rest(now, situation);
         self.hold_down(now, reason, situation.routing);
         if let Some(state) = reason.or(self.pause) {
             (self.state, self.failures) = (state, None);
@@ -169,7 +175,13 @@ impl Schedule {
         (self.load_balancer).is_none_or(|endpoint| routing.is_available(endpoint))
     }
 
-    fn reason_to_rest(&self, situation: &Situation<'_>) -> Option<RedirectState> {
+    /// The time is limited, because a firewall may stop only the agent's own connections.
+    fn hides_outage(&self, now: Moment, routing: &Routing) -> bool {
+        let is_short = (self.apiserver_answered).is_some_and(|at| now < at + CLIENT_WAIT_TIMEOUT);
+        is_short && !self.has_old_path(routing)
+    }
+
+    fn reason_to_rest(&self, now: Moment, situation: &Situation<'_>) -> Option<RedirectState> {
         let max_usage = (self.load_balancer).map_or(MAX_USAGE_TO_REDIRECT_PODS, |_| 100);
         Some(if situation.is_stopping {
             RedirectState::Stopping
@@ -177,7 +189,9 @@ impl Schedule {
             RedirectState::NoListener
         } else if situation.is_local && self.load_balancer.is_some() {
             RedirectState::Local
-        } else if !situation.routing.has_available_apiserver() {
+        } else if !situation.routing.has_available_apiserver()
+            && !self.hides_outage(now, situation.routing)
+        {
             RedirectState::NoApiserver
         } else if situation.usage >= max_usage && self.has_old_path(situation.routing) {
             // Without the old path, a full agent is the better choice: it still admits root.

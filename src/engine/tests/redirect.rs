@@ -90,6 +90,19 @@ fn a_redirect_rests_while_only_the_load_balancer_answers() {
 }
 
 #[test]
+fn a_redirect_outlasts_8_s_without_a_network_but_not_20_s() {
+    let mut node = Node::host();
+    node.run_for(secs(5));
+    for (gap, has_lapsed) in [(8, false), (20, true)] {
+        node.harness.is_cut_off = true;
+        node.run_for(secs(gap));
+        node.harness.is_cut_off = false;
+        node.run_for(secs(10));
+        assert_eq!(!node.schedule.is_settled(), has_lapsed, "{gap} s");
+    }
+}
+
+#[test]
 fn a_load_balancer_on_this_node_is_not_redirected() {
     // kube-proxy in IPVS mode gives each node the ClusterIP.
     for (mut node, state) in [
