@@ -11,9 +11,7 @@
 use std::time::Duration;
 
 use crate::engine::event::ResetReason;
-use crate::engine::policy::{
-    CONTROL_GAP, CONTROL_SEARCH_TIME, FAULT_PROBE_INTERVAL, MAX_FAULT_GAP,
-};
+use crate::engine::policy::{CONTROL_GAP, CONTROL_SEARCH_TIME, FAULT_PROBE_INTERVAL};
 use crate::engine::{Endpoint, Moment};
 
 /// How much of its service an endpoint has lost.
@@ -46,7 +44,7 @@ pub(crate) struct Fault {
     pub(crate) since: Moment,
     pub(crate) last_seen: Moment,
     /// From this moment on, the fault is longer than a pause.
-    pub(crate) outlasts_pause: Moment,
+    outlasts_pause: Moment,
     /// The control endpoint of step 2, and when it answered.
     pub(crate) control: Option<(Endpoint, Moment)>,
     /// The value of `last_seen` at the last order to reset connections.
@@ -57,10 +55,8 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    /// Adds the sighting to the fault in `slot`, or begins a fault. Two sightings that are far apart
-    /// may belong to two pauses.
+    /// Adds the sighting to the fault in `slot`, or begins a fault.
     pub(crate) fn record(slot: &mut Option<Fault>, seen: Sighting) -> &mut Fault {
-        slot.take_if(|fault| seen.from.since(fault.last_seen) > MAX_FAULT_GAP);
         let fault = slot.get_or_insert(Fault {
             symptom: seen.symptom,
             since: seen.from,

@@ -30,8 +30,8 @@ use super::probe_assessment::Readiness;
 use crate::engine::Moment;
 use crate::engine::event::{ApiserverState, ProbeOutcome, ProbeResult, ResetReason};
 use crate::engine::policy::{
-    CONTROL_GAP, ETCD_CHECK_TIMEOUT, FAULT_PROBE_INTERVAL, INQUIRY_TIME, MIN_FAULT_DURATION,
-    MIN_INQUIRY_GAP,
+    CONTROL_GAP, ETCD_CHECK_TIMEOUT, FAULT_PROBE_INTERVAL, INQUIRY_TIME, MAX_FAULT_GAP,
+    MIN_FAULT_DURATION, MIN_INQUIRY_GAP,
 };
 
 #[derive(Debug, Default)]
@@ -147,6 +147,9 @@ impl Sickness {
     /// Applies a symptom. `sent` is when the probe or the dial began that has shown the symptom.
     pub(crate) fn record_symptom(&mut self, now: Moment, sent: Moment, seen: Sighting) {
         self.first_seen.get_or_insert(now);
+        // Two symptoms that are far apart may belong to two pauses.
+        self.fault
+            .take_if(|fault| seen.from.since(fault.last_seen) > MAX_FAULT_GAP);
         let fault = Fault::record(&mut self.fault, seen);
         if seen.symptom != ResetReason::EtcdLost {
             // Further probes would add to the load, and cannot count before the fault outlasts a pause.

@@ -153,7 +153,8 @@ impl Engine {
         // The proxy watches a silence, and only an inquiry waits long enough for a check of etcd.
         let needs_probes = !matches!(fault.symptom, ResetReason::Silent | ResetReason::EtcdLost);
         // Without a control endpoint, the probes of all nodes would only add to an overload.
-        let is_useful = fault.control.is_some() || now < fault.outlasts_pause;
+        let is_new = (known.sickness.since()).is_some_and(|since| now < since + MIN_FAULT_DURATION);
+        let is_useful = fault.control.is_some() || is_new;
         if !needs_probes
             || !is_useful
             || fault.ordered.is_some()

@@ -10,7 +10,7 @@ use prismesh::internal::engine::{Routing, Source};
 use super::InvariantTally;
 use super::conditions::{MAX_LOSS, foreign, probe_interval};
 use crate::sim::model::history::{History, usable_now};
-use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
+use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, RunId};
 use crate::sim::play::run::RunResult;
 
 /// Time to settle in ms, in addition to four probe intervals.
@@ -189,7 +189,12 @@ fn check_known(
             });
         }
     }
-    for e in knows.iter().filter(|e| !is_usable(e)) {
+    // Whether an apiserver with limited capacity answers in time depends on its load.
+    let may_be_usable = |e: &SocketAddr| {
+        let mode = state.servers.get(e).map(|server| server.mode);
+        is_usable(e) || matches!(mode, Some(Mode::Capacity(_)))
+    };
+    for e in knows.iter().filter(|e| !may_be_usable(e)) {
         tally.violation(at, || {
             format!(
                 "{} uses {}, which it cannot reach or verify",
