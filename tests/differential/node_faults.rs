@@ -128,7 +128,7 @@ async fn hit_agent(
             sleep(RESTART_DELAY).await;
             *agent = machine.spawn_agent()?;
         }
-        _ => machine.restart(agent).await?,
+        _ => machine.restart(&mut agent.process).await?,
     }
     agent.wait_for_status().await?;
     Ok(NodeEvent {

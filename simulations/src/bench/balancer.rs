@@ -1,13 +1,13 @@
 //! The balancers that are compared: where they are installed, how they are configured, and what
 //! they use.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -15,10 +15,12 @@ use lab::client::Client;
 use lab::cluster::{Cluster, Node};
 use lab::fault::Target;
 use lab::kubernetes::build_go;
+use lab::machine::Machine;
 use lab::process::{self, Process};
 use lab::procfs::{self, Memory};
-use lab::service_manager::ServiceManager;
 use lab::time::{millis, secs};
+
+use super::Suite;
 
 pub(super) const PRISMESH: &str = "prismesh";
 pub(super) const KUBEPRISM: &str = "KubePrism";
@@ -103,24 +105,19 @@ pub(super) async fn find_all(
     Ok((found, skipped))
 }
 
-/// The contestants of `failover`: each peer that has settings runs as kubespray configures it, and
-/// also tuned.
-pub(super) fn for_failover(balancers: &[Balancer]) -> Vec<Balancer> {
-    let variants = |balancer: &Balancer| {
-        let renamed = |name| Balancer {
-            name,
-            version: String::new(),
+/// The contestants of a suite. In `failover`, each peer that has settings runs as kubespray configures
+/// it, and also tuned. `cost` adds the tuned HAProxy, whose frequent health checks need CPU.
+pub(super) fn contestants(suite: Suite, balancers: &[Balancer]) -> Vec<Balancer> {
+    let variants = |balancer: &Balancer| match (suite, &balancer.kind) {
+        (Suite::Failover, Kind::Compared) => Vec::new(),
+        (Suite::Failover, Kind::Direct) => vec![Balancer {
+            name: BEHIND_LOAD_BALANCER.to_owned(),
             ..balancer.clone()
-        };
-        match balancer.kind {
-            Kind::Prismesh | Kind::KubePrism => vec![balancer.clone()],
-            Kind::Compared => Vec::new(),
-            Kind::Haproxy | Kind::Nginx(_) => {
-                let tuned = renamed(format!("{TUNED}{}", balancer.name));
-                vec![tuned, balancer.clone()]
-            }
-            Kind::Direct => vec![renamed(BEHIND_LOAD_BALANCER.to_owned())],
+        }],
+        (Suite::Failover, Kind::Haproxy | Kind::Nginx(_)) | (Suite::Cost, Kind::Haproxy) => {
+            vec![balancer.tuned(), balancer.clone()]
         }
+        _ => vec![balancer.clone()],
     };
     balancers.iter().flat_map(variants).collect()
 }
@@ -204,6 +201,20 @@ impl Balancer {
         })
     }
 
+    /// The build of prismesh for a cluster that this balancer has to itself.
+    pub(super) fn prismesh(&self, default: &Balancer) -> PathBuf {
+        let is_build = self.kind == Kind::Compared;
+        if is_build { self } else { default }.program.clone()
+    }
+
+    fn tuned(&self) -> Balancer {
+        Balancer {
+            name: format!("{TUNED}{}", self.name),
+            version: String::new(),
+            ..self.clone()
+        }
+    }
+
     fn is_tuned(&self) -> bool {
         self.name.starts_with(TUNED)
     }
@@ -228,6 +239,12 @@ impl Balancer {
         node: &Node,
         connections: usize,
     ) -> Result<Instance> {
+        let began = Instant::now();
+        let instance = self.spawn(cluster, node, connections)?;
+        self.wait_until_serving(instance, began).await
+    }
+
+    fn spawn(&self, cluster: &Cluster, node: &Node, connections: usize) -> Result<Instance> {
         let (lab, name, apiservers) = (
             &cluster.lab,
             format!("{}-{}", node.name, self.name),
@@ -252,7 +269,7 @@ impl Balancer {
             }
             Kind::Haproxy if self.is_tuned() => {
                 listen.set_port(7454);
-                let config = write_config(tuned_haproxy_config(listen, &apiservers))?;
+                let config = write_config(tuned_haproxy_config(listen, &apiservers, connections))?;
                 // A reload needs the master process.
                 command.args(["-W", "-db", "-f"]).arg(config);
             }
@@ -282,13 +299,10 @@ impl Balancer {
                     .collect::<Result<_>>()?;
                 return Ok(Instance {
                     clients,
-                    process: None,
-                    start_time: None,
-                    service: None,
+                    ..Instance::default()
                 });
             }
         }
-        let (client, began) = (lab.client_of(listen, "/livez")?, Instant::now());
         let process = match self.kind {
             Kind::Prismesh | Kind::Compared => {
                 node.settings
@@ -300,29 +314,38 @@ impl Balancer {
             }
             _ => Process::start(&name, lab.dir(), command)?,
         };
-        self.wait_until_serving(process, client, began).await
-    }
-
-    /// As [`Balancer::start`], but prismesh runs as its systemd units run it, so that it can be
-    /// restarted.
-    pub(super) async fn start_service(&self, cluster: &Cluster, node: &Node) -> Result<Instance> {
-        if self.kind != Kind::Prismesh {
-            return self.start(cluster, node, 0).await;
-        }
-        let manager = ServiceManager::new(node.settings.clone())?;
-        let listener = TcpListener::bind(node.settings.proxy)?;
-        // The value of the socket unit, instead of 128.
-        rustix::net::listen(&listener, 4096)?;
-        let agent = manager.agent.spawn_with_sockets(&[("proxy", &listener)])?;
-        let client = cluster.lab.client_of(agent.proxy, "/livez")?;
-        let serving = self.wait_until_serving(agent.process, client, Instant::now());
         Ok(Instance {
-            service: Some((manager, listener)),
-            ..serving.await?
+            clients: vec![lab.client_of(listen, "/livez")?],
+            process: Some(process),
+            ..Instance::default()
         })
     }
 
-    /// Replaces the processes of an instance of [`Balancer::start_service`].
+    /// As [`Balancer::start`], but prismesh runs as `prismesh enable` installs it, on a [`Machine`].
+    /// Its clients dial the load balancer's address.
+    pub(super) async fn install(&self, cluster: &Cluster, node: &Node) -> Result<Instance> {
+        if !matches!(self.kind, Kind::Prismesh | Kind::Compared) {
+            return self.start(cluster, node, 0).await;
+        }
+        // An agent that finds the state of a killed agent holds its redirect down.
+        let _ = std::fs::remove_dir_all(cluster.lab.path(&format!("{}-state", node.name)));
+        let mut settings = node.settings.clone();
+        for apiserver in cluster.apiserver_addrs() {
+            settings = settings.flag("--service-endpoint", apiserver.to_string());
+        }
+        let load_balancer = cluster.addr(Target::LoadBalancer);
+        let machine = Machine::install(&cluster.lab, &settings, load_balancer)?;
+        let agent = machine.spawn_agent()?;
+        agent.wait_for_redirect().await?;
+        Ok(Instance {
+            clients: vec![machine.client(cluster.lab.client_of(load_balancer, "/livez")?)],
+            process: Some(agent.process),
+            start_time: None,
+            machine: Some(machine),
+        })
+    }
+
+    /// Replaces the processes of an instance as an operator would. Does not wait until they serve.
     pub(super) async fn restart(
         &self,
         cluster: &Cluster,
@@ -332,11 +355,8 @@ impl Balancer {
         let Some(process) = &mut instance.process else {
             return Ok(());
         };
-        match (&instance.service, &self.kind) {
-            (Some((manager, listener)), _) => {
-                *process = manager.restart(process, listener).await?.process;
-                Ok(())
-            }
+        match (&instance.machine, &self.kind) {
+            (Some(machine), _) => machine.restart(process).await,
             // An expert reloads: the old workers keep their connections.
             (_, Kind::Haproxy) if self.is_tuned() => process.signal(Signal::USR2),
             (_, Kind::Nginx(_)) if self.is_tuned() => process.signal(Signal::HUP),
@@ -344,20 +364,31 @@ impl Balancer {
             _ => {
                 process.terminate()?;
                 process.wait_for_exit(START_TIMEOUT).await?;
-                *instance = self.start(cluster, node, 0).await?;
-                Ok(())
+                self.respawn(cluster, node, instance)
             }
         }
     }
 
-    async fn wait_until_serving(
+    /// Starts the processes of an instance that has ended. Does not wait until they serve.
+    pub(super) fn respawn(
         &self,
-        mut process: Process,
-        client: Client,
-        began: Instant,
-    ) -> Result<Instance> {
+        cluster: &Cluster,
+        node: &Node,
+        instance: &mut Instance,
+    ) -> Result<()> {
+        instance.process = match &instance.machine {
+            Some(machine) => Some(machine.spawn_agent()?.process),
+            None => self.spawn(cluster, node, 0)?.process,
+        };
+        Ok(())
+    }
+
+    async fn wait_until_serving(&self, mut instance: Instance, began: Instant) -> Result<Instance> {
+        let Some(process) = &mut instance.process else {
+            return Ok(instance);
+        };
         // The lab's own polling would be too coarse for `start_time`.
-        while let Err(error) = client.get(START_TIMEOUT).await {
+        while let Err(error) = instance.clients[0].get(START_TIMEOUT).await {
             let may_start = process.keeps_running() && began.elapsed() < START_TIMEOUT;
             ensure!(
                 may_start,
@@ -367,12 +398,8 @@ impl Balancer {
             );
             sleep(millis(1)).await;
         }
-        Ok(Instance {
-            clients: vec![client],
-            process: Some(process),
-            start_time: Some(began.elapsed()),
-            service: None,
-        })
+        instance.start_time = Some(began.elapsed());
+        Ok(instance)
     }
 }
 
@@ -413,7 +440,12 @@ fn haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr], connections: us
 
 /// Finds a fault in less than 2 s, and then ends the apiserver's connections. While all checks fail,
 /// clients try the same apiservers as unchecked backups instead of getting an error.
-fn tuned_haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr]) -> String {
+fn tuned_haproxy_config(
+    listen: SocketAddr,
+    apiservers: &[SocketAddr],
+    connections: usize,
+) -> String {
+    let total = 4000.max(connections + 1);
     let server = |addr: &SocketAddr| {
         format!(
             "server {addr} {addr} check check-ssl verify none inter 1s fastinter 250ms fall 2 rise 2 on-marked-down shutdown-sessions
@@ -423,7 +455,7 @@ fn tuned_haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr]) -> String
     let servers: String = apiservers.iter().map(server).collect();
     format!(
         "global
-            maxconn 4000
+            maxconn {total}
         listen apiservers
             bind {listen}
             mode tcp
@@ -476,13 +508,14 @@ fn nginx_config(
 }
 
 /// A balancer that runs until this is dropped. Its figures are [`None`] for [`Kind::Direct`].
+#[derive(Default)]
 pub(super) struct Instance {
     clients: Vec<Client>,
     process: Option<Process>,
     /// Time from the start of the process to the end of the first request.
     pub(super) start_time: Option<Duration>,
-    /// What systemd keeps while prismesh restarts.
-    service: Option<(ServiceManager, TcpListener)>,
+    /// The node of an installed prismesh, with its root service.
+    pub(super) machine: Option<Machine>,
 }
 
 impl Instance {
@@ -491,9 +524,28 @@ impl Instance {
         &self.clients[number % self.clients.len()]
     }
 
+    /// Sends SIGSTOP to the processes that carry traffic.
+    pub(super) fn freeze(&self) -> Result<()> {
+        if let Some(process) = &self.process {
+            let group = Pid::from_raw(process.pid().try_into()?).context("no process id")?;
+            kill_process_group(group, Signal::STOP)?;
+        }
+        Ok(())
+    }
+
+    /// Sends SIGKILL to the processes that carry traffic.
+    pub(super) fn kill(&mut self) {
+        self.process.iter_mut().for_each(Process::kill);
+    }
+
     /// A balancer that has crashed must not be reported as one that fails over badly.
     pub(super) fn check_running(&mut self) -> Result<()> {
-        self.process.as_mut().map_or(Ok(()), Process::check_running)
+        let root_service = self
+            .machine
+            .iter_mut()
+            .map(|machine| &mut machine.root_service);
+        let mut processes = self.process.iter_mut().chain(root_service);
+        processes.try_for_each(Process::check_running)
     }
 
     /// CPU seconds so far.
@@ -506,10 +558,17 @@ impl Instance {
         self.sum(|pid| Ok(kind(procfs::memory(pid)?) as f64))
     }
 
-    fn sum(&self, read: impl Fn(u32) -> Result<f64>) -> Result<Option<f64>> {
-        self.process
-            .as_ref()
-            .map(|process| procfs::group(process.pid())?.into_iter().map(read).sum())
-            .transpose()
+    /// The sum over all processes, the root service included.
+    pub(super) fn sum(&self, read: impl Fn(u32) -> Result<f64>) -> Result<Option<f64>> {
+        let Some(process) = &self.process else {
+            return Ok(None);
+        };
+        let mut pids = procfs::group(process.pid())?;
+        pids.extend(
+            self.machine
+                .iter()
+                .map(|machine| machine.root_service.pid()),
+        );
+        pids.into_iter().map(read).sum::<Result<_>>().map(Some)
     }
 }

@@ -2,6 +2,7 @@
 //! servers, with equal clients, so the same fault hits them at the same moment. Each fault gets new
 //! balancers and new clients. The servers stay, because their start would take as long as the fault.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
@@ -11,11 +12,13 @@ use futures_util::future::try_join_all;
 use lab::client::Client;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
-use lab::kubernetes::{CHANGING_WIDGET, WIDGETS, keep_changing_widget};
+use lab::kubernetes::{CHANGING_WIDGET, WIDGETS, WRITER_HOST, keep_changing_widget};
 use lab::leaders::Leaders;
 use lab::load::{LoadGenerator, LoadOptions};
+use lab::network::{RandomLoss, exempt};
 use lab::procfs::machine_cpu;
 use lab::request_log::{Request, RequestLog};
+use lab::starvation::Starvation;
 use lab::time::{millis, secs, wait_until};
 use lab::watcher::Watcher;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -48,7 +51,18 @@ const OBSERVATION: Duration = secs(20);
 const SLOW: Duration = millis(400);
 /// A watch gets five events a second. Without one for this long it counts as silent.
 const SILENT: Duration = secs(2);
-/// The balancers of the first node listen on this host, which stands for the node's loopback.
+/// `RestartSec` of prismesh's unit. Every balancer gets the supervision of that unit.
+const RESTART_DELAY: Duration = secs(1);
+/// `WatchdogSec` and `TimeoutAbortSec` of that unit: a frozen process is killed after this time.
+const WATCHDOG: Duration = secs(6);
+/// The direct clients of the starved apiserver, which is fast enough for a few clients. The timeout
+/// limits them to 1,000 connections.
+const STARVING_LOAD: LoadOptions = LoadOptions {
+    interval: millis(10),
+    timeout: REQUEST_TIMEOUT,
+    retries: false,
+};
+/// The peers of the first node listen on this host, which stands for the node's loopback.
 const FIRST_LOOPBACK_HOST: u8 = 131;
 
 #[derive(Clone, Copy)]
@@ -56,8 +70,19 @@ enum Case {
     /// The fault lasts for longer than the observation.
     Lasting(Fault, &'static [Target]),
     Passing(Fault, &'static [Target], Duration),
+    /// The first apiserver has direct clients, and runs only for a slice of each period.
+    Starved {
+        slice: Duration,
+        period: Duration,
+    },
+    /// The first apiserver loses this percentage of its packets in each direction.
+    Lossy(u8),
     /// The balancers of one node after another are restarted.
     Restart,
+    /// As [`Case::Restart`], this long after the first apiserver has begun to hang.
+    RestartInHang(Duration),
+    /// The balancers of all nodes freeze for this time. They are then killed, and started again.
+    Crash(Duration),
 }
 
 const FIRST: Target = Target::Apiserver(0);
@@ -74,8 +99,8 @@ const NETWORK: &[Target] = &[
     Target::Node(4),
 ];
 
-const CASES: [(&str, Case); 13] = {
-    use Case::{Lasting, Passing, Restart};
+const CASES: [(&str, Case); 18] = {
+    use Case::{Crash, Lasting, Lossy, Passing, Restart, RestartInHang, Starved};
     use Fault::{EtcdLost, Killed, Suspended, Terminated, Unreachable};
     use Target::{Etcd, LoadBalancer, Node};
     [
@@ -85,6 +110,14 @@ const CASES: [(&str, Case); 13] = {
             Lasting(Unreachable, &[FIRST]),
         ),
         ("an apiserver hangs", Lasting(Suspended, &[FIRST])),
+        (
+            "an apiserver runs for 20 ms in each 400 ms",
+            Starved {
+                slice: millis(20),
+                period: millis(400),
+            },
+        ),
+        ("30% of an apiserver's packets are lost", Lossy(30)),
         ("one apiserver loses etcd", Lasting(EtcdLost, &[FIRST])),
         (
             "a control-plane host is gone",
@@ -116,6 +149,12 @@ const CASES: [(&str, Case); 13] = {
             Passing(Suspended, &[Etcd], secs(15)),
         ),
         ("the balancer on the node is restarted", Restart),
+        (
+            "the balancer is restarted 2 s into a hang",
+            RestartInHang(secs(2)),
+        ),
+        ("the balancer on the node is killed", Crash(Duration::ZERO)),
+        ("the balancer on the node is frozen", Crash(WATCHDOG)),
     ]
 };
 
@@ -130,8 +169,11 @@ pub(super) async fn run(
     let mut cluster = Cluster::prepare(ClusterConfig {
         prismesh: Some(balancers[0].program.clone()),
         kubernetes: Some(kubernetes.to_owned()),
+        redirect: true,
         ..ClusterConfig::default()
     })?;
+    // Events go on while the nodes have no network, so the apiservers' kernels back off too.
+    exempt(cluster.lab.subnet.ip(WRITER_HOST))?;
     for (node, host) in cluster.nodes.iter_mut().zip(FIRST_LOOPBACK_HOST..) {
         node.settings.proxy.set_ip(cluster.lab.subnet.ip(host));
     }
@@ -171,7 +213,7 @@ async fn start_groups<'b>(
     for balancer in balancers {
         let mut instances = Vec::new();
         for node in &cluster.nodes {
-            instances.push(balancer.start_service(cluster, node).await?);
+            instances.push(balancer.install(cluster, node).await?);
         }
         started.push((balancer, instances));
     }
@@ -199,15 +241,17 @@ async fn measure(
     results: &mut Results,
 ) -> Result<()> {
     for group in &mut groups {
-        let (lost, name) = (group.leaders.lost()?, &group.balancer.name);
+        let (lost, name) = (group.leaders.incidents()?.lost_leases, &group.balancer.name);
         ensure!(
             lost == 0,
             "{name} lost {lost} leaders before the fault: is the machine starved?"
         );
     }
     let (began, cpu) = (Instant::now(), machine_cpu()?);
-    case.play(cluster, &mut groups).await?;
-    sleep_until(began + observation).await;
+    let _fault = case.play(cluster, &mut groups).await?;
+    // Random loss costs a lease only after several unlucky retransmissions in a row.
+    let periods = if let Case::Lossy(_) = case { 2 } else { 1 };
+    sleep_until(began + periods * observation).await;
     let cores = std::thread::available_parallelism()?.get() as f64;
     let used = machine_cpu()?.saturating_sub(cpu);
     let busy = (100.0 * used.div_duration_f64(began.elapsed()) / cores).round();
@@ -215,12 +259,13 @@ async fn measure(
     results.busiest = Some(results.busiest.unwrap_or_default().max(busy));
     let mut lasting_figures = Vec::new();
     for group in &mut groups {
-        let leaders = (LEADERS_LOST, group.leaders.lost()? as f64);
-        lasting_figures.push(
-            [leaders]
-                .into_iter()
-                .chain(group.watch_figures(began, case)),
-        );
+        let incidents = group.leaders.incidents()?;
+        let leaders = [
+            (LEADERS_LOST, incidents.lost_leases as f64),
+            ("failed writes", incidents.failed_writes as f64),
+            ("relists", incidents.relists as f64),
+        ];
+        lasting_figures.push(leaders.into_iter().chain(group.watch_figures(began, case)));
     }
     let generators = groups
         .iter_mut()
@@ -240,28 +285,44 @@ async fn measure(
 }
 
 impl Case {
-    /// Begins the fault, and ends it unless it lasts.
-    async fn play(self, cluster: &mut Cluster, groups: &mut [Group<'_>]) -> Result<()> {
-        let (Case::Lasting(fault, targets) | Case::Passing(fault, targets, _)) = self else {
-            for (index, node) in cluster.nodes.iter().enumerate() {
-                for group in &mut *groups {
-                    let instance = &mut group.instances[index];
-                    group.balancer.restart(cluster, node, instance).await?;
+    /// Begins the fault, and ends it unless it lasts. A lasting fault ends with [`Case::repair`], or
+    /// when the result is dropped.
+    async fn play(self, cluster: &mut Cluster, groups: &mut [Group<'_>]) -> Result<Box<dyn Any>> {
+        let began = Instant::now();
+        match self {
+            Case::Lasting(fault, targets) | Case::Passing(fault, targets, _) => {
+                for target in targets {
+                    cluster.begin(*target, fault)?;
+                }
+                if let Case::Passing(.., duration) = self {
+                    sleep_until(began + duration).await;
+                    for target in targets {
+                        cluster.end(*target, fault)?;
+                    }
                 }
             }
-            return Ok(());
-        };
-        let began = Instant::now();
-        for target in targets {
-            cluster.begin(*target, fault)?;
-        }
-        if let Case::Passing(.., duration) = self {
-            sleep_until(began + duration).await;
-            for target in targets {
-                cluster.end(*target, fault)?;
+            Case::Starved { slice, period } => {
+                let client = cluster.client(FIRST, WIDGETS)?;
+                let load = LoadGenerator::start(client, STARVING_LOAD, RequestLog::default());
+                let starvation = Starvation::start(cluster.process(FIRST)?, slice, period)?;
+                return Ok(Box::new((load, starvation)));
             }
+            Case::Lossy(percent) => {
+                let instances = groups.iter().flat_map(|group| &group.instances);
+                let machines = instances.flat_map(|instance| &instance.machine);
+                let namespaces = machines.map(|machine| machine.namespace.clone()).collect();
+                let loss = RandomLoss::start(cluster.addr(FIRST).ip(), percent, namespaces)?;
+                return Ok(Box::new(loss));
+            }
+            Case::Restart => restart(cluster, groups).await?,
+            Case::RestartInHang(delay) => {
+                cluster.begin(FIRST, Fault::Suspended)?;
+                sleep_until(began + delay).await;
+                restart(cluster, groups).await?;
+            }
+            Case::Crash(frozen) => crash(cluster, groups, frozen).await?,
         }
-        Ok(())
+        Ok(Box::new(()))
     }
 
     /// Leaves no trace of the fault in the servers, which may still have to become ready.
@@ -275,6 +336,9 @@ impl Case {
                 cluster.spawn(FIRST)?;
             }
         }
+        if let Case::RestartInHang(_) = self {
+            cluster.end(FIRST, Fault::Suspended)?;
+        }
         // The load balancer remembers failed checks.
         cluster.process(Target::LoadBalancer)?.kill();
         Ok(())
@@ -282,7 +346,10 @@ impl Case {
 
     /// Whether each watch would work during the fault or after it, if the balancer left it alone.
     fn spares_watches(self) -> bool {
-        !matches!(self, Case::Lasting(fault, _) if fault != Fault::Terminated)
+        matches!(
+            self,
+            Case::Lasting(Fault::Terminated, _) | Case::Passing(..) | Case::Restart
+        )
     }
 
     /// The clients of a host that is gone are gone too.
@@ -295,11 +362,41 @@ impl Case {
             interval: REQUEST_INTERVAL,
             timeout: match self {
                 Case::Passing(.., duration) => REQUEST_TIMEOUT + duration,
-                Case::Lasting(..) | Case::Restart => REQUEST_TIMEOUT,
+                _ => REQUEST_TIMEOUT,
             },
             retries: false,
         }
     }
+}
+
+/// No balancer waits for the restart of another balancer.
+async fn restart(cluster: &Cluster, groups: &mut [Group<'_>]) -> Result<()> {
+    let restarts = groups.iter_mut().map(async |group| {
+        for (node, instance) in cluster.nodes.iter().zip(&mut group.instances) {
+            group.balancer.restart(cluster, node, instance).await?;
+        }
+        anyhow::Ok(())
+    });
+    try_join_all(restarts).await.map(drop)
+}
+
+async fn crash(cluster: &Cluster, groups: &mut [Group<'_>], frozen: Duration) -> Result<()> {
+    let began = Instant::now();
+    for instance in groups.iter().flat_map(|group| &group.instances) {
+        instance.freeze()?;
+    }
+    sleep_until(began + frozen).await;
+    for instance in groups.iter_mut().flat_map(|group| &mut group.instances) {
+        instance.kill();
+    }
+    sleep_until(began + frozen + RESTART_DELAY).await;
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        for group in &mut *groups {
+            let instance = &mut group.instances[index];
+            group.balancer.respawn(cluster, node, instance)?;
+        }
+    }
+    Ok(())
 }
 
 /// One balancer on all nodes, and its clients.
@@ -324,10 +421,9 @@ impl<'b> Group<'b> {
             .filter(|node| case.spares_clients_of(*node))
             .map(|node| instances[node].client(0))
             .collect();
-        let addrs: Vec<_> = clients.iter().map(|client| client.addr).collect();
         let name = format!("leaders-{}", balancer.name.to_lowercase().replace(' ', "-"));
         let leaders =
-            Leaders::start(cluster, kubernetes, &name, &addrs, LEADERS_PER_APISERVER).await?;
+            Leaders::start(cluster, kubernetes, &name, &clients, LEADERS_PER_APISERVER).await?;
         let watchers = spread_watches(&clients).await?;
         let (log, path) = (
             RequestLog::default(),

@@ -132,7 +132,7 @@ fn start(options: &Options) -> Result<ExitCode> {
         "--programs".into(),
         serde_json::to_string(&programs)?.into(),
     ];
-    if let Some(code) = netns::run_inside(std::env::args_os().skip(1).chain(flag))? {
+    if let Some(code) = netns::run_root_inside(std::env::args_os().skip(1).chain(flag))? {
         return Ok(code);
     }
     // Dropping the measurement ends all its processes.
@@ -184,10 +184,7 @@ async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<(
     let descriptors = prismesh::internal::service::raise_descriptor_limit();
     let mut has_measured = false;
     for suite in options.suites() {
-        let balancers = match suite {
-            Suite::Failover => balancer::for_failover(&programs.balancers),
-            Suite::Cost | Suite::Latency => programs.balancers.clone(),
-        };
+        let balancers = balancer::contestants(*suite, &programs.balancers);
         let mut results = Results::new(*suite, options, &balancers, &programs.skipped)?;
         match (suite, &programs.kubernetes) {
             (Suite::Failover, Ok(kubernetes)) => {

@@ -27,7 +27,7 @@ enum Goal {
 }
 
 /// The figures that have a goal.
-const GOALS: [(&str, &str, Goal); 13] = [
+const GOALS: [(&str, &str, Goal); 14] = [
     (
         "download, 1 stream",
         "CPU s per GiB",
@@ -71,6 +71,7 @@ const GOALS: [(&str, &str, Goal); 13] = [
     ("idle connections", "kB each", Goal::Share(0.85, &[HAPROXY])),
     ("at rest", "% of a core added by them", Goal::Absolute(0.05)),
     ("start", "MB of anonymous memory", Goal::Absolute(1.5)),
+    (rest::CASE, rest::CPU, Goal::Share(1.0, &["tuned HAProxy"])),
     (
         rest::CASE,
         "worker, wake-ups per second",

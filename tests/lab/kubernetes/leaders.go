@@ -8,14 +8,22 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"runtime"
 	"slices"
 	"strings"
 	"time"
 
+	"golang.org/x/sys/unix"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	apiruntime "k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/schema"
 	utilnet "k8s.io/apimachinery/pkg/util/net"
+	"k8s.io/apimachinery/pkg/watch"
+	"k8s.io/client-go/dynamic"
 	coordination "k8s.io/client-go/kubernetes/typed/coordination/v1"
 	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
 	"k8s.io/client-go/tools/leaderelection"
 	"k8s.io/client-go/tools/leaderelection/resourcelock"
 )
@@ -30,18 +38,21 @@ const (
 // maxConnections limits the search for connections that reach each API server.
 const maxConnections = 400
 
-// leaderClient has one HTTP/2 connection of its own, as a controller in a process of its own does.
+// leaderClient has one HTTP/2 connection of its own, as a controller in a process of its own does. Its leader election and
+// its informer share that connection.
 type leaderClient struct {
 	config *rest.Config
 	http   *http.Client
 }
 
-// runLeaders holds leases with client-go's leader election until ctx ends. It prints a line of JSON when it holds all leases, and
-// a line on standard error for each lease that it loses. A lost lease is not acquired again, because a controller exits then.
+// runLeaders holds leases with client-go's leader election until ctx ends. It prints a line of JSON when it holds all leases and
+// all informers have listed. It prints a line on standard error for each lost lease, failed write and relist. A lost lease is
+// not acquired again, and its informer stops, because a controller exits then.
 func runLeaders(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("leaders", flag.ExitOnError)
 	name := flags.String("name", "", "the `prefix` of the names of the leases")
-	balancers := flags.String("balancers", "", "the `addresses` that lead to the API servers, separated by commas")
+	balancers := flags.String("balancers", "", "the `addresses` that lead to the API servers, separated by commas; "+
+		"ADDRESS@FILE is dialled in the network namespace of that file")
 	apiServers := flags.Int("apiservers", 3, "the number of API servers, each with a certificate of its own")
 	each := flags.Int("each", 3, "the number of leaders on each API server")
 	tls := rest.TLSClientConfig{ServerName: "kubernetes"}
@@ -54,15 +65,16 @@ func runLeaders(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
-	acquired := make(chan struct{}, len(clients))
+	// Each client reports its lease and its first list.
+	ready := make(chan struct{}, 2*len(clients))
 	for index, client := range clients {
-		go client.lead(ctx, fmt.Sprintf("%s-%d", *name, index), acquired)
+		go client.lead(ctx, fmt.Sprintf("%s-%d", *name, index), ready)
 		// The renewals on each API server are evenly distributed over the period.
 		time.Sleep(retryPeriod / time.Duration(len(clients)))
 	}
-	for range clients {
+	for range cap(ready) {
 		select {
-		case <-acquired:
+		case <-ready:
 		case <-ctx.Done():
 			return nil
 		}
@@ -108,15 +120,22 @@ func spread(balancers []string, tls rest.TLSClientConfig, apiServers, each int) 
 
 // connect opens a connection, and returns the certificate of the API server that it has reached.
 func connect(balancer string, tls rest.TLSClientConfig) (leaderClient, string, error) {
+	address, namespace, _ := strings.Cut(balancer, "@")
 	config := &rest.Config{
-		Host:            "https://" + balancer,
+		Host:            "https://" + address,
 		TLSClientConfig: tls,
 		// As in resourcelock.NewFromKubeconfig: a request that hangs leaves time for a second request.
 		Timeout: renewDeadline / 2,
 		// Leases are custom resources here, which have no protobuf.
 		ContentConfig: rest.ContentConfig{ContentType: "application/json"},
-		// client-go's own dialer. Clients without this field would share one connection.
-		Dial: (&net.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}).DialContext,
+		// Clients without this field would share one connection.
+		Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
+			if namespace != "" {
+				defer enter(namespace)()
+			}
+			// client-go's own dialer.
+			return (&net.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}).DialContext(ctx, network, address)
+		},
 	}
 	client, err := rest.HTTPClientFor(config)
 	if err != nil {
@@ -133,23 +152,95 @@ func connect(balancer string, tls rest.TLSClientConfig) (leaderClient, string, e
 	return leaderClient{config, client}, string(response.TLS.PeerCertificates[0].Raw), nil
 }
 
-func (client leaderClient) lead(ctx context.Context, name string, acquired chan<- struct{}) {
-	leases, err := coordination.NewForConfigAndClient(client.config, client.http)
-	if err != nil {
-		panic(err)
+// enter moves the calling goroutine into the network namespace of a file, until it calls the result.
+func enter(namespace string) (leave func()) {
+	move := func(file *os.File) {
+		defer file.Close()
+		if err := unix.Setns(int(file.Fd()), unix.CLONE_NEWNET); err != nil {
+			panic(err)
+		}
 	}
+	runtime.LockOSThread()
+	own := must(os.Open("/proc/thread-self/ns/net"))
+	move(must(os.Open(namespace)))
+	return func() {
+		move(own)
+		runtime.UnlockOSThread()
+	}
+}
+
+func (client leaderClient) lead(ctx context.Context, name string, ready chan<- struct{}) {
+	leases := must(coordination.NewForConfigAndClient(client.config, client.http))
 	leaderelection.RunOrDie(ctx, leaderelection.LeaderElectionConfig{
-		Lock: &resourcelock.LeaseLock{
+		Lock: reportingLock{&resourcelock.LeaseLock{
 			LeaseMeta:  meta.ObjectMeta{Namespace: "default", Name: name},
 			Client:     leases,
 			LockConfig: resourcelock.ResourceLockConfig{Identity: name},
-		},
+		}},
 		LeaseDuration: leaseDuration,
 		RenewDeadline: renewDeadline,
 		RetryPeriod:   retryPeriod,
 		Callbacks: leaderelection.LeaderCallbacks{
-			OnStartedLeading: func(context.Context) { acquired <- struct{}{} },
+			OnStartedLeading: func(leading context.Context) {
+				ready <- struct{}{}
+				client.inform(leading, ready)
+			},
 			OnStoppedLeading: func() { fmt.Fprintln(os.Stderr, "lost the lease", name) },
 		},
 	})
+}
+
+// inform lists and watches the widgets until ctx ends. A reflector is the part of an informer that talks to the API server.
+func (client leaderClient) inform(ctx context.Context, ready chan<- struct{}) {
+	// A watch must not have the timeout of the leader election.
+	config := rest.CopyConfig(client.config)
+	config.Timeout = 0
+	widgets := must(dynamic.NewForConfigAndClient(config, &http.Client{Transport: client.http.Transport})).
+		Resource(schema.GroupVersionResource{Group: "demo.prismesh.dev", Version: "v1", Resource: "widgets"})
+	source := &cache.ListWatch{
+		ListWithContextFunc: func(ctx context.Context, options meta.ListOptions) (apiruntime.Object, error) {
+			return widgets.List(ctx, options)
+		},
+		WatchFuncWithContext: func(ctx context.Context, options meta.ListOptions) (watch.Interface, error) {
+			return widgets.Watch(ctx, options)
+		},
+	}
+	store := &reportingStore{Store: cache.NewStore(cache.MetaNamespaceKeyFunc), firstList: ready}
+	cache.NewReflector(source, &unstructured.Unstructured{}, store, 0).RunWithContext(ctx)
+}
+
+// reportingStore reports each complete list, whether it came from a LIST or from the initial events of a watch.
+type reportingStore struct {
+	cache.Store
+	firstList chan<- struct{}
+}
+
+func (store *reportingStore) Replace(objects []any, version string) error {
+	if store.firstList != nil {
+		store.firstList <- struct{}{}
+		store.firstList = nil
+	} else {
+		fmt.Fprintln(os.Stderr, "has listed again")
+	}
+	return store.Store.Replace(objects, version)
+}
+
+// reportingLock reports each renewal that client-go returns as an error.
+type reportingLock struct {
+	resourcelock.Interface
+}
+
+func (lock reportingLock) Update(ctx context.Context, record resourcelock.LeaderElectionRecord) error {
+	err := lock.Interface.Update(ctx, record)
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "a write has failed:", err)
+	}
+	return err
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
 }

@@ -27,6 +27,8 @@ const DEFINITION: &str = include_str!("../kubernetes/widget.yaml");
 pub const WIDGETS: &str = "/apis/demo.prismesh.dev/v1/namespaces/default/widgets";
 /// Name of the widget that gives the watches their events.
 pub const CHANGING_WIDGET: &str = "changing";
+/// The host from which that widget is changed.
+pub const WRITER_HOST: u8 = 8;
 /// Limit for a server to serve a new resource, on a busy machine.
 const RESOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -157,6 +159,7 @@ pub async fn keep_changing_widget(
         )
         .await?;
     }
+    let client = client.with_source_ip(cluster.lab.subnet.ip(WRITER_HOST));
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
         for (counter, addr) in writers.into_iter().cycle().enumerate() {
             let patch = json!({ "spec": { "counter": counter } }).to_string();

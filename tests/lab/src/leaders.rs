@@ -1,34 +1,40 @@
 //! Controllers that hold leases on real API servers, with client-go's leader election and its
-//! default times. Each has an HTTP/2 connection of its own.
+//! default times. Each has one HTTP/2 connection, which it shares with an informer for widgets.
 
-use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 
+use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::fault::Target;
 use crate::kubernetes::{DEFINITIONS, create};
 use crate::process::{self, Process};
 
-/// What the program prints for each lease that it loses.
-const LOST: &str = "lost the lease";
+/// What has happened to the leaders since their start.
+pub struct Incidents {
+    pub lost_leases: usize,
+    /// Renewals of a lease that client-go has returned as an error.
+    pub failed_writes: usize,
+    /// Lists of an informer after its first list.
+    pub relists: usize,
+}
 
 /// The leaders run until this value is dropped.
 pub struct Leaders {
     process: Process,
-    /// Losses in the log that earlier leaders of the same name have left.
-    lost_earlier: usize,
+    /// Bytes of the log that earlier leaders of the same name have left.
+    log_offset: usize,
 }
 
 impl Leaders {
-    /// Starts `each` leaders on each apiserver, and waits until all lead. They connect through
-    /// these balancers. `name` is part of the names of their leases.
+    /// Starts `each` leaders on each apiserver, and waits until all lead. They connect as
+    /// these clients do. `name` is part of the names of their leases.
     pub async fn start(
         cluster: &Cluster,
         program: &Path,
         name: &str,
-        balancers: &[SocketAddr],
+        clients: &[&Client],
         each: usize,
     ) -> Result<Leaders> {
         let (lab, definition) = (&cluster.lab, include_str!("../kubernetes/lease.yaml"));
@@ -36,7 +42,11 @@ impl Leaders {
         create(&client, DEFINITIONS, "application/yaml", definition).await?;
         let certificate = lab.client_certificate.as_ref();
         let certificate = certificate.context("leaders need real API servers")?;
-        let balancers: Vec<String> = balancers.iter().map(ToString::to_string).collect();
+        let balancer = |client: &&Client| match &client.namespace {
+            Some(namespace) => format!("{}@{}", client.addr, namespace.network_path()),
+            None => client.addr.to_string(),
+        };
+        let balancers: Vec<String> = clients.iter().map(balancer).collect();
         let (balancers, apiservers) = (balancers.join(","), cluster.apiservers.len());
         let flags = format!(
             "--name {name} --balancers {balancers} --apiservers {apiservers} --each {each}"
@@ -48,14 +58,20 @@ impl Leaders {
         command.arg("--key").arg(&certificate.key);
         let process = Process::start(name, lab.dir(), command)?;
         Ok(Leaders {
-            lost_earlier: process.stderr().matches(LOST).count(),
+            log_offset: process.stderr().len(),
             process: process.listening().await?,
         })
     }
 
-    /// The number of leaders that have lost their lease. An error if the program has exited.
-    pub fn lost(&mut self) -> Result<usize> {
+    /// An error if the program has exited.
+    pub fn incidents(&mut self) -> Result<Incidents> {
         self.process.check_running()?;
-        Ok(self.process.stderr().matches(LOST).count() - self.lost_earlier)
+        let log = self.process.stderr();
+        let count = |text| log[self.log_offset..].matches(text).count();
+        Ok(Incidents {
+            lost_leases: count("lost the lease"),
+            failed_writes: count("a write has failed"),
+            relists: count("has listed again"),
+        })
     }
 }

@@ -9,6 +9,7 @@
 //! | clients that measure | [`client`], [`load`], [`watcher`], [`leaders`] |
 //! | a restart of an agent with a handover | [`service_manager`] |
 //! | lost or delayed packets | [`network`], inside a [`netns`] |
+//! | a process that is slow | [`starvation`] |
 //! | a test that not every machine can run | [`needs`] |
 //! | real API servers | [`kubernetes`] |
 //! | a test that takes the same course in each run | [`virtual_time`], [`seed`] |
@@ -41,6 +42,7 @@ pub mod seed;
 pub mod service_manager;
 mod site;
 pub mod span;
+pub mod starvation;
 pub mod stats;
 pub mod status;
 pub mod subnet;

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 
@@ -28,6 +29,10 @@ pub const USER: u32 = 64_992;
 pub const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
 const LISTENER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), PROXY_PORT);
 const GATEWAY_HOST: u8 = 254;
+/// The lab's copy of the executable, which [`USER`] can run.
+const PROGRAM: &str = "prismesh";
+/// `WatchdogSec` of the unit. The agent sends its notifications, but nothing here acts on them.
+const WATCHDOG: Duration = Duration::from_secs(5);
 
 /// The root service runs until this is dropped. The caller owns the agent.
 pub struct Machine {
@@ -75,7 +80,8 @@ impl Machine {
                 .args(["-ec", &setup, &agent.config()]),
         )?;
 
-        let program = std::path::absolute(&lab.prismesh)?;
+        // The agent's copy, so that both processes share its pages.
+        let program = lab.path(PROGRAM);
         output(root_service(namespace.command(&program), USER).arg("--once"))?;
         let service = root_service(namespace.command(&program), USER);
         let listener = namespace.enter(|| TcpListener::bind(LISTENER))??;
@@ -84,7 +90,10 @@ impl Machine {
         let node = agent.value("--node").unwrap_or_default().display();
         Ok(Machine {
             root_service: Process::start(&format!("{node}-root"), lab.dir(), service)?,
-            manager: ServiceManager::new(agent.without_flags().flag("--config", AGENT_FILE))?,
+            manager: ServiceManager::with_watchdog(
+                agent.without_flags().flag("--config", AGENT_FILE),
+                WATCHDOG,
+            )?,
             namespace,
             listener,
             device,
@@ -100,13 +109,15 @@ impl Machine {
     }
 
     /// Replaces the agent as `systemctl restart` does, with a handover of its connections.
-    pub async fn restart(&self, agent: &mut Agent) -> Result<()> {
+    pub async fn restart(&self, agent: &mut Process) -> Result<()> {
         self.manager.discard_notifications();
-        *agent = self
-            .manager
-            .restart(&mut agent.process, &self.listener)
-            .await?;
+        *agent = self.manager.restart(agent, &self.listener).await?.process;
         Ok(())
+    }
+
+    /// Empties the queue of the agent's notifications, which is full after 5 s.
+    pub fn discard_notifications(&self) {
+        self.manager.discard_notifications();
     }
 
     /// Moves a client to this machine.
@@ -132,7 +143,7 @@ pub fn with_own_user(lab: &Lab, agent: AgentBuilder) -> Result<AgentBuilder> {
         chown(path, Some(USER), Some(USER))?;
     }
     // The target directory may be in root's home.
-    let program = lab.path("prismesh");
+    let program = lab.path(PROGRAM);
     if !program.exists() {
         output(command("install").arg(&lab.prismesh).arg(&program))?;
     }

@@ -26,10 +26,23 @@ const INSIDE: &str = "PRISMESH_INSIDE_NETNS";
 /// Runs this program again with these arguments in a namespace, and returns its exit code. Returns
 /// [`None`] inside.
 pub fn run_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<ExitCode>> {
+    run_program(Need::Namespaces, unshare, args)
+}
+
+/// As [`run_inside`], for a program that needs several users. Only root can run it.
+pub fn run_root_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<ExitCode>> {
+    run_program(Need::RootNamespaces, keeping_users, args)
+}
+
+fn run_program(
+    need: Need,
+    unshare: fn(PathBuf) -> Command,
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<Option<ExitCode>> {
     if is_inside() {
         return prepare().map(|()| None);
     }
-    Need::Namespaces.check()?;
+    need.check()?;
     let status = unshare(std::env::current_exe()?)
         .args(args)
         .env(INSIDE, "")

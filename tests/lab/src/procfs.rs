@@ -44,17 +44,12 @@ pub fn cpu(pid: u32) -> Result<Duration> {
         .into())
 }
 
-/// How often the present threads of a process have slept, and how often they were preempted.
-pub fn context_switches(pid: u32) -> Result<[u64; 2]> {
-    let mut sums = [0; 2];
-    for thread in Process::new(pid.try_into()?)?.tasks()?.flatten() {
-        // A thread may end meanwhile.
-        if let Ok(status) = thread.status() {
-            sums[0] += status.voluntary_ctxt_switches.unwrap_or(0);
-            sums[1] += status.nonvoluntary_ctxt_switches.unwrap_or(0);
-        }
-    }
-    Ok(sums)
+/// How often the present threads of a process have slept.
+pub fn wake_ups(pid: u32) -> Result<u64> {
+    let threads = Process::new(pid.try_into()?)?.tasks()?.flatten();
+    // A thread may end meanwhile.
+    let counts = threads.filter_map(|thread| thread.status().ok()?.voluntary_ctxt_switches);
+    Ok(counts.sum())
 }
 
 /// The processes of a process group.

@@ -2,13 +2,13 @@
 //! understood without the page around it.
 
 use self::grid::{Bar, Grid, Row};
-use super::Suite;
 use super::balancer::{BEHIND_LOAD_BALANCER, DIRECT, HAPROXY, KUBEPRISM, NGINX, PRISMESH, TUNED};
 use super::failover::{
     FAILED, FAILED_LATER, LEADERS, LEADERS_LOST, REQUESTS, SILENCE, STILL_SILENT, WATCHES,
     WATCHES_CUT,
 };
 use super::results::{Figure, Results, number};
+use super::{Suite, rest};
 
 mod grid;
 
@@ -60,12 +60,12 @@ const COSTS: [[&str; 4]; 10] = [
         " s",
     ],
     [
-        "CPU at rest, share of a core",
-        "at rest",
-        "% of a core",
+        "CPU of an idle worker, share of a core",
+        rest::CASE,
+        rest::CPU,
         "%",
     ],
-    ["memory at start", "start", "MB of memory", " MB"],
+    ["memory of an idle worker", rest::CASE, rest::MEMORY, " MB"],
     [
         "memory per idle connection",
         "idle connections",

@@ -54,7 +54,7 @@ impl Blackhole {
     }
 
     fn with(mut self, addr: IpAddr, direction: Direction) -> Result<Blackhole> {
-        let preference = 1 + NEXT_PREFERENCE.fetch_add(1, Ordering::Relaxed) % PREFERENCES;
+        let preference = 2 + NEXT_PREFERENCE.fetch_add(1, Ordering::Relaxed) % PREFERENCES;
         change_filters("add", &filter(addr, direction, preference))?;
         self.preferences.push(preference);
         Ok(self)
@@ -67,6 +67,15 @@ impl Drop for Blackhole {
             let _ = change_filters("del", &format!("pref {preference}"));
         }
     }
+}
+
+/// Lets the packets of an IPv4 address pass all blackholes, for as long as the namespace exists.
+pub fn exempt(addr: IpAddr) -> Result<()> {
+    // The first filter that matches ends the search, and these filters have no action.
+    ["src", "dst"].into_iter().try_for_each(|field| {
+        let filter = format!("pref 1 protocol ip u32 match ip {field} {addr}/32 classid 1:1");
+        change_filters("add", &filter)
+    })
 }
 
 /// Applies all blackholes to another device too. The devices share a block of filters for each direction.

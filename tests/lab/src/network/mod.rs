@@ -4,6 +4,7 @@
 //! | to get | use | mechanism |
 //! |---|---|---|
 //! | an address that is unreachable | [`Blackhole`], or [`Fault`](crate::fault::Fault) in a cluster | the kernel drops packets on loopback |
+//! | an address that loses some packets | [`RandomLoss`] | nftables drops them |
 //! | latency, jitter, loss, rate limits, a path MTU | [`Network`] | a thread routes packets between namespaces |
 //!
 //! The router could drop packets too. But all traffic would then pass through a thread of the test,
@@ -22,6 +23,7 @@
 
 pub(crate) mod blackhole;
 mod link;
+mod loss;
 mod router;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -32,8 +34,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
-pub use blackhole::{Blackhole, Direction};
+pub use blackhole::{Blackhole, Direction, exempt};
 pub use link::{Counters, Link};
+pub use loss::RandomLoss;
 use router::{LinkTable, Router};
 
 use super::netns::{self, Namespace};
