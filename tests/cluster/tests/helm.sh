@@ -118,6 +118,15 @@ crash() {
     each "$workers" is_protected host pods
 }
 
+agent-frozen() {
+    step "An agent survives a pause of 3 s. Frozen for longer, it is killed in time for a leader"
+    local agent
+    agent=$(agent_of worker-1)
+    on worker-1 "kill -STOP $agent; sleep 3; kill -CONT $agent; sleep 5; kill -STOP $agent"
+    on worker-1 "timeout 8 sh -c 'while grep -qs \"^State:.T\" /proc/$agent/status; do sleep 0.1; done'"
+    is_protected worker-1 host
+}
+
 recover() {
     within 180 all_ready
     within 180 add_ons_ready
@@ -179,7 +188,7 @@ uninstall() {
     lacks prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
 }
 
-(($#)) || set -- diagnosis privileges rollout rollout-in-outage load-balancer-{silent,killed} control-plane-faults upgrade rotation uninstall
+(($#)) || set -- diagnosis privileges rollout rollout-in-outage load-balancer-{silent,killed} agent-frozen control-plane-faults upgrade rotation uninstall
 create_cluster "$workers"
 start_add_ons "$protected"
 each "$workers" start_client

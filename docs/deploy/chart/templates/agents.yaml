@@ -113,9 +113,16 @@ spec:
               value: "{{ $adminHost }}:{{ $.Values.adminPort }}"
           ports:
             - {name: admin, containerPort: {{ $.Values.adminPort }}}
+          startupProbe:
+            httpGet: {host: "{{ $probeHost }}", port: admin, path: /healthz}
+            periodSeconds: 1
+            failureThreshold: 120
+          # A frozen agent must be replaced before leaders lose their lease, which takes 9 s. A pause of 3 s is tolerated.
           livenessProbe:
             httpGet: {host: "{{ $probeHost }}", port: admin, path: /healthz}
-            timeoutSeconds: 5
+            periodSeconds: 1
+            timeoutSeconds: 1
+            failureThreshold: 4
             # A frozen process does not react to SIGTERM.
             terminationGracePeriodSeconds: 1
           readinessProbe:
