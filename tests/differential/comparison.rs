@@ -135,7 +135,10 @@ fn compare_with(
 fn failure(pair: &PairResult, outages: &[Outage]) -> Failure {
     let has_server_failed = outages.iter().any(|outage| {
         outage.apiserver == HOLDER
-            && outage.kind != OutageKind::WithoutEtcd
+            && !matches!(
+                outage.kind,
+                OutageKind::WithoutEtcd | OutageKind::SlowReadyz
+            )
             && (pair.connected..=pair.connected + LAPSE_BOUND).contains(&outage.from)
     });
     let mut waits_from = pair.connected;

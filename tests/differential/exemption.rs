@@ -14,6 +14,8 @@ const TOLERATED_SILENCE: Duration = Duration::from_secs(3);
 /// The same while no other apiserver answers. prismesh resets 45 s after the last ack, which can be
 /// some seconds older than the loss.
 const TOLERATED_GAP: Duration = Duration::from_secs(40);
+/// The same for HTTP/2: 6.5 s after the last ack.
+const TOLERATED_HTTP2_GAP: Duration = Duration::from_millis(4_400);
 /// prismesh must not reset connections to a process that was suspended for at most this time.
 const TOLERATED_SUSPENSION: Duration = Duration::from_secs(3);
 /// The same for an apiserver without etcd. Two losses that are closer together count as one loss,
@@ -26,6 +28,11 @@ const FIRST_RETRANSMISSION: Duration = Duration::from_millis(200);
 /// A process that runs for less than this time between two suspensions may not have answered any
 /// client.
 const MIN_RUNNING_TIME: Duration = Duration::from_secs(1);
+/// For HTTP/2, two faults of any kind count as one unless a probe can pass between them. That probe
+/// is sent 1 s after the last symptom, which a lost dial shows a quarter of a second late.
+const MIN_HEALTHY_TIME: Duration = Duration::from_millis(1_600);
+/// The same time while `/readyz` is late, so that no probe passes.
+const MIN_HEALTHY_TIME_WITHOUT_PROBES: Duration = Duration::from_secs(5);
 /// The exit of a process may be recorded this much later than its last bytes arrive.
 const EXIT_RECORDING_DELAY: Duration = Duration::from_millis(100);
 
@@ -46,6 +53,8 @@ pub(crate) enum OutageKind {
     PacketLoss,
     Suspended,
     WithoutEtcd,
+    /// By itself, this justifies no reset.
+    SlowReadyz,
     /// The process has exited, and all its connections are gone.
     Exited,
 }
@@ -60,6 +69,8 @@ pub(crate) enum Exemption {
     Hung,
     /// The client uses HTTP/2, and the apiserver was without etcd for longer than tolerated.
     Etcd,
+    /// The client uses HTTP/2, and faults followed each other for longer than one is tolerated.
+    Sick,
     /// The process had exited.
     Dead,
     /// The root service has logged its reset of this client, which had gone past the agent.
@@ -75,10 +86,11 @@ pub(crate) enum Exemption {
 }
 
 impl Exemption {
-    pub(crate) const ALL: [Exemption; 9] = [
+    pub(crate) const ALL: [Exemption; 10] = [
         Exemption::Silent,
         Exemption::Hung,
         Exemption::Etcd,
+        Exemption::Sick,
         Exemption::Dead,
         Exemption::Bypass,
         Exemption::Lost,
@@ -97,6 +109,9 @@ pub(crate) fn exemption(
     connected: Duration,
     reset: Duration,
 ) -> Option<Exemption> {
+    let (slow_readyz, outages): (Vec<Outage>, Vec<Outage>) =
+        (outages.iter()).partition(|outage| outage.kind == OutageKind::SlowReadyz);
+    let outages = &outages[..];
     let of = |kind| {
         outages
             .iter()
@@ -121,6 +136,8 @@ pub(crate) fn exemption(
     if silences.iter().any(|span| {
         let tolerated = if has_alternative(span) {
             TOLERATED_SILENCE
+        } else if client == ClientKind::Http2Pings {
+            TOLERATED_HTTP2_GAP
         } else {
             TOLERATED_GAP
         };
@@ -140,10 +157,31 @@ pub(crate) fn exemption(
         return Some(Exemption::Etcd);
     }
     let suspensions = merge(of(OutageKind::Suspended), |_, gap| gap < MIN_RUNNING_TIME);
-    suspensions
-        .into_iter()
-        .any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION) && has_alternative(&span))
-        .then_some(Exemption::Hung)
+    if (suspensions.iter())
+        .any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION) && has_alternative(span))
+    {
+        return Some(Exemption::Hung);
+    }
+    let is_late = slow_readyz.iter().any(|late| {
+        late.apiserver == apiserver && late.from < reset && late.to.is_none_or(|to| to > connected)
+    });
+    let min_gap = if is_late {
+        MIN_HEALTHY_TIME_WITHOUT_PROBES
+    } else {
+        MIN_HEALTHY_TIME
+    };
+    let kinds = [
+        OutageKind::PacketLoss,
+        OutageKind::Suspended,
+        OutageKind::WithoutEtcd,
+    ];
+    let is_sick = merge(kinds.into_iter().flat_map(of), |_, gap| gap < min_gap)
+        .iter()
+        .any(|span| {
+            span.justifies_reset(reset, TOLERATED_SUSPENSION)
+                && another_answered(outages, apiserver, span.from, span.end_by(reset))
+        });
+    (client == ClientKind::Http2Pings && is_sick).then_some(Exemption::Sick)
 }
 
 /// Whether an apiserver other than `failing` had no outage at some moment from `from` to just before
@@ -311,6 +349,17 @@ mod tests {
         );
         assert_eq!(of(&outages[..1], ClientKind::Exec), None);
         assert_eq!(of(&outages, ClientKind::Http2Pings), None);
+    }
+
+    #[test]
+    fn short_faults_of_different_kinds_add_up_only_for_http2() {
+        let of = |next, client| {
+            let outages = [suspension(1.0, 3.0), loss(next, next + 2.0)];
+            super::exemption(&outages, client, 1, secs(0.0), secs(next + 1.0))
+        };
+        assert_eq!(of(4.0, ClientKind::Http2Pings), Some(Exemption::Sick));
+        assert_eq!(of(5.0, ClientKind::Http2Pings), None);
+        assert_eq!(of(4.0, ClientKind::Exec), None);
     }
 
     #[test]
