@@ -19,5 +19,4 @@ mod termination;
 mod trust;
 mod turns;
 
-pub(super) use state::{LeftOut, Moves, OwnListeners, Published};
-pub(super) use turns::Turn;
+pub(super) use state::{LeftOut, Moves, OwnListeners, Published, Turn};

@@ -23,6 +23,21 @@ impl LeftOut {
     }
 }
 
+/// The apiserver that was emptied last.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Turn {
+    pub(super) apiserver: Apiserver,
+    pub(super) began: Moment,
+    pub(super) pause: Duration,
+}
+
+/// All addresses of one node lead to the same apiserver.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Apiserver {
+    OfNode(NodeId),
+    At(Endpoint),
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Moves {
     /// The nodes that an administrator has drained.

@@ -7,26 +7,10 @@
 //! Each node keeps its own turns. Claims make them agree: a node without connections to the first
 //! apiserver waits too. Nodes may disagree about the order of faults that begin within about 2 s.
 
-use std::time::Duration;
-
+use super::state::{Apiserver, Turn};
 use crate::engine::known_endpoint::KnownEndpoint;
 use crate::engine::policy::{MAX_TURN_PAUSE, MIN_TURN_PAUSE};
-use crate::engine::{Endpoint, Engine, Moment, NodeId};
-
-/// The apiserver that was emptied last.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Turn {
-    apiserver: Apiserver,
-    began: Moment,
-    pause: Duration,
-}
-
-/// All addresses of one node lead to the same apiserver.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Apiserver {
-    OfNode(NodeId),
-    At(Endpoint),
-}
+use crate::engine::{Endpoint, Engine, Moment};
 
 impl Engine {
     /// From when the sick apiserver may be emptied, unless an earlier fault ends sooner.

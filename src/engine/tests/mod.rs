@@ -495,7 +495,7 @@ impl Harness {
         let took = when.since(probe.sent);
         let server = self.servers.get(&probe.request.endpoint);
         let (slow, etcd) = match server {
-            Some(Server::Slow(by)) => (*by, None),
+            Some(Server::Slow(by)) if probe.request.fresh => (*by, None),
             Some(Server::WithoutEtcd(by)) => (Duration::ZERO, Some(*by)),
             _ => (Duration::ZERO, None),
         };

@@ -206,9 +206,11 @@ fn the_first_apiserver_after_a_start_is_used_at_once() {
 fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
     let mut node = Node::host();
     node.run_for(secs(1));
+    let mut only_load_balancer = node.harness.engine.routing.clone();
+    (only_load_balancer.upstreams).retain(|upstream| upstream.endpoint == apiserver(9));
     for _ in 0..2 {
         node.harness.run_for(policy::HEARTBEAT_INTERVAL);
-        assert!(!node.beat(&Routing::default()));
+        assert!(!node.beat(&only_load_balancer));
     }
     assert_eq!(node.run_for(secs(1)).len(), 2);
 }

@@ -296,6 +296,29 @@ async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> R
     agent.check_no_panic().await
 }
 
+/// The apiserver runs for a moment every 1.5 s, in which it answers all that has arrived.
+#[tokio::test]
+async fn a_starved_apiserver_loses_its_http_2_connections_and_no_others() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (mut apiserver, agent) = start_before_fallback(&env).await?;
+    let mut like_exec = [RawClient::connect(&env, &agent).await?];
+    let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
+    let _other = start_fallback(&env, &agent).await?;
+    let (mut rest, deadline) = (Vec::new(), Instant::now() + allowed(secs(10)));
+    let end = loop {
+        apiserver.suspend()?;
+        let end = timeout(millis(1_500), http2.read_to_end(&mut rest)).await;
+        apiserver.resume()?;
+        check_connections(&mut like_exec).await?;
+        if let Ok(end) = end {
+            break end;
+        }
+        ensure!(Instant::now() < deadline, "no reset\n{}", agent.log());
+    };
+    ensure!(end.is_err(), "{end:?}");
+    agent.check_no_panic().await
+}
+
 /// It accepts no new connections and serves the established ones, like a load balancer at its
 /// connection limit.
 #[tokio::test]

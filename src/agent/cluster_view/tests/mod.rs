@@ -396,6 +396,6 @@ fn the_timeline_is_bounded_and_nodes_do_not_displace_apiservers() {
     assert_eq!(changes[1].text, "Live nodes: from 3 to 9");
     assert_eq!(
         changes[63].text,
-        "cp-2 is suspect: its own node reports that it is down"
+        "cp-2 is suspect: its own node reports that it is down or unresponsive"
     );
 }
