@@ -17,6 +17,7 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
+use self::inputs::{Inputs, Reloads};
 use self::pass::PASS_INTERVAL;
 use self::problems::{Problems, Topic};
 use super::cluster::Cluster;
@@ -25,6 +26,7 @@ use super::state::Enrolment;
 use super::user::{Account, check_is_root};
 use super::{control_plane, redirect};
 use crate::agent::runtime::runtime;
+use crate::config::Config;
 use crate::engine::policy::HEARTBEAT_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::names::{Names, SystemResolver};
@@ -33,6 +35,7 @@ use crate::report::user::check_is_uncommon;
 
 pub(super) mod desired;
 pub(super) mod hosts;
+mod inputs;
 pub(super) mod pass;
 mod path_check;
 mod pod;
@@ -70,11 +73,12 @@ impl Service {
         let mut terminate = signal(SignalKind::terminate())?;
         self.pod.enrol(agent).await?;
         let problems = Problems::default();
+        let (reloaded, reloads) = tokio::sync::watch::channel(None);
         tokio::select! {
-            never = reconcile(agent, &problems) => match never {},
-            never = follow_api(agent, &problems) => match never {},
-            never = path_check::run(agent, &problems) => match never {},
-            never = hosts::run(agent, &problems) => match never {},
+            never = reconcile(agent, &problems, &reloaded) => match never {},
+            never = follow_api(agent, &problems, reloads.clone()) => match never {},
+            never = path_check::run(agent, &problems, reloads.clone()) => match never {},
+            never = hosts::run(agent, &problems, reloads) => match never {},
             _ = terminate.recv() => {}
         }
 
@@ -94,9 +98,9 @@ impl Service {
 }
 
 /// `enable` restarts the service when it changes the enrolment.
-async fn follow_api(agent: Account, problems: &Problems) -> Infallible {
+async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     match Enrolment::read() {
-        Ok(Some(node)) => watch::run(&node, agent, problems).await,
+        Ok(Some(node)) => watch::run(&node, agent, problems, reloads).await,
         // An agent that is configured by hand needs no API. The passes report a damaged file.
         Ok(None) | Err(_) => pending().await,
     }
@@ -133,7 +137,11 @@ fn assess(node: &Enrolment, problems: &Problems) {
     problems.update(Topic::ControlPlane, &own_clients);
 }
 
-async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
+async fn reconcile(
+    agent: Account,
+    problems: &Problems,
+    reloaded: &tokio::sync::watch::Sender<Option<Config>>,
+) -> Infallible {
     let load_balancer = tokio::sync::watch::Sender::new(Vec::new());
     let mut names = Names::start(
         Arc::new(SystemResolver::default()),
@@ -141,12 +149,21 @@ async fn reconcile(agent: Account, problems: &Problems) -> Infallible {
     );
     let mut listeners = Vec::new();
     let (mut loader, mut sweeper) = (Loader::default(), Sweeper::new(agent.user));
+    let mut inputs = None;
     loop {
-        problems.update(Topic::Files, &pass::write_files(agent).await);
+        if !inputs.as_ref().is_some_and(Inputs::are_current) {
+            let before = Inputs::of_pass();
+            let (written, config) = (pass::write_files(agent).await, pass::agent_config().await);
+            problems.update(Topic::Files, &written);
+            // The cause of a problem may be in any file, so the next pass tries again.
+            inputs = (written.is_ok() && config.is_ok()).then_some(before);
+            reloaded.send_replace(config.ok());
+        }
 
         // The rules follow the agent's file, which keeps its last valid content whatever has failed
         // above. Without that file no agent runs.
-        if let Ok(mut config) = pass::agent_config().await {
+        let config = reloaded.borrow().clone();
+        if let Some(mut config) = config {
             // An agent applies a new `listen` only at its next start, and so must the rules.
             if listeners.is_empty()
                 || listeners == config.listen

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use nix::net::if_::if_nametoindex;
 use tokio::time::{Instant, timeout};
 
-use super::pass::agent_config;
+use super::inputs::Reloads;
 use super::problems::Problems;
 use crate::agent::root_problems::PathCheck;
 use crate::config::redirect::{Clients, Redirect};
@@ -39,7 +39,7 @@ const EBPF_INTERFACES: [(&str, &str); 2] = [("cilium_host", "Cilium"), ("bpfin.c
 const RULES_REMEDY: &str =
     "look for a rule that drops or translates these connections: `nft list ruleset`";
 
-pub(super) async fn run(agent: Account, problems: &Problems) -> Infallible {
+pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     let started = Instant::now();
     let mut due = started;
     let mut last_inputs = None;
@@ -48,7 +48,7 @@ pub(super) async fn run(agent: Account, problems: &Problems) -> Infallible {
     loop {
         // If the passes hang, the checks end too, and the verdict says so.
         problems.next_pass().await;
-        let Ok(config) = agent_config().await else {
+        let Some(config) = reloads.borrow().clone() else {
             continue;
         };
         let active = active_addresses();

@@ -16,9 +16,9 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::pass::{self, PASS_INTERVAL};
-use super::pod;
+use super::inputs::Reloads;
 use super::problems::{Problems, Topic};
+use super::{pass, pod};
 use crate::config::OPERATOR_FILE;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
@@ -34,7 +34,12 @@ use crate::support::text::list;
 /// [`Cluster::count_minute`] relies on this value.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-pub(super) async fn run(node: &Enrolment, agent: Account, problems: &Problems) -> Infallible {
+pub(super) async fn run(
+    node: &Enrolment,
+    agent: Account,
+    problems: &Problems,
+    mut reloads: Reloads,
+) -> Infallible {
     let mut watcher = Watcher {
         node,
         agent,
@@ -46,7 +51,7 @@ pub(super) async fn run(node: &Enrolment, agent: Account, problems: &Problems) -
         let before = local_inputs(node).await;
         let changed = async {
             while local_inputs(node).await == before {
-                sleep(PASS_INTERVAL).await;
+                reloads.changed().await.expect("the passes never end");
             }
         };
         tokio::select! {

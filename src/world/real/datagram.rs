@@ -100,7 +100,7 @@ pub(super) fn has_route(to: SocketAddr) -> bool {
 
 /// The addresses of one host without those that have no route, unless none has a route.
 pub(crate) fn routable(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
-    if addresses.iter().copied().any(has_route) {
+    if addresses.len() > 1 && addresses.iter().copied().any(has_route) {
         addresses.retain(|addr| has_route(*addr));
     }
     addresses

@@ -14,7 +14,8 @@ use tokio::time::sleep;
 
 use self::fallback::Fallback;
 use self::file::HostsFile;
-use super::pass::{self, PASS_INTERVAL};
+use super::inputs::Reloads;
+use super::pass::PASS_INTERVAL;
 use super::problems::{Problems, Topic};
 use crate::config::Host;
 use crate::root::user::Account;
@@ -25,13 +26,13 @@ mod fallback;
 mod file;
 mod outage;
 
-pub(super) async fn run(agent: Account, problems: &Problems) -> Infallible {
+pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reloads) -> Infallible {
     let file = HostsFile::new();
-    let mut name = next_name(None).await;
+    let mut name = next_name(&mut reloads, None).await;
     loop {
         // A new configuration cancels a look-up, whose result must not bring the entry back.
         name = tokio::select! {
-            next = next_name(Some(&name)) => next,
+            next = next_name(&mut reloads, Some(&name)) => next,
             never = follow(name.as_deref(), &file, agent, problems) => match never {},
         };
     }
@@ -43,18 +44,18 @@ pub(crate) fn remove() -> Result<()> {
 }
 
 /// Waits until the name that needs the fallback is known and is not `current`.
-async fn next_name(current: Option<&Option<String>>) -> Option<String> {
+async fn next_name(reloads: &mut Reloads, current: Option<&Option<String>>) -> Option<String> {
     loop {
-        if let Ok(config) = pass::agent_config().await {
-            let name = match config.redirect.map(|endpoint| endpoint.host) {
-                Some(Host::Name(name)) if config.hosts_fallback => Some(name),
+        if let Some(config) = &*reloads.borrow_and_update() {
+            let name = match config.redirect.as_ref().map(|endpoint| &endpoint.host) {
+                Some(Host::Name(name)) if config.hosts_fallback => Some(name.clone()),
                 _ => None,
             };
             if current != Some(&name) {
                 return name;
             }
         }
-        sleep(PASS_INTERVAL).await;
+        reloads.changed().await.expect("the passes never end");
     }
 }
 

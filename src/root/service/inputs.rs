@@ -1,0 +1,125 @@
+//! Tells a pass whether it has to read its files again.
+//!
+//! Parsing the kubeconfig, the settings and the keys would be most of an idle service's CPU time. So
+//! each pass only compares the metadata of the usual files. Other files, such as a kubeconfig's `exec`
+//! program, are read again every [`MAX_AGE`].
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::config::{Config, DEFAULT_CA, OPERATOR_FILE};
+use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
+use crate::root::state::{Access, Enrolment, File};
+
+/// Also bounds the delay of an edit that a file system with coarse timestamps hides.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// The configuration from which the agent runs; [`None`] while its file is missing or wrong. A pass
+/// sends it each time that it has read its files, even if it is the same.
+pub(super) type Reloads = tokio::sync::watch::Receiver<Option<Config>>;
+
+/// The state of some files, taken before they are read.
+pub(super) struct Inputs {
+    versions: Vec<(PathBuf, Option<Version>)>,
+    taken: Instant,
+}
+
+#[derive(PartialEq)]
+struct Version {
+    inode: u64,
+    mode: u32,
+    owner: u32,
+    /// The length and the time of the last change. [`None`] for a directory, whose other files do
+    /// not matter.
+    content: Option<(u64, i64, i64)>,
+}
+
+impl Inputs {
+    /// The inputs of a pass, and its results, which it repairs.
+    pub(super) fn of_pass() -> Inputs {
+        let mut files = vec![PathBuf::from(OPERATOR_FILE), DEFAULT_CA.into()];
+        let own = [
+            File::Enrolment,
+            File::SealingKey,
+            File::Accepted,
+            File::Agent,
+        ];
+        files.extend(
+            own.iter()
+                .chain(&File::LEARNED)
+                .map(|one| one.path().into()),
+        );
+        files.extend(first_existing(SERVICE_ACCOUNT_KEYS).map(PathBuf::from));
+        if let Ok(Some(ca_file)) = File::Joined.read() {
+            files.push(OsString::from_vec(ca_file).into());
+        }
+        if let Ok(Some(node)) = Enrolment::read() {
+            files.extend(node.choices.service_account_key);
+            if let Access::Machine { kubeconfig } = node.access {
+                files.push(kubeconfig);
+            }
+        }
+        Inputs::of(&files)
+    }
+
+    fn of(files: &[PathBuf]) -> Inputs {
+        // A file is rejected if other users can write to a directory above it.
+        let paths: BTreeSet<&Path> = files.iter().flat_map(|file| file.ancestors()).collect();
+        let versions = paths.iter().map(|path| (path.into(), version(path)));
+        Inputs {
+            versions: versions.collect(),
+            taken: Instant::now(),
+        }
+    }
+
+    pub(super) fn are_current(&self) -> bool {
+        let mut versions = self.versions.iter();
+        self.taken.elapsed() < MAX_AGE && versions.all(|(path, old)| version(path) == *old)
+    }
+}
+
+fn version(path: &Path) -> Option<Version> {
+    let found = path.metadata().ok()?;
+    Some(Version {
+        inode: found.ino(),
+        mode: found.mode(),
+        owner: found.uid(),
+        content: (!found.is_dir()).then(|| (found.len(), found.ctime(), found.ctime_nsec())),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn only_a_change_of_an_input_or_its_age_causes_a_new_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, other] = ["file", "other"].map(|name| dir.path().join(name));
+        let outdates = |change: &dyn Fn() -> std::io::Result<()>| {
+            let inputs = Inputs::of(std::slice::from_ref(&file));
+            change().unwrap();
+            !inputs.are_current()
+        };
+        assert!(outdates(&|| fs::write(&file, "one")));
+        assert!(outdates(&|| fs::write(&file, "three")));
+        assert!(!outdates(&|| fs::write(&other, "other")));
+        assert!(outdates(&|| fs::rename(&other, &file)));
+        let open = || fs::set_permissions(dir.path(), Permissions::from_mode(0o777));
+        assert!(outdates(&open));
+        assert!(outdates(&|| fs::remove_file(&file)));
+
+        let inputs = Inputs::of(&[file]);
+        tokio::time::advance(MAX_AGE).await;
+        assert!(!inputs.are_current());
+    }
+}
