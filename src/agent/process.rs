@@ -164,7 +164,12 @@ pub async fn run(
         agent.names.resolved.clone(),
         agent.resolved_hosts.subscribe(),
     );
-    let mut heartbeats = pin!(heartbeat.run(agent.backend.clone(), resolved, reloads));
+    let mut heartbeats = pin!(heartbeat.run(
+        agent.backend.clone(),
+        agent.events.clone(),
+        resolved,
+        reloads
+    ));
     let served = tokio::select! {
         served = process.serve(&mut signals, files, has_gossip) => served,
         never = &mut heartbeats => match never {},

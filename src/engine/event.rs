@@ -63,6 +63,9 @@ pub enum Event {
     Rebalance(bool),
     /// Whether a redirect is configured. None is until this event.
     Redirect(bool),
+    /// Whether a redirect is active and past its hold-down, so that no new client takes the load
+    /// balancer's own path. It is not until this event.
+    RedirectSettled(bool),
     /// What other nodes observe of the health of endpoints. Replaces the previous set.
     FailingElsewhere {
         /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES)

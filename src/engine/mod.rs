@@ -90,6 +90,8 @@ pub struct Engine {
     allowed_networks: Vec<IpNet>,
     /// Own probes find no listed or configured endpoint ready, so unlisted endpoints may be used.
     needs_unlisted: bool,
+    /// See [`Event::RedirectSettled`].
+    is_redirect_settled: bool,
     /// Number of clients in the wait queue.
     waiting_clients: u32,
     /// When an upstream last failed a client. That client may still wait at an upstream, and is
@@ -124,6 +126,7 @@ impl Engine {
             cluster_connections: None,
             allowed_networks: Vec::new(),
             needs_unlisted: false,
+            is_redirect_settled: false,
             waiting_clients: 0,
             client_unanswered_at: None,
             last_connected: None,
@@ -176,6 +179,7 @@ impl Engine {
             Event::Drained(nodes) => self.moves.drained = nodes,
             Event::Rebalance(is_on) => self.moves.is_rebalancing = is_on,
             Event::Redirect(is_on) => self.moves.has_redirect = is_on,
+            Event::RedirectSettled(is_settled) => self.is_redirect_settled = is_settled,
             Event::FailingElsewhere { failing } => self.set_failing_elsewhere(failing),
             Event::Priors(priors) => self.set_priors(priors),
             Event::ClusterConnections(connections) => self.cluster_connections = Some(connections),

@@ -202,6 +202,9 @@ pub(crate) const MAX_PROBES_PER_SECOND: u32 = 20;
 pub(crate) const MAX_PROBE_GAP_IN_USE: Duration = Duration::from_secs(60);
 /// Interval of a control-plane node's probes of its own apiserver.
 pub(crate) const LOCAL_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum interval of the periodic probes of a load balancer that no client needs. Each of them is a
+/// full TLS handshake, the most expensive work of an idle agent.
+pub(crate) const SPARE_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Jitter of every interval, as a share of its length in both directions.
 pub const PROBE_JITTER: f64 = 0.2;
 /// Longest interval over which a probe connection is kept open for the next probe.

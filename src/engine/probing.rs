@@ -10,7 +10,7 @@ use super::jitter::{hash, share};
 use super::policy::{
     FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_PROBES_PER_SECOND,
     MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL, MIN_PROMPTED_PROBE_GAP, PROBE_JITTER,
-    PROBE_LOST_AFTER,
+    PROBE_LOST_AFTER, SPARE_PROBE_INTERVAL,
 };
 use super::{Beat, Endpoint, Moment};
 
@@ -108,6 +108,8 @@ pub(super) struct Schedule {
     requested: Option<Moment>,
     /// Whether the next probe uses a fresh connection: on request, or to measure the round trip.
     is_fresh: bool,
+    /// The periodic probes are at least [`SPARE_PROBE_INTERVAL`] apart.
+    is_spare: bool,
     /// The cluster's periodic interval when `next_periodic` last got a random time.
     spread_interval: Duration,
     last_sent: Option<Moment>,
@@ -174,6 +176,16 @@ impl Schedule {
         }
     }
 
+    /// Slows the periodic probes down, or brings the next periodic probe back to a random time within
+    /// the usual interval.
+    pub(super) fn set_spare(&mut self, is_spare: bool, now: Moment, pace: Pace, seed: u64) {
+        if self.is_spare && !is_spare {
+            let usual = now + pace.interval().mul_f64(share(seed));
+            self.next_periodic = self.next_periodic.min(usual);
+        }
+        self.is_spare = is_spare && pace.interval() < SPARE_PROBE_INTERVAL;
+    }
+
     /// Whether no probe is pending.
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_none()
@@ -209,7 +221,11 @@ impl Schedule {
     }
 
     fn advance_periodic(&mut self, now: Moment, pace: Pace, random: u64, beat: Beat) {
-        let interval = pace.interval();
+        let interval = if self.is_spare {
+            SPARE_PROBE_INTERVAL
+        } else {
+            pace.interval()
+        };
         let cluster_interval = periodic_interval(pace.cluster_size);
         if cluster_interval > self.spread_interval.mul_f64(RESPREAD_FACTOR) {
             // The cluster has grown: draw a new phase.

@@ -48,12 +48,11 @@ impl Engine {
         for known in self.endpoints.values_mut() {
             known.health.update_damping(now);
         }
-        let is_ready = |known: &&KnownEndpoint| {
-            known.health.state() == HealthState::Ready
-                && known.is_eligible()
-                && !known.is_load_balancer()
+        let ready = || {
+            self.endpoints
+                .values()
+                .filter(|known| is_ready_apiserver(known))
         };
-        let ready = || self.endpoints.values().filter(is_ready);
         let none_is_ready = ready().next().is_none();
         let none_answers_200 = ready().all(|known| known.health.is_readiness_unknown());
         for known in self.endpoints.values_mut() {
@@ -89,8 +88,17 @@ impl Engine {
             .endpoints
             .values()
             .any(|known| known.health.is_answering());
+        let needs_no_load_balancer =
+            self.is_redirect_settled && self.endpoints.values().any(is_ready_apiserver);
         for known in self.endpoints.values_mut() {
             let seed = hash(&[self.settings.seed, known.tag.0.into()]);
+            let pace = known.pace(self.cluster.size());
+            // A hold-down ends early if the load balancer fails, so it needs the usual probes.
+            let is_spare = needs_no_load_balancer
+                && known.is_load_balancer()
+                && known.connections == 0
+                && known.health.state() == HealthState::Ready;
+            known.schedule.set_spare(is_spare, now, pace, seed);
             // Without gossip, no claim tells of a recovery.
             let may_recover_unseen = self.cluster.is_size_unknown()
                 && (known.health.state() != HealthState::Ready
@@ -112,7 +120,6 @@ impl Engine {
             if known.next_probe() > now {
                 continue;
             }
-            let pace = known.pace(self.cluster.size());
             let keep = pace.interval() <= MAX_KEPT_PROBE_INTERVAL && !known.may_be_load_balancer();
             let fresh =
                 known.schedule.is_fresh() || !keep || known.health.state() != HealthState::Ready;
@@ -281,4 +288,8 @@ impl Engine {
             .any(|known| known.slow_start_began.is_some_and(is_growing));
         some_endpoint_grows.then(|| self.ranked_at + SLOW_START_STEP)
     }
+}
+
+fn is_ready_apiserver(known: &KnownEndpoint) -> bool {
+    known.health.state() == HealthState::Ready && known.is_eligible() && !known.is_load_balancer()
 }

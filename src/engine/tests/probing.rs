@@ -281,6 +281,37 @@ fn load_balancers_and_names_are_probed_over_fresh_connections() {
 }
 
 #[test]
+fn a_load_balancer_is_probed_rarely_only_while_no_client_needs_it() {
+    let needs: [fn(&mut Harness, Endpoint); 3] = [
+        |harness, _| drop(harness.handle(Event::RedirectSettled(false))),
+        |harness, load_balancer| harness.set_connections(load_balancer, 1),
+        |harness, _| {
+            harness.set_server(apiserver(1), Server::Status(500));
+            while harness.state(apiserver(1)) == HealthState::Ready {
+                harness.run_for(ms(10));
+            }
+        },
+    ];
+    for (seed, need) in (0..30).zip(needs.iter().cycle()) {
+        let (mut harness, load_balancer) = Harness::with_apiservers(1, seed).with_load_balancer();
+        harness.set_connections(load_balancer, 0);
+        harness.handle(Event::RedirectSettled(true));
+        let since = harness.now;
+        harness.run_for(secs(60));
+        let spare = harness.probes(load_balancer, since).len();
+        assert!((10..=16).contains(&spare), "{spare}");
+        assert!(harness.probes(apiserver(1), since).len() >= 50);
+
+        need(&mut harness, load_balancer);
+        for _ in 0..10 {
+            let since = harness.now;
+            harness.run_for(longest_interval(1));
+            assert!(!harness.probes(load_balancer, since).is_empty(), "{seed}");
+        }
+    }
+}
+
+#[test]
 fn at_intervals_over_30_s_probe_connections_are_not_kept() {
     for (nodes, keeps) in [(599, true), (700, false)] {
         let mut harness = Harness::with_apiservers(1, 1);
