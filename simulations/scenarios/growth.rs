@@ -217,7 +217,11 @@ fn few_resets(run: &Expectations<'_>) {
 
 fn nobody_moves(run: &Expectations<'_>) {
     run.figure("lost_leases", run.lost_leases() as f64, None);
-    run.no_resets(..);
+    run.no_resets(0..run.plan.lasts);
+    let probes = run.log.probes.iter().filter(|probe| probe.at >= EVENT_AT);
+    let seconds = (run.ended - EVENT_AT) as f64 / 1e3;
+    let per_second = probes.count() as f64 / seconds / CONTROL_PLANES as f64;
+    run.figure("probes_per_apiserver_s", per_second, None);
 }
 
 fn resets_per_node(run: &Expectations<'_>, max: f64) {

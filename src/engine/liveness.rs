@@ -14,10 +14,10 @@
 use std::time::Duration;
 
 use super::policy::{
-    DIAL_TIMEOUT_ROUND_TRIPS, HTTP2_SILENCE_TIMEOUT, LIVENESS_DIAL_DELAY, LIVENESS_DIAL_INTERVAL,
-    MAX_ROUND_TRIP, MAX_TIMER_LATENESS, MIN_ATTEMPT_DELAY_ROUND_TRIPS, MIN_WINDOW_PROBES,
-    SILENCE_TIMEOUT, SILENCE_TIMEOUT_WHILE_REACHABLE, SILENCE_TIMEOUT_WITHOUT_CONTROL,
-    UPSTREAM_KEEPALIVE_IDLE,
+    DIAL_TIMEOUT_ROUND_TRIPS, HTTP2_SILENCE_TIMEOUT, LIVENESS_CHECK_INTERVAL,
+    LIVENESS_DIAL_INTERVAL, MAX_ROUND_TRIP, MAX_TIMER_LATENESS, MIN_ATTEMPT_DELAY_ROUND_TRIPS,
+    MIN_WINDOW_PROBES, SILENCE_TIMEOUT, SILENCE_TIMEOUT_WHILE_REACHABLE,
+    SILENCE_TIMEOUT_WITHOUT_CONTROL, UPSTREAM_KEEPALIVE_IDLE,
 };
 use super::reset::ResetScope;
 use super::time::Moment;
@@ -249,7 +249,7 @@ impl DialHistory {
             let delay = if self.is_answered && !self.has_recent_loss(last) {
                 dial_timeout(round_trip)
             } else {
-                LIVENESS_DIAL_DELAY.max(round_trip.mul_f64(MIN_ATTEMPT_DELAY_ROUND_TRIPS))
+                LIVENESS_CHECK_INTERVAL.max(round_trip.mul_f64(MIN_ATTEMPT_DELAY_ROUND_TRIPS))
             };
             if now.since(last) < delay {
                 return false;

@@ -190,7 +190,10 @@ impl Engine {
             }
             Event::ProbeFinished(probe) => self.handle_probe_result(&probe),
             Event::Traffic { endpoint, event } => self.handle_upstream_event(endpoint, event),
-            Event::ResetFinished(result) => self.record_reset(result),
+            Event::ResetFinished(result) => {
+                self.record_sign_of_life(result);
+                self.record_reset(result);
+            }
             Event::ClientsWaiting(clients) => self.waiting_clients = clients,
             Event::TrustChanged(certificates) => self.handle_trust_change(&certificates),
             Event::AllowedNetworks(networks) => self.set_allowed_networks(networks),

@@ -147,8 +147,6 @@ pub(crate) const MAX_LIVENESS_CHECK_GAP: Duration = Duration::from_secs(20);
 /// Time between two answered dials to the address of an upstream that leaves data unacknowledged,
 /// and minimum timeout of such a dial. For this time after a lost dial, each check dials.
 pub(crate) const LIVENESS_DIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time after which such a dial counts as unanswered, and the next dial begins.
-pub(crate) const LIVENESS_DIAL_DELAY: Duration = Duration::from_millis(200);
 /// A client that sends again within this time may be a leader, which renews its lease every 2 s.
 pub(crate) const MAX_LEADER_INTERVAL: Duration = Duration::from_secs(3);
 /// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this
@@ -217,8 +215,9 @@ pub(crate) const FRESH_PROBE_EVERY: usize = 4;
 pub(crate) const LOCAL_FRESH_PROBE_EVERY: u64 = 16;
 /// Age at which a kept probe connection is replaced, ± [`PROBE_JITTER`].
 pub const PROBE_CONNECTION_LIFETIME: Duration = Duration::from_secs(300);
-/// Time from the first failed probe to the probe that confirms it, both measured when they are
-/// sent.
+/// Time between the steps that confirm a failure, such as the sending of two probes. An apiserver gives
+/// the result of a check of etcd to other requests for 1 s, and after an outage the kernel finds each
+/// neighbour within 1 s.
 pub(crate) const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 /// Maximum interval of the exponential backoff for endpoints that were never verified.
 pub(crate) const MAX_UNVERIFIED_PROBE_INTERVAL: Duration = Duration::from_secs(300);
@@ -283,27 +282,22 @@ pub(crate) const MIN_FAULT_DURATION: Duration = Duration::from_millis(3_500);
 /// Longest time between two symptoms that count as one fault. A probe can wait 4 s for its checks of
 /// etcd, and then proves a failure in the last 2 s.
 pub(crate) const MAX_FAULT_GAP: Duration = Duration::from_millis(4_500);
-/// After a sick apiserver was emptied, no other is emptied for this time. All nodes have moved their
-/// connections after 15 s, and an overload that they cause has shown soon after.
+/// After a sick apiserver was emptied, the next one may have to wait for this time. All nodes have
+/// moved their connections after half of it.
 pub(crate) const MIN_TURN_PAUSE: Duration = Duration::from_secs(30);
 /// Maximum of the doubled [`MIN_TURN_PAUSE`].
 pub(crate) const MAX_TURN_PAUSE: Duration = Duration::from_mins(16);
 /// Time for which a client must have continued to send without an answer before that prompts a
 /// probe. A kubelet sends a request every 10 s.
 pub(crate) const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time between the steps that confirm a fault. An apiserver gives the result of a check of etcd to
-/// other requests for 1 s, and after an outage the kernel finds each neighbour within 1 s.
-pub(crate) const CONTROL_GAP: Duration = Duration::from_secs(1);
 /// Time for which a node sends additional probes to find a control endpoint. This covers several
 /// elections of etcd's leader.
 pub(crate) const CONTROL_SEARCH_TIME: Duration = Duration::from_secs(15);
 /// Time between two additional probes for a control endpoint, or of an inquiry. Five
-/// of these cover two steps of [`CONTROL_GAP`] and the control endpoint's answer.
+/// of these cover two steps of [`CONFIRM_DELAY`] and the control endpoint's answer.
 pub(crate) const FAULT_PROBE_INTERVAL: Duration = Duration::from_millis(450);
 /// Time after which kube-apiserver's check of etcd fails, by default.
 pub(crate) const ETCD_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which an inquiry sends probes, unless an answer ends it.
-pub(crate) const INQUIRY_TIME: Duration = Duration::from_secs(3);
 /// Time between two inquiries about an apiserver whose `/readyz` is always late.
 pub(crate) const MIN_INQUIRY_GAP: Duration = Duration::from_secs(30);
 /// Time for which a client counts as waiting after the proxy has said so. A leader sends nothing

@@ -39,6 +39,8 @@ pub enum ResetCondition {
     /// No connection to the endpoint has received anything since this moment. Otherwise the
     /// endpoint still serves established connections, even if new connections get no answer.
     NothingReceivedSince(Moment),
+    /// The same, and the connection's client has waited for an answer since this moment.
+    UnansweredSince(Moment),
     /// The client waits for no answer, as far as the proxy can tell: the upstream was the last to
     /// send, and both have paused for these times.
     Paused {
@@ -62,6 +64,8 @@ pub struct ResetResult {
     pub reset: u32,
     /// Connections in the order's scope for which the condition did not hold.
     pub spared: u32,
+    /// When a connection in the order's scope had last received data; [`None`] without connections.
+    pub last_received: Option<Moment>,
 }
 
 /// Why the proxy resets an established connection. There are no other reasons.

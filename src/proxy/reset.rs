@@ -39,13 +39,22 @@ pub(super) fn start(shared: &Arc<ProxyState>, order: ResetOrder) {
 
 async fn run(shared: Arc<ProxyState>, order: ResetOrder, connections: Vec<Arc<ConnectionStats>>) {
     let count = u32::try_from(connections.len()).unwrap_or(u32::MAX);
+    let last_received = connections.iter().map(|one| one.last_sign_of_life()).max();
     let begun = Instant::now();
     let (mut next_scan, mut reset) = (begun, 0);
     for (turn, connection) in (0..count).zip(connections) {
         sleep_until(begun + order.spread.mul_f64(f64::from(turn) / f64::from(count))).await;
         let holds = match order.condition {
             ResetCondition::Always => true,
-            ResetCondition::NothingReceivedSince(since) => {
+            ResetCondition::UnansweredSince(since)
+                if connection
+                    .unanswered_since()
+                    .is_none_or(|sent| sent > since) =>
+            {
+                false
+            }
+            ResetCondition::NothingReceivedSince(since)
+            | ResetCondition::UnansweredSince(since) => {
                 let scans = Instant::now() >= next_scan;
                 if scans {
                     next_scan = Instant::now() + RECEIVED_SCAN_INTERVAL;
@@ -85,6 +94,7 @@ async fn run(shared: Arc<ProxyState>, order: ResetOrder, connections: Vec<Arc<Co
         reason: order.reason,
         reset,
         spared: count - reset,
+        last_received,
     };
     // The driver may have ended.
     let _ = shared.events.send(Event::ResetFinished(result)).await;

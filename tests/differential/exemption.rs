@@ -31,8 +31,8 @@ const MIN_RUNNING_TIME: Duration = Duration::from_secs(1);
 /// For HTTP/2, two faults of any kind count as one unless a probe can pass between them. That probe
 /// is sent 1 s after the last symptom, which a lost dial shows a quarter of a second late.
 const MIN_HEALTHY_TIME: Duration = Duration::from_millis(1_600);
-/// The same time while `/readyz` is late, so that no probe passes.
-const MIN_HEALTHY_TIME_WITHOUT_PROBES: Duration = Duration::from_secs(5);
+/// The same time while `/readyz` is late, so that each probe takes a second.
+const MIN_HEALTHY_TIME_WHILE_LATE: Duration = Duration::from_millis(3_600);
 /// The exit of a process may be recorded this much later than its last bytes arrive.
 const EXIT_RECORDING_DELAY: Duration = Duration::from_millis(100);
 
@@ -166,7 +166,7 @@ pub(crate) fn exemption(
         late.apiserver == apiserver && late.from < reset && late.to.is_none_or(|to| to > connected)
     });
     let min_gap = if is_late {
-        MIN_HEALTHY_TIME_WITHOUT_PROBES
+        MIN_HEALTHY_TIME_WHILE_LATE
     } else {
         MIN_HEALTHY_TIME
     };

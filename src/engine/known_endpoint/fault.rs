@@ -5,13 +5,13 @@
 //! 1. This node sees the fault. Reports of other nodes only prompt it to look.
 //! 2. A *control endpoint* answers a probe that is sent after that. So the fault is not this
 //!    node's own, and clients have somewhere better to go.
-//! 3. This node still sees the fault when it has outlasted a pause, and [`CONTROL_GAP`] after that
+//! 3. This node still sees the fault when it has outlasted a pause, and [`CONFIRM_DELAY`] after that
 //!    answer. So the answer was not the first sign that a fault of all endpoints is over.
 
 use std::time::Duration;
 
 use crate::engine::event::ResetReason;
-use crate::engine::policy::{CONTROL_GAP, CONTROL_SEARCH_TIME, FAULT_PROBE_INTERVAL};
+use crate::engine::policy::{CONFIRM_DELAY, CONTROL_SEARCH_TIME, FAULT_PROBE_INTERVAL};
 use crate::engine::{Endpoint, Moment};
 
 /// How much of its service an endpoint has lost.
@@ -98,7 +98,7 @@ impl Fault {
     /// From when a sighting counts for step 3; [`None`] before step 2.
     pub(crate) fn confirmable_from(&self) -> Option<Moment> {
         let (_, answered) = self.control?;
-        Some(self.outlasts_pause.max(answered + CONTROL_GAP))
+        Some(self.outlasts_pause.max(answered + CONFIRM_DELAY))
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {

@@ -103,6 +103,8 @@ pub(super) struct LastAnswer {
     pub(super) sent: Moment,
     pub(super) received: Moment,
     pub(super) readiness: Readiness,
+    /// The TLS handshake took so long that a probe with the usual timeouts would have found a hang.
+    pub(super) looks_hung: bool,
 }
 
 /// The phases of an endpoint's life. Only an active endpoint can receive new connections.
@@ -394,6 +396,10 @@ impl KnownEndpoint {
             // Only the handshake of the next probe can tell a slow process from a slow `/readyz`.
             self.sickness.record_slowness(now);
         } else {
+            // A starved process sometimes just meets the first-byte timeout, but is rarely far below it.
+            if is_ordinary && probe.handshake.is_some_and(|took| took <= timeout / 5) {
+                self.sickness.record_quick_handshake(probe.sent);
+            }
             self.sickness.record_probe(now, probe, is_ordinary);
         }
     }

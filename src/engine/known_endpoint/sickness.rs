@@ -9,7 +9,7 @@
 //!
 //! A late `/readyz` is no symptom, because one of its checks may be slow while requests are quick.
 //! A sick apiserver passes a probe now and then. The fault therefore ends only with a probe that is
-//! sent [`CONTROL_GAP`] after the last symptom.
+//! sent [`CONFIRM_DELAY`] after the last symptom.
 //!
 //! # Inquiries
 //!
@@ -30,14 +30,16 @@ use super::probe_assessment::Readiness;
 use crate::engine::Moment;
 use crate::engine::event::{ApiserverState, ProbeOutcome, ProbeResult, ResetReason};
 use crate::engine::policy::{
-    CONTROL_GAP, ETCD_CHECK_TIMEOUT, FAULT_PROBE_INTERVAL, INQUIRY_TIME, MAX_FAULT_GAP,
-    MIN_FAULT_DURATION, MIN_INQUIRY_GAP,
+    CONFIRM_DELAY, ETCD_CHECK_TIMEOUT, FAULT_PROBE_INTERVAL, MAX_FAULT_GAP, MIN_FAULT_DURATION,
+    MIN_INQUIRY_GAP,
 };
 
 #[derive(Debug, Default)]
 pub(crate) struct Sickness {
     pub(crate) fault: Option<Fault>,
     pub(crate) claim: Option<Claim>,
+    /// Connections have received data during this fault, so the process does not hang.
+    pub(crate) is_serving: bool,
     /// When this node first saw a symptom. Unlike the fault, this survives a long gap between probes.
     first_seen: Option<Moment>,
     /// When a check of etcd first failed during this fault.
@@ -71,6 +73,21 @@ impl Sickness {
         let claimed = self.claim.map(|claim| claim.state);
         self.symptom() == Some(ResetReason::EtcdLost)
             || claimed == Some(ApiserverState::WithoutEtcd)
+    }
+
+    /// Whether the fault is of the kind that too many clients cause.
+    pub(crate) fn may_be_overload(&self) -> bool {
+        match self.symptom() {
+            Some(symptom) => symptom == ResetReason::Slow,
+            None => !self.has_lost_etcd(),
+        }
+    }
+
+    /// Whether the fault is known to last: by a claim, a reset or a recent symptom.
+    pub(crate) fn is_current(&self, now: Moment) -> bool {
+        self.claim.is_some()
+            || self.is_emptied()
+            || (self.fault).is_some_and(|fault| now.since(fault.last_seen) <= MAX_FAULT_GAP)
     }
 
     pub(crate) fn symptom(&self) -> Option<ResetReason> {
@@ -124,7 +141,7 @@ impl Sickness {
             Some(next) => next.min(from),
             None => from,
         };
-        self.inquiry = start..from + INQUIRY_TIME;
+        self.inquiry = start..from + MIN_FAULT_DURATION;
     }
 
     pub(crate) fn next_probe(&self) -> Option<Moment> {
@@ -165,12 +182,12 @@ impl Sickness {
         let is_first = self.etcd_failed.is_none_or(|first| first < fault.since);
         if is_first && fault.ordered.is_none() {
             self.etcd_failed = Some(now);
-            fault.restart(now + CONTROL_GAP);
+            fault.restart(now + CONFIRM_DELAY);
         }
         if now.since(sent) <= FAULT_PROBE_INTERVAL {
             // The next answer will probably be quick too, so no probe is needed until it counts.
             self.inquiry = match fault.confirmable_from() {
-                Some(from) => from..from + INQUIRY_TIME,
+                Some(from) => from..from + MIN_FAULT_DURATION,
                 None => Range::default(),
             };
         } else if is_first {
@@ -206,7 +223,7 @@ impl Sickness {
                 }
                 let is_cured = self.fault.is_none_or(|fault| {
                     fault.symptom == ResetReason::EtcdLost
-                        || is_ordinary && probe.sent >= fault.last_seen + CONTROL_GAP
+                        || is_ordinary && probe.sent >= fault.last_seen + CONFIRM_DELAY
                 });
                 if !is_cured {
                     return;
@@ -215,7 +232,7 @@ impl Sickness {
 
                 // An answer ends the inquiry, except a 200 that may be older than the fault.
                 if code == 200 && self.may_be_stale(probe.sent) {
-                    self.inquiry.start = self.inquiry.start.max(now + CONTROL_GAP);
+                    self.inquiry.start = self.inquiry.start.max(now + CONFIRM_DELAY);
                 } else {
                     self.inquiry = Range::default();
                 }
@@ -229,9 +246,20 @@ impl Sickness {
         }
     }
 
+    /// An ordinary probe has had a very quick handshake, whatever became of its request.
+    pub(crate) fn record_quick_handshake(&mut self, sent: Moment) {
+        let is_cured = self.fault.is_some_and(|fault| {
+            fault.symptom != ResetReason::EtcdLost && sent >= fault.last_seen + CONFIRM_DELAY
+        });
+        if is_cured && !self.has_lost_etcd() {
+            self.end(sent);
+        }
+    }
+
     /// Ends the fault, and a claim that is older than the probe.
     fn end(&mut self, sent: Moment) {
         (self.fault, self.first_seen, self.etcd_failed) = (None, None, None);
+        self.is_serving = false;
         self.claim.take_if(|claim| claim.since <= sent);
     }
 

@@ -21,6 +21,7 @@ use crate::engine::known_endpoint::{DialError, Failure, LastAnswer, ProbeAssessm
 use crate::engine::policy::{
     CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_NEEDED_PROBE_DELAY,
     MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS, MIN_PROBE_INTERVAL,
+    MIN_PROBE_PHASE_TIMEOUT,
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::{Endpoint, Engine, HealthReason};
@@ -115,6 +116,8 @@ impl Engine {
                     sent: probe.sent,
                     received: now,
                     readiness: answer.readiness,
+                    looks_hung: known.is_slow(probe.handshake)
+                        && probe.handshake > Some(MIN_PROBE_PHASE_TIMEOUT),
                 });
                 if known.health.failures() > 0 {
                     known.sickness.record_return(now);

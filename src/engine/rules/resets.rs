@@ -37,14 +37,14 @@ use std::time::Duration;
 
 use crate::engine::event::{
     ApiserverState, HealthState, ProbeLimits, ProbeRequest, ResetCondition, ResetOrder,
-    ResetReason, ResetScope, UpstreamEvent,
+    ResetReason, ResetResult, ResetScope, UpstreamEvent,
 };
 use crate::engine::known_endpoint::{Fault, KnownEndpoint, Readiness, Severity};
 use crate::engine::liveness::Silence;
 use crate::engine::policy::{
-    CONTROL_GAP, FAULT_PROBE_INTERVAL, MAX_CLAIM_CHECKS, MAX_DAMPING, MAX_NOT_READY_CLAIM_CHECKS,
-    MAX_PROBE_GAP_IN_USE, MAX_PROBE_PHASE_TIMEOUT, MIN_FAULT_DURATION, MIN_PROBE_INTERVAL,
-    RESET_SPREAD,
+    CONFIRM_DELAY, FAULT_PROBE_INTERVAL, MAX_CLAIM_CHECKS, MAX_DAMPING, MAX_FAULT_GAP,
+    MAX_NOT_READY_CLAIM_CHECKS, MAX_PROBE_GAP_IN_USE, MAX_PROBE_PHASE_TIMEOUT, MIN_FAULT_DURATION,
+    MIN_PROBE_INTERVAL, RESET_SPREAD,
 };
 use crate::engine::{Effect, Endpoint, Engine, HealthReason, Moment};
 
@@ -99,8 +99,7 @@ impl Engine {
     fn reset_if_confirmed(&mut self, endpoint: Endpoint, severity: Severity) {
         let now = self.now;
         let known = self.known(endpoint);
-        let hung_since = known.outage.filter(|_| known.health.is_hung());
-        let hung_since = hung_since.map(|hang| hang.since);
+        let (outage, is_serving) = (known.outage, known.sickness.is_serving);
         let Some(fault) = known.fault_mut(severity) else {
             return;
         };
@@ -126,9 +125,17 @@ impl Engine {
         if severity == Severity::Outage {
             order.scope = ResetScope::All;
             // A process without free file descriptors fails all probes, and still serves its clients.
-            order.condition = ResetCondition::NothingReceivedSince(now - MIN_FAULT_DURATION);
-        } else if hung_since.is_some_and(|since| since <= fault.since + CONTROL_GAP) {
-            order.reason = ResetReason::Hung;
+            // If those that showed this are gone, a quiet connection shows nothing.
+            let since = now - MIN_FAULT_DURATION;
+            order.condition = if is_serving {
+                ResetCondition::UnansweredSince(since)
+            } else {
+                ResetCondition::NothingReceivedSince(since)
+            };
+        } else if let Some(outage) = outage
+            && outage.since <= fault.since + CONFIRM_DELAY
+        {
+            order.reason = outage.symptom;
         } else if fault.symptom == ResetReason::PacketLoss {
             // Most probes pass, so the clients would return at once.
             let reason = HealthReason::Traffic(UpstreamEvent::DialLost);
@@ -137,8 +144,18 @@ impl Engine {
         // The fault was real, so the token bucket of `check_claim` is full again.
         known.claim_checks_refilled = Moment::START;
         self.effects.push(Effect::Reset(order));
-        if severity == Severity::Sickness {
+        // The clients of a machine that is gone would have left it anyway.
+        if severity == Severity::Sickness && order.reason != ResetReason::Silent {
             self.take_turn(endpoint);
+        }
+    }
+
+    /// Notes whether the connections that a reset has ended had shown that a sick process still runs.
+    pub(crate) fn record_sign_of_life(&mut self, result: ResetResult) {
+        if let Some(known) = self.endpoints.get_mut(&result.endpoint)
+            && let Some(fault) = known.sickness.fault
+        {
+            known.sickness.is_serving |= result.last_received > Some(fault.since);
         }
     }
 
@@ -155,8 +172,10 @@ impl Engine {
         // Without a control endpoint, the probes of all nodes would only add to an overload.
         let is_new = (known.sickness.since()).is_some_and(|since| now < since + MIN_FAULT_DURATION);
         let is_useful = fault.control.is_some() || is_new;
+        let has_faded = now.since(fault.last_seen) > MAX_FAULT_GAP;
         if !needs_probes
             || !is_useful
+            || has_faded
             || fault.ordered.is_some()
             || known.connections == 0
             || !known.schedule.is_idle()
@@ -164,11 +183,11 @@ impl Engine {
             return;
         }
         let sent = known.schedule.last_sent().unwrap_or_default();
-        let cure_from = fault.last_seen + CONTROL_GAP;
+        let cure_from = fault.last_seen + CONFIRM_DELAY;
         let due = if severity == Severity::Sickness && sent < cure_from {
             cure_from
         } else {
-            sent + CONTROL_GAP
+            sent + CONFIRM_DELAY
         };
         known.schedule.request_fresh(due);
     }
@@ -201,9 +220,10 @@ impl Engine {
 
         // The ordinary probe finds a slow process, and the inquiry finds lost etcd.
         known.schedule.request_fresh(now);
-        known
-            .sickness
-            .inquire(check.received, now + FAULT_PROBE_INTERVAL);
+        if check.state != ApiserverState::Unresponsive {
+            let from = now + FAULT_PROBE_INTERVAL;
+            known.sickness.inquire(check.received, from);
+        }
     }
 
     /// The schedule does not know these probes, so they delay no ordinary probe.
@@ -295,6 +315,10 @@ impl Engine {
             };
             let is_ready = answer.readiness == Readiness::Ready;
             let is_good = match severity {
+                // All apiservers are overloaded.
+                Severity::Outage if fault.symptom == ResetReason::Hung && answer.looks_hung => {
+                    false
+                }
                 // Any answer from another machine shows that this node's network works.
                 Severity::Outage => is_ready || !self.may_be_own_apiserver(control),
                 // Clients would return to the sick endpoint from a worse state. Behind a load balancer,

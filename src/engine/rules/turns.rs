@@ -1,8 +1,8 @@
 //! Lets only one sick apiserver at a time be emptied.
 //!
 //! Its clients may overload the next apiserver, or the rest of etcd may be about to fail too. Moving
-//! them again would spread the fault. So the apiserver that fell sick first has the *turn*, and all
-//! others wait for a pause. The pause doubles whenever another apiserver falls sick before it is over.
+//! them again would spread the fault. So the apiserver that fell sick first has the *turn*. An
+//! apiserver whose sickness may follow from that waits for a pause, and doubles the next pause.
 //!
 //! Each node keeps its own turns. Claims make them agree: a node without connections to the first
 //! apiserver waits too. Nodes may disagree about the order of faults that begin within about 2 s.
@@ -17,7 +17,9 @@ impl Engine {
     pub(super) fn turn_of(&self, sick: &KnownEndpoint) -> Moment {
         let apiserver = self.apiserver_of(sick);
         let mut turn = match self.turn {
-            Some(last) if last.apiserver != apiserver => last.began + last.pause,
+            Some(last) if last.apiserver != apiserver && may_follow_from(sick, last) => {
+                last.began + last.pause
+            }
             _ => Moment::START,
         };
         for other in self.endpoints.values() {
@@ -25,6 +27,7 @@ impl Engine {
             let is_watched = other.connections > 0 || other.sickness.claim.is_some();
             if let Some(since) = other.sickness.since()
                 && is_watched
+                && other.sickness.is_current(self.now)
                 && !other.is_standby
                 && self.apiserver_of(other) != apiserver
                 // The address breaks a tie.
@@ -39,9 +42,9 @@ impl Engine {
     /// Records that the sick apiserver is emptied now.
     pub(super) fn take_turn(&mut self, endpoint: Endpoint) {
         let sick = &self.endpoints[&endpoint];
-        let (apiserver, since) = (self.apiserver_of(sick), sick.sickness.since());
+        let apiserver = self.apiserver_of(sick);
         let pause = match self.turn {
-            Some(last) if since <= Some(last.began + last.pause) => {
+            Some(last) if may_follow_from(sick, last) => {
                 // An apiserver that is emptied again and again must not hold the others back for ever.
                 if last.apiserver == apiserver {
                     return;
@@ -84,4 +87,15 @@ impl Engine {
             .node
             .map_or(Apiserver::At(known.endpoint), Apiserver::OfNode)
     }
+}
+
+/// An overload can take long to build up. Other faults count only while the clients arrive, because an
+/// upgrade stops the etcd of one node after another.
+fn may_follow_from(sick: &KnownEndpoint, last: Turn) -> bool {
+    let window = if sick.sickness.may_be_overload() {
+        last.pause
+    } else {
+        MIN_TURN_PAUSE / 2
+    };
+    sick.sickness.since() <= Some(last.began + window)
 }

@@ -92,6 +92,7 @@ fn provoke_resets(harness: &mut Harness) {
         harness.observe(apiserver(6), UpstreamEvent::FellSilent(silence));
     }
     harness.handle(Event::ResetFinished(ResetResult {
+        last_received: None,
         endpoint: apiserver(9),
         reason: ResetReason::Drain,
         reset: 1,

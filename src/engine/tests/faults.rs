@@ -223,7 +223,7 @@ fn lost_etcd_resets_http_2_once_and_again_after_a_new_client() {
         (order.reason, order.scope),
         (ResetReason::EtcdLost, ResetScope::Http2)
     );
-    assert!(when.since(fault) >= 2 * policy::CONTROL_GAP);
+    assert!(when.since(fault) >= 2 * policy::CONFIRM_DELAY);
     let answered = UpstreamEvent::Answered {
         hello_bytes: HELLO_BYTES,
     };

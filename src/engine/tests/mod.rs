@@ -508,7 +508,11 @@ impl Harness {
             sent: probe.sent,
             fresh: probe.request.fresh,
             rtt: is_answered.then(|| took.saturating_sub(slow)),
-            handshake: (is_answered && probe.request.fresh).then_some(took),
+            handshake: match outcome {
+                _ if !probe.request.fresh => None,
+                ProbeOutcome::AnswerTimedOut => Some(RTT),
+                _ => is_answered.then_some(took),
+            },
             hello_bytes: if probe.request.fresh { HELLO_BYTES } else { 0 },
             outcome,
             has_lost_etcd: is_answered && etcd.is_some(),

@@ -107,6 +107,7 @@ impl Node {
         let first = self.open.iter().position(is_selected).filter(|_| may_move);
         let reset = u32::from(first.is_some());
         self.harness.handle(Event::ResetFinished(ResetResult {
+            last_received: None,
             endpoint: order.endpoint,
             reason: order.reason,
             reset,

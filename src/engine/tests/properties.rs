@@ -338,7 +338,11 @@ impl Checker {
                 rejected.contains(&endpoint),
                 "all connections are reset only for a rejected certificate"
             ),
-            (ResetReason::Hung, ResetCondition::NothingReceivedSince(since)) => {
+            (
+                ResetReason::Hung,
+                ResetCondition::NothingReceivedSince(since)
+                | ResetCondition::UnansweredSince(since),
+            ) => {
                 assert!(
                     self.now.since(since) >= policy::MIN_FAULT_DURATION,
                     "the reset is too early"
@@ -353,6 +357,7 @@ impl Checker {
             (
                 ResetReason::EtcdLost
                 | ResetReason::Hung
+                | ResetReason::Silent
                 | ResetReason::Slow
                 | ResetReason::PacketLoss,
                 ResetCondition::Always,

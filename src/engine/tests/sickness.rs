@@ -122,6 +122,18 @@ fn an_overload_of_all_apiservers_resets_nothing() {
 }
 
 #[test]
+fn an_apiserver_that_hardly_answers_is_no_control_endpoint_for_a_hang() {
+    let mut harness = Harness::with_connections(3, 1);
+    let fault = harness.now;
+    harness.set_server(apiserver(1), Server::Hung);
+    for n in [2, 3] {
+        harness.set_server(apiserver(n), Server::Slow(ms(2_900)));
+    }
+    harness.run_for(secs(60));
+    harness.assert_no_orders(fault, "all are overloaded");
+}
+
+#[test]
 fn a_slow_apiserver_is_left_for_one_that_does_not_tell_its_readiness() {
     let mut harness = Harness::with_connections(2, 1);
     harness.set_server(apiserver(2), Server::Status(401));
@@ -164,7 +176,7 @@ fn isolated_losses_and_gaps_of_3_s_reset_nothing() {
 #[test]
 fn of_two_sick_apiservers_the_second_waits_for_its_turn() {
     for server in [Server::Slow(ms(800)), Server::WithoutEtcd(Duration::ZERO)] {
-        for later in [Duration::ZERO, secs(20)] {
+        for later in [Duration::ZERO, secs(12)] {
             let mut harness = Harness::with_connections(5, 1);
             let fault = harness.now;
             harness.set_server(apiserver(1), server.clone());
@@ -197,6 +209,37 @@ fn faults_that_are_a_pause_apart_do_not_wait() {
         assert!(harness.overload(n) <= LEADER_LIMIT);
         harness.run_for(policy::MIN_TURN_PAUSE);
     }
+}
+
+#[test]
+fn lost_etcd_waits_only_if_it_follows_closely() {
+    for (later, waits) in [(secs(5), true), (secs(16), false)] {
+        let mut harness = Harness::with_connections(3, 1);
+        harness.overload(1);
+        harness.run_for(later);
+        let fault = harness.now;
+        harness.set_server(apiserver(2), Server::WithoutEtcd(Duration::ZERO));
+        harness.run_for(LEADER_LIMIT);
+        assert_eq!(harness.orders(apiserver(2), fault).is_empty(), waits);
+    }
+}
+
+#[test]
+fn a_pause_before_a_late_readyz_is_forgotten() {
+    let mut harness = Harness::in_cluster_of(200, 1);
+    let fault = harness.now;
+    for _ in 0..2 {
+        harness.set_server(apiserver(1), Server::Hung);
+        harness.owner_claims(1, ApiserverState::Unresponsive);
+        harness.run_for(secs(3));
+        harness.set_server(apiserver(1), Server::NoAnswer);
+        harness.owner_claims(1, ApiserverState::NotReady);
+        harness.run_for(secs(4));
+    }
+    let late = harness.now;
+    harness.run_for(secs(20));
+    harness.assert_no_orders(fault, "two pauses");
+    assert!(harness.probes(apiserver(1), late).len() <= 12);
 }
 
 #[test]

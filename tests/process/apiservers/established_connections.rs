@@ -347,6 +347,29 @@ async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> 
     check_all_kept(&mut clients, &agent).await
 }
 
+/// Only the busy connection shows that the process runs, and that connection is moved.
+#[tokio::test]
+async fn a_quiet_exec_stays_on_a_sick_apiserver_that_has_served_others() -> Result<()> {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0prismesh";
+    let env = TestEnv::new().await?;
+    let (apiserver, agent) = start_before_fallback(&env).await?;
+    let mut like_exec = [RawClient::connect(&env, &agent).await?];
+    let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
+    http2.write_all(PREFACE_AND_SETTINGS).await?;
+    let _other = start_fallback(&env, &agent).await?;
+    lab::netns::run(&format!("prlimit --pid={} --nofile=8", apiserver.pid()))?;
+    let pings = async {
+        while http2.write_all(PING).await.is_ok() {
+            sleep(millis(300)).await;
+        }
+    };
+    let reset = timeout(allowed(secs(10)), pings).await;
+    reset.with_context(|| agent.log())?;
+    sleep(QUIET_TIME).await;
+    check_connections(&mut like_exec).await
+}
+
 /// A minute after the close, the apiserver's kernel forgets the connection and no longer
 /// acknowledges keepalives.
 #[tokio::test]

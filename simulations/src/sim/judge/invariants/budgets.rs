@@ -255,6 +255,16 @@ fn credits(
             probes: 1,
         }));
     }
+    // A slow answer is checked by a second probe, which changes no state if the apiserver is overloaded.
+    if matches!(mode(result.plan.lasts - 1), Some(Mode::Capacity(_))) {
+        let interval = (nodes * 50).max(1_000);
+        let starts = (0..result.ended.div_ceil(interval)).map(|round| round * interval);
+        credits.extend(starts.map(|from| Credit {
+            from,
+            to: from + interval - 1,
+            probes: 1,
+        }));
+    }
     credits.sort_by_key(|credit| credit.from);
     credits
 }

@@ -9,7 +9,7 @@ use super::InvariantTally;
 use super::conditions::{Conditions, MAX_LOSS, ServerBehaviour, probe_interval};
 use super::moves::may_move;
 use crate::sim::model::log::{ClientConn, ClientKind, Transfer, UpstreamConn};
-use crate::sim::model::state::{MachineId, Mode, Ms, State, Traffic};
+use crate::sim::model::state::{MAX_OVERLOAD_DELAY, MachineId, Mode, Ms, State, Traffic};
 use crate::sim::play::run::RunResult;
 
 /// A reset is justified if the peer was silent, or its process hung, for at least this long, in ms.
@@ -203,9 +203,13 @@ fn alone_was_slow(result: &RunResult, e: SocketAddr, at: Ms) -> bool {
             })
     };
     let until = at.saturating_sub(RESET_WITHIN);
+    // What has arrived during an overload keeps its delay when the overload ends.
+    let backlog = result.history.at(until.saturating_sub(MAX_OVERLOAD_DELAY));
+    let mode = backlog.servers.get(&e).map(|server| server.mode);
     let since = result.history.since(until, is_slow);
-    since.is_some_and(|since| since + MIN_SILENCE <= at)
-        && result.history.during(until, at).any(is_alone)
+    matches!(mode, Some(Mode::Capacity(_)))
+        || since.is_some_and(|since| since + MIN_SILENCE <= at)
+            && result.history.during(until, at).any(is_alone)
 }
 
 fn has_lost_etcd(state: &State, e: SocketAddr) -> bool {
