@@ -69,3 +69,26 @@ fn a_user_that_containers_may_have_gets_rules_and_a_warning() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn a_settled_redirect_slows_the_probes_of_the_load_balancer() -> Result<()> {
+    in_namespace_as_root(async {
+        let cluster = lab::cluster::Cluster::start(lab::cluster::ClusterConfig {
+            control_planes: 1,
+            workers: 0,
+            redirect: true,
+            ..Default::default()
+        })
+        .await?;
+        let agent = cluster.nodes[0].agent.as_ref().context("no agent")?;
+        let probes = || agent.metric_with("prismesh_upstream_probes_total", "load_balancer");
+        eventually(async || {
+            let before = probes().await?;
+            sleep(secs(4)).await;
+            let sent = probes().await? - before;
+            ensure!(before > 0.0 && sent <= 1.0, "{sent} probes after {before}");
+            Ok(())
+        })
+        .await
+    })
+}
