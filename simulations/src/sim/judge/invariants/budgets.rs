@@ -401,7 +401,17 @@ fn max_gossip(result: &RunResult, from: Ms, core: bool) -> Option<f64> {
 fn additional_updates(result: &RunResult, from: Ms, to: Ms) -> usize {
     let is_recent = |at: Ms| (from.saturating_sub(WINDOW)..to).contains(&at);
     let is_fault = |step: &&Step| {
-        is_recent(step.at) || step.lasts.is_some_and(|lasts| is_recent(step.at + lasts))
+        // An apiserver near its capacity changes its state by itself.
+        let has_capacity = matches!(
+            step.what,
+            Fault::Apiserver {
+                mode: Mode::Capacity(_),
+                ..
+            }
+        );
+        has_capacity && step.at < to
+            || is_recent(step.at)
+            || step.lasts.is_some_and(|lasts| is_recent(step.at + lasts))
     };
     let pushes =
         result.plan.steps.iter().filter(is_fault).count() * PUSHES_PER_FAULT * result.names.len();
