@@ -185,6 +185,13 @@ fn returning_rules_do_not_break_a_dial_that_has_gone_direct() -> Result<()> {
         };
         wait_until("the SYN is dropped", TIMEOUT, is_dropped).await?;
         shell("nft flush ruleset")?;
+        // This firewall survives the flush. It drops the answer, which does not fit conntrack's entry,
+        // until the service has deleted that entry.
+        if std::env::var("FIREWALL").is_ok_and(|name| name == "ufw-legacy") {
+            host.service.resume()?;
+            timeout(allowed(secs(8)), dial).await???;
+            return Ok(());
+        }
         let mut direct = dial.await??;
         ensure!(direct.read_u8().await? == b'd');
 
