@@ -141,7 +141,7 @@ impl Sickness {
             Some(next) => next.min(from),
             None => from,
         };
-        self.inquiry = start..from + MIN_FAULT_DURATION;
+        self.inquiry = start..inquiry_end(from);
     }
 
     pub(crate) fn next_probe(&self) -> Option<Moment> {
@@ -187,7 +187,7 @@ impl Sickness {
         if now.since(sent) <= FAULT_PROBE_INTERVAL {
             // The next answer will probably be quick too, so no probe is needed until it counts.
             self.inquiry = match fault.confirmable_from() {
-                Some(from) => from..from + MIN_FAULT_DURATION,
+                Some(from) => from..inquiry_end(from),
                 None => Range::default(),
             };
         } else if is_first {
@@ -271,6 +271,11 @@ impl Sickness {
             fault.restart(now);
         }
     }
+}
+
+/// An inquiry lasts as long as a fault must, including the interval after its last probe.
+fn inquiry_end(from: Moment) -> Moment {
+    from + MIN_FAULT_DURATION - FAULT_PROBE_INTERVAL
 }
 
 /// The symptom that a probe shows, and the period for which it proves a failure. `is_slow`: the
