@@ -221,10 +221,8 @@ impl Sickness {
                 if is_ordinary {
                     self.late_since = None;
                 }
-                let is_cured = self.fault.is_none_or(|fault| {
-                    fault.symptom == ResetReason::EtcdLost
-                        || is_ordinary && probe.sent >= fault.last_seen + CONFIRM_DELAY
-                });
+                let is_cured = matches!(self.symptom(), None | Some(ResetReason::EtcdLost))
+                    || is_ordinary && self.is_long_after_symptom(probe.sent);
                 if !is_cured {
                     return;
                 }
@@ -248,12 +246,14 @@ impl Sickness {
 
     /// An ordinary probe has had a very quick handshake, whatever became of its request.
     pub(crate) fn record_quick_handshake(&mut self, sent: Moment) {
-        let is_cured = self.fault.is_some_and(|fault| {
-            fault.symptom != ResetReason::EtcdLost && sent >= fault.last_seen + CONFIRM_DELAY
-        });
-        if is_cured && !self.has_lost_etcd() {
+        if self.is_long_after_symptom(sent) && !self.has_lost_etcd() {
             self.end(sent);
         }
+    }
+
+    fn is_long_after_symptom(&self, sent: Moment) -> bool {
+        self.fault
+            .is_some_and(|fault| sent >= fault.last_seen + CONFIRM_DELAY)
     }
 
     /// Ends the fault, and a claim that is older than the probe.
