@@ -215,7 +215,7 @@ impl Balancer {
         }
     }
 
-    fn is_tuned(&self) -> bool {
+    pub(super) fn is_tuned(&self) -> bool {
         self.name.starts_with(TUNED)
     }
 

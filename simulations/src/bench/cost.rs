@@ -71,14 +71,18 @@ pub(super) async fn run(
     let many = options.full_or_smoke(10_000, 200);
     let descriptors = usize::try_from(descriptors)?;
     for round in 0..options.rounds() {
+        // A tuned peer forwards as the other does. On saturated cores its health checks time out, and it
+        // cuts the connections of the workload.
+        let mut forwarding = order.clone();
+        forwarding.retain(|(balancer, _)| !balancer.is_tuned());
         for (name, workload) in workloads(results.suite, many)
             .into_iter()
             .filter(|(name, _)| options.begins(round, name))
         {
             // Programs that run at the same time share the pages of their libraries, so a single
             // turn is taken alone.
-            for together in order.chunks(if workload.turns(options) > 1 {
-                order.len()
+            for together in forwarding.chunks(if workload.turns(options) > 1 {
+                forwarding.len()
             } else {
                 1
             }) {

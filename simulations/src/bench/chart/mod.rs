@@ -233,7 +233,9 @@ fn cost(results: &Results) -> Grid {
         let figure = results.figure(case, name)?;
         let own = figure.spread(PRISMESH)?.p50;
         let bar = |name: &&str| {
-            let spread = figure.spread(name)?;
+            // A tuned peer is measured only without traffic.
+            let untuned = name.trim_start_matches(TUNED);
+            let spread = figure.spread(name).or_else(|| figure.spread(untuned))?;
             let (value, ratio) = (number(spread.p50), spread.p50 / own);
             let colour = match *name {
                 PRISMESH => BLUE,
@@ -261,6 +263,7 @@ fn cost(results: &Results) -> Grid {
         title: "What a balancer costs on each node: shorter bars are better",
         notes: vec![
             "The scale is the multiple of what prismesh needs. An arrow marks a bar that is longer than the scale.".to_owned(),
+            "Both configurations of HAProxy forward alike, so the rows with traffic show one measurement twice.".to_owned(),
             rounds(results),
         ],
         legend: vec![
