@@ -30,7 +30,7 @@ const AT_STARTUP: usize = 6;
 /// Additional probes are sent this soon after their cause.
 const PROMPT: Ms = 5_000;
 /// A silent connection prompts the probe of a control endpoint up to this long before the first
-/// probe of the silent endpoint fails.
+/// probe of the silent endpoint fails, and earlier by the time over which the cluster spreads that probe.
 const SILENCE_LEAD: Ms = 1_500;
 /// All nodes confirm the claim of a recovery within this time.
 const RECOVERY_KNOWN: Ms = 10_000;
@@ -208,9 +208,7 @@ fn credits(
         .health_changes
         .iter()
         .filter(|change| change.machine == n && change.endpoint.addr() != e);
-    let control = elsewhere.map(|change| (change.at.saturating_sub(SILENCE_LEAD), AFTER_REPORT));
     let mut credits: Vec<Credit> = new
-        .chain(control)
         .chain(own)
         .chain(others)
         .map(|(from, probes)| Credit {
@@ -220,6 +218,11 @@ fn credits(
         })
         .collect();
     let nodes = result.names.len() as u64;
+    credits.extend(elsewhere.map(|change| Credit {
+        from: (change.at).saturating_sub(SILENCE_LEAD + (nodes * 10).min(10_000)),
+        to: change.at + PROMPT - SILENCE_LEAD,
+        probes: AFTER_REPORT,
+    }));
     credits.extend(waiting_periods(result, n).into_iter().map(|(from, to)| {
         let probes = usize::try_from((to - from) / (nodes * 10).clamp(500, 10_000) + 1)
             .unwrap_or(usize::MAX);
