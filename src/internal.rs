@@ -34,9 +34,9 @@ pub mod engine {
     pub mod event {
         pub use crate::engine::event::{
             AgentState, ApiserverState, Configured, Effect, Event, HealthState, LocalHealth,
-            MemberRecord, Notice, Observation, ProbeLimits, ProbeOutcome, ProbeRequest,
-            ProbeResult, ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope,
-            Reverification, Role, UnverifiedReason, UpstreamEvent,
+            MemberRecord, Notice, Observation, PodConnections, PodOrders, PodUsage, ProbeLimits,
+            ProbeOutcome, ProbeRequest, ProbeResult, ResetCondition, ResetOrder, ResetReason,
+            ResetResult, ResetScope, Reverification, Role, UnverifiedReason, UpstreamEvent,
         };
     }
 

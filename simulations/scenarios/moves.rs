@@ -1,7 +1,10 @@
 //! Connections that work are moved: off a drained apiserver, and back to those that have returned.
 
+use std::net::SocketAddr;
+
 use super::zones::one_zone;
 use crate::sim::judge::expectations::{Expectations, PlayedStep};
+use crate::sim::model::addresses::{LOAD_BALANCER_PORT, address};
 use crate::sim::model::log::{ClientConn, ClientKind};
 use crate::sim::model::state::{Mode, Ms, Traffic};
 use crate::sim::plan::setup::Setup;
@@ -208,7 +211,8 @@ pub(super) const OFF_THE_LOAD_BALANCER: Scenario = Scenario {
                   balancer move.",
     plan: |setup| {
         let mut plan = (FROM_AFAR.plan)(setup);
-        "redirect-pods: 10.96.0.1:443".clone_into(&mut plan.cluster.config);
+        let load_balancer = SocketAddr::new(address(plan.names().len(), 0), LOAD_BALANCER_PORT);
+        plan.cluster.config = format!("redirect: {load_balancer}");
         plan
     },
     // Invariant 4 forbids all other moves.

@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::redirect::Clients;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
 pub(crate) use crate::engine::redirect::RedirectState;
 use crate::engine::verdict::{Finding, Verdict};
@@ -48,6 +47,9 @@ pub(crate) struct Status {
     /// The addresses whose clients the configuration leads to this agent.
     #[serde(default)]
     pub redirects: Vec<RedirectStatus>,
+    /// [`None`] unless the root service looks after pods.
+    #[serde(default)]
+    pub pods: Option<PodStatus>,
     #[serde(default)]
     pub verdict: Verdict,
 }
@@ -126,7 +128,6 @@ pub(crate) struct DrainStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RedirectStatus {
     pub address: SocketAddr,
-    pub clients: Clients,
     pub state: RedirectState,
 }
 
@@ -154,10 +155,10 @@ impl RedirectStatus {
 
 impl fmt::Display for RedirectStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (address, clients) = (self.address, self.clients.as_str());
+        let address = self.address;
         match why_inactive(self.state) {
-            None => write!(f, "{address} is redirected ({clients})"),
-            Some(reason) => write!(f, "{address} is not redirected ({clients}): {reason}"),
+            None => write!(f, "{address} is redirected"),
+            Some(reason) => write!(f, "{address} is not redirected: {reason}"),
         }
     }
 }
@@ -168,15 +169,35 @@ fn why_inactive(state: RedirectState) -> Option<&'static str> {
         RedirectState::Active => return None,
         RedirectState::Starting => "no heartbeat has arrived yet",
         RedirectState::Stopping => "the agent stops",
-        RedirectState::HeldDown => "it waits 30 s after a crash, and for pods after any lapse",
+        RedirectState::HeldDown => "it waits 30 s after a crash",
         RedirectState::Local => "this node has that address itself",
         RedirectState::NoApiserver => "no apiserver answers the agent directly",
         RedirectState::NoHeartbeat => "heartbeats do not arrive",
         RedirectState::NoListener => "the agent has no listener for it",
-        RedirectState::NoRoom => {
-            "in the last 30 s, max-connections was reached, or half of it for pods"
-        }
+        RedirectState::NoRoom => "in the last 30 s, max-connections was reached",
     })
+}
+
+/// The pods with a network of their own, as the root service has reported them a few seconds ago.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PodStatus {
+    pub untouched: u64,
+    pub steered: u64,
+    /// These are left untouched during a fault too.
+    pub uncovered: u64,
+    /// The connections that were reset since the root service started.
+    pub resets: u64,
+}
+
+impl fmt::Display for PodStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = self.untouched + self.steered + self.uncovered;
+        write!(
+            f,
+            "{all} found, {} steered now, {} not covered",
+            self.steered, self.uncovered
+        )
+    }
 }
 
 /// Another node.

@@ -75,6 +75,8 @@ pub(super) struct Conditions {
     pub(super) waiting: BTreeMap<WaitingFor, String>,
     pub(super) redirects: Vec<RedirectStatus>,
     pub(super) redirect_lapses: u64,
+    /// The root service gets the orders for pods.
+    pub(super) has_link_for_pods: bool,
     pub(super) root: RootReport,
     /// The verdict, until the node protects its clients for the first time.
     pub(super) not_yet_protected: Option<String>,
@@ -94,6 +96,7 @@ impl Conditions {
             waiting: BTreeMap::new(),
             redirects: Vec::new(),
             redirect_lapses: 0,
+            has_link_for_pods: false,
             root: RootReport::default(),
             not_yet_protected: Some("the agent is starting".to_owned()),
         }
@@ -239,6 +242,7 @@ impl admin::Backend for AdminBackend {
             let engine = self.engine_status().await?;
             let config = self.config.load();
             let verdict = self.verdict(&engine);
+            let pods = self.conditions.lock().root.pods;
             // The answer must not wait for a disk, so only a caller that asks again sees a newer report.
             self.verdict_wanted.notify_one();
             Ok(Status {
@@ -294,6 +298,7 @@ impl admin::Backend for AdminBackend {
                     .map(drain_status)
                     .collect(),
                 redirects: self.conditions.lock().redirects.clone(),
+                pods,
                 verdict,
             })
         })

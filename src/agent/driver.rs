@@ -17,8 +17,8 @@ use super::policy_engine::PolicyEngine;
 use super::timeline::Timeline;
 use crate::config::Config;
 use crate::engine::event::{
-    Configured, HealthState, LocalHealth, Notice, ProbeOutcome, ProbeRequest, ProbeResult,
-    Reverification,
+    Configured, HealthState, LocalHealth, Notice, PodOrders, ProbeOutcome, ProbeRequest,
+    ProbeResult, Reverification,
 };
 use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -76,6 +76,7 @@ pub(super) struct Driver {
     pub(super) inputs: Inputs,
     pub(super) probe_results: mpsc::Sender<ProbeResult>,
     pub(super) routing: watch::Sender<Arc<Routing>>,
+    pub(super) pod_orders: watch::Sender<PodOrders>,
     pub(super) proxy: Proxy,
     /// Empty while gossip is off or cannot start yet.
     pub(super) gossip: Arc<OnceLock<Gossip>>,
@@ -98,8 +99,11 @@ impl Driver {
         if self.config.rebalance {
             self.dispatch(Event::Rebalance(true));
         }
-        if self.config.has_redirect() {
+        if self.config.redirect.is_some() {
             self.dispatch(Event::Redirect(true));
+        }
+        if self.config.steer_pods.is_some() {
+            self.dispatch(Event::SteerPods(true));
         }
         self.inputs.resolved.mark_unchanged();
         self.configure_endpoints();
@@ -159,8 +163,11 @@ impl Driver {
                 if config.rebalance != self.config.rebalance {
                     self.dispatch(Event::Rebalance(config.rebalance));
                 }
-                if config.has_redirect() != self.config.has_redirect() {
-                    self.dispatch(Event::Redirect(config.has_redirect()));
+                if config.redirect.is_some() != self.config.redirect.is_some() {
+                    self.dispatch(Event::Redirect(config.redirect.is_some()));
+                }
+                if config.steer_pods != self.config.steer_pods {
+                    self.dispatch(Event::SteerPods(config.steer_pods.is_some()));
                 }
                 if config.node != self.config.node {
                     self.dispatch(Event::NodeNamed(config.node.clone()));
@@ -306,6 +313,9 @@ impl Driver {
                 self.routing.send_replace(Arc::new(routing));
             }
             Effect::Reset(order) => self.proxy.reset(order),
+            Effect::UpdatePodOrders(orders) => {
+                self.pod_orders.send_replace(orders);
+            }
             Effect::ReleaseClients => self.proxy.release_clients(),
             Effect::Publish(health) => self.publish(health),
             Effect::SaveEndpoints {

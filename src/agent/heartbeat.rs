@@ -25,7 +25,7 @@ use super::cache::DISK_TIMEOUT;
 use super::state_files;
 use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
-use crate::config::redirect::{Clients, HEARTBEAT_PORT, Redirect, SETTLED_PORT};
+use crate::config::redirect::{HEARTBEAT_PORT, Redirect, SETTLED_PORT};
 use crate::config::{Config, HostPort};
 use crate::engine::Event;
 use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
@@ -62,7 +62,7 @@ struct State {
 impl Heartbeat {
     pub(super) fn new(config: &Config) -> Heartbeat {
         Heartbeat {
-            is_used: config.has_redirect().into(),
+            is_used: config.redirect.is_some().into(),
             state: Mutex::default(),
         }
     }
@@ -91,8 +91,8 @@ impl Heartbeat {
         let mut was_settled = false;
         loop {
             let config = backend.config.load_full();
-            self.is_used.fetch_or(config.has_redirect(), Relaxed);
-            if let Some(file) = marker.take_if(|_| config.has_redirect()) {
+            self.is_used.fetch_or(config.redirect.is_some(), Relaxed);
+            if let Some(file) = marker.take_if(|_| config.redirect.is_some()) {
                 // After a handover, a slow disk must not delay the first heartbeat.
                 let backend = backend.clone();
                 tokio::spawn(async move { backend.store.write(&file, b"yes\n").await });
@@ -103,9 +103,8 @@ impl Heartbeat {
             if !all.keys().eq(&redirects) {
                 all.retain(|redirect, _| redirects.contains(redirect));
                 for one in &redirects {
-                    let load_balancer = (one.clients == Clients::Host).then(|| one.address.into());
                     all.entry(*one)
-                        .or_insert(Schedule::new(load_balancer, has_crashed));
+                        .or_insert(Schedule::new(one.address.into(), has_crashed));
                 }
                 self.state.lock().redirected = redirects.iter().map(|one| one.address).collect();
             }
@@ -126,7 +125,7 @@ impl Heartbeat {
                 was_settled = is_settled;
             }
             self.state.lock().expected.clear();
-            if config.has_redirect() || reloads.changed().await.is_err() {
+            if config.redirect.is_some() || reloads.changed().await.is_err() {
                 sleep_until(backend.world.clock.next_beat(HEARTBEAT_INTERVAL)).await;
             }
         }
@@ -187,7 +186,6 @@ impl Heartbeat {
         }
         let status = RedirectStatus {
             address: redirect.address,
-            clients: redirect.clients,
             state: schedule.state(),
         };
         match (status.state, status.path()) {

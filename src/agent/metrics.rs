@@ -128,6 +128,7 @@ impl AdminBackend {
             conditions.redirect_lapses,
         );
         conditions.root.counts.export(metrics);
+        conditions.root.pods.unwrap_or_default().export(metrics);
     }
 
     fn add_faults(&self, metrics: &mut Metrics, proxy: &ProxyStats) {

@@ -17,7 +17,7 @@ use tracing::{error, info};
 
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
-use crate::engine::event::{AgentState, LocalHealth, Reverification};
+use crate::engine::event::{AgentState, LocalHealth, PodConnections, PodOrders, Reverification};
 use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing, policy};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, LocalState};
@@ -26,7 +26,6 @@ use crate::proxy::Proxy;
 use crate::proxy::handover::{Connection, Handover};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{Ended, Essential, Supervised};
-use crate::world::address::POD_LISTENERS;
 use crate::world::{DatagramSocket, Listener, World};
 
 mod backend;
@@ -42,6 +41,7 @@ pub(crate) mod log;
 pub(crate) mod logging;
 mod metrics;
 mod own_listeners;
+pub(crate) mod pods;
 pub(crate) mod policy_engine;
 pub(crate) mod process;
 mod retrying_store;
@@ -84,6 +84,7 @@ pub struct Agent {
     admin_task: OnceLock<AbortOnDropHandle<()>>,
     /// Leads to the engine.
     events: mpsc::Sender<Event>,
+    pod_orders: watch::Receiver<PodOrders>,
     names: Names,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
@@ -167,6 +168,7 @@ impl Agent {
             inputs,
             probe_results: probe_results_in,
             routing,
+            pod_orders: watch::Sender::default(),
             proxy: proxy.clone(),
             gossip: gossip.clone(),
             gossip_events: gossip_events_in.clone(),
@@ -179,6 +181,7 @@ impl Agent {
         if let Some((socket, keyring)) = sockets.gossip {
             driver.start_gossip(socket.into(), keyring);
         }
+        let pod_orders = driver.pod_orders.subscribe();
         let (essential, driver_ended) = Essential::new();
         let driver = AbortOnDropHandle::new(tokio::spawn(
             essential.run("the engine's driver", driver.run()),
@@ -210,6 +213,7 @@ impl Agent {
             cache_task,
             admin_task: OnceLock::new(),
             events: gossip_events_in,
+            pod_orders,
             names,
             _tasks: [driver, retrying],
         };
@@ -265,6 +269,14 @@ impl Agent {
     /// The drain is invalid or outdated, or gossip does not run.
     pub fn drain(&self, drain: &[u8]) -> Result<String, admin::PostError> {
         self.backend.drain(drain)
+    }
+
+    /// The engine's orders for the root service, and where that service's answers go.
+    pub fn pods(&self) -> (watch::Receiver<PodOrders>, impl Fn(PodConnections) + use<>) {
+        let events = self.events.clone();
+        // While the engine's queue is full, the next answer has to do.
+        let answer = move |report| drop(events.try_send(Event::PodConnections(report)));
+        (self.pod_orders.clone(), answer)
     }
 
     /// Starts gossip that could not start with the agent, because its keys, its port or this node's
@@ -395,9 +407,7 @@ fn addresses(
 ) -> std::io::Result<Addresses> {
     let admin = sockets.admin.as_ref();
     Ok(Addresses {
-        proxy: (listeners.iter().map(|listener| listener.addr))
-            .filter(|addr| !POD_LISTENERS.contains(addr))
-            .collect(),
+        proxy: listeners.iter().map(|listener| listener.addr).collect(),
         admin: admin.map_or(Ok(config.admin.addr), |admin| admin.local_addr())?,
         gossip: sockets
             .gossip

@@ -170,7 +170,9 @@ pub async fn run(
         resolved,
         reloads
     ));
+    let reloads = agent.resolved_hosts.subscribe();
     let served = tokio::select! {
+        never = super::pods::run(agent.backend.clone(), agent.pods(), reloads) => match never {},
         served = process.serve(&mut signals, files, has_gossip) => served,
         never = &mut heartbeats => match never {},
     };

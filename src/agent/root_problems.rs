@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::admin::status::PodStatus;
 use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, is_roots_file};
 use crate::engine::verdict::{Check, Finding, Paths};
 use crate::support::metrics::{Kind, Metrics};
@@ -20,6 +21,9 @@ pub(crate) struct RootReport {
     pub(crate) check: Option<PathCheck>,
     #[serde(default)]
     pub(crate) counts: Counts,
+    /// [`None`] without the setting `steer-pods`.
+    #[serde(default)]
+    pub(crate) pods: Option<PodStatus>,
 }
 
 /// What has happened to the redirect since the service started.
@@ -50,6 +54,25 @@ impl Counts {
                 (["conntrack".into()], self.conntrack_repairs),
             ],
         );
+    }
+}
+
+impl PodStatus {
+    pub(super) fn export(&self, metrics: &mut Metrics) {
+        metrics.add(
+            Kind::Gauge,
+            "prismesh_pods",
+            "Pods with a network of their own, by whether the root service steers them now, or cannot cover them",
+            ["state"],
+            [
+                (["untouched".into()], self.untouched),
+                (["steered".into()], self.steered),
+                (["uncovered".into()], self.uncovered),
+            ],
+        );
+        let help =
+            "Connections of pods that the root service reset, because their apiserver had failed";
+        metrics.counter("prismesh_pod_resets_total", help, self.resets);
     }
 }
 
@@ -100,19 +123,24 @@ impl RootReport {
 }
 
 fn path(config: &Config) -> Option<PathBuf> {
+    beside_config(config, "problems")
+}
+
+/// A file in the root service's directory; [`None`] if the agent runs without that service.
+pub(super) fn beside_config(config: &Config, name: &str) -> Option<PathBuf> {
     let beside = match config.file.as_deref() {
         Some(file) if is_roots_file(file) => file,
         // Only the root service loads rules, wherever the agent's settings come from.
-        _ if config.has_redirect() => Path::new(AGENT_FILE),
+        _ if config.needs_root_service() => Path::new(AGENT_FILE),
         _ => return None,
     };
-    Some(beside.with_file_name("problems"))
+    Some(beside.with_file_name(name))
 }
 
 /// The settings that say which clients are to be protected.
 fn subject(config: &Config) -> String {
     let mut words = vec![config.cluster.clone()];
     words.extend(config.redirect.as_ref().map(ToString::to_string));
-    words.extend(config.redirect_pods.map(|pods| format!("pods={pods}")));
+    words.extend(config.steer_pods.map(|pods| format!("pods={pods}")));
     words.join(" ")
 }

@@ -5,11 +5,11 @@
 //! address of the proxy whose family this machine lacks is skipped.
 
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 
 use crate::agent::service_manager::Inherited;
 use crate::config::{Config, Listen};
-use crate::world::address::{POD_LISTENERS, covers, pod_listener};
+use crate::world::address::covers;
 use crate::world::real::socket_table::{Protocol, holders_of};
 use crate::world::real::{RealDatagramSocket, RealListener};
 use crate::world::{DatagramSocket, Listener};
@@ -65,11 +65,7 @@ pub(super) fn proxy(
 ) -> Result<Vec<Box<dyn Listener>>, SocketError> {
     let configured: Vec<SocketAddr> = config.listen.iter().map(|listen| listen.addr).collect();
     let (mut listeners, mut held) = (Vec::new(), Vec::new());
-    let (for_pods, sockets): (Vec<_>, Vec<_>) = (inherited
-        .take_tcp("proxy", &configured)
-        .into_iter())
-    .partition(|socket| (socket.local_addr()).is_ok_and(|addr| POD_LISTENERS.contains(&addr)));
-    for socket in sockets {
+    for socket in inherited.take_tcp("proxy", &configured) {
         held.extend(socket.local_addr());
         listeners.push(listener(
             RealListener::from_std(socket),
@@ -111,21 +107,7 @@ pub(super) fn proxy(
             PROXY,
         )?);
     }
-    if let Some(addr) = config.redirect_pods.map(pod_listener) {
-        listeners.extend(pods(addr, for_pods));
-    }
     Ok(listeners)
-}
-
-/// The listener for redirected pods. A wildcard listener may serve its address already. Otherwise
-/// the state of the redirect tells of a failure.
-fn pods(addr: SocketAddr, mut inherited: Vec<TcpListener>) -> Option<Box<dyn Listener>> {
-    inherited.retain(|socket| socket.local_addr().is_ok_and(|local| local == addr));
-    let bound = match inherited.pop() {
-        Some(socket) => RealListener::from_std(socket),
-        None => RealListener::bind_with(addr, true),
-    };
-    Some(Box::new(bound.ok()?))
 }
 
 pub(super) fn admin(

@@ -10,7 +10,6 @@ use super::driver::EngineStatus;
 use super::log;
 use super::root_problems::RootReport;
 use crate::config::Config;
-use crate::config::redirect::Clients;
 use crate::engine::policy::{MIN_PROBE_INTERVAL, PATH_CHECK_INTERVAL};
 use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
 use crate::gossip::Gossip;
@@ -30,7 +29,7 @@ impl AdminBackend {
                 self.update_readiness(&verdict);
                 level = verdict.level;
                 // Without a redirect, each cause has a line of its own in a log.
-                if level != before && config.has_redirect() {
+                if level != before && config.needs_root_service() {
                     info!("this node is {}", verdict.headline());
                 }
             }
@@ -141,16 +140,20 @@ impl AdminBackend {
 fn paths(config: &Config, conditions: &Conditions) -> Paths {
     let mut paths = Paths::default();
     for redirect in &conditions.redirects {
-        match redirect.clients {
-            Clients::Host => paths.host.extend(redirect.path()),
-            Clients::Pods => paths.pods.extend(redirect.path()),
-        }
+        paths.host.extend(redirect.path());
+    }
+    if config.steer_pods.is_some() {
+        paths.pods.push(if conditions.has_link_for_pods {
+            Ok(())
+        } else {
+            Err(Finding::unprotected(
+                "pods are not protected: the agent does not reach the root service",
+                "if this lasts, read the root service's log and restart it",
+            ))
+        });
     }
     if let Some(host) = &config.redirect
-        && !conditions
-            .redirects
-            .iter()
-            .any(|one| one.clients == Clients::Host)
+        && conditions.redirects.is_empty()
     {
         paths.host.push(Err(Finding::unprotected(
             format!("{host} is not redirected: the agent has no address for it"),

@@ -2,38 +2,16 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
-
 use super::types::Config;
-use crate::world::address::{dialable, pod_listener};
+use crate::world::address::dialable;
 
 /// The agent sends its heartbeats to this port of each redirected address.
 pub(crate) const HEARTBEAT_PORT: u16 = 7445;
 /// The port for the heartbeats of a redirect that has settled.
 pub(crate) const SETTLED_PORT: u16 = 7446;
 
-/// Whose connections are redirected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Clients {
-    /// Programs in the node's network that connect to the load balancer.
-    Host,
-    /// Pods that connect to the ClusterIP.
-    Pods,
-}
-
-impl Clients {
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Clients::Host => "host",
-            Clients::Pods => "pods",
-        }
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Redirect {
-    pub(crate) clients: Clients,
     /// Where the clients connect.
     pub(crate) address: SocketAddr,
     /// Where their connections arrive; [`None`] if the agent has no listener in that address family.
@@ -41,24 +19,6 @@ pub(crate) struct Redirect {
 }
 
 impl Redirect {
-    /// `listeners` are those of the setting `listen`.
-    pub(crate) fn new(
-        clients: Clients,
-        address: SocketAddr,
-        listeners: impl Iterator<Item = SocketAddr>,
-    ) -> Redirect {
-        let listener = match clients {
-            Clients::Host => (listeners.map(dialable))
-                .find(|addr| addr.is_ipv4() == address.is_ipv4() && addr.port() != 0),
-            Clients::Pods => Some(pod_listener(address)),
-        };
-        Redirect {
-            clients,
-            address,
-            listener,
-        }
-    }
-
     pub(crate) fn heartbeat_address(&self, is_settled: bool) -> SocketAddr {
         let port = if is_settled {
             SETTLED_PORT
@@ -70,19 +30,20 @@ impl Redirect {
 }
 
 impl Config {
-    pub(crate) fn has_redirect(&self) -> bool {
-        self.redirect.is_some() || self.redirect_pods.is_some()
+    /// Whether the root service has to change the kernel's rules for this agent.
+    pub(crate) fn needs_root_service(&self) -> bool {
+        self.redirect.is_some() || self.steer_pods.is_some()
     }
 
     /// All redirects, sorted. `resolved` are the addresses of [`Config::redirect`].
     pub(crate) fn redirects(&self, resolved: &[SocketAddr]) -> Vec<Redirect> {
-        let listeners = self.listen.iter().map(|listen| listen.addr);
-        let new = |clients, address| Redirect::new(clients, address, listeners.clone());
-        let host = resolved.iter().map(|&address| new(Clients::Host, address));
-        let pods = self
-            .redirect_pods
-            .map(|address| new(Clients::Pods, address));
-        let mut redirects: Vec<Redirect> = host.chain(pods).collect();
+        let mut redirects = Vec::new();
+        for &address in resolved {
+            let mut listeners = self.listen.iter().map(|listen| dialable(listen.addr));
+            let listener =
+                listeners.find(|addr| addr.is_ipv4() == address.is_ipv4() && addr.port() != 0);
+            redirects.push(Redirect { address, listener });
+        }
         redirects.sort();
         redirects.dedup();
         redirects

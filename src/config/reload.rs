@@ -45,6 +45,7 @@ impl Config {
             service_endpoints: new.service_endpoints,
             rebalance: new.rebalance,
             redirect: new.redirect,
+            steer_pods: new.steer_pods,
             hosts_fallback: new.hosts_fallback,
             ca: new.ca.or_else(|| self.ca.clone()),
             server_name: new.server_name,
@@ -72,8 +73,6 @@ impl Config {
             Some("apiservers")
         } else if self.gossip.is_some() != new.gossip.is_some() {
             Some("gossip-listen")
-        } else if self.redirect_pods != new.redirect_pods {
-            Some("redirect-pods")
         } else {
             None
         }
@@ -144,7 +143,6 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
             "local-apiserver",
             old.local_apiserver != new.local_apiserver,
         ),
-        ("redirect-pods", old.redirect_pods != new.redirect_pods),
         ("ca", old.ca.is_some() && new.ca.is_none()),
         (
             "max-connections",

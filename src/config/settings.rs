@@ -110,10 +110,10 @@ pub struct Settings {
     /// go to the agent while the agent works. Also the default of load-balancers and server-name.
     #[arg(long, value_name = "HOST:PORT", help_heading = "Redirect")]
     pub redirect: Option<String>,
-    /// The ClusterIP and port of the Service `kubernetes`. Connections to it from this node's pods
-    /// go to the agent while the agent works. Apiservers then see the node's address.
+    /// The ClusterIP and port of the Service `kubernetes`. During a fault, the root service steers
+    /// this node's pods to a ready apiserver of --service-endpoint.
     #[arg(long, value_name = "IP:PORT", help_heading = "Redirect")]
-    pub redirect_pods: Option<String>,
+    pub steer_pods: Option<String>,
     /// While the name in --redirect does not resolve, the root service keeps its last addresses in
     /// /etc/hosts.
     #[arg(long, value_name = "true|false", help_heading = "Redirect")]
@@ -161,6 +161,7 @@ const RELOADABLE: &[&str] = &[
     "service-endpoints",
     "rebalance",
     "redirect",
+    "steer-pods",
     "hosts-fallback",
     "ca",
     "server-name",

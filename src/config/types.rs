@@ -33,7 +33,7 @@ pub struct Config {
     /// The load balancer whose clients on this node are redirected to the agent.
     pub redirect: Option<HostPort>,
     /// The ClusterIP whose clients on this node are redirected to the agent.
-    pub redirect_pods: Option<SocketAddr>,
+    pub steer_pods: Option<SocketAddr>,
     /// Whether the root service may write the name of `redirect` to `/etc/hosts`.
     pub hosts_fallback: bool,
     /// The cluster's CA, PEM. Without a CA no certificate can be verified.

@@ -31,10 +31,7 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
     let redirect = redirect(given)?;
     let config = Config {
         redirect,
-        redirect_pods: given.optional("redirect-pods", |text| {
-            let addr = parse::destination(text)?;
-            check_not_heartbeat_port(addr.port()).map(|()| addr)
-        })?,
+        steer_pods: given.optional("steer-pods", parse::destination)?,
         cluster,
         node: node(given)?,
         admin: admin(given, &listen)?,

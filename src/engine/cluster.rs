@@ -19,6 +19,8 @@ pub(super) struct Cluster {
     records: BTreeMap<NodeId, MemberRecord>,
     /// Endpoints that other nodes find suspect or down.
     pub(super) failing: BTreeSet<EndpointTag>,
+    /// The core members that other core members no longer hear.
+    pub(super) absent: BTreeSet<NodeId>,
     /// The median round trips of other nodes.
     pub(super) priors: BTreeMap<EndpointTag, Duration>,
     /// The sizes that can still become the maximum of [`SIZE_WINDOW`], in descending order, and
@@ -34,6 +36,7 @@ impl Cluster {
             live: 1,
             records: BTreeMap::new(),
             failing: BTreeSet::new(),
+            absent: BTreeSet::new(),
             priors: BTreeMap::new(),
             sizes: VecDeque::from([(Moment::START, 1)]),
         }
@@ -115,12 +118,12 @@ impl Cluster {
         self.records.get(&node).map(|record| record.generation)
     }
 
-    /// Whether the record of one of these nodes says that its apiserver is not ready or down.
-    pub(super) fn claims_failure(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    /// The state in the record of one of these nodes, if that says that its apiserver fails.
+    pub(super) fn claimed_failure(&self, nodes: &BTreeSet<NodeId>) -> Option<ApiserverState> {
         nodes
             .iter()
             .filter_map(|node| self.records.get(node)?.apiserver)
-            .any(ApiserverState::is_failing)
+            .find(|state| state.is_failing())
     }
 
     pub(super) fn remove_record(&mut self, node: NodeId) {

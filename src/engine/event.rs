@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::endpoint::HealthState;
 pub use super::outcome::{ProbeOutcome, UnverifiedReason, UpstreamEvent};
+pub use super::pods::{PodConnections, PodOrders, PodUsage};
 pub use super::probing::{ProbeLimits, ProbeRequest};
 pub use super::reset::{ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope};
 use super::selection::Score;
@@ -66,6 +67,12 @@ pub enum Event {
     /// Whether a redirect is active and past its hold-down, so that no new client takes the load
     /// balancer's own path. It is not until this event.
     RedirectSettled(bool),
+    /// Whether the setting `steer-pods` is given. It is not until this event.
+    SteerPods(bool),
+    /// The root service's answer to [`Effect::UpdatePodOrders`]. Replaces the previous answer.
+    PodConnections(PodConnections),
+    /// The core members that other core members no longer hear. Replaces the previous set.
+    AbsentMembers(BTreeSet<NodeId>),
     /// What other nodes observe of the health of endpoints. Replaces the previous set.
     FailingElsewhere {
         /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES)
@@ -250,6 +257,8 @@ pub enum Effect {
     UpdateRouting(Routing),
     /// Pass this order to the proxy, which answers with [`Event::ResetFinished`].
     Reset(ResetOrder),
+    /// Pass this to the root service, in place of the previous orders.
+    UpdatePodOrders(PodOrders),
     /// An endpoint answers: release the waiting clients.
     ReleaseClients,
     /// Pass this to gossip, in place of what was published before.

@@ -35,6 +35,7 @@ mod known_endpoint;
 pub(crate) mod liveness;
 mod outcome;
 pub(crate) mod ownership;
+pub(crate) mod pods;
 pub(crate) mod policy;
 mod probing;
 mod reason;
@@ -58,6 +59,7 @@ pub use time::Moment;
 
 use cluster::Cluster;
 use known_endpoint::{KnownEndpoint, Life};
+use pods::PodOrders;
 use rules::{LeftOut, Moves, OwnListeners, Published, Turn};
 
 /// What the engine needs to know about its own node.
@@ -92,6 +94,9 @@ pub struct Engine {
     needs_unlisted: bool,
     /// See [`Event::RedirectSettled`].
     is_redirect_settled: bool,
+    /// See [`Event::SteerPods`].
+    steers_pods: bool,
+    pod_orders: PodOrders,
     /// Number of clients in the wait queue.
     waiting_clients: u32,
     /// When an upstream last failed a client. That client may still wait at an upstream, and is
@@ -127,6 +132,8 @@ impl Engine {
             allowed_networks: Vec::new(),
             needs_unlisted: false,
             is_redirect_settled: false,
+            steers_pods: false,
+            pod_orders: PodOrders::default(),
             waiting_clients: 0,
             client_unanswered_at: None,
             last_connected: None,
@@ -180,6 +187,12 @@ impl Engine {
             Event::Rebalance(is_on) => self.moves.is_rebalancing = is_on,
             Event::Redirect(is_on) => self.moves.has_redirect = is_on,
             Event::RedirectSettled(is_settled) => self.is_redirect_settled = is_settled,
+            Event::SteerPods(is_on) => {
+                self.steers_pods = is_on;
+                self.set_pod_connections(&BTreeMap::new());
+            }
+            Event::PodConnections(report) => self.set_pod_connections(&report),
+            Event::AbsentMembers(nodes) => self.set_absent_members(nodes),
             Event::FailingElsewhere { failing } => self.set_failing_elsewhere(failing),
             Event::Priors(priors) => self.set_priors(priors),
             Event::ClusterConnections(connections) => self.cluster_connections = Some(connections),
@@ -229,6 +242,7 @@ impl Engine {
                 self.slow_start_step_due(),
                 self.published.next_due,
                 self.moves.next_deadline(),
+                self.next_pod_step(),
             ])
             .flatten()
             .min()

@@ -453,10 +453,23 @@ pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// How often the root service takes the path of a client. Each check may cost a DNS query. After three
 /// intervals without a check, the node no longer counts as protected.
 pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The redirect for pods rests while this percentage of `max-connections` is in use.
-pub(crate) const MAX_USAGE_TO_REDIRECT_PODS: usize = 50;
-/// Pods still arrive until their redirect has expired, and are rejected from this percentage on. The
-/// rest is the reserve for kubelet and the other clients of the node.
-pub(crate) const MAX_USAGE_TO_ADMIT_PODS: usize = 75;
-/// Further connections of a pod take kube-proxy's path. Most pods have one or two.
-pub(crate) const MAX_CONNECTIONS_PER_POD: usize = 128;
+
+// Pods.
+
+/// During a fault, the root service renews the steering of each pod, and looks at its connections, at
+/// this interval. New orders cause a visit at once.
+pub(crate) const POD_VISIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The kernel ends the steering of a pod this long after its last renewal. The root service drops
+/// orders that the agent has not repeated for as long.
+pub(crate) const STEERING_EXPIRY: Duration = Duration::from_secs(3);
+/// During a fault, the root service looks for new pods at this interval. A container takes longer to
+/// start.
+pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
+/// While all is well, the root service checks at this interval whether a pod can be covered, and
+/// whether the pod still needs its rules.
+pub(crate) const POD_SURVEY_INTERVAL: Duration = Duration::from_mins(5);
+/// The root service looks at no more than this number of one pod's connections to the API.
+pub(crate) const MAX_POD_SOCKETS: usize = 1024;
+/// Capacity of the token bucket that limits one pod's resets, whatever the agent orders. A visit that
+/// resets connections takes a token, and the bucket gains a token in each [`MIN_TURN_PAUSE`].
+pub(crate) const MAX_POD_RESET_ROUNDS: u32 = 6;

@@ -16,16 +16,15 @@ use serde::{Deserialize, Serialize};
 
 use super::policy::{
     CLIENT_WAIT_TIMEOUT, HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, MAX_HEARTBEAT_PAUSE,
-    MAX_USAGE_TO_REDIRECT_PODS, MIN_REDIRECT_HOLD_DOWN, REDIRECT_HOLD_DOWN,
+    MIN_REDIRECT_HOLD_DOWN, REDIRECT_HOLD_DOWN,
 };
 use super::{Endpoint, Moment, Routing};
 
 /// In all states but `Active`, clients connect as they would without prismesh.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RedirectState {
     Active,
-    #[default]
     Starting,
     Stopping,
     HeldDown,
@@ -56,10 +55,9 @@ pub(crate) struct Situation<'a> {
 }
 
 /// The schedule of the heartbeats for one redirected address.
-#[derive(Default)]
 pub(crate) struct Schedule {
-    /// The redirected address; [`None`] for the ClusterIP.
-    load_balancer: Option<Endpoint>,
+    /// The redirected address.
+    load_balancer: Endpoint,
     state: RedirectState,
     /// When the first and the last of the heartbeats that have failed in a row were sent.
     failures: Option<(Moment, Moment)>,
@@ -71,7 +69,7 @@ pub(crate) struct Schedule {
     held_since: Option<Moment>,
     /// The state to show if this hold-down also keeps new connections from the agent.
     pause: Option<RedirectState>,
-    /// When the clients' old path last worked. kube-proxy's path is assumed to work always.
+    /// When the clients' old path last worked.
     old_path_worked: Moment,
     /// When an apiserver last answered directly.
     apiserver_answered: Option<Moment>,
@@ -79,13 +77,18 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     /// `has_crashed` says that the previous agent did not end in an orderly way.
-    pub(crate) fn new(load_balancer: Option<Endpoint>, has_crashed: bool) -> Schedule {
+    pub(crate) fn new(load_balancer: Endpoint, has_crashed: bool) -> Schedule {
         Schedule {
             load_balancer,
             held_since: has_crashed.then_some(Moment::START),
             // The clients of an agent in a crash loop would break with each next agent.
             pause: has_crashed.then_some(RedirectState::HeldDown),
-            ..Schedule::default()
+            state: RedirectState::Starting,
+            failures: None,
+            last_arrival: None,
+            has_lapsed: false,
+            old_path_worked: Moment::START,
+            apiserver_answered: None,
         }
     }
 
@@ -150,10 +153,6 @@ impl Schedule {
             if self.pause.is_none() || reason.is_some() {
                 self.held_since = Some(now);
             }
-            // The rules for pods reset older connections as soon as the redirect returns.
-            if self.load_balancer.is_none() {
-                self.pause.get_or_insert(RedirectState::HeldDown);
-            }
         }
         // Otherwise an agent that is full most of the time would keep the redirect active.
         if reason == Some(RedirectState::NoRoom) {
@@ -172,7 +171,7 @@ impl Schedule {
     }
 
     fn has_old_path(&self, routing: &Routing) -> bool {
-        (self.load_balancer).is_none_or(|endpoint| routing.is_available(endpoint))
+        routing.is_available(self.load_balancer)
     }
 
     /// The time is limited, because a firewall may stop only the agent's own connections.
@@ -182,18 +181,17 @@ impl Schedule {
     }
 
     fn reason_to_rest(&self, now: Moment, situation: &Situation<'_>) -> Option<RedirectState> {
-        let max_usage = (self.load_balancer).map_or(MAX_USAGE_TO_REDIRECT_PODS, |_| 100);
         Some(if situation.is_stopping {
             RedirectState::Stopping
         } else if !situation.has_listener {
             RedirectState::NoListener
-        } else if situation.is_local && self.load_balancer.is_some() {
+        } else if situation.is_local {
             RedirectState::Local
         } else if !situation.routing.has_available_apiserver()
             && !self.hides_outage(now, situation.routing)
         {
             RedirectState::NoApiserver
-        } else if situation.usage >= max_usage && self.has_old_path(situation.routing) {
+        } else if situation.usage >= 100 && self.has_old_path(situation.routing) {
             // Without the old path, a full agent is the better choice: it still admits root.
             RedirectState::NoRoom
         } else {

@@ -158,7 +158,7 @@ pub(crate) struct Facts<'a> {
 }
 
 /// For each redirected address, whether its clients reach the agent. An address that this node has
-/// itself is left out, because by design it is not redirected.
+/// itself is left out, because by design it is not redirected. For pods, whether they can be steered.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Paths {
     pub(crate) host: Vec<Result<(), Finding>>,
@@ -242,10 +242,10 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
 
     let success = match (facts.paths.host.is_empty(), facts.paths.pods.is_empty()) {
         (false, false) => {
-            "pods and clients of the cluster's endpoint reach the apiservers through the agent"
+            "clients of the cluster's endpoint reach the apiservers through the agent, and pods are steered during faults"
         }
         (false, true) => "clients of the cluster's endpoint reach the apiservers through the agent",
-        (true, false) => "this node's pods reach the apiservers through the agent",
+        (true, false) => "this node's pods are steered during faults",
         (true, true) => {
             "nothing is to be redirected, and clients of the agent's listener reach the apiservers"
         }

@@ -12,9 +12,7 @@ use super::clients::ConnectionPermit;
 use super::handover::Connection;
 use super::stats::RejectReason;
 use super::{ProxyState, session};
-use crate::engine::policy::MAX_USAGE_TO_ADMIT_PODS;
 use crate::support::supervise::catch_panic;
-use crate::world::address::POD_LISTENERS;
 use crate::world::{Listener, Stream};
 
 /// Backoff after a failed accept (no file descriptors, no memory): short enough to recover at once,
@@ -45,7 +43,6 @@ pub(super) async fn run(
 ) {
     let mut accept_loop = AcceptLoop {
         shared,
-        is_for_pods: (listener.local_addr()).is_ok_and(|addr| POD_LISTENERS.contains(&addr)),
         listener,
         is_failing: false,
         panics: 0,
@@ -70,7 +67,6 @@ pub(super) async fn run(
 struct AcceptLoop {
     shared: Arc<ProxyState>,
     listener: Box<dyn Listener>,
-    is_for_pods: bool,
     /// The last accept failed, and that was logged.
     is_failing: bool,
     /// Panics since a client was last accepted.
@@ -124,7 +120,7 @@ impl AcceptLoop {
         match accepted {
             Ok(client) => {
                 (self.is_failing, self.panics) = (false, 0);
-                admit(&self.shared, client, self.is_for_pods);
+                admit(&self.shared, client);
                 true
             }
             Err(error) => {
@@ -144,9 +140,8 @@ impl AcceptLoop {
     }
 }
 
-fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>, is_pod: bool) {
-    let has_room = !is_pod || shared.clients.usage() < MAX_USAGE_TO_ADMIT_PODS;
-    match has_room.then(|| shared.clients.admit(&*client)).flatten() {
+fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>) {
+    match shared.clients.admit(&*client) {
         Some(permit) => {
             let connection = Connection::of_client(client, Vec::new());
             tokio::spawn(serve(shared.clone(), connection.into(), permit));

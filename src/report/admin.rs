@@ -343,6 +343,7 @@ pub(crate) mod testing {
             peers,
             drains: Vec::new(),
             redirects: Vec::new(),
+            pods: None,
             verdict: crate::engine::verdict::Verdict::default(),
         }
     }

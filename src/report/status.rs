@@ -104,6 +104,9 @@ fn text(status: &admin::Status) -> Text {
     {
         field("redirect".into(), redirect.to_string());
     }
+    if let Some(pods) = status.pods {
+        field("pods".into(), pods.to_string());
+    }
     for drain in status.drains.iter().filter(|drain| drain.seconds_left > 0) {
         let (name, left) = (&drain.name, drain.connections);
         let time = duration(drain.seconds_left.into());

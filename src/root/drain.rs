@@ -16,6 +16,7 @@ use crate::admin::status::{DrainStatus, UpstreamStatus};
 use crate::agent::runtime::runtime;
 use crate::engine::Source;
 use crate::engine::event::{HealthState, Role};
+use crate::engine::policy::MOVE_TIMEOUT;
 use crate::gossip::KeyId;
 use crate::gossip::wire::{self, Item};
 use crate::report::output::{Failure, Text, print};
@@ -28,9 +29,9 @@ use crate::world::{WallClock as _, real};
 const COUNT_DELAY: Duration = Duration::from_secs(4);
 const COUNT_DELAY_PER_NODE: Duration = Duration::from_millis(1);
 
-const NOT_MOVED: &str = "Not moved: clients that do not use prismesh, such as those of the load balancer and of the Service \
-    `kubernetes`, and the node's own kubelet, scheduler and controller manager; connections that prismesh \
-    forwards to the load balancer; connections without HTTP/2, such as `kubectl exec`.";
+const NOT_MOVED: &str = "Not moved: clients that do not use prismesh, such as those of the load balancer, \
+    and the node's own kubelet, scheduler and controller manager; established connections of pods; connections \
+    that prismesh forwards to the load balancer; connections without HTTP/2, such as `kubectl exec`.";
 
 #[derive(Debug, Args)]
 pub(crate) struct Drain {
@@ -94,12 +95,15 @@ impl Drain {
         })
     }
 
-    /// Prints the cluster's connections to the node until none is left, or the timeout is over.
+    /// Prints the cluster's connections to the node until none is left, none moves any more, or the
+    /// timeout is over.
     async fn wait(&self, context: &Context) -> Result<(), Failure> {
         let began = Instant::now();
-        let mut last_line = String::new();
+        let (mut last_line, mut last_change) = (String::new(), began);
         let count_delay = COUNT_DELAY + COUNT_DELAY_PER_NODE * context.status.cluster_size;
-        while began.elapsed().as_secs() < self.timeout.into() {
+        while began.elapsed().as_secs() < self.timeout.into()
+            && last_change.elapsed() < MOVE_TIMEOUT + count_delay
+        {
             sleep(Duration::from_secs(1)).await;
             let line = match self.target.signing.agent.client().status().await {
                 Ok(status) => {
@@ -119,7 +123,7 @@ impl Drain {
             };
             if line != last_line {
                 print(&line)?;
-                last_line = line;
+                (last_line, last_change) = (line, Instant::now());
             }
         }
         print("Stopped waiting. The drain goes on: see `prismesh status`.\n")

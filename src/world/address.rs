@@ -33,18 +33,3 @@ pub(crate) fn covers(bound: SocketAddr, addr: SocketAddr) -> bool {
     let is_wildcard = bound_ip.is_unspecified() && (bound_ip.is_ipv6() || ip.is_ipv4());
     bound.port() == addr.port() && (bound_ip == ip || is_wildcard)
 }
-
-/// Where the agent listens for redirected connections of pods. The root service makes
-/// these addresses local; no interface has them.
-pub(crate) const POD_LISTENERS: [SocketAddr; 2] = [
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(169, 254, 74, 45)), 7445),
-    SocketAddr::new(
-        IpAddr::V6(Ipv6Addr::new(0xfd70, 0x7269, 0x736d, 0, 0, 0, 0, 0x7445)),
-        7445,
-    ),
-];
-
-/// The one of [`POD_LISTENERS`] in the family of `addr`.
-pub(crate) fn pod_listener(addr: SocketAddr) -> SocketAddr {
-    POD_LISTENERS[usize::from(addr.is_ipv6())]
-}

@@ -12,7 +12,7 @@ imagePullSecrets: []
 redirect: true
 # Set this if the load balancer's port is 443, and serves no other site, except by TLS name.
 dedicatedPort: false
-# Redirects the ClusterIP of the Service `kubernetes`, which pods use. Apiservers then see the node's address instead of the pod's.
+# During a fault, steers pods to a ready apiserver. Gives the container root-service CAP_SYS_ADMIN, to enter the networks of pods.
 pods: false
 # Keeps the load balancer's last addresses in each node's /etc/hosts while its name does not resolve. Mounts that file writable.
 hostsFallback: false

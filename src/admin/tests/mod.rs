@@ -154,6 +154,7 @@ fn a_status() -> Status {
         }],
         drains: Vec::new(),
         redirects: Vec::new(),
+        pods: None,
         peers: vec![PeerStatus {
             core: true,
             node: NodeId::of("control-1").to_string(),

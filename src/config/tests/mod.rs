@@ -620,7 +620,7 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--service-endpoint 10.0.0.1:1",
         "--rebalance true",
         "--redirect x:1",
-        "--redirect-pods 10.96.0.1:443",
+        "--steer-pods 10.96.0.1:443",
         "--hosts-fallback false",
         "--ca /cert",
         "--server-name x",

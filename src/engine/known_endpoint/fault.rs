@@ -21,10 +21,13 @@ pub(crate) enum Severity {
     Outage,
     /// The endpoint may still send data, but requests do not finish in time.
     Sickness,
+    /// The address answers no dials. Only pods need this severity: their connections lack the proxy's
+    /// frequent keepalives, which would show an outage.
+    Unreachable,
 }
 
 impl Severity {
-    pub(crate) const ALL: [Severity; 2] = [Severity::Outage, Severity::Sickness];
+    pub(crate) const ALL: [Severity; 3] = [Self::Outage, Self::Sickness, Self::Unreachable];
 }
 
 /// A period in which this node has seen an endpoint fail.

@@ -14,11 +14,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::event::{
-    ApiserverState, Configured, HealthState, ProbeLimits, ProbeResult, ResetReason, UpstreamEvent,
+    ApiserverState, Configured, HealthState, ProbeLimits, ProbeOutcome, ProbeResult, ResetReason,
+    UpstreamEvent,
 };
 use super::liveness::Silence;
 use super::policy::{
-    GONE_TIMEOUT, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_FAULT_GAP,
+    GONE_TIMEOUT, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_DIALS_PER_PROBE, MAX_FAULT_GAP,
     MAX_PROBE_PHASE_TIMEOUT, MIN_FAULT_DURATION, MIN_PROBE_PHASE_TIMEOUT,
     PROBE_PHASE_TIMEOUT_ROUND_TRIPS, UNNAMED_ENDPOINT_TIMEOUT,
 };
@@ -59,6 +60,7 @@ pub(super) struct KnownEndpoint {
     pub(super) dial_error: Option<DialError>,
     /// This node's own established connections.
     pub(super) connections: u32,
+    pub(super) pods: Pods,
     /// The previous agent has handed over connections, and no certificate was checked since.
     pub(super) has_unverified_connections: bool,
     /// The last TLS handshake took longer than the first-byte timeout.
@@ -71,6 +73,7 @@ pub(super) struct KnownEndpoint {
     /// The process hangs; or the address answers no dials, and a connection gets no acks.
     pub(super) outage: Option<Fault>,
     pub(super) sickness: Sickness,
+    unreachable: Option<Fault>,
     pub(super) claim_check: Option<ClaimCheck>,
     /// A token bucket for the checks of claims: the time at which the bucket is full again.
     pub(super) claim_checks_refilled: Moment,
@@ -88,6 +91,17 @@ pub(super) struct KnownEndpoint {
     pub(super) slow_start_began: Option<Moment>,
     /// The score in the last ranking; [`None`] if the endpoint was not eligible.
     pub(super) last_score: Option<Score>,
+}
+
+/// What the endpoint means for this node's pods.
+#[derive(Debug, Default)]
+pub(super) struct Pods {
+    /// Their established connections; 0 while the endpoint is not watched.
+    pub(super) connections: u32,
+    /// Until then the endpoint is watched without another sign of trouble.
+    pub(super) watched_until: Moment,
+    /// From when pods are steered away; [`None`] while the endpoint is fit for them.
+    pub(super) avoided_from: Option<Moment>,
 }
 
 /// The endpoint's node claims that its apiserver fails, and this node has not checked that yet.
@@ -163,12 +177,14 @@ impl KnownEndpoint {
             schedule: Schedule::new(now),
             dial_error: None,
             connections: 0,
+            pods: Pods::default(),
             has_unverified_connections: false,
             had_slow_handshake: false,
             overtaken_dials: 0,
             unsupported_algorithm: None,
             outage: None,
             sickness: Sickness::default(),
+            unreachable: None,
             claim_check: None,
             claim_checks_refilled: now,
             client_waited: None,
@@ -329,6 +345,7 @@ impl KnownEndpoint {
         match severity {
             Severity::Outage => self.outage,
             Severity::Sickness => self.sickness.fault,
+            Severity::Unreachable => self.unreachable,
         }
     }
 
@@ -336,6 +353,20 @@ impl KnownEndpoint {
         match severity {
             Severity::Outage => &mut self.outage,
             Severity::Sickness => &mut self.sickness.fault,
+            Severity::Unreachable => &mut self.unreachable,
+        }
+    }
+
+    /// Whether connections of the proxy or of pods are known to depend on the endpoint.
+    pub(super) fn has_clients(&self) -> bool {
+        self.connections > 0 || self.pods.connections > 0
+    }
+
+    /// Whether a fault of this severity would cause the reset of a known connection.
+    pub(super) fn has_clients_to_reset(&self, severity: Severity) -> bool {
+        match severity {
+            Severity::Outage | Severity::Sickness => self.has_clients(),
+            Severity::Unreachable => self.pods.connections > 0,
         }
     }
 
@@ -377,6 +408,25 @@ impl KnownEndpoint {
             self.record_outage(ResetReason::Silent, since.map(|since| since..since));
         }
         self.record_outage(ResetReason::Silent, since.map(|since| since..silence.seen));
+    }
+
+    /// Begins, continues or ends the fault of the severity [`Severity::Unreachable`].
+    pub(super) fn record_reachability(&mut self, now: Moment, probe: &ProbeResult) {
+        let last_dial = match probe.outcome {
+            ProbeOutcome::DialTimedOut => now - now.since(probe.sent) / MAX_DIALS_PER_PROBE,
+            ProbeOutcome::Unreachable(_) => now,
+            // The probe has sent no dial.
+            ProbeOutcome::LocalError(_) | ProbeOutcome::Stale => return,
+            ProbeOutcome::AnswerTimedOut if !probe.fresh => return,
+            _ => return self.unreachable = None,
+        };
+        self.unreachable
+            .take_if(|fault| probe.sent.since(fault.last_seen) > MAX_FAULT_GAP);
+        let seen = Sighting {
+            symptom: ResetReason::Silent,
+            ..self.sighting(ResetReason::PacketLoss, probe.sent..last_dial)
+        };
+        Fault::record(&mut self.unreachable, seen);
     }
 
     pub(super) fn record_lost_dial(&mut self, now: Moment) {
@@ -429,7 +479,8 @@ impl KnownEndpoint {
 
     /// Whether the engine has a fault of this endpoint to confirm, or a sign of a fault to check.
     pub(super) fn may_have_fault(&self) -> bool {
-        self.next_fault_step().is_some() || self.outage.is_some() || self.sickness.fault.is_some()
+        self.next_fault_step().is_some()
+            || (Severity::ALL.into_iter()).any(|severity| self.fault(severity).is_some())
     }
 
     /// When the next step is due that checks or confirms a fault.
@@ -472,7 +523,12 @@ impl KnownEndpoint {
         let is_first_contact = own.is_none() && !some_endpoint_answers;
         // The path may be longer than this node knows. Without a long timeout now and then, the
         // endpoint would never answer in time.
-        if is_first_contact || (failures > 0 && (failures + 1).is_multiple_of(LONG_TIMEOUT_EVERY)) {
+        let is_long_due = failures > 0 && (failures + 1).is_multiple_of(LONG_TIMEOUT_EVERY);
+        // A leader in a pod cannot wait for such a probe.
+        let is_urgent = self.pods.connections > 0
+            && (self.unreachable)
+                .is_some_and(|fault| fault.control.is_some() && fault.ordered.is_none());
+        if is_first_contact || is_long_due && !is_urgent {
             return ProbeLimits::of(MAX_PROBE_PHASE_TIMEOUT);
         }
         let by_round_trip = rtt

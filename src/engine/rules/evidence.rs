@@ -44,6 +44,9 @@ impl Engine {
             }
             return;
         }
+        if self.steers_pods {
+            known.record_reachability(now, probe);
+        }
         let may_be_load_balancer = known.may_be_load_balancer();
         match &probe.outcome {
             ProbeOutcome::Unreachable(error) => {

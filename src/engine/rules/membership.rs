@@ -215,7 +215,7 @@ impl Engine {
             // This overrides the backoff of an endpoint that was never verified.
             let deadline = self.now + self.probe_interval();
             self.known(endpoint).schedule.request(deadline);
-        } else if self.endpoints[&endpoint].connections > 0
+        } else if self.endpoints[&endpoint].has_clients()
             || self.cluster.is_confirming_node(endpoint)
         {
             self.prompt_probe(endpoint);

@@ -10,6 +10,7 @@ mod inheritance;
 mod membership;
 mod moves;
 mod own_listeners;
+mod pods;
 mod publishing;
 mod reconcile;
 mod resets;

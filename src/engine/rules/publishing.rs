@@ -83,7 +83,8 @@ impl Engine {
                 // other node.
                 rtt: known.latency.own_estimate().filter(|_| !known.is_local()),
                 state: known.health.state(),
-                connections: known.connections,
+                // A drain reports what remains.
+                connections: known.connections.saturating_add(known.pods.connections),
             });
         let local = self.endpoints.values().find(|known| known.is_local());
         LocalHealth {

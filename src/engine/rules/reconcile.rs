@@ -33,6 +33,7 @@ impl Engine {
             self.update_routing();
         }
         self.move_connections();
+        self.update_pod_orders();
         // Also if `waiting_clients` is 0, because the proxy reports that number with a delay.
         if std::mem::take(&mut self.has_new_answer) {
             self.effects.push(Effect::ReleaseClients);
@@ -107,7 +108,7 @@ impl Engine {
                 (Some(sent), Some(max_gap)) => known
                     .schedule
                     .request(sent + max_gap.min(MAX_NEEDED_PROBE_DELAY)),
-                (Some(sent), None) if known.connections > 0 || may_recover_unseen => {
+                (Some(sent), None) if known.has_clients() || may_recover_unseen => {
                     // After a failure all nodes move their connections at once. Their probes must
                     // not coincide too.
                     let earliest = now + MAX_PROBE_GAP_IN_USE.mul_f64(share(seed));

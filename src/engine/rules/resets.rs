@@ -7,6 +7,7 @@
 //! |---|---|---|---|
 //! | outage | silence; a hang | answer | all connections that get nothing |
 //! | sickness | slow handshakes; lost etcd; lost packets | be ready, and not be sick | all HTTP/2 connections, in the apiserver's [turn](super::turns) |
+//! | unreachable | no answer to the dials of probes | answer | the connections of [pods](super::pods) that get nothing |
 //!
 //! Clients with HTTP/2 reconnect and resume. The others, such as `kubectl exec`, lose their work.
 //! A longer silence needs no control endpoint ([`Silence::timeout`]). The other reasons for a reset
@@ -106,12 +107,19 @@ impl Engine {
         // Each report of a silence has its own order. Each hung probe has one too, because a
         // connection that the last order spared may get nothing now.
         if !fault.is_confirmed()
-            || fault.symptom == ResetReason::Silent
+            || (severity, fault.symptom) == (Severity::Outage, ResetReason::Silent)
             || fault.ordered == Some(fault.last_seen)
         {
             return;
         }
         if fault.ordered.replace(fault.last_seen).is_some() && severity == Severity::Sickness {
+            return;
+        }
+        // The fault was real, so the token bucket of `check_claim` is full again.
+        let fault = *fault;
+        known.claim_checks_refilled = Moment::START;
+        // The orders for pods follow from `ordered`.
+        if severity == Severity::Unreachable {
             return;
         }
 
@@ -141,8 +149,6 @@ impl Engine {
             let reason = HealthReason::Traffic(UpstreamEvent::DialLost);
             known.health.suspect_until(now + MAX_DAMPING, reason);
         }
-        // The fault was real, so the token bucket of `check_claim` is full again.
-        known.claim_checks_refilled = Moment::START;
         self.effects.push(Effect::Reset(order));
         // The clients of a machine that is gone would have left it anyway.
         if severity == Severity::Sickness && order.reason != ResetReason::Silent {
@@ -168,7 +174,8 @@ impl Engine {
             return;
         };
         // The proxy watches a silence, and only an inquiry waits long enough for a check of etcd.
-        let needs_probes = !matches!(fault.symptom, ResetReason::Silent | ResetReason::EtcdLost);
+        let needs_probes = severity == Severity::Unreachable
+            || !matches!(fault.symptom, ResetReason::Silent | ResetReason::EtcdLost);
         // Without a control endpoint, the probes of all nodes would only add to an overload.
         let is_new = (known.sickness.since()).is_some_and(|since| now < since + MIN_FAULT_DURATION);
         let is_useful = fault.control.is_some() || is_new;
@@ -177,7 +184,7 @@ impl Engine {
             || !is_useful
             || has_faded
             || fault.ordered.is_some()
-            || known.connections == 0
+            || !known.has_clients_to_reset(severity)
             || !known.schedule.is_idle()
         {
             return;
@@ -200,7 +207,7 @@ impl Engine {
         let Some(check) = known.claim_check.take_if(|check| check.due <= now) else {
             return;
         };
-        if known.connections == 0 || !known.health.is_answering() {
+        if !known.has_clients() || !known.health.is_answering() {
             return;
         }
 
@@ -234,7 +241,7 @@ impl Engine {
             return;
         }
         // The own apiserver matters without connections too, because other nodes await the claim.
-        if known.connections == 0 && !known.has_unverified_connections && !known.is_local() {
+        if !known.has_clients() && !known.has_unverified_connections && !known.is_local() {
             return;
         }
         // Behind a load balancer or a DNS name, the next probe may reach another apiserver.
@@ -280,7 +287,7 @@ impl Engine {
 
         // Additional probes are worth their cost only if there are connections to reset.
         if fault.take_due_search(now)
-            && failing.connections > 0
+            && failing.has_clients_to_reset(severity)
             && let Some(next) = self.control_to_probe(failing, severity, &fault)
         {
             self.known(next).schedule.request(now);
@@ -320,7 +327,9 @@ impl Engine {
                     false
                 }
                 // Any answer from another machine shows that this node's network works.
-                Severity::Outage => is_ready || !self.may_be_own_apiserver(control),
+                Severity::Outage | Severity::Unreachable => {
+                    is_ready || !self.may_be_own_apiserver(control)
+                }
                 // Clients would return to the sick endpoint from a worse state. Behind a load balancer,
                 // the apiserver and thus the age of its result are unknown.
                 Severity::Sickness => {
@@ -366,7 +375,8 @@ impl Engine {
             // In a fault of all apiservers, the claims keep a large cluster from probing those that
             // cannot be ready. A load balancer has no claims.
             if severity == Severity::Sickness
-                && (!other.is_single_apiserver() || self.cluster.claims_failure(&other.members))
+                && (!other.is_single_apiserver()
+                    || self.cluster.claimed_failure(&other.members).is_some())
             {
                 continue;
             }

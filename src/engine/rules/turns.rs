@@ -24,7 +24,7 @@ impl Engine {
         };
         for other in self.endpoints.values() {
             // Without connections or a claim, this node would not notice soon that the fault is over.
-            let is_watched = other.connections > 0 || other.sickness.claim.is_some();
+            let is_watched = other.has_clients() || other.sickness.claim.is_some();
             if let Some(since) = other.sickness.since()
                 && is_watched
                 && other.sickness.is_current(self.now)

@@ -27,6 +27,7 @@ mod membership;
 mod moves;
 mod own_listeners;
 mod owner_claims;
+mod pods;
 mod probing;
 mod properties;
 mod publishing;

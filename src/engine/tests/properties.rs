@@ -164,6 +164,7 @@ fn gossip(max_size: u32) -> impl Strategy<Value = Event> {
         1 => any::<bool>().prop_map(Event::Rebalance),
         1 => any::<bool>().prop_map(Event::Redirect),
         1 => any::<bool>().prop_map(Event::RedirectSettled),
+        1 => any::<bool>().prop_map(Event::SteerPods),
         1 => a_node().prop_map(|node| Event::NodeRemoved { node }),
         2 => vec(an_endpoint(), 0..6)
             .prop_map(|failing| Event::FailingElsewhere { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() }),

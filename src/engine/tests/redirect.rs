@@ -29,11 +29,7 @@ impl Node {
     }
 
     fn host() -> Node {
-        Node::new(Schedule::new(Some(apiserver(9)), false))
-    }
-
-    fn pods() -> Node {
-        Node::new(Schedule::new(None, false))
+        Node::new(Schedule::new(apiserver(9), false))
     }
 
     /// Sets the apiserver's behaviour, and runs until the redirect has this state.
@@ -104,28 +100,22 @@ fn a_redirect_outlasts_8_s_without_a_network_but_not_20_s() {
 
 #[test]
 fn a_load_balancer_on_this_node_is_not_redirected() {
-    // kube-proxy in IPVS mode gives each node the ClusterIP.
-    for (mut node, state) in [
-        (Node::host(), RedirectState::Local),
-        (Node::pods(), RedirectState::Active),
-    ] {
-        node.is_local = true;
-        assert_eq!(node.state_after(secs(1)), state);
-    }
+    let mut node = Node::host();
+    node.is_local = true;
+    assert_eq!(node.state_after(secs(1)), RedirectState::Local);
 }
 
 #[test]
-fn a_redirect_without_room_is_held_down_and_pods_yield_first() {
-    for (mut node, limit) in [(Node::host(), 100), (Node::pods(), 50)] {
-        node.usage = limit - 1;
-        assert_eq!(node.state_after(secs(1)), RedirectState::Active);
-        node.usage = limit;
-        assert_eq!(node.run_for(secs(1)).len(), 0);
-        node.usage = 0;
-        assert_eq!(node.state_after(secs(1)), RedirectState::NoRoom);
-        let first = node.run_for(secs(90))[0];
-        assert_eq!(secs(1) + first, policy::REDIRECT_HOLD_DOWN);
-    }
+fn a_redirect_without_room_is_held_down() {
+    let mut node = Node::host();
+    node.usage = 99;
+    assert_eq!(node.state_after(secs(1)), RedirectState::Active);
+    node.usage = 100;
+    assert_eq!(node.run_for(secs(1)).len(), 0);
+    node.usage = 0;
+    assert_eq!(node.state_after(secs(1)), RedirectState::NoRoom);
+    let first = node.run_for(secs(90))[0];
+    assert_eq!(secs(1) + first, policy::REDIRECT_HOLD_DOWN);
 }
 
 #[test]
@@ -140,19 +130,6 @@ fn failing_heartbeats_are_reported_and_slow_down() {
     node.has_rules = true;
     assert_eq!(node.state_after(secs(8)), RedirectState::Active);
     assert_eq!(node.run_for(secs(5)).len(), 10);
-}
-
-#[test]
-fn a_flapping_apiserver_leaves_pods_on_their_old_path() {
-    let mut node = Node::pods();
-    node.run_for(secs(1));
-    for _ in 0..5 {
-        node.run_until(Server::Silent, RedirectState::NoApiserver);
-        assert_eq!(node.run_for(secs(5)).len(), 0);
-        node.run_until(Server::Status(200), RedirectState::HeldDown);
-        assert_eq!(node.run_for(secs(15)).len(), 0);
-    }
-    assert_eq!(node.state_after(secs(15)), RedirectState::Active);
 }
 
 #[test]
@@ -217,15 +194,13 @@ fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
 
 #[test]
 fn a_crash_holds_the_redirect_down() {
-    for load_balancer in [Some(apiserver(9)), None] {
-        let mut node = Node::new(Schedule::new(load_balancer, true));
-        assert_eq!(node.run_for(secs(40))[0], policy::REDIRECT_HOLD_DOWN);
-    }
+    let mut node = Node::new(Schedule::new(apiserver(9), true));
+    assert_eq!(node.run_for(secs(40))[0], policy::REDIRECT_HOLD_DOWN);
 }
 
 #[test]
 fn a_dead_load_balancer_ends_the_hold_down_for_good() {
-    let mut node = Node::new(Schedule::new(Some(apiserver(9)), true));
+    let mut node = Node::new(Schedule::new(apiserver(9), true));
     assert_eq!(node.state_after(secs(5)), RedirectState::HeldDown);
     node.harness.set_server(apiserver(9), Server::Silent);
     assert_eq!(node.state_after(secs(8)), RedirectState::Active);

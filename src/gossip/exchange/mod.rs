@@ -1226,7 +1226,10 @@ impl Exchange {
         let summary = if self.me.config.core {
             summary::of_reports(&self.tables())
         } else {
-            self.summarizer.of_views(self.catalog.valid_views(now))
+            let mut summary = self.summarizer.of_views(self.catalog.valid_views(now));
+            let members = self.catalog.other_records().map(|(node, _)| node);
+            (summary.absent).extend(members.filter(|node| self.reporter.is_reported_gone(*node)));
+            summary
         };
         let before = self.summarizer.replace(now, summary.clone());
         if summary == before {

@@ -70,6 +70,7 @@ impl Outbox {
             cluster_size,
             connections,
             failing,
+            absent,
             priors,
             ..
         } = summary;
@@ -82,6 +83,7 @@ impl Outbox {
                 before.failing != failing,
                 Event::FailingElsewhere { failing },
             ),
+            (before.absent != absent, Event::AbsentMembers(absent)),
             (before.priors != priors, Event::Priors(priors)),
             (
                 before.connections != connections,

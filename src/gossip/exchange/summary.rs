@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::worker_table::Observed;
-use super::{Catalog, CoreTable, Keyring, LocalNode, WorkerTable};
+use super::{Catalog, CoreTable, Keyring, LocalNode, NodeId, WorkerTable};
 use crate::engine::endpoint::EndpointTag;
 use crate::engine::event::{HealthState, Observation};
 use crate::engine::policy;
@@ -38,6 +38,8 @@ pub(super) struct ClusterSummary {
     pub(super) failing: BTreeSet<EndpointTag>,
     /// The same, but this core member's own observations count too. Empty on a worker.
     pub(super) failing_in_view: BTreeSet<EndpointTag>,
+    /// The core members that other core members no longer hear.
+    pub(super) absent: BTreeSet<NodeId>,
     /// Round trips of other nodes.
     pub(super) priors: BTreeMap<EndpointTag, Duration>,
 }
@@ -241,6 +243,10 @@ pub(super) fn of_reports(tables: &Tables<'_>) -> ClusterSummary {
         connections: connections(all(), filter()),
         failing: find_failing(others(), filter()),
         failing_in_view: find_failing(all(), filter()),
+        absent: (tables.catalog.other_records())
+            .map(|(node, _)| node)
+            .filter(|node| core.get(*node).is_some_and(|member| !member.live))
+            .collect(),
         priors: me
             .addr
             .map(|addr| priors_for(tables, addr))

@@ -15,7 +15,6 @@ use self::files::Files;
 use self::program::Program;
 use crate::admin::Status;
 use crate::config::HostPort;
-use crate::config::redirect::Clients;
 use crate::engine::event::Role;
 use crate::engine::verdict::Finding;
 use crate::root::state;
@@ -44,7 +43,7 @@ pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>>
     // The holder of a virtual address counts: its redirect begins when the address moves away.
     let mut redirects = status.redirects.iter();
     ensure!(
-        redirects.any(|one| one.clients == Clients::Host && one.state.is_as_intended()),
+        redirects.any(|one| one.state.is_as_intended()),
         "--control-plane needs a working redirect, or this node's control plane would depend on \
          the load balancer; see `prismesh doctor`"
     );

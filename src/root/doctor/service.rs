@@ -4,7 +4,6 @@ use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::engine::verdict::Level::{Degraded, Protected, Unprotected};
 use crate::report::admin::AdminClient;
-use crate::root::redirect::bypassing_pods;
 use crate::support::text::list;
 use crate::world::real::socket_table::{Holder, Protocol, holders_of};
 
@@ -58,20 +57,9 @@ async fn ask(facts: &mut Facts, agent: &AdminClient) -> Finding {
 fn verdict(facts: &Facts) -> Finding {
     let verdict = &facts.status()?.verdict;
     match verdict.level {
-        Protected if verdict.findings.is_empty() => Ok(verdict.reason.clone() + &uncovered_pods()),
+        Protected if verdict.findings.is_empty() => Ok(verdict.reason.clone()),
         Protected | Degraded => Err(warning(verdict)),
         Unprotected => Err(error(verdict)),
-    }
-}
-
-/// This is no finding, because a NetworkPolicy may keep these pods from the API on purpose.
-fn uncovered_pods() -> String {
-    const MAX_NAMED: usize = 5;
-    let pods = bypassing_pods();
-    let named = list(pods.iter().take(MAX_NAMED));
-    match pods.len() {
-        0 => String::new(),
-        count => format!("; pods on kube-proxy's path: {count}, such as {named}"),
     }
 }
 

@@ -11,7 +11,6 @@ use super::install::Installation;
 use super::systemd::{self, AGENT, ROOT_SERVICE, systemctl};
 use crate::admin::Status;
 use crate::agent::runtime::runtime;
-use crate::config::redirect::Clients;
 use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Settings};
 use crate::gossip::crypto::Keyring;
 use crate::report::output::{Failure, Text, print, print_error};
@@ -174,9 +173,6 @@ fn update_keyring(path: &Path) -> Result<()> {
 fn check_load_balancer_works(status: &Status) -> Result<()> {
     let mut down = Vec::new();
     for redirect in status.active_redirects() {
-        if redirect.clients != Clients::Host {
-            continue;
-        }
         let mut upstreams = status.upstreams.iter();
         match upstreams.find(|upstream| upstream.endpoint.addr() == redirect.address) {
             Some(upstream) if !upstream.can_serve() => down.push(redirect.address),

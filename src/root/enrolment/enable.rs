@@ -34,7 +34,7 @@ impl Enable {
     async fn run(&self) -> Result<(), Failure> {
         let _lock = command::begin().await?;
         let mut plan = Plan::new(&self.options).await?;
-        let installation = Installation::plan()?;
+        let installation = Installation::plan(plan.node.choices.pods)?;
         let kubeconfigs = control_plane::changes(plan.control_plane_server().as_ref())?;
         // The objects in the API stay if this node fails, because other nodes may use them by then.
         let mut changed = plan.publish(&self.options).await?;

@@ -28,6 +28,8 @@ const UNITS: [(&str, &str); 3] = [
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const SYSUSERS: &str = include_str!("../../../docs/deploy/systemd/sysusers.conf");
 const SYSUSERS_FILE: &str = "/etc/sysusers.d/prismesh.conf";
+const FOR_PODS: &str = include_str!("../../../docs/deploy/systemd/pods.conf");
+const FOR_PODS_FILE: &str = "/etc/systemd/system/prismesh-root.service.d/pods.conf";
 /// Applies if the user's number is taken. In the file, it would apply to other programs' users too.
 const SYSUSERS_RANGE: &str = "r - 60747-60799";
 /// The path that the units name.
@@ -47,11 +49,33 @@ struct Change {
 }
 
 impl Installation {
-    pub(super) fn plan() -> Result<Installation> {
+    pub(super) fn plan(has_pods: bool) -> Result<Installation> {
+        let mut installation = Installation::plan_units()?;
+        installation.plan_rights_for_pods(has_pods);
+        Ok(installation)
+    }
+
+    /// The program and the user stay. The operator may have put the program there, and the user owns
+    /// the agent's state.
+    pub(super) fn plan_removal() -> Installation {
+        let mut installation = Installation::plan_removal_of_units();
+        installation.plan_rights_for_pods(false);
+        installation
+    }
+
+    fn plan_rights_for_pods(&mut self, is_wanted: bool) {
+        let path = Path::new(FOR_PODS_FILE);
+        if !path.exists() || is_ours(path) {
+            let text = is_wanted.then(|| [HEADER, FOR_PODS].concat().into());
+            self.add(path.into(), 0o644, text);
+        }
+    }
+
+    fn plan_units() -> Result<Installation> {
         // Units of an earlier `enable` would hide those of a package that was installed since.
         for directory in ["/usr/lib/systemd/system", "/lib/systemd/system"] {
             if Path::new(directory).join(ROOT_SERVICE).exists() {
-                return Ok(Installation::plan_removal());
+                return Ok(Installation::plan_removal_of_units());
             }
         }
         // Flatcar has a read-only /usr, and /opt/bin in its PATH.
@@ -73,9 +97,7 @@ impl Installation {
         Ok(installation)
     }
 
-    /// The program and the user stay. The operator may have put the program there, and the user owns
-    /// the agent's state.
-    pub(super) fn plan_removal() -> Installation {
+    fn plan_removal_of_units() -> Installation {
         let mut installation = Installation(Vec::new());
         for (path, _) in text_files() {
             if is_ours(&path) {

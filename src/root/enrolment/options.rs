@@ -24,8 +24,8 @@ pub(super) struct Options {
     #[arg(long, value_name = "IP:PORT")]
     pub(super) apiserver: Option<SocketAddr>,
 
-    /// Also redirect the connections of pods. Apiservers then see the node's address instead of the
-    /// pod's. Bypasses network policies under Calico, and covers no pod under Cilium
+    /// Also protect pods: during a fault, steer their new connections to a ready apiserver, and reset
+    /// those to the failed apiserver. Gives the root service the right to enter their networks
     #[arg(long, overrides_with = "no_pods", help_heading = KEPT)]
     pods: bool,
     /// Undo --pods

@@ -26,7 +26,7 @@ use crate::root::user::Account;
 pub(super) type Files = Vec<(File, Option<Vec<u8>>)>;
 
 pub(super) struct Plan {
-    node: Enrolment,
+    pub(super) node: Enrolment,
     operator: Settings,
     /// The keyring that the operator has put on this node.
     by_hand: Option<Keyring>,

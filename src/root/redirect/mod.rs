@@ -4,7 +4,7 @@
 //! agent: addresses and ports are those of a configuration that only root can write.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,23 +13,27 @@ use tokio::time::{sleep, timeout};
 
 use self::nftables::{Snapshot, Table};
 pub(crate) use self::sweeper::Sweeper;
-use crate::config::redirect::{Clients, Redirect};
+use crate::config::redirect::Redirect;
 use crate::config::{Config, Host, HostPort, Listen, Settings};
-use crate::engine::policy::{HEARTBEAT_EXPIRY, MAX_CONNECTIONS_PER_POD};
+use crate::engine::policy::HEARTBEAT_EXPIRY;
 use crate::names::Resolved;
 use crate::report::user::check_is_dedicated;
-use crate::world::address::{POD_LISTENERS, pod_listener};
 use crate::world::real;
-use crate::world::real::netlink;
 use crate::world::real::sock_diag::Socket;
 use crate::world::real::socket_table::{Protocol, holders_of, listening_users, peer_user};
 
 mod conntrack;
 mod nftables;
+pub(super) mod pods;
 mod reset;
 mod rules;
 mod sweeper;
 
+/// Each address family has its own table.
+const FAMILIES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+    IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+];
 /// An agent that works accepts a connection within milliseconds.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -60,7 +64,7 @@ impl Loader {
     /// Makes the kernel's rules fit the configuration of an agent that runs as `user`. `names` has
     /// the addresses of the load balancer's name, if any are known.
     pub(crate) fn load(&mut self, config: &Config, names: &Resolved, user: u32) -> Result<Change> {
-        if !config.has_redirect() {
+        if config.redirect.is_none() {
             *self = Loader::default();
             return Ok(if unload()? {
                 Change::Loaded
@@ -77,30 +81,19 @@ impl Loader {
             Some(name) => names.get(name).cloned().unwrap_or_default(),
             None => Vec::new(),
         });
-        let is_unresolved = config.redirect.is_some() && addresses.is_empty();
+        let is_unresolved = addresses.is_empty();
         addresses.extend(addresses_in_use(config));
         let redirects = config.redirects(&addresses);
 
-        let pod_limit = config.max_connections.map_or(usize::MAX, |max| max / 8);
-        let pod_limit = u32::try_from(pod_limit.clamp(1, MAX_CONNECTIONS_PER_POD))?;
         let mut change = Change::None;
-        for listener in POD_LISTENERS {
-            let table = rules::table(listener.ip(), &redirects, user, pod_limit);
+        for family in FAMILIES {
+            let table = rules::table(family, &redirects, user);
             // Without an answer from DNS, the table may still be right, and established connections need it.
             if !is_unresolved || !table.is_loaded() {
-                change = change.max(
-                    self.apply(listener.ip(), table)
-                        .map_err(|error| explain(&error))?,
-                );
+                change = change.max(self.apply(family, table).map_err(|error| explain(&error))?);
             }
         }
-        // A route that is no longer needed stays, because established connections may use it.
-        if let Some(cluster_ip) = config.redirect_pods
-            && set_route(pod_listener(cluster_ip).ip(), true)?
-        {
-            change = change.max(Change::Loaded);
-        }
-        self.host_redirects = (redirects.iter().filter(|one| one.clients == Clients::Host))
+        self.host_redirects = (redirects.iter())
             .filter_map(|one| Some((one.address, one.listener?)))
             .collect();
         Ok(change)
@@ -184,8 +177,8 @@ fn is_bound(listener: &Listen) -> bool {
 /// The kernel's rules and sets, for a bug report.
 pub(crate) fn describe() -> Result<String> {
     let mut text = String::new();
-    for listener in POD_LISTENERS {
-        text += &Table::new(listener.ip()).describe()?;
+    for family in FAMILIES {
+        text += &Table::new(family).describe()?;
     }
     Ok(text)
 }
@@ -202,7 +195,6 @@ fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
     };
     elements(rules::ACTIVE)
         .into_iter()
-        .filter(|ip| config.redirect_pods.is_none_or(|pods| pods.ip() != *ip))
         .map(|ip| SocketAddr::new(ip, port))
         .collect()
 }
@@ -214,25 +206,19 @@ pub(crate) fn active_addresses() -> Vec<IpAddr> {
     addresses
 }
 
-/// The addresses of the pods that take kube-proxy's path. Only root can read them.
-pub(crate) fn bypassing_pods() -> Vec<IpAddr> {
-    elements(rules::BYPASS)
-}
-
 /// The addresses in a set, of both families.
 fn elements(set: &str) -> Vec<IpAddr> {
-    POD_LISTENERS
-        .map(|listener| Table::new(listener.ip()).elements(set))
+    FAMILIES
+        .map(|family| Table::new(family).elements(set))
         .concat()
 }
 
-/// Removes the rules and the routes. Returns whether there were any.
+/// Removes the rules. Returns whether there were any.
 pub(crate) fn unload() -> Result<bool> {
     let mut has_changed = false;
-    for listener in POD_LISTENERS {
-        let empty = Table::new(listener.ip());
+    for family in FAMILIES {
+        let empty = Table::new(family);
         has_changed |= empty.apply().map_err(|error| explain(&error))?;
-        has_changed |= set_route(listener.ip(), false)?;
     }
     Ok(has_changed)
 }
@@ -259,17 +245,12 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
         .with_context(|| format!("cannot connect to {address}"))
 }
 
-fn set_route(ip: IpAddr, is_wanted: bool) -> Result<bool> {
-    netlink::set_local_route(ip, is_wanted)
-        .with_context(|| format!("cannot change the local route to {ip}"))
-}
-
 fn explain(error: &std::io::Error) -> anyhow::Error {
     let advice = match error.kind() {
         std::io::ErrorKind::PermissionDenied => "the root service needs CAP_NET_ADMIN",
         _ => {
             "the redirect needs Linux 5.10 with the modules nf_tables, nft_chain_nat, nft_ct, nft_nat \
-             and nft_reject_ipv4 or nft_reject_ipv6, and for pods nft_connlimit. \
+             and nft_reject_ipv4 or nft_reject_ipv6. \
              Without them, give --no-redirect and point clients at the agent"
         }
     };

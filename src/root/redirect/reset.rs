@@ -22,7 +22,7 @@ use crate::world::real::netlink::octets;
 use crate::world::real::sock_diag::Socket;
 
 /// The kernel usually resets a socket during the call that sends the SYN.
-const RESET_TIME: Duration = Duration::from_millis(100);
+pub(super) const RESET_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Outcome {
@@ -93,7 +93,7 @@ fn still_open(server: SocketAddr, sockets: &[&Socket]) -> io::Result<Vec<Socket>
     Ok(open)
 }
 
-fn send_syns(server: SocketAddr, clients: &[SocketAddr]) -> io::Result<()> {
+pub(super) fn send_syns(server: SocketAddr, clients: &[SocketAddr]) -> io::Result<()> {
     let (kind, protocol) = (Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into()));
     let raw = socket2::Socket::new(Domain::for_address(server), kind, protocol)?;
     let mut result = Ok(());

@@ -172,7 +172,7 @@ fn agent_settings(operator: &[u8], node: &Node) -> Result<Settings, ConfigError>
                 static_endpoints: None,
                 service_endpoints: None,
                 redirect: None,
-                redirect_pods: None,
+                steer_pods: None,
                 ..settings.clone().overlay(&found_settings(node, &settings))
             };
         }
@@ -223,7 +223,7 @@ pub(crate) fn found_settings(node: &Node, operator: &Settings) -> Settings {
         found.apiservers = Some(vec![own.to_string()]);
     }
     if member.has_pods && !matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
-        found.redirect_pods = cluster.cluster_ip.map(|address| address.to_string());
+        found.steer_pods = cluster.cluster_ip.map(|address| address.to_string());
     }
     if member.has_probe_token && operator.probe_cert.is_none() {
         found.probe_token_file = Some(File::ProbeToken.path());

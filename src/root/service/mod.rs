@@ -5,7 +5,7 @@
 //! never waits for the network. Beside the passes, [`watch`] copies what the API says to files.
 //!
 //! A key thus travels from the Secret through `secret.json` to `keyring`, which the agent reloads.
-//! The agent can ask nothing of the service. Files and rules outlive the service, so its death or
+//! The agent can ask nothing of the service, except the [`steering`] of pods. Files and rules outlive the service, so its death or
 //! restart ends no connection and no redirect.
 
 use std::convert::Infallible;
@@ -40,6 +40,7 @@ pub(super) mod pass;
 mod path_check;
 mod pod;
 mod problems;
+mod steering;
 mod watch;
 
 #[derive(Debug, Args)]
@@ -78,6 +79,7 @@ impl Service {
             never = reconcile(agent, &problems, &reloaded) => match never {},
             never = follow_api(agent, &problems, reloads.clone()) => match never {},
             never = path_check::run(agent, &problems, reloads.clone()) => match never {},
+            never = steering::run(agent, &problems, reloads.clone()) => match never {},
             never = hosts::run(agent, &problems, reloads) => match never {},
             _ = terminate.recv() => {}
         }
@@ -85,7 +87,7 @@ impl Service {
         // Rules must stay for the connections of a running agent. If the agent was stopped first, the
         // package or the pod is being removed, and nothing else would remove the rules.
         if let Ok(config) = pass::agent_config().await
-            && config.has_redirect()
+            && config.redirect.is_some()
             && !redirect::is_in_use(&config)
         {
             if redirect::unload()? {
@@ -189,7 +191,7 @@ async fn reconcile(
                 Ok(Change::None) | Err(_) => {}
             }
             problems.update(Topic::Rules, &loaded);
-            let user = if config.has_redirect() {
+            let user = if config.redirect.is_some() {
                 check_is_uncommon(agent.user)
             } else {
                 Ok(())

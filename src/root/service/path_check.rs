@@ -12,13 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nix::net::if_::if_nametoindex;
 use tokio::time::{Instant, timeout};
 
 use super::inputs::Reloads;
 use super::problems::Problems;
 use crate::agent::root_problems::PathCheck;
-use crate::config::redirect::{Clients, Redirect};
+use crate::config::redirect::Redirect;
 use crate::config::{Config, DEFAULT_CA, HostPort, MAX_FILE_BYTES};
 use crate::engine::policy::{
     MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL, PATH_CHECK_INTERVAL, PROBE_CONNECTION_LIFETIME,
@@ -27,15 +26,13 @@ use crate::engine::verdict::{Finding, Paths};
 use crate::probe::Trust;
 use crate::root::client_file::ClientFile;
 use crate::root::clients::Process;
-use crate::root::redirect::{active_addresses, connect_through};
+use crate::root::redirect::{active_addresses, connect_through, pods};
 use crate::root::resolve::resolve;
 use crate::root::user::Account;
 use crate::support::text::printable;
 use crate::world::Store as _;
 use crate::world::real::{self, RealNet, SystemClock};
 
-/// Network interfaces of CNI plugins that translate ClusterIPs with eBPF, before any nftables rule.
-const EBPF_INTERFACES: [(&str, &str); 2] = [("cilium_host", "Cilium"), ("bpfin.cali", "Calico")];
 const RULES_REMEDY: &str =
     "look for a rule that drops or translates these connections: `nft list ruleset`";
 
@@ -45,6 +42,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
     let mut last_inputs = None;
     let mut certificate = Certificate::new();
     let mut kubelet = None;
+    let mut pod_trial: Option<Result<(), Finding>> = None;
     loop {
         // If the passes hang, the checks end too, and the verdict says so.
         problems.next_pass().await;
@@ -55,7 +53,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         let inputs = Some((
             config.cluster.clone(),
             config.redirect.clone(),
-            config.redirect_pods,
+            config.steer_pods,
             active.clone(),
         ));
         if inputs != last_inputs {
@@ -77,8 +75,13 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
                 paths.host.push(Err(finding));
             }
         }
-        if let Some(cluster_ip) = config.redirect_pods {
-            paths.pods.push(check_pods(cluster_ip, &active));
+        if let Some(cluster_ip) = config.steer_pods {
+            // Rights and kernel stay the same, and each trial creates a namespace.
+            if pod_trial.as_ref().is_none_or(Result::is_err) {
+                pod_trial = Some(pods::try_out(cluster_ip).await);
+            }
+            paths.pods.extend(pod_trial.clone());
+            paths.pods.extend(check_list(&config).err().map(Err));
         }
         problems
             .publish_check(agent, PathCheck::new(&config, paths))
@@ -107,7 +110,7 @@ async fn check_host(
         ))];
     }
     let mut redirects = config.redirects(&addresses);
-    redirects.retain(|one| one.clients == Clients::Host && !real::is_own_address(one.address));
+    redirects.retain(|one| !real::is_own_address(one.address));
     let results = join_all(redirects.iter().map(|one| arrives(one, active, user))).await;
 
     // All addresses are redirected to the same agent, so one handshake is enough.
@@ -146,20 +149,14 @@ async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<()
     }
 }
 
-/// Opens no connection. From the host's network it would not take a pod's path, and it would keep a
-/// host that bypasses the agent from ever returning.
-fn check_pods(cluster_ip: SocketAddr, active: &[IpAddr]) -> Result<(), Finding> {
-    for (interface, plugin) in EBPF_INTERFACES {
-        if if_nametoindex(interface).is_ok() {
-            return Err(Finding::unprotected(
-                format!(
-                    "no pod is protected: {plugin} translates the ClusterIP with eBPF, before the redirect"
-                ),
-                "run `prismesh enable --no-pods`, or turn the chart's `pods` off",
-            ));
-        }
+fn check_list(config: &Config) -> Result<(), Finding> {
+    if config.service_endpoints.len() > 1 {
+        return Ok(());
     }
-    check_is_active(cluster_ip, active)
+    Err(Finding::unprotected(
+        "pods have nowhere else to go: the Service `kubernetes` has fewer than two known apiservers",
+        "add a control-plane node, or name the apiservers in the setting service-endpoints",
+    ))
 }
 
 fn check_is_active(address: SocketAddr, active: &[IpAddr]) -> Result<(), Finding> {

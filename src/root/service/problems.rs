@@ -10,6 +10,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use anyhow::{Context as _, Result};
 use tokio::sync::Notify;
 
+use crate::admin::status::PodStatus;
 use crate::agent::root_problems::{Counts, PathCheck, RootReport};
 use crate::agent::service_manager::is_logging_to_journal;
 use crate::engine::verdict::{Finding, Level};
@@ -36,6 +37,7 @@ pub(super) enum Topic {
     Hosts,
     ControlPlane,
     Connections,
+    Pods,
     Publishing,
 }
 
@@ -44,6 +46,7 @@ pub(super) struct Problems {
     findings: RefCell<BTreeMap<Topic, Finding>>,
     check: RefCell<Option<PathCheck>>,
     counts: Cell<Counts>,
+    pods: Cell<Option<PodStatus>>,
     pass_ended: Notify,
 }
 
@@ -87,6 +90,10 @@ impl Problems {
         self.counts.set(counts);
     }
 
+    pub(super) fn set_pods(&self, pods: Option<PodStatus>) {
+        self.pods.set(pods);
+    }
+
     /// Whether a client of the load balancer reached an apiserver through the agent at the last check.
     pub(super) fn path_works(&self) -> bool {
         let check = self.check.borrow();
@@ -117,6 +124,7 @@ impl Problems {
             findings: self.findings.borrow().values().cloned().collect(),
             check: self.check.borrow().clone(),
             counts: self.counts.get(),
+            pods: self.pods.get(),
         })?;
         if matches!(File::Problems.read(), Ok(Some(old)) if old == json) {
             return Ok(());

@@ -1,6 +1,7 @@
 //! The implementations of the seams that the agent uses: sockets, files and the time of day.
 
 mod datagram;
+mod link;
 mod net;
 pub(crate) mod netlink;
 mod place;
@@ -14,6 +15,7 @@ mod wall;
 
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub(crate) use datagram::{is_own_address, routable};
+pub(crate) use link::Link;
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{
     answer_at_once, dial_from_own_port, socket_for_any_mtu, socket_of, stream_of,

@@ -8,7 +8,6 @@ use socket2::{Socket, Type};
 // From `linux/netlink.h`, with the types of their fields. libc has them as `int`.
 const NLM_F_REQUEST: u16 = 0x01;
 const NLM_F_DUMP_INTR: u16 = 0x10;
-const NLM_F_EXCL: u16 = 0x200;
 pub(crate) const NLM_F_DUMP: u16 = 0x300;
 pub(crate) const NLM_F_CREATE: u16 = 0x400;
 pub(crate) const NLM_F_APPEND: u16 = 0x800;
@@ -24,8 +23,6 @@ const NLA_ALIGNTO: usize = 4;
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
-/// The index of `lo` in every network namespace.
-const LOOPBACK_IFINDEX: u32 = 1;
 
 /// The kernel splits a dump into datagrams of at most 32 KiB.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
@@ -127,18 +124,27 @@ pub(crate) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attribu
 /// Sends messages, and returns the payload of each answer, or the first error. Does not wait: the
 /// kernel handles the messages during the call that sends them.
 pub(crate) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    exchange_at_most(protocol, messages, usize::MAX)
+}
+
+/// As [`exchange`], but stops after `limit` answers.
+pub(crate) fn exchange_at_most(
+    protocol: i32,
+    messages: &[u8],
+    limit: usize,
+) -> io::Result<Vec<Vec<u8>>> {
     for _ in 1..MAX_DUMP_ATTEMPTS {
-        match exchange_once(protocol, messages) {
+        match exchange_once(protocol, messages, limit) {
             // Another program, such as kube-proxy, has made a change during the dump, which may
             // therefore lack entries.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             result => return result,
         }
     }
-    exchange_once(protocol, messages)
+    exchange_once(protocol, messages, limit)
 }
 
-fn exchange_once(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+fn exchange_once(protocol: i32, messages: &[u8], limit: usize) -> io::Result<Vec<Vec<u8>>> {
     let kind = Type::DGRAM.nonblocking();
     let mut socket = Socket::new(libc::AF_NETLINK.into(), kind, Some(protocol.into()))?;
     // The rules for a name with many addresses exceed the default. Linux allows twice as much.
@@ -148,13 +154,15 @@ fn exchange_once(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     socket.send(messages)?;
     let mut answers = Vec::new();
     let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
-    loop {
+    while answers.len() < limit {
         match socket.read(&mut buffer) {
             Ok(length) => answers.extend(payloads(&buffer[..length])?),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(answers),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => break,
             Err(error) => return Err(error),
         }
     }
+    answers.truncate(limit);
+    Ok(answers)
 }
 
 /// The payloads of the messages in a datagram, without netlink's own control messages.
@@ -229,36 +237,6 @@ pub(super) fn has_local_route(ip: IpAddr) -> io::Result<bool> {
     let _family_prefixes_and_tos: [u8; 4] = take(&mut route)?;
     let [_table, _protocol, _scope, kind] = take(&mut route)?;
     Ok(kind == libc::RTN_LOCAL)
-}
-
-/// As `ip route add local IP dev lo`, or `ip route del`. Returns whether that changed anything.
-pub(crate) fn set_local_route(ip: IpAddr, is_wanted: bool) -> io::Result<bool> {
-    let (kind, flags, unchanged) = match is_wanted {
-        true => (libc::RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, libc::EEXIST),
-        false => (libc::RTM_DELROUTE, 0, libc::ESRCH),
-    };
-    let prefix_length = ipnet::IpNet::from(ip).prefix_len();
-    // `struct rtmsg`, without a source prefix, a type of service and flags.
-    let header = [
-        [family(ip), prefix_length, 0, 0],
-        [
-            libc::RT_TABLE_LOCAL,
-            libc::RTPROT_STATIC,
-            libc::RT_SCOPE_HOST,
-            libc::RTN_LOCAL,
-        ],
-        0_u32.to_ne_bytes(),
-    ];
-    let route = attributes()
-        .bytes(libc::RTA_DST, &octets(ip))
-        .bytes(libc::RTA_OIF, &LOOPBACK_IFINDEX.to_ne_bytes());
-    let request = message(kind, flags, &header.concat(), &route);
-    match exchange(libc::NETLINK_ROUTE, &request) {
-        Err(error) if error.raw_os_error() == Some(unchanged) => Ok(false),
-        // IPv6 is turned off.
-        Err(error) if !is_wanted && error.kind() == ErrorKind::Unsupported => Ok(false),
-        done => done.map(|_| true),
-    }
 }
 
 #[cfg(test)]

@@ -37,6 +37,9 @@ pub(crate) struct Socket {
     /// 0 if the connection is not accepted yet, or if its process has closed it.
     pub(crate) inode: u32,
     pub(crate) end: End,
+    /// The times since data was last sent and received. The handshake counts as data.
+    pub(crate) since_sent: Duration,
+    pub(crate) since_received: Duration,
     pub(super) state: u8,
     family: u8,
     id: SocketId,
@@ -59,6 +62,15 @@ impl Socket {
 
     /// The live sockets that have one of these local addresses, or one of these remote addresses.
     pub(crate) fn all(local: &[SocketAddr], remote: &[SocketAddr]) -> io::Result<Vec<Socket>> {
+        Socket::at_most(usize::MAX, local, remote)
+    }
+
+    /// As [`Socket::all`], but stops after `limit` sockets.
+    pub(crate) fn at_most(
+        limit: usize,
+        local: &[SocketAddr],
+        remote: &[SocketAddr],
+    ) -> io::Result<Vec<Socket>> {
         // `struct inet_diag_req`. This older request walks the kernel's table once for both families.
         let header = [
             &[0, 0, 0, WITH_TCP_INFO][..],
@@ -68,7 +80,7 @@ impl Socket {
         ];
         let filter = attributes().bytes(INET_DIAG_REQ_BYTECODE, &filter(local, remote));
         let message = netlink::message(TCPDIAG_GETSOCK, NLM_F_DUMP, &header.concat(), &filter);
-        let answers = netlink::exchange(libc::NETLINK_SOCK_DIAG, &message)?;
+        let answers = netlink::exchange_at_most(libc::NETLINK_SOCK_DIAG, &message, limit)?;
         answers.iter().map(|answer| Socket::parse(answer)).collect()
     }
 
@@ -103,9 +115,13 @@ impl Socket {
 
         // `struct tcp_info`, which a socket in its handshake lacks.
         let mut info = ParsedAttributes::parse(answer)?.bytes(INET_DIAG_INFO);
-        if let Ok([_, _, _, probes, ..]) = take::<52>(&mut info) {
-            let (last_data, last_ack) = (number(&mut info)?, number(&mut info)?);
-            end.silence = Duration::from_millis(last_data.min(last_ack).into());
+        let (mut since_sent, mut since_received) = (Duration::ZERO, Duration::ZERO);
+        if let Ok([_, _, _, probes, ..]) = take::<44>(&mut info) {
+            let mut time = || number(&mut info).map(|ms| Duration::from_millis(ms.into()));
+            since_sent = time()?;
+            let _last_ack_sent = time()?;
+            since_received = time()?;
+            end.silence = since_received.min(time()?);
             end.is_probing = probes > 0;
         }
 
@@ -119,6 +135,8 @@ impl Socket {
             user,
             inode,
             end,
+            since_sent,
+            since_received,
             state,
             family,
             id,

@@ -119,6 +119,14 @@ impl Client {
         }
     }
 
+    /// Moves the client to another network.
+    pub fn inside(self, namespace: Arc<Namespace>) -> Client {
+        Client {
+            namespace: Some(namespace),
+            ..self
+        }
+    }
+
     pub fn with_source_ip(&self, ip: IpAddr) -> Client {
         Client {
             source_ip: Some(ip),

@@ -121,9 +121,8 @@ impl Machine {
     }
 
     /// Moves a client to this machine.
-    pub fn client(&self, mut client: Client) -> Client {
-        client.namespace = Some(self.namespace.clone());
-        client
+    pub fn client(&self, client: Client) -> Client {
+        client.inside(self.namespace.clone())
     }
 }
 

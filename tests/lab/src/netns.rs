@@ -181,6 +181,14 @@ impl Namespace {
         })
     }
 
+    /// The network that `ip netns add` has created, with the mounts of this process.
+    pub fn named(name: &str) -> Result<Namespace> {
+        Ok(Namespace {
+            network: File::open(format!("/run/netns/{name}"))?,
+            mounts: File::open("/proc/self/ns/mnt")?,
+        })
+    }
+
     /// See [`enter`].
     pub fn enter<T>(&self, function: impl FnOnce() -> T) -> Result<T> {
         enter(&self.network, function)

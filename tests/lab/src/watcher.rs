@@ -184,7 +184,7 @@ async fn read_lines(mut body: Incoming, recorder: &Recorder) -> Result<End> {
     while let Some(frame) = body.frame().await {
         let frame = match frame {
             Ok(frame) => frame.into_data().unwrap_or_else(|_| Bytes::new()),
-            Err(error) => return Ok(End::Reset(format!("{error:#}"))),
+            Err(error) => return Ok(End::Reset(format!("{:#}", anyhow::Error::from(error)))),
         };
         rest.extend_from_slice(&frame);
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {

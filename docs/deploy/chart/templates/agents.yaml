@@ -90,7 +90,7 @@ spec:
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW]}
+            capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW{{ if $.Values.pods }}, SYS_ADMIN{{ end }}]}
           volumeMounts:
             - {name: config, mountPath: /etc/prismesh, readOnly: true}
             - {name: root-service, mountPath: /var/lib/prismesh-root}
@@ -98,6 +98,9 @@ spec:
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             {{- if $.Values.hostsFallback }}
             - {name: hosts, mountPath: /etc/hosts}
+            {{- end }}
+            {{- if $.Values.pods }}
+            - {name: pods, mountPath: /run/netns, mountPropagation: HostToContainer, readOnly: true}
             {{- end }}
       containers:
         - name: prismesh
@@ -144,6 +147,10 @@ spec:
         {{- if $.Values.hostsFallback }}
         - name: hosts
           hostPath: {path: /etc/hosts, type: File}
+        {{- end }}
+        {{- if $.Values.pods }}
+        - name: pods
+          hostPath: {path: /var/run/netns, type: DirectoryOrCreate}
         {{- end }}
         - name: root-service
           emptyDir: {medium: Memory}

@@ -17,14 +17,9 @@ use crate::world::real::netlink::{
 mod rule;
 mod uapi;
 
-const TABLE: &str = "prismesh";
-
 #[derive(Clone, Copy)]
 #[repr(u32)]
 pub(super) enum Hook {
-    Prerouting = NF_INET_PRE_ROUTING,
-    Input = NF_INET_LOCAL_IN,
-    Forward = NF_INET_FORWARD,
     Output = NF_INET_LOCAL_OUT,
     Postrouting = NF_INET_POST_ROUTING,
 }
@@ -42,9 +37,10 @@ pub(super) enum Key {
 #[derive(PartialEq)]
 pub(super) struct Snapshot(Vec<Vec<u8>>);
 
-/// The content that the table `prismesh` of one address family should have.
+/// The content that a table of one address family should have.
 #[derive(PartialEq)]
 pub(super) struct Table {
+    name: &'static str,
     /// Any address of the family.
     family: IpAddr,
     /// The messages that create the sets and chains.
@@ -56,8 +52,14 @@ pub(super) struct Table {
 }
 
 impl Table {
+    /// The table of the redirect.
     pub(super) fn new(family: IpAddr) -> Table {
+        Table::named("prismesh", family)
+    }
+
+    pub(super) fn named(name: &'static str, family: IpAddr) -> Table {
         Table {
+            name,
             family,
             declarations: Vec::new(),
             sets: Vec::new(),
@@ -73,7 +75,7 @@ impl Table {
 
     /// Declares a set. The kernel limits a set that rules fill to 65,535 elements; an explicit size
     /// would allocate the memory for all of them.
-    pub(super) fn set(&mut self, name: &str, key: Key, timeout: Option<Duration>) {
+    pub(super) fn set(&mut self, name: &str, key: Key, timeout: Duration) {
         let (ip_type, ip_bytes) = if self.family.is_ipv4() {
             (TYPE_IPADDR, 4)
         } else {
@@ -83,41 +85,32 @@ impl Table {
             Key::Ip => (ip_type, ip_bytes),
             Key::Socket => (ip_type << TYPE_BITS | TYPE_INET_SERVICE, ip_bytes + 4),
         };
-        let flags = match timeout {
-            Some(_) => NFT_SET_EVAL | NFT_SET_TIMEOUT,
-            None => NFT_SET_EVAL,
-        };
-        let mut set = attributes()
-            .text(NFTA_SET_TABLE, TABLE)
+        let milliseconds = u64::try_from(timeout.as_millis()).expect("a timeout is short");
+        let set = attributes()
+            .text(NFTA_SET_TABLE, self.name)
             .text(NFTA_SET_NAME, name)
-            .number(NFTA_SET_FLAGS, flags)
+            .number(NFTA_SET_FLAGS, NFT_SET_EVAL | NFT_SET_TIMEOUT)
             .number(NFTA_SET_KEY_TYPE, key_type)
             .number(NFTA_SET_KEY_LEN, key_bytes)
             // The kernel requires an ID, although the rules refer to the set by its name.
-            .number(NFTA_SET_ID, 0);
-        if let Some(timeout) = timeout {
-            let milliseconds = u64::try_from(timeout.as_millis()).expect("a timeout is short");
-            set = set.bytes(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes());
-        }
+            .number(NFTA_SET_ID, 0)
+            .bytes(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes());
         let message = self.message(NFT_MSG_NEWSET, NLM_F_CREATE, &set);
         self.sets.push(name.to_owned());
         self.declarations.extend(message);
     }
 
-    /// Declares a chain with its type, hook and priority, or without these a chain to jump to.
-    pub(super) fn chain(&mut self, name: &'static str, base: Option<(&str, Hook, i32)>) {
-        let mut chain = attributes()
-            .text(NFTA_CHAIN_TABLE, TABLE)
-            .text(NFTA_CHAIN_NAME, name);
-        if let Some((kind, hook, priority)) = base {
-            let hook = attributes()
-                .number(NFTA_HOOK_HOOKNUM, hook as u32)
-                .number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
-            chain = chain
-                .nested(NFTA_CHAIN_HOOK, &hook)
-                .number(NFTA_CHAIN_POLICY, libc::NF_ACCEPT.cast_unsigned())
-                .text(NFTA_CHAIN_TYPE, kind);
-        }
+    /// Declares a chain with its type, hook and priority.
+    pub(super) fn chain(&mut self, name: &'static str, (kind, hook, priority): (&str, Hook, i32)) {
+        let hook = attributes()
+            .number(NFTA_HOOK_HOOKNUM, hook as u32)
+            .number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+        let chain = attributes()
+            .text(NFTA_CHAIN_TABLE, self.name)
+            .text(NFTA_CHAIN_NAME, name)
+            .nested(NFTA_CHAIN_HOOK, &hook)
+            .number(NFTA_CHAIN_POLICY, libc::NF_ACCEPT.cast_unsigned())
+            .text(NFTA_CHAIN_TYPE, kind);
         let message = self.message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain);
         self.chains.push(name);
         self.declarations.extend(message);
@@ -125,7 +118,7 @@ impl Table {
 
     pub(super) fn add(&mut self, chain: &str, comment: &str, rule: &Rule) {
         let rule = attributes()
-            .text(NFTA_RULE_TABLE, TABLE)
+            .text(NFTA_RULE_TABLE, self.name)
             .text(NFTA_RULE_CHAIN, chain)
             .nested(NFTA_RULE_EXPRESSIONS, &rule.expressions)
             .bytes(NFTA_RULE_USERDATA, &encode_comment(comment));
@@ -156,21 +149,75 @@ impl Table {
     }
 
     pub(super) fn contains(&self, set: &str, socket: SocketAddr) -> bool {
-        self.ask(NFT_MSG_GETSETELEM, 0, &element_list(set, &[socket]))
-            .is_ok_and(|answers| !answers.is_empty())
+        self.ask(
+            NFT_MSG_GETSETELEM,
+            0,
+            &element_list(self.name, set, &[socket]),
+        )
+        .is_ok_and(|answers| !answers.is_empty())
     }
 
     /// Replaces the elements of a set in the kernel.
     pub(super) fn fill(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
-        let mut messages = self.message(NFT_MSG_DELSETELEM, 0, &element_list(set, &[]));
+        transaction(&[&self.filling(set, sockets)])
+    }
+
+    /// Loads this table, and replaces the elements of a set. Unlike [`Table::apply`], this reads nothing,
+    /// so a table that another program has filled costs no memory.
+    pub(super) fn overwrite(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
+        let all_rules = attributes().text(NFTA_RULE_TABLE, self.name);
+        transaction(&[
+            &self.creation(),
+            &self.message(NFT_MSG_DELRULE, 0, &all_rules),
+            &self.declarations,
+            &self.rules.concat(),
+            &self.filling(set, sockets),
+        ])
+    }
+
+    pub(super) fn remove(&self) -> io::Result<()> {
+        let table = attributes().text(NFTA_TABLE_NAME, self.name);
+        // With the creation, this succeeds even if another process has just removed the table.
+        transaction(&[&self.creation(), &self.message(NFT_MSG_DELTABLE, 0, &table)])
+    }
+
+    pub(super) fn exists(&self) -> io::Result<bool> {
+        Ok(self.read_table()?.is_some())
+    }
+
+    /// Whether any other table of nftables translates addresses.
+    pub(super) fn has_foreign_nat(&self) -> io::Result<bool> {
+        const MAX_CHAINS: usize = 256;
+        let kind = u16::from_be_bytes([NFNL_SUBSYS_NFTABLES, NFT_MSG_GETCHAIN]);
+        let header = nfgenmsg(NFPROTO_UNSPEC, 0);
+        let request = netlink::message(kind, NLM_F_DUMP, &header, &attributes());
+        for answer in netlink::exchange_at_most(libc::NETLINK_NETFILTER, &request, MAX_CHAINS)? {
+            let chain = parse_answer(&answer)?;
+            if chain.text(NFTA_CHAIN_TYPE) == "nat" && chain.text(NFTA_CHAIN_TABLE) != self.name {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The message that creates the table, or wakes a dormant table.
+    fn creation(&self) -> Vec<u8> {
+        let awake = attributes()
+            .text(NFTA_TABLE_NAME, self.name)
+            .number(NFTA_TABLE_FLAGS, 0);
+        self.message(NFT_MSG_NEWTABLE, NLM_F_CREATE, &awake)
+    }
+
+    fn filling(&self, set: &str, sockets: &[SocketAddr]) -> Vec<u8> {
+        let mut messages = self.message(NFT_MSG_DELSETELEM, 0, &element_list(self.name, set, &[]));
         if !sockets.is_empty() {
             messages.extend(self.message(
                 NFT_MSG_NEWSETELEM,
                 NLM_F_CREATE,
-                &element_list(set, sockets),
+                &element_list(self.name, set, sockets),
             ));
         }
-        transaction(&[&messages])
+        messages
     }
 
     /// The kernel's table as text, with a line for each rule and each set; empty if there is no table.
@@ -179,7 +226,7 @@ impl Table {
             return Ok(String::new());
         }
         let family = if self.family.is_ipv4() { "ip" } else { "ip6" };
-        let mut text = format!("table {family} {TABLE}\n");
+        let mut text = format!("table {family} {}\n", self.name);
         for answer in self.read_rules()? {
             let rule = parse_rule(&answer)?;
             text += &format!("  chain {}: {}\n", rule.chain, rule.comment);
@@ -198,16 +245,14 @@ impl Table {
     /// Makes the kernel's table equal to this table. A table without rules is removed. Returns false
     /// if there was nothing to remove.
     pub(super) fn apply(&self) -> io::Result<bool> {
-        let table = attributes().text(NFTA_TABLE_NAME, TABLE);
+        let table = attributes().text(NFTA_TABLE_NAME, self.name);
         let delete = self.message(NFT_MSG_DELTABLE, 0, &table);
-        let awake = table.number(NFTA_TABLE_FLAGS, 0);
-        let create = self.message(NFT_MSG_NEWTABLE, NLM_F_CREATE, &awake);
+        let create = self.creation();
         let content = [&self.declarations[..], &self.rules.concat()].concat();
         match (self.read_table()?.is_some(), self.rules.is_empty()) {
             (false, true) => return Ok(false),
             (false, false) => transaction(&[&create, &content])?,
-            // With `create`, this succeeds even if another process has just removed the table.
-            (true, true) => transaction(&[&create, &delete])?,
+            (true, true) => self.remove()?,
             (true, false) => {
                 // The sets keep their elements, so that the redirect has no gap. That fails if they
                 // are declared differently, and it leaves foreign chains.
@@ -222,13 +267,13 @@ impl Table {
 
     /// The messages that remove all rules, and the sets that this table does not declare.
     fn removals(&self) -> io::Result<Vec<u8>> {
-        let all_rules = attributes().text(NFTA_RULE_TABLE, TABLE);
+        let all_rules = attributes().text(NFTA_RULE_TABLE, self.name);
         let mut messages = self.message(NFT_MSG_DELRULE, 0, &all_rules);
         for answer in self.read_sets()? {
             let name = parse_answer(&answer)?.text(NFTA_SET_NAME);
             if !self.sets.contains(&name) {
                 let set = attributes()
-                    .text(NFTA_SET_TABLE, TABLE)
+                    .text(NFTA_SET_TABLE, self.name)
                     .text(NFTA_SET_NAME, &name);
                 messages.extend(self.message(NFT_MSG_DELSET, 0, &set));
             }
@@ -252,7 +297,7 @@ impl Table {
         // A dump would return the chains of all tables, and kube-proxy may have thousands.
         for name in &self.chains {
             let chain = attributes()
-                .text(NFTA_CHAIN_TABLE, TABLE)
+                .text(NFTA_CHAIN_TABLE, self.name)
                 .text(NFTA_CHAIN_NAME, name);
             parts.extend(self.ask(NFT_MSG_GETCHAIN, 0, &chain)?);
         }
@@ -267,7 +312,7 @@ impl Table {
     }
 
     fn read_table(&self) -> io::Result<Option<Vec<u8>>> {
-        let table = attributes().text(NFTA_TABLE_NAME, TABLE);
+        let table = attributes().text(NFTA_TABLE_NAME, self.name);
         match self.ask(NFT_MSG_GETTABLE, 0, &table) {
             // The kernel lacks nfnetlink, or its subsystem nftables.
             Err(error)
@@ -283,18 +328,22 @@ impl Table {
     }
 
     fn read_rules(&self) -> io::Result<Vec<Vec<u8>>> {
-        let all_rules = attributes().text(NFTA_RULE_TABLE, TABLE);
+        let all_rules = attributes().text(NFTA_RULE_TABLE, self.name);
         self.ask(NFT_MSG_GETRULE, NLM_F_DUMP, &all_rules)
     }
 
     fn read_sets(&self) -> io::Result<Vec<Vec<u8>>> {
-        let all_sets = attributes().text(NFTA_SET_TABLE, TABLE);
+        let all_sets = attributes().text(NFTA_SET_TABLE, self.name);
         self.ask(NFT_MSG_GETSET, NLM_F_DUMP, &all_sets)
     }
 
     fn read_elements(&self, set: &str) -> io::Result<Vec<Element>> {
         let mut elements = Vec::new();
-        for answer in self.ask(NFT_MSG_GETSETELEM, NLM_F_DUMP, &element_list(set, &[]))? {
+        for answer in self.ask(
+            NFT_MSG_GETSETELEM,
+            NLM_F_DUMP,
+            &element_list(self.name, set, &[]),
+        )? {
             elements.extend(parse_elements(&answer)?);
         }
         Ok(elements)
@@ -351,9 +400,9 @@ fn parse_rule(answer: &[u8]) -> io::Result<LoadedRule> {
 }
 
 /// Names some elements of a set, or without sockets the whole set.
-fn element_list(set: &str, sockets: &[SocketAddr]) -> Attributes {
+fn element_list(table: &str, set: &str, sockets: &[SocketAddr]) -> Attributes {
     let list = attributes()
-        .text(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+        .text(NFTA_SET_ELEM_LIST_TABLE, table)
         .text(NFTA_SET_ELEM_LIST_SET, set);
     if sockets.is_empty() {
         return list;

@@ -110,27 +110,6 @@ impl Rule {
         self.load(field).push("lookup", &lookup)
     }
 
-    pub(crate) fn missing_from(self, field: Field, set: &str) -> Rule {
-        let lookup = attributes()
-            .text(NFTA_LOOKUP_SET, set)
-            .number(NFTA_LOOKUP_SREG, NFT_REG_1)
-            .number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
-        self.load(field).push("lookup", &lookup)
-    }
-
-    /// Whether more than `limit` connections have this value of the field. `set` counts them.
-    pub(crate) fn has_more_connections(self, field: Field, set: &str, limit: u32) -> Rule {
-        let over_limit = attributes()
-            .number(NFTA_CONNLIMIT_COUNT, limit)
-            .number(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
-        let add = attributes()
-            .text(NFTA_DYNSET_SET_NAME, set)
-            .number(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD)
-            .number(NFTA_DYNSET_SREG_KEY, NFT_REG_1)
-            .nested(NFTA_DYNSET_EXPR, &expression("connlimit", &over_limit));
-        self.load(field).push("dynset", &add)
-    }
-
     pub(crate) fn change(self, set: &str, operation: SetOperation, field: Field) -> Rule {
         let change = attributes()
             .text(NFTA_DYNSET_SET_NAME, set)
@@ -155,6 +134,16 @@ impl Rule {
             .push("nat", &nat)
     }
 
+    /// Changes the source address of the connection, and its port only if that is taken.
+    pub(crate) fn translate_source(self, to: IpAddr) -> Rule {
+        let nat = attributes()
+            .number(NFTA_NAT_TYPE, NFT_NAT_SNAT)
+            .number(NFTA_NAT_FAMILY, netlink::family(to).into())
+            .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
+        self.immediate(NFT_REG_1, &data(&octets(to)))
+            .push("nat", &nat)
+    }
+
     /// Drops the packet, and answers with a TCP reset.
     pub(crate) fn reset(self) -> Rule {
         let reject = attributes().number(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST);
@@ -164,19 +153,6 @@ impl Rule {
     /// Hides the packet from conntrack.
     pub(crate) fn untrack(self) -> Rule {
         self.push("notrack", &attributes())
-    }
-
-    pub(crate) fn drop_packet(self) -> Rule {
-        self.verdict(libc::NF_DROP, None)
-    }
-
-    pub(crate) fn jump(self, chain: &str) -> Rule {
-        self.verdict(libc::NFT_JUMP, Some(chain))
-    }
-
-    /// Leaves the chain.
-    pub(crate) fn leave(self) -> Rule {
-        self.verdict(libc::NFT_RETURN, None)
     }
 
     fn load(self, field: Field) -> Rule {
@@ -257,15 +233,6 @@ impl Rule {
             .number(NFTA_CMP_OP, operator)
             .nested(NFTA_CMP_DATA, &data(value));
         self.push("cmp", &comparison)
-    }
-
-    fn verdict(self, code: i32, chain: Option<&str>) -> Rule {
-        let mut verdict = attributes().number(NFTA_VERDICT_CODE, code.cast_unsigned());
-        if let Some(chain) = chain {
-            verdict = verdict.text(NFTA_VERDICT_CHAIN, chain);
-        }
-        let value = attributes().nested(NFTA_DATA_VERDICT, &verdict);
-        self.immediate(NFT_REG_VERDICT, &value)
     }
 
     /// Writes a constant into a register.

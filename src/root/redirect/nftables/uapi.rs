@@ -1,9 +1,6 @@
 //! The kernel's numbers, in the order of its headers. libc lacks the attributes.
 
 // linux/netfilter.h
-pub(super) const NF_INET_PRE_ROUTING: u32 = 0;
-pub(super) const NF_INET_LOCAL_IN: u32 = 1;
-pub(super) const NF_INET_FORWARD: u32 = 2;
 pub(super) const NF_INET_LOCAL_OUT: u32 = 3;
 pub(super) const NF_INET_POST_ROUTING: u32 = 4;
 pub(super) const NFPROTO_UNSPEC: u8 = 0;
@@ -19,7 +16,6 @@ pub(super) const IP_CT_DIR_ORIGINAL: u8 = 0;
 pub(super) const IP_CT_DIR_REPLY: u8 = 1;
 
 // linux/netfilter/nf_tables.h
-pub(super) const NFT_REG_VERDICT: u32 = 0;
 pub(super) const NFT_REG_1: u32 = 1;
 pub(super) const NFT_REG_2: u32 = 2;
 pub(super) const NFT_REG32_01: u32 = 9;
@@ -75,10 +71,6 @@ pub(super) const NFTA_SET_ELEM_LIST_SET: u16 = 2;
 pub(super) const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 
 pub(super) const NFTA_DATA_VALUE: u16 = 1;
-pub(super) const NFTA_DATA_VERDICT: u16 = 2;
-
-pub(super) const NFTA_VERDICT_CODE: u16 = 1;
-pub(super) const NFTA_VERDICT_CHAIN: u16 = 2;
 
 pub(super) const NFTA_EXPR_NAME: u16 = 1;
 pub(super) const NFTA_EXPR_DATA: u16 = 2;
@@ -98,18 +90,14 @@ pub(super) const NFTA_CMP_SREG: u16 = 1;
 pub(super) const NFTA_CMP_OP: u16 = 2;
 pub(super) const NFTA_CMP_DATA: u16 = 3;
 
-pub(super) const NFT_LOOKUP_F_INV: u32 = 1;
 pub(super) const NFTA_LOOKUP_SET: u16 = 1;
 pub(super) const NFTA_LOOKUP_SREG: u16 = 2;
-pub(super) const NFTA_LOOKUP_FLAGS: u16 = 5;
 
-pub(super) const NFT_DYNSET_OP_ADD: u32 = 0;
 pub(super) const NFT_DYNSET_OP_UPDATE: u32 = 1;
 pub(super) const NFT_DYNSET_OP_DELETE: u32 = 2;
 pub(super) const NFTA_DYNSET_SET_NAME: u16 = 1;
 pub(super) const NFTA_DYNSET_OP: u16 = 3;
 pub(super) const NFTA_DYNSET_SREG_KEY: u16 = 4;
-pub(super) const NFTA_DYNSET_EXPR: u16 = 7;
 
 pub(super) const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub(super) const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
@@ -134,10 +122,6 @@ pub(super) const NFT_CT_DST_IP6: u32 = 22;
 pub(super) const NFTA_CT_DREG: u16 = 1;
 pub(super) const NFTA_CT_KEY: u16 = 2;
 pub(super) const NFTA_CT_DIRECTION: u16 = 3;
-
-pub(super) const NFT_CONNLIMIT_F_INV: u32 = 1;
-pub(super) const NFTA_CONNLIMIT_COUNT: u16 = 1;
-pub(super) const NFTA_CONNLIMIT_FLAGS: u16 = 2;
 
 pub(super) const NFT_REJECT_TCP_RST: u32 = 1;
 pub(super) const NFTA_REJECT_TYPE: u16 = 1;

@@ -12,10 +12,10 @@ use crate::support::*;
 #[ignore = "needs a firewall: .ci/run firewalls"]
 fn a_watch_survives_the_reload_of_a_real_firewall() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let _service = node.load().await?;
         let _agent = node.agent.start_ready(&[11]).await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         let watcher = Watcher::start(node.env.client_of(LOAD_BALANCER.parse()?, "/watch")?);
         wait_until("a watch", TIMEOUT, async || watcher.current().is_some()).await?;
         let watch = watcher.current().context("the watch has ended")?;
@@ -31,7 +31,7 @@ fn a_watch_survives_the_reload_of_a_real_firewall() -> Result<()> {
         })
         .await
         .with_context(|| format!("{:?}", watcher.streams()))?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
 
         let listener = TcpListener::bind("198.51.1.1:0")?;
         let address = listener.local_addr()?;

@@ -141,7 +141,7 @@ fn a_client_of_one_apiservers_address_reaches_no_other_apiserver() -> Result<()>
 
 /// A node that redirects a name with the three addresses above.
 async fn node() -> Result<(Node, NameServer)> {
-    let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+    let mut node = Node::new(LOAD_BALANCER).await?;
     let dns = node.redirect_name(|_| Reply::NxDomain).await?;
     let hosts = ["192.0.2.20", "192.0.2.21", "fd00:96::1"]
         .map(|ip| format!("{ip} kubernetes.default.svc\n"));

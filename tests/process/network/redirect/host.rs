@@ -6,7 +6,7 @@ use crate::support::*;
 /// The node takes the load balancer's address in each of these ways, and gives it up again. A way is
 /// a command of `ip` with the word `add`.
 async fn check_virtual_address(address: &str, ways: &[&str]) -> Result<()> {
-    let mut node = Node::new("--redirect", address).await?;
+    let mut node = Node::new(address).await?;
     node.agent = node
         .agent
         .flag("--listen", "127.0.0.1:7445")
@@ -16,10 +16,10 @@ async fn check_virtual_address(address: &str, ways: &[&str]) -> Result<()> {
     let agent = node.agent.start_ready(&[11]).await?;
     let is_own = async || {
         let log = agent.log();
-        let last = log.lines().rfind(|line| line.contains("redirected ("));
+        let last = log.lines().rfind(|line| line.contains("redirected"));
         last.is_some_and(|line| line.contains("has that address itself"))
     };
-    wait_for_path(false, address, Path::Agent).await?;
+    wait_for_path(address, Path::Agent).await?;
     for way in ways {
         shell(&format!("ip {way}"))?;
         wait_until(way, TIMEOUT, &is_own)
@@ -28,7 +28,7 @@ async fn check_virtual_address(address: &str, ways: &[&str]) -> Result<()> {
         shell(&format!("ip {}", way.replace(" add ", " delete ")))?;
         wait_until("the address has left", TIMEOUT, async || !is_own().await).await?;
     }
-    wait_for_path(false, address, Path::Agent).await.map(drop)
+    wait_for_path(address, Path::Agent).await.map(drop)
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_virtual_ipv6_address_is_recognised_in_every_form() -> Result<()> {
 fn a_user_that_containers_may_have_gets_rules_and_a_warning() -> Result<()> {
     const WARNING: &str = "containers may have the agent's user";
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         node.write_config()?;
         for user in [999, 1_000, 100_999] {
             let name = format!("root-{user}");

@@ -15,14 +15,14 @@ const EXPIRED: Duration = Duration::from_secs(3);
 async fn start(node: &Node) -> Result<(Process, Agent)> {
     let service = node.load().await?;
     let agent = node.agent.start_ready(&[11]).await?;
-    wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+    wait_for_path(LOAD_BALANCER, Path::Agent).await?;
     Ok((service, agent))
 }
 
 #[test]
 fn pauses_inside_requests_make_no_apiserver_suspect() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let (_service, agent) = start(&node).await?;
         let client = node.env.client_of(LOAD_BALANCER.parse()?, "/")?;
         let mut held = Vec::new();
@@ -45,9 +45,7 @@ fn pauses_inside_requests_make_no_apiserver_suspect() -> Result<()> {
         }
         // On a busy machine a probe can fail, so only this reason is ruled out.
         agent.check_logged(0, &["suspect", "a client"])?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent)
-            .await
-            .map(drop)
+        wait_for_path(LOAD_BALANCER, Path::Agent).await.map(drop)
     })
 }
 
@@ -61,7 +59,7 @@ async fn connect_as_nobody(to: SocketAddr) -> Result<TcpStream> {
 #[test]
 fn a_user_who_fills_the_agent_does_not_keep_root_out() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut node = Node::new(LOAD_BALANCER).await?;
         node.agent = node.agent.flag("--max-connections", "8");
         let (_service, agent) = start(&node).await?;
         agent.wait_until_idle(TIMEOUT).await?;
@@ -71,7 +69,7 @@ fn a_user_who_fills_the_agent_does_not_keep_root_out() -> Result<()> {
         }
         ensure!(connect_as_nobody(agent.proxy).await.is_err());
         sleep(EXPIRED).await;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         let evicted = agent.metric_with("prismesh_client_rejections_total", "evicted");
         ensure!(evicted.await? >= 1.0);
         Ok(())
@@ -81,12 +79,12 @@ fn a_user_who_fills_the_agent_does_not_keep_root_out() -> Result<()> {
 #[test]
 fn the_many_sockets_of_a_user_do_not_delay_the_reset_of_roots() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let mut held = Vec::new();
         for _ in 0..100 {
             held.push(connect_as_nobody(LOAD_BALANCER.parse()?).await?);
         }
-        let (_, kubelet) = connect(false, LOAD_BALANCER).await?;
+        let (_, kubelet) = connect(LOAD_BALANCER).await?;
         let address = kubelet.local_addr()?.to_string();
         let (service, _agent) = start(&node).await?;
         check_is_reset(kubelet).await?;
@@ -112,7 +110,7 @@ fn socket_at(port: u16) -> Result<TcpSocket> {
 #[test]
 fn ports_that_a_user_has_just_used_do_not_stop_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let agent = node.agent.start_ready(&[11]).await?;
         // conntrack remembers each of these connections, and so must change the port of each
         // heartbeat, and of the root service's check.
@@ -126,9 +124,9 @@ fn ports_that_a_user_has_just_used_do_not_stop_the_redirect() -> Result<()> {
         }
         // Not earlier, because the agent would take some of these ports.
         shell("echo 62000 62299 >/proc/sys/net/ipv4/ip_local_port_range")?;
-        let (_, older) = connect(false, LOAD_BALANCER).await?;
+        let (_, older) = connect(LOAD_BALANCER).await?;
         let _service = node.load().await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         // This needs both the heartbeats and the check.
         check_is_reset(older).await
     })
@@ -137,7 +135,7 @@ fn ports_that_a_user_has_just_used_do_not_stop_the_redirect() -> Result<()> {
 #[test]
 fn a_connection_from_the_same_port_does_not_hide_a_bypass() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let agent = node.agent.start_ready(&[11]).await?;
         let older = socket_at(62_000)?.connect(LOAD_BALANCER.parse()?).await?;
         let client = node.env.client(&agent, "/")?;
@@ -159,7 +157,7 @@ fn use_up_ports(to: SocketAddr) -> Vec<std::net::TcpStream> {
 #[test]
 fn a_user_who_uses_up_the_ports_does_not_end_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let (_service, agent) = start(&node).await?;
         let other = inside("servers", || TcpListener::bind("192.0.2.20:80"))?;
         // This setting belongs to the network namespace.
@@ -167,7 +165,7 @@ fn a_user_who_uses_up_the_ports_does_not_end_the_redirect() -> Result<()> {
         let _udp: Vec<_> = (0..100).map(|_| UdpSocket::bind("0.0.0.0:0")).collect();
         let mut held = use_up_ports(other.local_addr()?);
         sleep(EXPIRED).await;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
 
         let apiserver = node.env.endpoint(11);
         eventually(async || {

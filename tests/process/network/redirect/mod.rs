@@ -3,13 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
-use std::{fs, io, thread};
+use std::{fs, io};
 
 use lab::process::{command, output};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use self::node::*;
-use crate::commands::doctor::{checks, expect};
 use crate::support::name_server::{Question, Reply};
 use crate::support::*;
 
@@ -23,14 +22,14 @@ mod resets;
 #[test]
 fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut node = Node::new(LOAD_BALANCER).await?;
         node.write_config()?;
         node.start_service("refusing", 65_532, "is shared")
             .await?
             .kill();
         let mut agent = node.agent.start_ready(&[11]).await?;
         agent.wait_for_note("heartbeats do not arrive").await?;
-        let (path, mut older) = connect(false, LOAD_BALANCER).await?;
+        let (path, mut older) = connect(LOAD_BALANCER).await?;
         ensure!(path == Path::Direct);
 
         // conntrack starts with the rules, and sees a packet of the server first, as on a watch.
@@ -40,34 +39,34 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         io::Write::write_all(&mut server, b"e")?;
         timeout(allowed(TIMEOUT), older.read_u8()).await??;
         agent.process.resume()?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         check_is_reset(older).await?;
-        ensure!(connect(true, LOAD_BALANCER).await?.0 == Path::Direct);
+        ensure!(connect_from(Some("pod"), LOAD_BALANCER).await?.0 == Path::Direct);
 
         agent.process.suspend()?;
-        let took = wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        let took = wait_for_path(LOAD_BALANCER, Path::Direct).await?;
         ensure!(took < allowed(secs(4)), "{took:?}");
         agent.process.resume()?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
 
         shell(
             "nft 'table ip firewall { chain input { type filter hook input priority 0; tcp dport 7445 drop; }; }'",
         )?;
         agent.wait_for_note("heartbeats do not arrive").await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        wait_for_path(LOAD_BALANCER, Path::Direct).await?;
         ensure!(
             service.output().matches(LOADED).count() == 1,
             "rules that are up to date were loaded again"
         );
         shell("nft flush ruleset")?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
 
         // The load balancer answers no probe, so its clients do not wait for the hold-down.
         agent.process.kill();
-        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
-        let (_, older) = connect(false, LOAD_BALANCER).await?;
+        wait_for_path(LOAD_BALANCER, Path::Direct).await?;
+        let (_, older) = connect(LOAD_BALANCER).await?;
         let agent = node.agent.start_ready(&[11]).await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         check_is_reset(older).await?;
 
         node.apiserver.kill();
@@ -81,162 +80,40 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
 #[test]
 fn clients_of_a_full_agent_go_to_the_load_balancer() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut node = Node::new(LOAD_BALANCER).await?;
         node.agent = node.agent.flag("--max-connections", "2");
-        // With this rule, the load balancer answers the agent's probes.
-        let apiserver = node.env.endpoint(11);
-        shell(&format!(
-            "nft 'table ip probes {{ chain output {{ type nat hook output priority 0; meta skuid {USER} ip daddr 192.0.2.10 tcp dport 6443 dnat to {apiserver}; }}; }}'"
-        ))?;
+        node.let_load_balancer_answer_probes()?;
         let _service = node.load().await?;
         let agent = node.agent.start_ready(&[11]).await?;
-        agent
-            .wait_for_log(&["is redirected (host)"], TIMEOUT)
-            .await?;
+        agent.wait_for_log(&["is redirected"], TIMEOUT).await?;
         let mut held = Vec::new();
         eventually(async || {
-            let (path, stream) = connect(false, LOAD_BALANCER).await?;
+            let (path, stream) = connect(LOAD_BALANCER).await?;
             held.extend((path == Path::Agent).then_some(stream));
             ensure!(held.len() == 2);
             Ok(())
         })
         .await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        wait_for_path(LOAD_BALANCER, Path::Direct).await?;
         agent.wait_for_note("max-connections").await.map(drop)
     })
-}
-
-async fn check_pods(cluster_ip: &str) -> Result<()> {
-    let mut node = Node::new("--redirect-pods", cluster_ip).await?;
-    node.agent = node.agent.flag("--max-connections", "80");
-    // conntrack starts with the rules, and so does not know this connection.
-    let (_, untracked) = connect(false, cluster_ip).await?;
-    let mut service = node.load().await?;
-    let (path, older) = connect(true, cluster_ip).await?;
-    ensure!(path == Path::Direct);
-    let mut agent = node.agent.start_ready(&[11]).await?;
-    agent
-        .wait_for_log(&["is redirected (pods)"], TIMEOUT)
-        .await?;
-    check_is_reset(older).await?;
-    check_is_reset(untracked).await?;
-    let pending = shell("nft list sets | sed -n '/set pending/,/}/p'")?;
-    ensure!(
-        pending.contains("set") && !pending.contains("elements"),
-        "{pending}"
-    );
-    wait_for_path(false, cluster_ip, Path::Agent).await?;
-    wait_for_path(true, cluster_ip, Path::Agent).await?;
-
-    // An eighth of the limit goes to the agent.
-    let family = if cluster_ip.starts_with('[') {
-        "ip6"
-    } else {
-        "ip"
-    };
-    let forget_pod = format!(
-        "for set in bypassing pending connections; do nft flush set {family} prismesh $set; done"
-    );
-    let mut redirected = Vec::new();
-    eventually(async || {
-        shell(&forget_pod)?;
-        for _ in 0..20 {
-            let (path, stream) = connect(true, cluster_ip).await?;
-            redirected.extend((path == Path::Agent).then_some(stream));
-        }
-        ensure!(!redirected.is_empty());
-        Ok(())
-    })
-    .await?;
-    ensure!(redirected.len() <= 10);
-    drop(redirected);
-
-    // A policy that allows only the apiservers rejects the agent's address.
-    shell(
-        "nft 'table inet firewall { chain input { type filter hook input priority 0; iifname pod tcp dport 7445 counter reject; }; }'",
-    )?;
-    eventually(async || {
-        shell(&forget_pod)?;
-        ensure!(connect(true, cluster_ip).await?.0 == Path::Direct);
-        ensure!(!shell("nft list table inet firewall")?.contains("packets 0"));
-        let checks = checks(&[], &node.agent)?;
-        expect(&checks, "verdict", "success", "path: 1, such as")
-    })
-    .await?;
-
-    // A client that gives up before it retransmits gets through at a later attempt.
-    shell("nft insert rule inet firewall input iifname pod tcp dport 7445 drop")?;
-    shell(&forget_pod)?;
-    let address = cluster_ip.parse()?;
-    let dial = || std::net::TcpStream::connect_timeout(&address, millis(100));
-    wait_until("the pod connects", TIMEOUT, async || {
-        inside("pod", dial).is_ok()
-    })
-    .await?;
-
-    // In this order kubelet stops the pod, and the package its units.
-    agent.stop().await?;
-    service.terminate()?;
-    ensure!(service.wait_for_exit(TIMEOUT).await?.success());
-    let left = shell("nft list tables; ip route show table local; ip -6 route show table local")?;
-    ensure!(
-        !["prismesh", "169.254", "fd70"]
-            .iter()
-            .any(|name| left.contains(name)),
-        "{left}"
-    );
-    Ok(())
-}
-
-#[test]
-fn a_pod_uses_the_agent_unless_a_limit_or_a_filter_is_in_the_way() -> Result<()> {
-    in_namespace_as_root(check_pods(CLUSTER_IP))
-}
-
-#[test]
-fn simultaneous_connections_of_a_pod_all_go_to_the_agent() -> Result<()> {
-    const THREADS: usize = 2;
-    in_namespace_as_root(async {
-        let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
-        let _service = node.load().await?;
-        let _agent = node.agent.start_ready(&[11]).await?;
-        let address: SocketAddr = CLUSTER_IP.parse()?;
-        let dial = || (0..20).try_for_each(|_| std::net::TcpStream::connect(address).map(drop));
-        for _ in 0..50 {
-            wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
-            thread::scope(|scope| {
-                for _ in 0..THREADS {
-                    scope.spawn(|| inside("pod", dial));
-                }
-            });
-            // The flush keeps the pod below its limit of connections.
-            let set =
-                shell("nft flush set ip prismesh connections; nft list set ip prismesh bypassing")?;
-            ensure!(!set.contains("elements"), "{set}");
-        }
-        Ok(())
-    })
-}
-
-#[test]
-fn pods_are_redirected_with_ipv6_too() -> Result<()> {
-    in_namespace_as_root(check_pods("[fd00:96::1]:443"))
 }
 
 #[test]
 fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
+        node.let_load_balancer_answer_probes()?;
         let _service = node.load().await?;
         let start = async |name: &str| node.agent.clone().name(name).start_ready(&[11]).await;
         let mut agent = start("first").await?;
-        wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         let marker = node.env.path("agent-state/running");
         let is_marked = async || fs::read(&marker).is_ok_and(|text| !text.is_empty());
         wait_until("the start is noted", TIMEOUT, is_marked).await?;
         agent.process.kill();
-        wait_for_path(true, CLUSTER_IP, Path::Direct).await?;
-        let (_, mut direct) = connect(true, CLUSTER_IP).await?;
+        wait_for_path(LOAD_BALANCER, Path::Direct).await?;
+        let (_, mut direct) = connect(LOAD_BALANCER).await?;
         let mut server = node.server_of(&direct)?;
         for name in ["second", "third"] {
             agent.process.kill();
@@ -247,26 +124,26 @@ fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
             timeout(allowed(TIMEOUT), direct.read_u8()).await??;
         }
 
-        // A busy machine can lose the note of the stop, or begin another hold-down.
+        // A busy machine can lose the note of the stop.
         let mut stops = 0;
         eventually(async || {
             agent.stop().await?;
             stops += 1;
             agent = start(&format!("after-stop-{stops}")).await?;
-            agent.wait_for_log(&["redirected (pods)"], TIMEOUT).await?;
+            agent.wait_for_log(&["redirected"], TIMEOUT).await?;
             let state = &agent.status().await?["redirects"][0]["state"];
             ensure!(state != "held_down");
             Ok(())
         })
         .await?;
-        wait_for_path(true, CLUSTER_IP, Path::Agent).await.map(drop)
+        wait_for_path(LOAD_BALANCER, Path::Agent).await.map(drop)
     })
 }
 
 #[test]
 fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", "0.0.0.0:6443").await?;
+        let mut node = Node::new("0.0.0.0:6443").await?;
         let host = Arc::new(AtomicU8::new(10));
         let answered = host.clone();
         let answer = move |question: &Question| match answered.load(Relaxed) {
@@ -275,7 +152,6 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
             host => Reply::Addresses(vec![[192, 0, 2, host].into()], 1),
         };
         let _dns = node.redirect_name(answer).await?;
-        node.agent = node.agent.flag("--redirect-pods", CLUSTER_IP);
         let mut agent = node.agent.start_ready(&[11]).await?;
         let mut service = node.load().await?;
         let address = |host| format!("192.0.2.{host}:6443");
@@ -283,29 +159,28 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         let mut is_redirected = false;
         for (next, previous) in [(10, 11), (11, 10)].repeat(2) {
             host.store(next, Relaxed);
-            wait_for_path(false, &address(next), Path::Agent).await?;
-            is_redirected |= connect(false, &address(previous)).await?.0 == Path::Agent;
+            wait_for_path(&address(next), Path::Agent).await?;
+            is_redirected |= connect(&address(previous)).await?.0 == Path::Agent;
         }
         ensure!(is_redirected);
 
         host.store(0, Relaxed);
         service.kill();
         agent.process.suspend()?;
-        // Without the route, the next service has something to load and to log.
-        shell("nft flush set ip prismesh active; ip route del local 169.254.74.45 dev lo")?;
-        let _service = node.start_service("second", USER, LOADED).await?;
+        shell("nft flush set ip prismesh active; rm /var/lib/prismesh-root/problems")?;
+        let _service = node.start_service("second", USER, "").await?;
+        let has_passed = async || fs::exists("/var/lib/prismesh-root/problems").unwrap_or(false);
+        wait_until("the first pass", TIMEOUT, has_passed).await?;
         agent.process.resume()?;
         // The last answer was this address.
-        wait_for_path(false, &address(10), Path::Agent)
-            .await
-            .map(drop)
+        wait_for_path(&address(10), Path::Agent).await.map(drop)
     })
 }
 
 #[test]
 fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut node = Node::new(LOAD_BALANCER).await?;
         shell("ip -6 route del default")?;
         let [ipv4, ipv6]: [SocketAddr; 2] = [LOAD_BALANCER.parse()?, "[fd00:96::1]:6443".parse()?];
         let answer = move |_: &Question| Reply::Addresses(vec![ipv4.ip(), ipv6.ip()], 60);
@@ -317,42 +192,21 @@ fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
         let agent = node.agent.start_ready(&[11]).await?;
         agent.wait_for_endpoint(ipv6, TIMEOUT).await?;
         let _service = node.load().await?;
-        agent
-            .wait_for_log(&["is redirected (host)"], TIMEOUT)
-            .await?;
+        agent.wait_for_log(&["is redirected"], TIMEOUT).await?;
         let redirects = agent.status().await?["redirects"].to_string();
         ensure!(!redirects.contains("fd00"), "{redirects}");
 
         shell("ip route add default via fd00:1::2")?;
-        wait_for_path(false, &ipv6.to_string(), Path::Agent)
+        wait_for_path(&ipv6.to_string(), Path::Agent)
             .await
             .map(drop)
     })
 }
 
 #[test]
-fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
-    in_namespace_as_root(async {
-        let mut node = Node::new("--redirect-pods", CLUSTER_IP).await?;
-        let _dns = node.redirect_name(|_| Reply::NxDomain).await?;
-        let _service = node.load().await?;
-        let agent = node.agent.start_ready(&[11]).await?;
-        agent
-            .wait_for_log(&["is redirected (pods)"], TIMEOUT)
-            .await?;
-        wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
-        eventually(async || {
-            let checks = checks(&[], &node.agent)?;
-            expect(&checks, "verdict", "error", "cannot be resolved")
-        })
-        .await
-    })
-}
-
-#[test]
 fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let _service = node.load().await?;
         // The agent would find this test's load balancer down, which speaks no TLS.
         let agent = node.agent.load_balancer(11).start_ready(&[11]).await?;
@@ -385,20 +239,9 @@ fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
 }
 
 #[test]
-fn under_cilium_the_redirect_of_pods_protects_nothing() -> Result<()> {
-    in_namespace_as_root(async {
-        let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
-        shell("ip link add cilium_host type veth peer name cilium_net")?;
-        let _service = node.load().await?;
-        let agent = node.agent.start_ready(&[11]).await?;
-        agent.wait_for_verdict("unprotected", "Cilium").await
-    })
-}
-
-#[test]
 fn the_verdict_follows_the_clients_path_and_not_the_heartbeat() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut node = Node::new(LOAD_BALANCER).await?;
         node.agent = node.agent.flag("--hosts-fallback", "false");
         let _dns = node.redirect_name(|_| Reply::NxDomain).await?;
         let hosts = "192.0.2.10 kubernetes.default.svc\n";
@@ -428,7 +271,7 @@ fn the_verdict_follows_the_clients_path_and_not_the_heartbeat() -> Result<()> {
 #[test]
 fn a_certificate_that_only_the_agent_accepts_protects_nothing() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut node = Node::new(LOAD_BALANCER).await?;
         // The agent still uses such an apiserver, because its own clock may be wrong.
         let (env, address) = (&node.env, LOAD_BALANCER.parse::<SocketAddr>()?.ip());
         let expired = env.ca.expired_server_certificate("expired", &[address])?;
@@ -445,30 +288,9 @@ fn a_certificate_that_only_the_agent_accepts_protects_nothing() -> Result<()> {
 }
 
 #[test]
-fn pods_leave_a_quarter_of_the_connections_to_kubelet() -> Result<()> {
-    const POD_LISTENER: &str = "169.254.74.45:7445";
-    in_namespace_as_root(async {
-        // Without the rules, one pod can take the place of many, and its redirect never expires.
-        let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
-        shell("ip route add local 169.254.74.45 dev lo")?;
-        let agent = node.agent.flag("--max-connections", "8");
-        let agent = agent.start_ready(&[11]).await?;
-        let mut held = Vec::new();
-        for _ in 0..6 {
-            held.push(connect(true, POD_LISTENER).await?);
-        }
-        ensure!(connect(true, POD_LISTENER).await.is_err());
-        for _ in 0..2 {
-            held.push(connect(false, &agent.proxy.to_string()).await?);
-        }
-        agent.wait_for_note("max-connections").await.map(drop)
-    })
-}
-
-#[test]
 fn a_reload_can_turn_the_redirect_on() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let _service = node.load().await?;
         // The reload changes no resolved address.
         let settings = format!("load-balancers: [{LOAD_BALANCER}]\n");
@@ -478,22 +300,20 @@ fn a_reload_can_turn_the_redirect_on() -> Result<()> {
         let mut agent = agent.flag("--config", &file).start_ready(&[11]).await?;
         fs::write(&file, format!("{settings}redirect: {LOAD_BALANCER}\n"))?;
         agent.reload("configuration reloaded").await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         agent.check_no_panic().await
     })
 }
 
-async fn check_saved_ruleset(load_balancer: &str, cluster_ip: &str) -> Result<()> {
-    let mut node = Node::new("--redirect", load_balancer).await?;
+async fn check_saved_ruleset(load_balancer: &str) -> Result<()> {
+    let mut node = Node::new(load_balancer).await?;
     node.agent = node
         .agent
-        .flag("--redirect-pods", cluster_ip)
         .flag("--listen", "127.0.0.1:7445")
         .flag("--listen", "[::1]:7445");
     node.load().await?.kill();
     let mut agent = node.agent.start_ready(&[11]).await?;
-    wait_for_path(false, load_balancer, Path::Agent).await?;
-    wait_for_path(true, cluster_ip, Path::Agent).await?;
+    wait_for_path(load_balancer, Path::Agent).await?;
     let saved = node.env.path("ruleset");
     let saved = saved.display();
     // nft cannot load some rules of ufw, with or without prismesh.
@@ -505,66 +325,34 @@ async fn check_saved_ruleset(load_balancer: &str, cluster_ip: &str) -> Result<()
     shell(&format!(
         "nft flush ruleset; nft -f {saved}; nft list table inet firewall"
     ))?;
-    wait_for_path(false, load_balancer, Path::Direct).await?;
+    wait_for_path(load_balancer, Path::Direct).await?;
 
     // The restored rules mean the same as the loaded rules.
     let _agent = node.agent.name("second").start_ready(&[11]).await?;
-    wait_for_path(false, load_balancer, Path::Agent).await?;
-    wait_for_path(true, cluster_ip, Path::Agent).await.map(drop)
+    wait_for_path(load_balancer, Path::Agent).await.map(drop)
 }
 
 #[test]
 fn a_saved_ruleset_loads_and_redirects_only_to_a_working_agent() -> Result<()> {
-    in_namespace_as_root(check_saved_ruleset(LOAD_BALANCER, CLUSTER_IP))
+    in_namespace_as_root(check_saved_ruleset(LOAD_BALANCER))
 }
 
 #[test]
 fn a_saved_ruleset_loads_with_ipv6_too() -> Result<()> {
-    in_namespace_as_root(check_saved_ruleset("[fd00:96::1]:6443", "[fd00:96::2]:443"))
-}
-
-#[test]
-fn the_older_connection_of_a_pod_behind_a_bridge_is_reset() -> Result<()> {
-    in_namespace_as_root(async {
-        let mut node = Node::new("--redirect-pods", LOAD_BALANCER).await?;
-        node.agent = node.agent.set_flag("--redirect-pods", CLUSTER_IP);
-        // Flannel's bridge, and kube-proxy's translation.
-        shell(&format!(
-            "ip link add cni0 up type bridge
-            ip address flush dev pod
-            ip link set pod master cni0
-            ip address add 198.51.2.1/24 dev cni0
-            echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
-            nft 'table ip kube-proxy {{ chain services {{
-                type nat hook prerouting priority -100; tcp dport 443 dnat to {LOAD_BALANCER}; }}; }}'"
-        ))?;
-        let _service = node.load().await?;
-        let (path, older) = connect(true, CLUSTER_IP).await?;
-        ensure!(path == Path::Direct);
-        shell(
-            "ip netns exec pod nft 'table ip count { chain input {
-                type filter hook input priority 0; tcp sport 6443 counter; }; }'",
-        )?;
-        let _agent = node.agent.start_ready(&[11]).await?;
-        check_is_reset(older).await?;
-        // The pod would ignore a reset from the apiserver's address, and hang until conntrack forgets.
-        let ignored = shell("ip netns exec pod nft list ruleset")?;
-        ensure!(ignored.contains("packets 0"), "{ignored}");
-        wait_for_path(true, CLUSTER_IP, Path::Agent).await.map(drop)
-    })
+    in_namespace_as_root(check_saved_ruleset("[fd00:96::1]:6443"))
 }
 
 #[test]
 fn after_a_typo_and_a_reboot_the_redirect_returns_and_status_says_why() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         node.load().await?.kill();
         node.etc.write(CONFIG, "max-conections: 1\n")?;
         shell("nft flush ruleset")?;
 
         let _service = node.start_service("rebooted", USER, LOADED).await?;
         let agent = node.agent_of_service().start_ready(&[11]).await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         agent.wait_for_note("config.yaml:1").await?;
         let (is_valid, text) = run_prismesh(&["config", "check"])?;
         ensure!(!is_valid && text.contains("max-conections"), "{text}");
@@ -582,7 +370,7 @@ fn after_a_typo_and_a_reboot_the_redirect_returns_and_status_says_why() -> Resul
 #[test]
 fn an_edit_that_could_break_the_next_start_never_reaches_the_agent() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let once = ["root-service", "--once", "--user", &USER.to_string()];
         for (edit, reason) in [
             ("sed -i s/ca.crt/ca.ctr/ config.yaml", "no such file"),
@@ -621,10 +409,10 @@ fn an_edit_that_could_break_the_next_start_never_reaches_the_agent() -> Result<(
 #[test]
 fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let mut service = node.load().await?;
         let mut agent = node.agent_of_service().start_ready(&[11]).await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         let rules = "nft list chain ip prismesh nat-output";
         let before = shell(rules)?;
 
@@ -634,7 +422,7 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
         service.terminate()?;
         ensure!(service.wait_for_exit(TIMEOUT).await?.success());
         agent.process.resume()?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
 
         // The next service keeps the sets, so that the redirect has no gap.
         let table = "nft --handle list table ip prismesh | grep -E '^(table|.set)'";
@@ -648,16 +436,17 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
 #[test]
 fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut node = Node::new(LOAD_BALANCER).await?;
         let _service = node.load().await?;
         let mut first = node.agent.clone().name("first").start_ready(&[11]).await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         node.agent = node
             .agent
             .flag("--listen", "127.0.0.1:7555")
-            .flag("--redirect-pods", CLUSTER_IP);
+            .flag("--steer-pods", "192.0.2.96:443");
         node.write_config()?;
-        let has_edit = async || shell("nft list set ip prismesh pending").is_ok();
+        // The service listens for orders only after the pass that has read the edit.
+        let has_edit = async || fs::exists("/var/lib/prismesh-root/pods.socket").unwrap_or(false);
         wait_until("the edit is applied", TIMEOUT, has_edit).await?;
         if shell("nft list ruleset")?.contains(":7555") {
             // Only a redirect that has lapsed before, as on a busy machine, has nothing to lose.
@@ -666,9 +455,7 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
 
         first.stop().await?;
         let _agent = node.agent.start_ready(&[11]).await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent)
-            .await
-            .map(drop)
+        wait_for_path(LOAD_BALANCER, Path::Agent).await.map(drop)
     })
 }
 
@@ -677,7 +464,7 @@ fn disable_removes_everything_whatever_the_operators_file_holds() -> Result<()> 
     const ENROLMENT: &str =
         r#"{"access": {"machine": {"kubeconfig": "/k"}}, "was-configured-by-hand": false}"#;
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         // This systemctl records its calls, and finds every unit enabled.
         fs::write("/run/systemctl", "#!/bin/sh\necho \"$@\" >>/run/calls\n")?;
         let disable = format!(

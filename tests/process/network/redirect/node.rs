@@ -18,7 +18,6 @@ use crate::support::name_server::{Etc, NameServer, Protocols, Question, Reply};
 use crate::support::*;
 
 pub(super) const LOAD_BALANCER: &str = "192.0.2.10:6443";
-pub(super) const CLUSTER_IP: &str = "192.0.2.96:443";
 /// The certificates of the lab cover this name.
 pub(super) const NAME: &str = "kubernetes.default.svc:6443";
 /// The operator's file, below `/etc`.
@@ -60,14 +59,20 @@ pub(super) fn inside<T>(namespace: &str, open: impl FnOnce() -> io::Result<T>) -
     Ok(netns::enter(&file, open)??)
 }
 
-/// Connects from the pod or from the node, and finds out who answers a ClientHello.
-pub(super) async fn connect(is_pod: bool, address: &str) -> Result<(Path, TcpStream)> {
+/// Connects from the node, and finds out who answers a ClientHello.
+pub(super) async fn connect(address: &str) -> Result<(Path, TcpStream)> {
+    connect_from(None, address).await
+}
+
+pub(super) async fn connect_from(
+    namespace: Option<&str>,
+    address: &str,
+) -> Result<(Path, TcpStream)> {
     let address: SocketAddr = address.parse()?;
     let dial = || std::net::TcpStream::connect_timeout(&address, START_TIMEOUT);
-    let stream = if is_pod {
-        inside("pod", dial)?
-    } else {
-        dial()?
+    let stream = match namespace {
+        Some(name) => inside(name, dial)?,
+        None => dial()?,
     };
     stream.set_nonblocking(true)?;
     let mut stream = TcpStream::from_std(stream)?;
@@ -89,10 +94,10 @@ pub(super) async fn dial_as_nobody(to: SocketAddr) -> Result<TcpStream> {
     Ok(socket.connect(to).await?)
 }
 
-pub(super) async fn wait_for_path(is_pod: bool, address: &str, path: Path) -> Result<Duration> {
+pub(super) async fn wait_for_path(address: &str, path: Path) -> Result<Duration> {
     // A connection to an agent that has just frozen gets no answer.
     let takes_path = async || {
-        let connected = timeout(allowed(millis(300)).min(secs(2)), connect(is_pod, address)).await;
+        let connected = timeout(allowed(millis(300)).min(secs(2)), connect(address)).await;
         matches!(connected, Ok(Ok((taken, _))) if taken == path)
     };
     wait_until(&format!("{address}: {path:?}"), TIMEOUT, takes_path)
@@ -134,7 +139,7 @@ pub(super) struct Node {
 
 impl Node {
     /// The agent is not started, and no rule is loaded.
-    pub(super) async fn new(flag: &'static str, address: &str) -> Result<Node> {
+    pub(super) async fn new(address: &str) -> Result<Node> {
         shell(NETWORK)?;
         let listener = inside("servers", || TcpListener::bind(address))?;
         let (keep, accepted) = mpsc::channel();
@@ -153,7 +158,7 @@ impl Node {
             .await?;
         let agent = with_own_user(&env, env.agent())?
             .endpoint(11)
-            .flag(flag, address);
+            .flag("--redirect", address);
         // nft prints the names of protocols if it knows them.
         let protocols = fs::read("/etc/protocols").unwrap_or_default();
         let etc = Etc::mount(env.dir())?;
@@ -177,6 +182,15 @@ impl Node {
         self.agent = self.agent.clone().set_flag("--redirect", NAME);
         self.etc.write("resolv.conf", "nameserver 127.0.0.53\n")?;
         NameServer::start("127.0.0.53:53".parse()?, Protocols::Both, answer).await
+    }
+
+    /// Sends the agent's own connections to [`LOAD_BALANCER`] to the apiserver.
+    pub(super) fn let_load_balancer_answer_probes(&self) -> Result<()> {
+        let apiserver = self.env.endpoint(11);
+        shell(&format!(
+            "nft 'table ip probes {{ chain output {{ type nat hook output priority 0; meta skuid {USER} ip daddr 192.0.2.10 tcp dport 6443 dnat to {apiserver}; }}; }}'"
+        ))
+        .map(drop)
     }
 
     /// The server's end of a direct connection.

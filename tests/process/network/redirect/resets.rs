@@ -26,7 +26,7 @@ struct Protected {
 
 impl Protected {
     async fn start(address: &'static str) -> Result<Protected> {
-        let mut node = Node::new("--redirect", address).await?;
+        let mut node = Node::new(address).await?;
         node.agent = (node.agent.flag("--listen", "127.0.0.1:7445")).flag("--listen", "[::1]:7445");
         let service = node.load().await?;
         let agent = node.agent.start_ready(&[11]).await?;
@@ -46,7 +46,7 @@ impl Protected {
 /// An idle connection through the agent. The load balancer speaks no TLS.
 async fn connect_through_agent(node: &Node, address: &str) -> Result<Connection> {
     let client = node.env.client_of(address.parse()?, "/")?;
-    wait_for_path(false, address, Path::Agent).await?;
+    wait_for_path(address, Path::Agent).await?;
     let mut connection = None;
     eventually(async || ask(connection.insert(client.connect().await?)).await).await?;
     connection.context("no connection")
@@ -134,7 +134,7 @@ fn a_new_firewall_rule_ends_only_the_connections_that_it_blocks() -> Result<()> 
                     type filter hook input priority 0; ct state new tcp dport 7445 drop; }; }'",
             )?;
             // This dial meets the firewall before the redirect has lapsed.
-            ensure!(connect(false, LOAD_BALANCER).await?.0 == Path::Direct);
+            ensure!(connect(LOAD_BALANCER).await?.0 == Path::Direct);
             host.agent.wait_for_note("heartbeats do not arrive").await?;
             ask(&mut connection).await?;
             shell(&format!("nft add rule ip firewall input {rule} drop"))?;
@@ -148,8 +148,8 @@ fn a_new_firewall_rule_ends_only_the_connections_that_it_blocks() -> Result<()> 
 #[test]
 fn a_reset_without_effect_is_repeated_before_the_socket_is_aborted() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
-        let (_, mut older) = connect(false, LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
+        let (_, mut older) = connect(LOAD_BALANCER).await?;
         // The client sends no challenge ACK for the first SYN, as just after a keepalive.
         shell(&format!(
             "nft 'table ip loss {{ chain input {{ type filter hook input priority 0;
@@ -210,7 +210,7 @@ fn returning_rules_do_not_break_a_dial_that_has_gone_direct() -> Result<()> {
 #[test]
 fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         // The agent's probes find a working load balancer.
         shell(&format!(
             "nft 'table ip probes {{ chain output {{ type nat hook output priority 0;
@@ -226,11 +226,11 @@ fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Resu
         agent.wait_for_verdict("protected", "").await?;
 
         agent.process.suspend()?;
-        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
-        let (_, mut direct) = connect(false, LOAD_BALANCER).await?;
+        wait_for_path(LOAD_BALANCER, Path::Direct).await?;
+        let (_, mut direct) = connect(LOAD_BALANCER).await?;
         let mut server = node.server_of(&direct)?;
         agent.process.resume()?;
-        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         flush_conntrack()?;
         direct.write_all(b"more").await?;
         io::Write::write_all(&mut server, b"e")?;
@@ -254,7 +254,7 @@ fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Resu
 #[test]
 fn a_connection_that_another_rule_translates_is_named_and_not_reset() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", "0.0.0.0:6443").await?;
+        let mut node = Node::new("0.0.0.0:6443").await?;
         // As many addresses as one answer can have.
         let addresses: Vec<_> = (10..26).map(|host| [192, 0, 2, host].into()).collect();
         let answer = move |question: &Question| match question.ipv6 {
@@ -266,8 +266,8 @@ fn a_connection_that_another_rule_translates_is_named_and_not_reset() -> Result<
             "nft 'table ip other { chain output {
                 type nat hook output priority -120; ip daddr 192.0.2.10 tcp dport 6443 dnat to 192.0.2.11; }; }'",
         )?;
-        let (_, mut translated) = connect(false, LOAD_BALANCER).await?;
-        let (_, older) = connect(false, "192.0.2.25:6443").await?;
+        let (_, mut translated) = connect(LOAD_BALANCER).await?;
+        let (_, older) = connect("192.0.2.25:6443").await?;
         let _service = node.load().await?;
         let agent = node.agent.start_ready(&[11]).await?;
         agent
@@ -283,8 +283,8 @@ fn a_connection_that_another_rule_translates_is_named_and_not_reset() -> Result<
 #[test]
 fn a_connection_that_missed_a_settled_redirect_is_reset() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
-        let (_, older) = connect(false, LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
+        let (_, older) = connect(LOAD_BALANCER).await?;
         let _service = node.load().await?;
         let _agent = node.agent.start_ready(&[11]).await?;
         // This reset shows that the redirect has settled.
@@ -307,7 +307,7 @@ fn a_connection_that_missed_a_settled_redirect_is_reset() -> Result<()> {
 #[test]
 fn connections_survive_a_restart_with_another_listener() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let mut node = Node::new(LOAD_BALANCER).await?;
         let service = node.load().await?;
         let manager = ServiceManager::new(node.agent.clone())?;
         let agent = manager.agent.start_ready(&[11]).await?;
@@ -320,8 +320,8 @@ fn connections_survive_a_restart_with_another_listener() -> Result<()> {
         let next = manager.agent.clone().set_flag("--listen", "127.0.0.1:7555");
         let _agent = next.spawn_with_sockets(&[("handover", &stored)])?;
         manager.wait_until_taken_over().await?;
-        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
-        let (_, direct) = connect(false, LOAD_BALANCER).await?;
+        wait_for_path(LOAD_BALANCER, Path::Direct).await?;
+        let (_, direct) = connect(LOAD_BALANCER).await?;
         node.write_config()?;
         // This reset shows that the service has scanned the sockets with the new rules.
         check_is_reset(direct).await?;
@@ -332,7 +332,7 @@ fn connections_survive_a_restart_with_another_listener() -> Result<()> {
 #[test]
 fn every_edit_of_the_table_is_repaired() -> Result<()> {
     in_namespace_as_root(async {
-        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let node = Node::new(LOAD_BALANCER).await?;
         let service = node.load().await?;
         let list = "nft list table ip prismesh";
         let intact = shell(list)?;

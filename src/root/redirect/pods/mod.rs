@@ -1,0 +1,438 @@
+//! Steers and resets the connections of one pod, inside that pod's network namespace.
+//!
+//! The pod could have sent each steered packet itself, so the CNI plugin judges the packet as always.
+//! Leading pods to the agent instead would bypass network policies, or miss the pods altogether:
+//! docs/design/decisions/0021-steer-pods.md.
+//!
+//! A pod controls its namespace. What is found there decides only about that pod's own connections,
+//! and is read only up to a limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::seq::SliceRandom as _;
+use tokio::time::Instant;
+
+pub(crate) use self::namespace::names;
+use self::namespace::{inside, on_own_thread};
+pub(crate) use self::network::Obstacle;
+use super::conntrack;
+use super::reset::{RESET_TIME, send_syns};
+use crate::engine::pods::PodConnections;
+use crate::engine::policy::{
+    CLIENT_WAITS_FOR, MAX_LOST_RESETS, MAX_NEEDED_PROBE_DELAY, MAX_POD_RESET_ROUNDS,
+    MAX_POD_SOCKETS, MAX_PROBE_GAP_IN_USE, MIN_TURN_PAUSE, PATH_CHECK_INTERVAL,
+    POD_SEARCH_INTERVAL, POD_SURVEY_INTERVAL, POD_VISIT_INTERVAL,
+};
+use crate::engine::verdict::Finding;
+use crate::world::real::sock_diag::Socket;
+
+mod namespace;
+mod network;
+mod rules;
+
+/// The agent's orders, as far as root has confirmed them.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Plan {
+    pub(crate) cluster_ip: SocketAddr,
+    /// The addresses that the Service lists, or has listed within the last hour.
+    pub(crate) apiservers: Vec<SocketAddr>,
+    /// The addresses to which the Service leads new connections now.
+    pub(crate) listed: BTreeSet<SocketAddr>,
+    pub(crate) watched: BTreeSet<SocketAddr>,
+    pub(crate) avoided: BTreeSet<SocketAddr>,
+    /// Listed apiservers whose certificate root has just verified.
+    pub(crate) targets: Vec<SocketAddr>,
+    pub(crate) emptied: BTreeMap<SocketAddr, Duration>,
+}
+
+/// What the last visit has found and done.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Outcome {
+    /// The pod's own address, by which an operator can find the pod.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) obstacle: Option<Obstacle>,
+    pub(crate) is_steered: bool,
+    pub(crate) connections: PodConnections,
+    /// The connections that this visit has reset.
+    pub(crate) resets: u64,
+}
+
+/// What root remembers of a pod between visits.
+#[derive(Clone)]
+pub(crate) struct Pod {
+    /// The name of the namespace; [`None`] for the programs in the node's own network.
+    name: Option<String>,
+    pub(crate) outcome: Outcome,
+    /// The namespace has or may have our table.
+    has_table: bool,
+    steering: Option<Steering>,
+    /// When the pod last failed to reach any target, and how long to wait before the next trial.
+    unreachable: Option<(Instant, Duration)>,
+    /// When the sockets were last listed, and for which plan.
+    scanned: Option<(Instant, Arc<Plan>)>,
+    /// The token bucket for resets, as the time at which it is full again.
+    resets_refilled: Instant,
+    /// The inodes of the sockets that have outlasted the last reset.
+    survivors: Vec<u32>,
+}
+
+#[derive(Clone, Copy)]
+struct Steering {
+    target: SocketAddr,
+    /// The pod's sockets have the addresses of apiservers instead of the ClusterIP.
+    translates_at_connect: bool,
+}
+
+/// A socket, and the apiserver that it leads to if that is known.
+struct Connection {
+    socket: Socket,
+    apiserver: Option<SocketAddr>,
+}
+
+impl Pod {
+    pub(crate) fn new(name: Option<String>) -> Pod {
+        Pod {
+            name,
+            outcome: Outcome::default(),
+            has_table: true,
+            steering: None,
+            unreachable: None,
+            scanned: None,
+            resets_refilled: Instant::now(),
+            survivors: Vec::new(),
+        }
+    }
+
+    /// Carries out the plan, and returns the time until the next visit.
+    pub(crate) async fn visit(&mut self, plan: &Arc<Plan>) -> Duration {
+        let (mut pod, own_plan) = (self.clone(), plan.clone());
+        let visit = on_own_thread(move || (pod.carry_out(&own_plan), pod));
+        let result = visit.await.and_then(|(result, pod)| {
+            *self = pod;
+            result
+        });
+        if let Err(error) = result {
+            self.outcome = Outcome {
+                address: self.outcome.address,
+                obstacle: Some(Obstacle::Failed(error.to_string())),
+                ..Outcome::default()
+            };
+        }
+
+        // A pod that has just started has no network yet.
+        let may_be_starting = self.outcome.address.is_none();
+        match (self.has_work(plan), may_be_starting) {
+            (true, true) => POD_SEARCH_INTERVAL,
+            (true, false) => POD_VISIT_INTERVAL,
+            (false, _) if matches!(self.outcome.obstacle, Some(Obstacle::Failed(_))) => {
+                PATH_CHECK_INTERVAL
+            }
+            (false, _) => POD_SURVEY_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
+        }
+    }
+
+    /// An apiserver that has left the Service matters only to the pods that still use it.
+    fn has_work(&self, plan: &Plan) -> bool {
+        plan.is_urgent() || !self.outcome.connections.is_empty()
+    }
+
+    fn carry_out(&mut self, plan: &Arc<Plan>) -> io::Result<()> {
+        let name = self.name.clone();
+        let name = name.as_deref();
+        let needs_scan = self.needs_scan(plan);
+        let mut connections = inside(name, || self.observe(plan, needs_scan))?;
+
+        // Only the node knows where kube-proxy has sent a connection to the ClusterIP.
+        let mut usage = PodConnections::new();
+        for connection in &mut connections {
+            let Connection { socket, apiserver } = connection;
+            if *apiserver == Some(plan.cluster_ip) {
+                *apiserver = translation_of(socket)?;
+            }
+            if let Some(apiserver) = apiserver.filter(|one| plan.watched.contains(one))
+                && socket.is_open()
+            {
+                let one = usage.entry(apiserver.into()).or_default();
+                one.connections += 1;
+                one.is_active |= socket.since_sent < CLIENT_WAITS_FOR;
+            }
+        }
+        (self.outcome.connections, self.outcome.resets) = (usage, 0);
+        if needs_scan {
+            self.scanned = Some((Instant::now(), plan.clone()));
+        }
+
+        inside(name, || {
+            self.outcome.is_steered = self.steer(plan)?;
+            if self.outcome.is_steered {
+                self.release_dials(plan, &connections)?;
+                self.reset(plan, &connections)
+            } else {
+                self.withdraw(plan)
+            }
+        })
+    }
+
+    /// A scan walks the sockets of all namespaces, and is most of a visit's cost.
+    fn needs_scan(&self, plan: &Arc<Plan>) -> bool {
+        let is_current = self.scanned.as_ref().is_some_and(|(then, earlier)| {
+            earlier == plan && then.elapsed() < MAX_NEEDED_PROBE_DELAY
+        });
+        let has_no_use = self.outcome.connections.is_empty() && plan.emptied.is_empty();
+        !(plan.watched.is_empty() || is_current && has_no_use)
+    }
+
+    /// The connections to the API, each with its address after the translations inside the pod.
+    fn observe(&mut self, plan: &Plan, needs_scan: bool) -> io::Result<Vec<Connection>> {
+        self.outcome.address = network::source_for(plan.cluster_ip).ok();
+        self.outcome.obstacle = match self.name {
+            Some(_) => network::obstacle(plan.cluster_ip)?,
+            None => None,
+        };
+        self.has_table = self.has_table && rules::empty(plan.cluster_ip).exists()?;
+        if !needs_scan || self.outcome.obstacle.is_some() {
+            return Ok(Vec::new());
+        }
+        let mut connections = Vec::new();
+        for socket in self.sockets(plan)? {
+            let mut apiserver = Some(socket.remote);
+            if self.has_table {
+                apiserver = translation_of(&socket)?.or(apiserver);
+            }
+            connections.push(Connection { socket, apiserver });
+        }
+        Ok(connections)
+    }
+
+    /// On the node, probes and health checks must reach the apiserver that they ask for.
+    fn sockets(&self, plan: &Plan) -> io::Result<Vec<Socket>> {
+        let mut servers = vec![plan.cluster_ip];
+        if self.name.is_some() {
+            servers.extend(&plan.apiservers);
+        }
+        Socket::at_most(MAX_POD_SOCKETS, &[], &servers)
+    }
+
+    /// Returns whether new connections are steered now.
+    fn steer(&mut self, plan: &Plan) -> io::Result<bool> {
+        let is_at_risk = |avoided: &SocketAddr| {
+            plan.listed.contains(avoided)
+                || self.outcome.connections.contains_key(&(*avoided).into())
+        };
+        if !plan.avoided.iter().any(is_at_risk) || self.outcome.obstacle.is_some() {
+            self.unreachable = None;
+            return Ok(false);
+        }
+        let steering = match self.steering {
+            Some(steering) if plan.targets.contains(&steering.target) => Some(steering),
+            _ => self.choose_target(plan)?,
+        };
+        let Some(steering) = steering else {
+            return Ok(false);
+        };
+        let node_source = match self.name {
+            Some(_) => None,
+            None => Some(network::source_for(steering.target)?),
+        };
+        (self.steering, self.has_table) = (Some(steering), true);
+        rules::table(plan.cluster_ip, steering.target, node_source)
+            .overwrite(rules::STEERED, &steering.destinations(plan))?;
+        Ok(true)
+    }
+
+    /// A random target that the pod can reach. Its policy may allow only some, or only the ClusterIP.
+    fn choose_target(&mut self, plan: &Plan) -> io::Result<Option<Steering>> {
+        let last = self.unreachable;
+        if plan.targets.is_empty() || last.is_some_and(|(then, pause)| then.elapsed() < pause) {
+            return Ok(None);
+        }
+        let mut targets = plan.targets.clone();
+        targets.shuffle(&mut rand::rng());
+        for target in targets {
+            if network::reaches(target)? {
+                self.unreachable = None;
+                let translates_at_connect = self.name.is_some()
+                    && network::translates_at_connect(plan.cluster_ip, &plan.apiservers)?;
+                return Ok(Some(Steering {
+                    target,
+                    translates_at_connect,
+                }));
+            }
+        }
+        // The policy of a new pod may not be in force yet.
+        let pause = last.map_or(POD_SEARCH_INTERVAL, |(_, pause)| 2 * pause);
+        self.unreachable = Some((Instant::now(), pause.min(MAX_PROBE_GAP_IN_USE)));
+        Ok(None)
+    }
+
+    /// Ends the steering. The table stays while a connection needs its translation.
+    fn withdraw(&mut self, plan: &Plan) -> io::Result<()> {
+        let table = rules::empty(plan.cluster_ip);
+        let was_steered = self.steering.take().is_some();
+        if !self.has_table {
+            return Ok(());
+        }
+        // On the node, the rules of kube-proxy keep the translations alive.
+        if self.name.is_some() {
+            if !was_steered && plan.is_urgent() {
+                return Ok(());
+            }
+            // If the pod has changed the table, the elements expire or are gone.
+            let _ = table.fill(rules::STEERED, &[]);
+            let sockets = self.sockets(plan)?;
+            if sockets.len() == MAX_POD_SOCKETS {
+                return Ok(());
+            }
+            for socket in &sockets {
+                if translation_of(socket)?.is_some() {
+                    return Ok(());
+                }
+            }
+        }
+        table.remove()?;
+        self.has_table = false;
+        Ok(())
+    }
+
+    /// conntrack would send each retransmitted SYN where the first SYN went.
+    fn release_dials(&self, plan: &Plan, connections: &[Connection]) -> io::Result<()> {
+        for Connection { socket, apiserver } in connections {
+            let tuple = [socket.local, socket.remote];
+            if socket.is_dialling()
+                && apiserver.is_some_and(|one| plan.avoided.contains(&one))
+                && self.is_steered_to_target(plan, socket)
+                && conntrack::is_unanswered(tuple)?
+            {
+                conntrack::forget(tuple)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a new connection in place of this socket would reach the target. A program that has
+    /// dialled one apiserver on purpose has nowhere better to go.
+    fn is_steered_to_target(&self, plan: &Plan, socket: &Socket) -> bool {
+        (self.steering).is_some_and(|one| one.destinations(plan).contains(&socket.remote))
+    }
+
+    fn reset(&mut self, plan: &Plan, connections: &[Connection]) -> io::Result<()> {
+        let mut doomed = Vec::new();
+        for Connection { socket, apiserver } in connections {
+            if let Some(quiet_time) = apiserver.and_then(|one| plan.emptied.get(&one))
+                && socket.is_open()
+                && socket.since_received >= *quiet_time
+                && self.is_steered_to_target(plan, socket)
+            {
+                doomed.push(socket);
+            }
+        }
+        let now = Instant::now();
+        let refilled = self.resets_refilled.max(now) + MIN_TURN_PAUSE;
+        if doomed.is_empty() || refilled > now + MAX_POD_RESET_ROUNDS * MIN_TURN_PAUSE {
+            return Ok(());
+        }
+        self.resets_refilled = refilled;
+        // A client that has just sent something may be a leader whose lease is running out.
+        doomed.sort_by_key(|socket| socket.since_sent);
+        doomed.truncate(MAX_LOST_RESETS);
+
+        let table = rules::empty(plan.cluster_ip);
+        let clients: Vec<_> = doomed.iter().map(|socket| socket.local).collect();
+        table.fill(rules::RESETS, &clients)?;
+        for server in BTreeSet::from_iter(doomed.iter().map(|socket| socket.remote)) {
+            let of_server = doomed.iter().filter(|socket| socket.remote == server);
+            // The pod's firewall may stop the SYNs, and the last resort follows.
+            let _ = send_syns(server, &Vec::from_iter(of_server.map(|one| one.local)));
+        }
+        if doomed.iter().any(|socket| is_still_open(socket)) {
+            std::thread::sleep(RESET_TIME);
+        }
+        table.fill(rules::RESETS, &[])?;
+
+        for socket in doomed.iter().filter(|socket| is_still_open(socket)) {
+            if self.survivors.contains(&socket.inode) {
+                socket.abort()?;
+            }
+        }
+        let count = doomed.len();
+        doomed.retain(|socket| is_still_open(socket));
+        self.outcome.resets = (count - doomed.len()) as u64;
+        self.survivors = doomed.iter().map(|socket| socket.inode).collect();
+        Ok(())
+    }
+}
+
+impl Plan {
+    pub(crate) fn new(cluster_ip: SocketAddr) -> Plan {
+        Plan {
+            cluster_ip,
+            apiservers: Vec::new(),
+            listed: BTreeSet::new(),
+            watched: BTreeSet::new(),
+            avoided: BTreeSet::new(),
+            targets: Vec::new(),
+            emptied: BTreeMap::new(),
+        }
+    }
+
+    /// Whether new connections can reach an apiserver that may fail.
+    pub(crate) fn is_urgent(&self) -> bool {
+        !self.watched.is_disjoint(&self.listed)
+    }
+}
+
+impl Steering {
+    fn destinations(self, plan: &Plan) -> Vec<SocketAddr> {
+        let mut destinations = vec![plan.cluster_ip];
+        if self.translates_at_connect {
+            destinations.extend(&plan.avoided);
+        }
+        destinations
+    }
+}
+
+/// Where conntrack of this thread's namespace sends the socket's packets, unless that is their own
+/// destination.
+fn translation_of(socket: &Socket) -> io::Result<Option<SocketAddr>> {
+    let other_end = conntrack::other_end([socket.local, socket.remote])?;
+    Ok(other_end
+        .map(|[server, _]| server)
+        .filter(|server| *server != socket.remote))
+}
+
+fn is_still_open(socket: &Socket) -> bool {
+    Socket::find(socket.local, socket.remote)
+        .is_ok_and(|found| found.inode == socket.inode && found.is_open())
+}
+
+/// Does in an empty namespace what a fault would need in a pod, to find a missing right or module.
+pub(crate) async fn try_out(cluster_ip: SocketAddr) -> Result<(), Finding> {
+    let trial = on_own_thread(move || {
+        namespace::enter_new()?;
+        rules::table(cluster_ip, cluster_ip, Some(cluster_ip.ip()))
+            .overwrite(rules::STEERED, &[cluster_ip])?;
+        conntrack::other_end([cluster_ip; 2])?;
+        Socket::all(&[], &[cluster_ip])?;
+        send_syns(cluster_ip, &[])
+    });
+    let Err(error) = trial.await.flatten() else {
+        return Ok(());
+    };
+    let remedy = match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            "give the root service CAP_SYS_ADMIN, CAP_NET_ADMIN and CAP_NET_RAW, as `prismesh enable --pods` does"
+        }
+        _ => {
+            "use a kernel with the modules nf_tables, nft_chain_nat, nft_ct, nft_nat, nft_reject_ipv4 or \
+             nft_reject_ipv6, nf_conntrack_netlink and tcp_diag"
+        }
+    };
+    Err(Finding::unprotected(
+        format!("pods are not protected: the root service cannot steer them: {error}"),
+        remedy,
+    ))
+}

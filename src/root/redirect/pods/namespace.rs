@@ -1,0 +1,58 @@
+//! Finds the network namespaces of pods, and runs code in them.
+//!
+//! A pod can make a call in its namespace block, for example by holding the lock of nftables. So each
+//! visit has a thread of its own. No namespace stays open between two visits, because that would keep a
+//! deleted pod's namespace alive.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use nix::sched::{CloneFlags, setns, unshare};
+use tokio::sync::oneshot;
+
+/// Where containerd and CRI-O mount the namespaces.
+const DIRECTORY: &str = "/run/netns";
+
+/// The names of the pods' namespaces. The namespaces of an administrator are left out.
+pub(crate) fn names() -> BTreeSet<String> {
+    let entries = fs::read_dir(DIRECTORY).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| is_of_pod(name)).collect()
+}
+
+/// containerd's names begin with `cni-`, and those of CRI-O are UUIDs.
+fn is_of_pod(name: &str) -> bool {
+    let is_hex = |part: &str| part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_uuid = name.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && name.split('-').all(is_hex);
+    name.starts_with("cni-") || is_uuid
+}
+
+/// Runs `work` on a new thread, which begins in the node's namespace and ends with the work.
+pub(super) async fn on_own_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let (sender, result) = oneshot::channel();
+    std::thread::Builder::new().spawn(move || drop(sender.send(work())))?;
+    result.await.map_err(io::Error::other)
+}
+
+/// Calls `work` in the namespace with this name, or without a name in the node's namespace. Only for
+/// [`on_own_thread`], because after an error the thread may be in either namespace.
+pub(super) fn inside<T>(name: Option<&str>, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let Some(name) = name else {
+        return work();
+    };
+    let node = File::open("/proc/thread-self/ns/net")?;
+    let pod = File::open(Path::new(DIRECTORY).join(name))?;
+    setns(pod, CloneFlags::CLONE_NEWNET)?;
+    let result = work();
+    setns(node, CloneFlags::CLONE_NEWNET)?;
+    result
+}
+
+/// Moves this thread to a new, empty namespace, which ends with the thread.
+pub(super) fn enter_new() -> io::Result<()> {
+    Ok(unshare(CloneFlags::CLONE_NEWNET)?)
+}

@@ -1,0 +1,87 @@
+//! Finds out what a namespace can reach, and whether it can be covered. Each function concerns the
+//! namespace of the calling thread.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+use std::{fs, io};
+
+use nix::net::if_::if_nametoindex;
+use socket2::{Domain, Type};
+
+use super::rules;
+use crate::engine::policy::MIN_PROBE_PHASE_TIMEOUT;
+use crate::world::real::sock_diag::Socket;
+
+/// Why a pod is left untouched.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error("its network has no route to the ClusterIP, as under gVisor")]
+    NoRoute,
+    #[error("it runs in a virtual machine of Kata")]
+    Kata,
+    #[error("it translates its own connections, as with a service mesh")]
+    OwnNat,
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Sends no packet, because a policy may report each packet that it drops.
+pub(super) fn obstacle(cluster_ip: SocketAddr) -> io::Result<Option<Obstacle>> {
+    let legacy = match cluster_ip {
+        SocketAddr::V4(_) => "/proc/thread-self/net/ip_tables_names",
+        SocketAddr::V6(_) => "/proc/thread-self/net/ip6_tables_names",
+    };
+    let legacy = fs::read_to_string(legacy).unwrap_or_default();
+    Ok(if source_for(cluster_ip).is_err() {
+        Some(Obstacle::NoRoute)
+    } else if if_nametoindex("tap0_kata").is_ok() {
+        Some(Obstacle::Kata)
+    } else if legacy.lines().any(|name| name == "nat")
+        || rules::empty(cluster_ip).has_foreign_nat()?
+    {
+        Some(Obstacle::OwnNat)
+    } else {
+        None
+    })
+}
+
+/// The address from which this namespace would connect. Fails without a route.
+pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
+    let socket = socket2::Socket::new(Domain::for_address(to), Type::DGRAM, None)?;
+    socket.connect(&to.into())?;
+    Ok(UdpSocket::from(socket).local_addr()?.ip())
+}
+
+/// Whether the apiserver's kernel answers a SYN.
+pub(super) fn reaches(apiserver: SocketAddr) -> io::Result<bool> {
+    let answered =
+        half_open(apiserver)?.connect_timeout(&apiserver.into(), MIN_PROBE_PHASE_TIMEOUT);
+    Ok(answered.is_ok())
+}
+
+/// Whether `connect()` itself replaces the ClusterIP by an apiserver's address, as Cilium's socket load
+/// balancer does. No packet has the ClusterIP then.
+pub(super) fn translates_at_connect(
+    cluster_ip: SocketAddr,
+    apiservers: &[SocketAddr],
+) -> io::Result<bool> {
+    let socket = half_open(cluster_ip)?;
+    socket.set_nonblocking(true)?;
+    // The socket has its addresses without an answer.
+    let _ = socket.connect(&cluster_ip.into());
+    let Some(local) = socket.local_addr()?.as_socket() else {
+        return Ok(false);
+    };
+    // Cilium makes `getpeername()` return the ClusterIP.
+    let leads_to = |to: SocketAddr| Socket::find(local, to).is_ok_and(|found| found.remote == to);
+    Ok(apiservers.iter().copied().any(leads_to))
+}
+
+/// A socket that delays the last ack of its handshake, and sends a reset when it is dropped. The
+/// apiserver never has to accept the connection, and logs no error.
+fn half_open(to: SocketAddr) -> io::Result<socket2::Socket> {
+    let socket = socket2::Socket::new(Domain::for_address(to), Type::STREAM, None)?;
+    socket.set_tcp_quickack(false)?;
+    socket.set_linger(Some(Duration::ZERO))?;
+    Ok(socket)
+}

@@ -1,0 +1,73 @@
+//! The rules that steer the connections of one network namespace. `nft list table ip prismesh-pods`
+//! shows them there. They match nothing once the elements of [`STEERED`] have expired.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::super::nftables::Side::{Destination, Source};
+use super::super::nftables::{Field, Hook, Key, Table};
+use super::super::rules::{BEFORE_NAT, FIRST, SYN, packets, tcp, to};
+use crate::engine::policy::STEERING_EXPIRY;
+
+/// The destinations whose new connections get the target's address.
+pub(super) const STEERED: &str = "steered";
+/// The local addresses of the connections that the root service is resetting.
+pub(super) const RESETS: &str = "resets";
+/// After the translations of a service mesh, which have -100, so that no connection passes its proxy.
+const AFTER_NAT: i32 = -90;
+
+/// The table without its content, for questions and for its removal.
+pub(super) fn empty(cluster_ip: SocketAddr) -> Table {
+    Table::named("prismesh-pods", cluster_ip.ip())
+}
+
+/// `node_source` is given in the node's own namespace: the address from which the node reaches `target`.
+pub(super) fn table(
+    cluster_ip: SocketAddr,
+    target: SocketAddr,
+    node_source: Option<IpAddr>,
+) -> Table {
+    let mut table = empty(cluster_ip);
+    table.set(STEERED, Key::Socket, STEERING_EXPIRY);
+    table.set(RESETS, Key::Socket, STEERING_EXPIRY);
+    table.chain("first-output", ("filter", Hook::Output, FIRST));
+    // On the node, kube-proxy's rules would translate the connection first.
+    let priority = node_source.map_or(AFTER_NAT, |_| BEFORE_NAT);
+    table.chain("nat-output", ("nat", Hook::Output, priority));
+
+    // conntrack may start with this table, and then takes older connections for new.
+    let syn = tcp(&table).has_bit(Field::TcpFlags, &SYN, true);
+    let rule = (syn.found_in(Field::Socket(Destination), STEERED)).translate(Destination, target);
+    table.add(
+        "nat-output",
+        "a new connection goes to a ready apiserver",
+        &rule,
+    );
+
+    // The kernel has chosen the source for the ClusterIP. With IPVS, that is the ClusterIP itself.
+    // Only packets of this namespace have a user.
+    if let Some(source) = node_source {
+        table.chain("nat-postrouting", ("nat", Hook::Postrouting, BEFORE_NAT));
+        let syn = packets(&table, Destination, target).has_bit(Field::TcpFlags, &SYN, true);
+        let rule = to(syn, cluster_ip)
+            .differs(Field::User, &u32::MAX.to_ne_bytes())
+            .translate_source(source);
+        table.add("nat-postrouting", "the apiserver can answer", &rule);
+    }
+
+    // See `reset.rs`.
+    let of_reset = |client, server| {
+        (tcp(&table).found_in(Field::Socket(client), RESETS))
+            .found_in(Field::Socket(server), STEERED)
+    };
+    let (rejection, untracking) = (
+        of_reset(Source, Destination).reset(),
+        of_reset(Destination, Source).untrack(),
+    );
+    table.add(
+        "first-output",
+        "the root service resets a connection",
+        &rejection,
+    );
+    table.add("first-output", "the reset is not translated", &untracking);
+    table
+}
