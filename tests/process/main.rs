@@ -29,6 +29,7 @@ mod network {
     mod latency;
     mod name_resolution;
     mod packet_loss;
+    mod pods;
     mod redirect;
 }
 

@@ -1,0 +1,107 @@
+//! The root service trusts neither the agent nor pods.
+
+use std::io::Write as _;
+use std::os::unix::net::UnixStream;
+
+use lab::fault::Fault;
+use lab::machine::USER;
+use lab::process::command;
+use rustix::process::{Gid, Uid};
+use serde_json::json;
+
+use super::node::*;
+use crate::support::*;
+
+/// Connects to the root service as this user, with the agent's group.
+fn connect_as(user: u32) -> Result<UnixStream> {
+    let connect = move || {
+        let (uid, gid) = (Uid::from_raw(user), Gid::from_raw(USER));
+        rustix::thread::set_thread_res_gid(gid, gid, gid)?;
+        rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+        Ok(UnixStream::connect(SOCKET)?)
+    };
+    std::thread::spawn(connect).join().ok().context("a panic")?
+}
+
+/// Orders the service to empty one address at once, and to steer to another.
+fn order(link: &mut UnixStream, from: &str, to: &str) -> Result<()> {
+    let emptied = json!({from: {"secs": 0, "nanos": 0}});
+    let orders = json!({"watched": [from], "avoided": [from], "targets": [to], "emptied": emptied});
+    Ok(link.write_all(format!("{orders}\n").as_bytes())?)
+}
+
+#[test]
+fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        node.add_pod("cni-1", 1)?;
+        let (network, pod) = (node.network, node.client(Some("cni-1"))?);
+        // 3 is a real apiserver that is not listed. 4 is listed, and lacks the ClusterIP in its certificate.
+        shell("for host in 13 14; do ip -n servers address add 10.0.1.$host dev node; done")?;
+        let cluster_ip = network.cluster_ip().ip();
+        let _unlisted = start_apiserver(&node.env, 3, network.apiserver(3), cluster_ip).await?;
+        let _wrong = start_apiserver(&node.env, 4, network.apiserver(4), network.ip(1, 14)).await?;
+        let addresses = [0, 1, 2, 3, 4].map(|index| network.apiserver(index).to_string());
+        node.settings = node.settings.flag("--service-endpoint", &addresses[4]);
+        let mut service = node.start_service(command(&node.env.prismesh)).await?;
+        let watcher = start_watch(&pod).await?;
+
+        for (user, target) in [(USER + 1, 1), (USER, 3), (USER, 4)] {
+            let mut link = connect_as(user)?;
+            // The service closes the connection of another user.
+            let _ = order(&mut link, &addresses[0], &addresses[target]);
+            sleep(secs(2)).await;
+            ensure!(
+                watcher.is_undisturbed() && tables_of("cni-1")?.is_empty(),
+                "{user}, {target}"
+            );
+        }
+        ensure!(service.output().contains("pods would reject it"));
+        for garbage in [&b"{\"watched\": 1}\n"[..], &[b'['; 100_000], b"\xff\n"] {
+            let _ = connect_as(USER)?.write_all(garbage);
+        }
+
+        let mut link = connect_as(USER)?;
+        for round in 0..12 {
+            let (from, to) = (round % 3, (round + 1) % 3);
+            order(&mut link, &addresses[from], &addresses[to])?;
+            sleep(secs(1)).await;
+        }
+        let resets = watcher.streams().len() - 1;
+        ensure!((1..=6).contains(&resets), "{resets} resets");
+        service.check_running()
+    })
+}
+
+#[test]
+fn a_pod_that_fights_its_steering_delays_no_other_pod() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        for (host, name) in (1..).zip(["cni-a", "cni-b", "cni-c"]) {
+            node.add_pod(name, host)?;
+        }
+        let (service, agent) = node.protect().await?;
+        let has_visited = async || {
+            agent
+                .status()
+                .await
+                .is_ok_and(|status| status["pods"]["untouched"] == 3)
+        };
+        wait_until("the pods are found", START_TIMEOUT, has_visited).await?;
+        // One pod has a table of our name with other content, and one has endless chains and no answers.
+        shell(
+            "ip netns exec cni-a nft 'table ip prismesh-pods { set steered { type mark; }; }'
+            (echo 'table ip many {'; seq -f 'chain c%g {}' 5000; echo '}') | sed 's/{}/{\\n}/' | ip netns exec cni-b nft -f -
+            ip netns exec cni-b nft 'table ip mute { chain input { type filter hook input priority 0; policy drop; }; }'",
+        )?;
+        let watcher = start_watch(&node.client(Some("cni-c"))?).await?;
+        let began = Instant::now();
+        node.set_fault(0, Fault::EtcdLost, true)?;
+        check_has_left(&watcher, began)
+            .await
+            .with_context(|| service.output())?;
+        agent
+            .wait_for_verdict("protected", "such as the pod 10.0.2.1")
+            .await
+    })
+}

@@ -1,0 +1,347 @@
+//! Pods are steered and reset during a fault, and left alone otherwise.
+
+use lab::fault::Fault;
+use lab::process::command;
+use lab::procfs;
+use lab::starvation::Starvation;
+
+use self::node::*;
+use crate::support::*;
+
+mod distrust;
+mod node;
+
+const POD: &str = "cni-1";
+
+/// `begin` makes the first apiserver fail, for as long as its result lives.
+async fn check_fault<T>(
+    network: Network,
+    begin: impl FnOnce(&mut Node) -> Result<T>,
+) -> Result<()> {
+    let mut node = Node::new(network).await?;
+    node.add_pod(POD, 1)?;
+    node.add_pod("vpn", 2)?;
+    let (service, agent) = node.protect().await?;
+    let (pod, host) = (node.client(Some(POD))?, node.client(None)?);
+    let moving = [start_watch(&pod).await?, start_watch(&host).await?];
+    // Neither a namespace that is no pod's, nor a monitor of that apiserver, is touched.
+    let first = network.apiserver(0);
+    let staying = [
+        start_watch(&node.client(Some("vpn"))?).await?,
+        start_watch(&pod.with_addr(first)).await?,
+        start_watch(&host.with_addr(first)).await?,
+    ];
+
+    let began = Instant::now();
+    let _fault = begin(&mut node)?;
+    for watcher in &moving {
+        let left = check_has_left(watcher, began).await;
+        left.with_context(|| service.output() + &agent.log())?;
+    }
+    ensure!(staying.iter().all(|watcher| watcher.streams().len() == 1));
+    ensure!(tables_of("vpn")?.is_empty());
+
+    node.add_pod("cni-new", 3)?;
+    wait_until_steered(&node.client(Some("cni-new"))?, true).await?;
+    let is_counted = async || agent.metric("prismesh_pod_resets_total").await.ok() >= Some(2.0);
+    wait_until("the resets are counted", START_TIMEOUT, is_counted).await?;
+    ensure!(service.output().contains("steers pods from"));
+    Ok(())
+}
+
+#[test]
+fn a_pod_leaves_an_apiserver_that_hangs() -> Result<()> {
+    in_namespace_as_root(check_fault(Network::Routed, |node| {
+        node.apiservers[0].suspend()
+    }))
+}
+
+#[test]
+fn a_pod_behind_a_bridge_leaves_an_apiserver_without_etcd() -> Result<()> {
+    in_namespace_as_root(check_fault(Network::Bridge, |node| {
+        node.set_fault(0, Fault::EtcdLost, true)
+    }))
+}
+
+#[test]
+fn a_pod_leaves_a_machine_without_power() -> Result<()> {
+    in_namespace_as_root(check_fault(Network::Routed, |node| node.cut_power()))
+}
+
+#[test]
+fn a_pod_with_ipv6_leaves_a_starved_apiserver() -> Result<()> {
+    in_namespace_as_root(check_fault(Network::RoutedIpv6, |node| {
+        Starvation::start(&node.apiservers[0], millis(5), millis(1_500))
+    }))
+}
+
+/// In IPVS mode, the node has the ClusterIP, and chooses it as the source of its own connections.
+#[test]
+fn the_node_is_steered_although_it_has_the_cluster_ip() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        let cluster_ip = node.network.cluster_ip().ip();
+        shell(&format!(
+            "ip address add {cluster_ip} dev lo
+            ip -n servers route add blackhole {cluster_ip}"
+        ))?;
+        let _running = node.protect().await?;
+        node.set_fault(0, Fault::PortClosed, true)?;
+        wait_until_steered(&node.client(None)?, true).await?;
+
+        let saved = node.env.path("ruleset");
+        let saved = saved.display();
+        shell(&format!("nft list ruleset >{saved}; grep prismesh-pods {saved}; nft flush ruleset; nft -f {saved}")).map(drop)
+    })
+}
+
+#[test]
+fn a_pause_a_shutdown_and_a_stall_of_all_etcd_cut_nothing() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        node.add_pod(POD, 1)?;
+        let (_service, agent) = node.protect().await?;
+        let pod = node.client(Some(POD))?;
+        let watcher = start_watch(&pod).await?;
+        let is_untouched = async || tables_of(POD).is_ok_and(|tables| tables.is_empty());
+
+        // A busy machine would lengthen the pause.
+        node.apiservers[0].suspend()?;
+        sleep(if is_strict() { secs(3) } else { secs(2) }).await;
+        node.apiservers[0].resume()?;
+        wait_until_steered(&pod, false).await?;
+
+        node.set_fault(0, Fault::PortClosed, true)?;
+        wait_until_steered(&pod, true).await?;
+        sleep(secs(6)).await;
+        node.set_fault(0, Fault::PortClosed, false)?;
+        wait_until_steered(&pod, false).await?;
+
+        for begins in [true, false] {
+            (0..3).try_for_each(|index| node.set_fault(index, Fault::EtcdLost, begins))?;
+            sleep(secs(if begins { 9 } else { 0 })).await;
+        }
+        let first = node.network.apiserver(0);
+        agent.wait_for_state(first, "ready", START_TIMEOUT).await?;
+        wait_until("the table is removed", START_TIMEOUT, is_untouched).await?;
+        ensure!(watcher.is_undisturbed(), "{:?}", watcher.streams());
+        Ok(())
+    })
+}
+
+#[test]
+fn steering_ends_with_either_process_and_its_connections_last() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        node.add_pod(POD, 1)?;
+        let (mut service, mut agent) = node.protect().await?;
+        let pod = node.client(Some(POD))?;
+        // The apiserver is not ready, and answers all requests.
+        node.set_fault(0, Fault::SlowReadyz(secs(60)), true)?;
+        wait_until_steered(&pod, true).await?;
+        let watcher = start_watch(&pod).await?;
+
+        for process in [&mut agent.process, &mut service] {
+            process.suspend()?;
+            let took = wait_until_steered(&pod, false).await?;
+            ensure!(took < allowed(secs(4)), "{took:?}");
+            process.resume()?;
+            wait_until_steered(&pod, true).await?;
+        }
+        service.kill();
+        wait_until_steered(&pod, false).await?;
+        let _service = node.start_service(command(&node.env.prismesh)).await?;
+        wait_until_steered(&pod, true).await?;
+        agent.process.kill();
+        wait_until_steered(&pod, false).await?;
+
+        let lines = watcher.current().context("the watch has ended")?.lines;
+        let goes_on = async || watcher.current().is_some_and(|now| now.lines > lines + 5);
+        wait_until("the watch goes on", TIMEOUT, goes_on).await?;
+        ensure!(watcher.is_undisturbed());
+        Ok(())
+    })
+}
+
+/// As Calico does, the node judges a pod's packets after kube-proxy's translation.
+#[test]
+fn each_policy_keeps_its_verdict_during_a_fault() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        #[rustfmt::skip]
+        let policies = [
+            // The rule, whether the pod reaches the API, and whether it may go elsewhere.
+            ("drop", false, false),
+            ("ip daddr 10.0.0.0/8 reject", false, false),
+            ("ip daddr != 10.0.1.10-10.0.1.12 drop", true, true),
+            ("ip daddr != { 10.0.1.10, 10.0.1.12 } drop", true, true),
+            ("ct original ip daddr != 10.0.96.1 drop", true, false),
+        ];
+        shell(
+            "nft 'table ip policies { chain forward { type filter hook forward priority 0; }; }'",
+        )?;
+        let mut pods = Vec::new();
+        for (host, (rule, is_allowed, may_move)) in (1..).zip(policies) {
+            let name = format!("cni-{host}");
+            node.add_pod(&name, host)?;
+            shell(&format!(
+                "nft 'add rule ip policies forward iifname pod{host} {rule}'"
+            ))?;
+            pods.push((node.client(Some(&name))?, rule, is_allowed, may_move));
+        }
+        let _running = node.protect().await?;
+        let mut watchers = Vec::new();
+        for (client, rule, is_allowed, may_move) in &pods {
+            if *is_allowed {
+                watchers.push((start_watch(client).await?, *may_move));
+            } else {
+                ensure!(server_of(client).await.is_none(), "{rule}");
+            }
+        }
+
+        let began = Instant::now();
+        node.set_fault(0, Fault::EtcdLost, true)?;
+        for (watcher, _) in watchers.iter().filter(|(_, may_move)| *may_move) {
+            check_has_left(watcher, began).await?;
+        }
+        for (client, rule, is_allowed, may_move) in &pods {
+            if *is_allowed {
+                wait_until_steered(client, *may_move).await.context(*rule)?;
+            } else {
+                ensure!(server_of(client).await.is_none(), "{rule}");
+            }
+        }
+        ensure!(
+            watchers
+                .iter()
+                .all(|(watcher, may_move)| *may_move || watcher.is_undisturbed())
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn pods_that_cannot_be_covered_are_named_and_left_alone() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        for (host, name) in (1..).zip([POD, "cni-gvisor", "cni-kata", "cni-mesh"]) {
+            node.add_pod(name, host)?;
+        }
+        let (_service, agent) = node.protect().await?;
+        shell(
+            "ip -n cni-gvisor address flush dev eth0
+            ip -n cni-kata link add tap0_kata type veth peer other
+            ip netns exec cni-mesh nft 'table inet mesh { chain output { type nat hook output priority -100; }; }'",
+        )?;
+        let mesh = node.client(Some("cni-mesh"))?;
+        let watcher = start_watch(&mesh).await?;
+        let moving = start_watch(&node.client(Some(POD))?).await?;
+
+        let began = Instant::now();
+        node.set_fault(0, Fault::EtcdLost, true)?;
+        check_has_left(&moving, began).await?;
+        agent.wait_for_note("as under gVisor").await?;
+        let has_counts = async || {
+            let status = agent.run_subcommand("status");
+            status.is_ok_and(|text| text.contains("4 found, 1 steered now, 3 not covered"))
+        };
+        wait_until("status counts the pods", START_TIMEOUT, has_counts).await?;
+        ensure!(watcher.is_undisturbed() && !is_steered(&mesh).await);
+        ensure!(tables_of("cni-gvisor")?.is_empty() && tables_of("cni-kata")?.is_empty());
+        Ok(())
+    })
+}
+
+#[test]
+fn without_the_right_to_enter_pods_the_node_is_unprotected() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new(Network::Routed).await?;
+        let mut limited = command("setpriv");
+        limited
+            .args(["--bounding-set", "-sys_admin"])
+            .arg(&node.env.prismesh);
+        let _service = node.start_service(limited).await?;
+        let agent = node.start_agent().await?;
+        agent
+            .wait_for_verdict("unprotected", "cannot steer them")
+            .await
+    })
+}
+
+#[test]
+#[ignore = "creates 250 namespaces, and measures for two minutes"]
+fn of_250_pods_all_are_steered_at_once_and_none_is_kept_alive() -> Result<()> {
+    const PODS: u8 = 250;
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        let (service, agent) = node.protect().await?;
+        let idle_cpu = async || {
+            // New pods are visited twice, and the first checks of the path are frequent.
+            sleep(secs(25)).await;
+            let both = || {
+                Ok::<_, anyhow::Error>(
+                    procfs::cpu(service.pid())? + procfs::cpu(agent.process.pid())?,
+                )
+            };
+            let before = both()?;
+            sleep(secs(30)).await;
+            Ok::<_, anyhow::Error>(both()? - before)
+        };
+        let without_pods = idle_cpu().await?;
+        for host in 1..=PODS {
+            node.add_pod(&format!("cni-{host}"), host)?;
+        }
+        let ratio = idle_cpu().await?.div_duration_f64(without_pods);
+        print_measurement(&format!(
+            "{PODS} idle pods multiply the CPU time by {ratio:.2}"
+        ));
+
+        let mut watchers = Vec::new();
+        for host in 1..=PODS {
+            watchers.push(start_watch(&node.client(Some(&format!("cni-{host}")))?).await?);
+        }
+        let namespaces =
+            (1..=PODS).map(|host| std::fs::File::open(format!("/run/netns/cni-{host}")));
+        let mut unsteered = namespaces.collect::<Result<Vec<_>, _>>()?;
+        let began = Instant::now();
+        node.apiservers[0].suspend()?;
+        let is_ordered = async || service.output().contains("steers pods from");
+        wait_until("the order", TIMEOUT, is_ordered).await?;
+        // conntrack starts with the rules, so only a steered pod tracks this datagram.
+        let is_tracked = || {
+            std::net::UdpSocket::bind("127.0.0.1:0")?.send_to(b"x", "127.0.0.1:9")?;
+            std::fs::read_to_string("/proc/thread-self/net/stat/nf_conntrack")
+        };
+        let is_steered = |pod: &std::fs::File| {
+            let counts = lab::netns::enter(pod, is_tracked).ok().and_then(Result::ok);
+            counts.is_some_and(|text| {
+                text.lines()
+                    .nth(1)
+                    .is_some_and(|line| !line.starts_with("00000000"))
+            })
+        };
+        let took = wait_until("all pods are steered", TIMEOUT, async || {
+            unsteered.retain(|pod| !is_steered(pod));
+            unsteered.is_empty()
+        })
+        .await?;
+        print_measurement(&format!(
+            "{PODS} pods were steered {took:?} after the order"
+        ));
+        ensure!(took < allowed(secs(1)), "{took:?}");
+        let mut servers = std::collections::BTreeSet::new();
+        for watcher in &watchers {
+            check_has_left(watcher, began).await?;
+            servers.extend(watcher.current().and_then(|stream| stream.server));
+        }
+        ensure!(servers.len() == 2, "{servers:?}");
+
+        // The link to a pod vanishes with its namespace.
+        drop(watchers);
+        shell("for pod in /run/netns/cni-*; do ip netns delete ${pod##*/}; done")?;
+        let are_gone = async || shell("ip link").is_ok_and(|links| !links.contains("pod"));
+        wait_until("the namespaces are gone", START_TIMEOUT, are_gone)
+            .await
+            .map(drop)
+    })
+}
