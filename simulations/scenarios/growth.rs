@@ -7,7 +7,7 @@
 use prismesh::internal::engine::Routing;
 use prismesh::internal::engine::event::HealthState;
 
-use super::service::{all_leave_slowly, hang_without_udp};
+use super::service::{all_leave_slowly, hang_without_udp, list_apiservers};
 use crate::sim::judge::expectations::{Expectations, Machines, PlayedStep};
 use crate::sim::judge::limits;
 use crate::sim::judge::queries::state_in;
@@ -35,7 +35,7 @@ macro_rules! sizes {
 
 /// With 5,000 nodes each run takes minutes, so only the events that burden gossip most have that
 /// size, and the faults that leaders must survive.
-pub(super) const BY_EVENT: [&[Scenario]; 16] = [
+pub(super) const BY_EVENT: [&[Scenario]; 20] = [
     sizes!(5 50 200 1000: "workers-join", "One worker in ten joins, all at the same moment.", workers_join, invariants_only),
     sizes!(5 50 200 1000: "apiserver-dies", "The process of an apiserver dies.", apiserver_dies, invariants_only),
     sizes!(5 50 200 1000: "machine-lost", "A control plane loses power.", machine_lost, invariants_only),
@@ -48,6 +48,10 @@ pub(super) const BY_EVENT: [&[Scenario]; 16] = [
     sizes!(5 200 1000 5000: "leaders-hang", "The apiserver of some leaders hangs.", leaders_hang, leaders_leave),
     sizes!(5 200 1000 5000: "leaders-lose-machine", "The control plane of some leaders loses power.", leaders_lose_machine, leaders_leave),
     sizes!(5 200 1000 5000: "leaders-slow", "The apiserver of some leaders answers 6 s later.", leaders_slow, leaders_leave),
+    sizes!(50 200 5000: "pods-lose-etcd", "The apiserver of some leaders in pods loses its etcd.", |plan| in_pods(leaders_lose_etcd(plan)), pods_leave),
+    sizes!(50 200 5000: "pods-hang", "The apiserver of some leaders in pods hangs.", |plan| in_pods(leaders_hang(plan)), pods_leave),
+    sizes!(50 200 5000: "pods-lose-machine", "The control plane of some leaders in pods loses power.", |plan| in_pods(leaders_lose_machine(plan)), pods_leave),
+    sizes!(50 200 5000: "pods-slow", "The apiserver of some leaders in pods answers 6 s later.", |plan| in_pods(leaders_slow(plan)), pods_leave),
     sizes!(200 5000: "overload-of-one", "An apiserver loses half its capacity, and the others can bear its clients.", overload_of_one, no_lease_lost),
     sizes!(200 5000: "overload-spreads", "An apiserver loses half its capacity, and the others cannot bear its clients.", overload_spreads, few_resets),
     sizes!(200 5000: "overload-of-all", "All apiservers lose a third of their capacity.", overload_of_all, nobody_moves),
@@ -178,6 +182,19 @@ fn leaders_lose_machine(plan: Plan) -> Plan {
 fn leaders_slow(plan: Plan) -> Plan {
     let (of, mode) = (named("cp-2"), Mode::Slow(6_000));
     with_leaders(plan).fault(EVENT_AT, 29_000, Fault::Apiserver { of, mode })
+}
+
+/// A pod's apiserver is drawn at random, so on most nodes kubelet uses another apiserver.
+fn in_pods(mut plan: Plan) -> Plan {
+    list_apiservers(&mut plan.cluster);
+    plan.cluster.config += "steer-pods: 10.96.0.1:443\n";
+    plan.cluster.pods = std::mem::take(&mut plan.cluster.leaders);
+    plan
+}
+
+fn pods_leave(run: &Expectations<'_>) {
+    run.pods_leave_within(8_000, &run.last());
+    run.figure("lost_leases", run.lost_leases() as f64, 0.0);
 }
 
 /// From the event on, each apiserver can bear this percentage of its load.

@@ -75,7 +75,7 @@ pub(super) const RELAY: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
-fn list_apiservers(cluster: &mut Cluster) {
+pub(super) fn list_apiservers(cluster: &mut Cluster) {
     let listed: Vec<String> = (1..=cluster.control_planes())
         .map(|number| format!("10.0.0.{number}:6443"))
         .collect();

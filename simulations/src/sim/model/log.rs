@@ -37,6 +37,8 @@ pub(crate) struct Log {
     pub(crate) leases: BTreeMap<MachineId, Vec<Ms>>,
     /// The same for the node's leader.
     pub(crate) leader_leases: BTreeMap<MachineId, Vec<Ms>>,
+    /// The established connections of pods: their index in `clients`, and their apiserver.
+    pub(crate) pod_connections: Vec<(usize, SocketAddr)>,
     /// Gossip bytes sent in each second, with IP and UDP headers.
     pub(crate) gossip: BTreeMap<MachineId, Vec<u64>>,
     pub(crate) longest_datagrams: BTreeMap<MachineId, usize>,
@@ -162,6 +164,8 @@ pub(crate) enum ClientKind {
     Pausing,
     /// Renews a lease every 2 s on one connection.
     Leader,
+    /// Does the same in a pod, directly at an apiserver.
+    Pod,
 }
 
 impl ClientKind {
@@ -171,7 +175,7 @@ impl ClientKind {
 
     /// Whether the client connects through prismesh, or through the forwarder that replaces it.
     pub(crate) fn is_proxied(self) -> bool {
-        self != ClientKind::Twin
+        !matches!(self, ClientKind::Twin | ClientKind::Pod)
     }
 }
 

@@ -53,6 +53,9 @@ pub(crate) struct Cluster {
     pub(crate) kubelets: bool,
     /// Each of the first so many nodes has a client that renews a leader's lease every 2 s.
     pub(crate) leaders: usize,
+    /// Each of the first so many workers has such a client in a pod instead, which dials any apiserver
+    /// directly. The agents look after it if `config` has `steer-pods` and `service-endpoints`.
+    pub(crate) pods: usize,
     /// Connections that the clients of each worker keep open; a tenth of them is renewed per
     /// minute.
     pub(crate) steady: usize,
@@ -89,6 +92,7 @@ impl Default for Cluster {
             fresh_every: 500,
             kubelets: true,
             leaders: 0,
+            pods: 0,
             steady: 0,
             lasting: 0,
             execs: 0,

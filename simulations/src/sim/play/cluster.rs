@@ -23,7 +23,7 @@ use crate::sim::model::addresses::{
 use crate::sim::model::draw::Draw;
 use crate::sim::model::log::ClientKind;
 use crate::sim::model::programs::{
-    client, exchange, kubelet, kubeprism, leader, load_balancer, pausing,
+    client, exchange, kubelet, kubeprism, leader, load_balancer, pausing, pod,
 };
 use crate::sim::model::state::{
     DnsAnswer, Machine, MachineId, Mode, Ms, ProcessState, Server, State, Zones,
@@ -279,7 +279,18 @@ impl LiveCluster {
             let rng = draw.stream(&format!("kubelet of {name}"));
             self.clients.spawn(kubelet::kubelet(host.clone(), to, rng));
         }
-        if machine < cluster.leaders {
+        let is_worker = |id: &MachineId| !cluster.nodes[*id].control_plane;
+        let mut with_pod = (0..cluster.nodes.len())
+            .filter(is_worker)
+            .take(cluster.pods);
+        if with_pod.any(|id| id == machine) {
+            let listed = (0..cluster.nodes.len())
+                .filter(|id| !is_worker(id))
+                .map(|id| SocketAddr::new(address(id, 0), API_PORT));
+            let rng = draw.stream(&format!("pod of {name}"));
+            self.clients
+                .spawn(pod::leader(host.clone(), listed.collect(), rng));
+        } else if machine < cluster.leaders {
             let rng = draw.stream(&format!("leader of {name}"));
             self.clients.spawn(leader::leader(host.clone(), to, rng));
         }

@@ -303,6 +303,31 @@ impl Expectations<'_> {
         self
     }
 
+    /// There are pods on the fault's endpoints when the fault begins, and their connections end within
+    /// this time. All other connections of pods last.
+    pub(crate) fn pods_leave_within(&self, within: Ms, fault: &PlayedStep) -> &Self {
+        let mut last = None;
+        for (number, to) in &self.log.pod_connections {
+            let client = &self.log.clients[*number];
+            let ended = client.ended.filter(|(at, _)| *at < self.ended);
+            if fault.endpoints.contains(to) && client.opened <= fault.from {
+                let end = ended.map_or(self.ended, |(at, _)| at);
+                last = last.max(end.checked_sub(fault.from));
+            } else if !fault.endpoints.contains(to) && ended.is_some() {
+                self.fail(format!(
+                    "a pod of {} lost {to}: {}",
+                    self.name(client.node),
+                    client.ending()
+                ));
+            }
+        }
+        match last {
+            Some(last) => self.figure("pod_left_last_ms", last as f64, within as f64),
+            None => self.fail("no pod used the apiserver".to_owned()),
+        }
+        self
+    }
+
     /// The leaders that went without a renewal for longer than client-go allows.
     pub(crate) fn lost_leases(&self) -> usize {
         let is_lost = |renewals: &&Vec<Ms>| {

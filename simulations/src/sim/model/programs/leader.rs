@@ -18,7 +18,7 @@ use crate::sim::model::wire::{Frame, Verb};
 use crate::sim::model::world::host::Host;
 
 /// Time from the end of one renewal to the next, in ms.
-const RETRY_PERIOD: u64 = 2_000;
+pub(super) const RETRY_PERIOD: u64 = 2_000;
 /// Timeout of a renewal. The next one uses the same connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -37,7 +37,7 @@ pub(crate) async fn leader(host: Host, to: SocketAddr, mut rng: StdRng) {
 }
 
 /// Renews the lease until the connection ends.
-async fn renew(host: &Host, session: &mut Session) -> io::Result<Infallible> {
+pub(super) async fn renew(host: &Host, session: &mut Session) -> io::Result<Infallible> {
     let watch = Frame::ask(Verb::Watch, 1).encode();
     session.stream.write_all(&watch).await?;
     let mut stream = 1;

@@ -14,6 +14,7 @@ pub(crate) mod kubeprism;
 pub(crate) mod leader;
 pub(crate) mod load_balancer;
 pub(crate) mod pausing;
+pub(crate) mod pod;
 pub(crate) mod prober;
 
 /// Reads the next record. Data that is not TLS is an `InvalidData` error.

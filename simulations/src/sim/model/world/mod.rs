@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
@@ -65,12 +66,23 @@ pub(crate) struct Core {
     pub(crate) udp: Udp,
     pub(crate) apiservers: Apiservers,
     pub(crate) runs: BTreeMap<RunId, AgentProcess>,
+    pub(crate) pods: BTreeMap<MachineId, Pod>,
     pub(crate) trace: Trace,
     pub(crate) log: Log,
     due: BinaryHeap<Reverse<(Ms, u64, WorldEvent)>>,
     queued: u64,
     next_run: RunId,
     pub(crate) socket_defect: Option<tcp::SocketDefect>,
+}
+
+/// What a node's pod and its root service share.
+#[derive(Default)]
+pub(crate) struct Pod {
+    /// The apiserver of the pod's established connection.
+    pub(crate) apiserver: Option<SocketAddr>,
+    /// Where new connections are steered; empty if they are not.
+    pub(crate) targets: Vec<SocketAddr>,
+    pub(crate) reset: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -149,6 +161,7 @@ impl Sim {
             udp: Udp::default(),
             apiservers: Apiservers::default(),
             runs: BTreeMap::new(),
+            pods: BTreeMap::new(),
             trace: Trace::default(),
             log: Log::default(),
             due: BinaryHeap::new(),

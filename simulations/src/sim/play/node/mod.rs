@@ -15,6 +15,7 @@ use prismesh::internal::world::{Clock, Datagram, Net, World};
 use tokio_util::sync::CancellationToken;
 
 use crate::sim::model::log::AgentRun;
+use crate::sim::model::programs::pod;
 use crate::sim::model::programs::prober::SimProber;
 use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
 use crate::sim::model::world::disk::Disk;
@@ -355,6 +356,10 @@ impl SimNode {
             agent.take_over(handover).await;
         }
         agent.trust_changed(ca, None).await;
+        if agent.config().steer_pods.is_some() {
+            let (orders, answer) = agent.pods();
+            tokio::spawn(pod::root_service(host, orders, answer));
+        }
         {
             let mut core = self.sim.core();
             let now = core.now;

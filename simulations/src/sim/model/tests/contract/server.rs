@@ -60,7 +60,7 @@ impl Server {
         let config = Config {
             rebalance: false,
             redirect: None,
-            redirect_pods: None,
+            steer_pods: None,
             hosts_fallback: false,
             cluster: "test".to_owned(),
             node: "here".to_owned(),
