@@ -91,7 +91,10 @@ clients_use_prismesh() { within 60 uses_prismesh "$1" kubelet && within 90 uses_
 while_drained() {
     [[ $1 == cp-* && $control_planes != "$1" ]] || { "${@:2}"; return; }
     wait_for_apiservers "$1"
-    prints 'No connection of prismesh is left' output_of "$1" maintenance#drain-the-apiserver
+    # The connections of pods stay.
+    local end='No connection of prismesh is left'
+    if quietly covers_all_pods "$1" 2>/dev/null; then end+='|Stopped waiting'; fi
+    prints "$end" output_of "$1" maintenance#drain-the-apiserver
     "${@:2}"
     prints 'no longer drained' output_of "$1" maintenance#end-the-drain
 }

@@ -74,8 +74,6 @@ stop_machine() {
     within 60 find "$TEST_BED/$1" -depth -type d -delete
     nsenter --net="/run/netns/$1" bash -ec '
         for device in $(ip -json link | jq -r ".[].ifname" | grep -E "^(veth|overlay)"); do ip link delete $device || true; done
-        ip address flush dev lo to 169.254.0.0/16
-        ip route flush table local root 169.254.0.0/16
         nft flush ruleset
         conntrack --flush' 2>/dev/null
 }
@@ -231,8 +229,12 @@ is_redirected() {
     return 1
 }
 
-# redirect_is_active MACHINE host|pods
-redirect_is_active() { on "$1" prismesh status --json | jq -e "any(.redirects[]; .clients == \"$2\" and .state == \"active\")"; }
+redirect_is_active() { on "$1" prismesh status --json | jq -e 'any(.redirects[]; .state == "active")'; }
+
+# The root service can steer pods, and has found no pod that it cannot cover.
+covers_all_pods() {
+    on "$1" prismesh status --json | jq -e '.pods.uncovered == 0 and all(.verdict.findings[]; .reason | test("pods") | not)'
+}
 
 has_table() { prints '^table ip6? prismesh$' on "$1" nft list tables; }
 

@@ -58,25 +58,29 @@ lost_leases() {
     for node in "$@"; do cat leader-"$node"-*.log; done | awk '/ lost$/ { lost++ } END { print lost + 0 }'
 }
 
-# choose_victim TITLE: sets $victim to the node whose apiserver has most connections of worker-1.
+# choose_victim TITLE: sets $victim to the node whose apiserver has most of the leaders on worker-1.
 choose_victim() {
-    victim=cp-$(on worker-1 prismesh status --json | jq -r '
-        .upstreams | map(select(.sources != ["load_balancer"])) | max_by(.connections).endpoint[9:10]')
+    victim=$(apiservers_of_leaders worker-1 | sort | uniq --count | sort --numeric | awk 'END { print $2 }' | grep .)
     step "$1: $victim"
 }
 
-# expose_leader NODE: makes sure that a leader on this node, which has no prismesh, uses the apiserver of $victim.
-expose_leader() {
-    local pods connection
+# apiservers_of_leaders NODE: prints a control-plane node for each leader's connection. A steered connection leaves its pod with
+# the address of its apiserver.
+apiservers_of_leaders() {
+    local pods
     pods=$(kubectl get pods --selector role=leader --field-selector "spec.nodeName=$1" -o 'jsonpath={.items[*].status.podIP}')
-    connection="ESTABLISHED src=(${pods// /|}) dst=10.96.0.1 .* src=$(address "$victim") "
+    on "$1" conntrack --dump 2>/dev/null | sed -nE "s/.*ESTABLISHED src=(${pods// /|}) .* src=10.88.0.1(.) .*/cp-\2/p"
+}
+
+# expose_leader NODE: makes sure that a leader on this node uses the apiserver of $victim.
+expose_leader() {
     for _ in {1..15}; do
-        if prints "$connection" on "$1" conntrack --dump 2>/dev/null; then return 0; fi
+        if prints "$victim" apiservers_of_leaders "$1" 2>/dev/null; then return 0; fi
         # The leaders start again, and kube-proxy chooses their apiservers at random.
         within 10 on "$1" pkill -x leader
         sleep 5
     done
-    prints "$connection" on "$1" conntrack --dump
+    prints "$victim" apiservers_of_leaders "$1"
 }
 
 # has_lost_more NODE N
@@ -103,10 +107,7 @@ control_plane_fault() {
     [[ $(lost_leases $workers) == "$before" ]]
     eval "$3"
     recover
-    each "$workers" covers_all_pods
 }
-
-covers_all_pods() { lacks elements on "$1" nft list set ip prismesh bypassing; }
 
 power-loss() { control_plane_fault "A control-plane machine is gone for 20 s" 'links $victim all down' 'links $victim all'; }
 

@@ -142,7 +142,7 @@ local-proxy() {
     worker_is_refused 'only pods can gain.*pods=true'
     apply_chart pods=true
     all_are_protected
-    quietly redirect_is_active worker-1 pods
+    within 30 covers_all_pods worker-1
     publish_server 10.88.0.10:6443
     quietly kubectl -n kube-system delete pods --selector k8s-app=kube-proxy
     each "$nodes" on systemctl stop haproxy

@@ -5,10 +5,11 @@ source "$here/pods.sh"
 workers="worker-1 worker-2 worker-3"
 protected="$control_planes $workers"
 
-# is_protected NODE host|pods...: these redirects are active, and the clients of the load balancer use the agent.
+# is_protected NODE [pods]: the clients of the load balancer use the agent, and if given, pods are covered.
 is_protected() {
     wait_for_apiservers "$1"
-    for clients in "${@:2}"; do within 60 redirect_is_active "$1" "$clients"; done
+    within 60 redirect_is_active "$1"
+    [[ -z ${2-} ]] || within 60 covers_all_pods "$1"
     within 90 is_redirected "$1" kube-proxy
     [[ $1 == cp-* ]] || within 90 is_redirected "$1" kubelet
 }
@@ -58,11 +59,11 @@ diagnosis() {
 # The marker in the state directory shows that the new pod has the directory of the old pod.
 rollout() {
     local keys marker=var/lib/prismesh/60745/marker
-    step "A rollout turns the redirect for pods on, and keeps the keys and the cache"
+    step "A rollout turns the steering of pods on, and keeps the keys and the cache"
     keys=$(keys_of cp-1)
     on worker-1 touch "/proc/$(agent_of worker-1)/root/$marker"
     follow cp-1 containers#protect-pods-too
-    each "$protected" is_protected host pods
+    each "$protected" is_protected pods
     all_have_keys "$keys"
     on worker-1 ls "/proc/$(agent_of worker-1)/root/"{$marker,${marker%/*}/peers} >/dev/null
 }
@@ -84,7 +85,7 @@ rollout-in-outage() {
     on cp-3 iptables --insert "$rule"
     restart_pods worker
     on cp-3 iptables --delete "$rule"
-    each "$protected" is_protected host
+    each "$protected" is_protected
 }
 
 # outage BEGIN MEANWHILE END
@@ -115,7 +116,7 @@ crash() {
     on worker-2 "kill -KILL $(root_service_of worker-2); nft delete table ip prismesh"
     on worker-3 nft delete table ip prismesh
     for node in worker-2 worker-3; do within 30 has_table $node; done
-    each "$workers" is_protected host pods
+    each "$workers" is_protected pods
 }
 
 agent-frozen() {
@@ -124,13 +125,13 @@ agent-frozen() {
     agent=$(agent_of worker-1)
     on worker-1 "kill -STOP $agent; sleep 3; kill -CONT $agent; sleep 5; kill -STOP $agent"
     on worker-1 "timeout 8 sh -c 'while grep -qs \"^State:.T\" /proc/$agent/status; do sleep 0.1; done'"
-    is_protected worker-1 host
+    is_protected worker-1
 }
 
 recover() {
     within 180 all_ready
     within 180 add_ons_ready
-    each "$protected" is_protected host pods
+    each "$protected" is_protected pods
     for node in $workers; do within 120 all_lead "$node" 3; done
 }
 
@@ -155,7 +156,7 @@ control-plane-faults() {
 upgrade() {
     step "kubeadm upgrade leaves nothing to repair"
     changes_control_plane upgrade_without_drain
-    each "$protected" is_protected host pods
+    each "$protected" is_protected pods
 }
 
 upgrade_without_drain() {
@@ -170,7 +171,7 @@ rotation() {
     follow cp-1 containers#rotate-the-keys
     lacks "$old" keys_of cp-1
     within 30 all_have_keys "$(keys_of cp-1)"
-    each "$protected" is_protected host
+    each "$protected" is_protected
 }
 
 uninstall() {
@@ -179,7 +180,6 @@ uninstall() {
     for node in $protected; do
         within 60 has_no_process "$node"
         has_no_table "$node"
-        lacks 169.254.74.45 on "$node" ip route show table local
     done
     for node in $workers; do
         within 40 has_renewed_lease "$node" "$EPOCHSECONDS"
@@ -197,7 +197,7 @@ state=$(state_of_kubernetes) since=$(ready_since $protected)
 
 step "helm install"
 follow cp-1 containers#install-with-helm
-each "$protected" is_protected host
+each "$protected" is_protected
 each "$protected" gets_verdict protected
 prints 'is redirected' output_of cp-1 containers#check-the-pods
 for part in "$@"; do

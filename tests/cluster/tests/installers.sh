@@ -60,13 +60,14 @@ outlasts_load_balancer() {
     start_load_balancer
 }
 
-# outlasts_cp_1 SERVER [COMMAND...]: worker-1 reaches a server that stands for cp-1, while cp-1 refuses connections.
+# outlasts_cp_1 SERVER [COMMAND...]: worker-1 reaches a server that stands for cp-1, while cp-1 refuses connections. With a command,
+# the client is a pod, which is steered only after a probe has failed.
 outlasts_cp_1() {
     local rule="INPUT -p tcp --dport $port -j REJECT --reject-with tcp-reset"
     request lb "$@"
     on cp-1 iptables -I "$rule"
     cannot_connect request lb "$@"
-    request worker-1 "$@"
+    within $(($# > 1 ? 10 : 0)) request worker-1 "$@"
     on cp-1 iptables -D "$rule"
 }
 

@@ -46,7 +46,7 @@ each "$protected worker-2" on rm /usr/local/bin/prismesh
 
 enable_nodes worker-1
 # cp-1 has the virtual address, and so does not redirect it.
-for node in cp-2 cp-3 worker-1; do within 60 redirect_is_active $node host; done
+for node in cp-2 cp-3 worker-1; do within 60 redirect_is_active $node; done
 each "$protected" gets_verdict protected
 within 90 is_redirected worker-1 kubelet
 

@@ -12,11 +12,11 @@ protected="$control_planes $workers"
 unprotected=worker-3
 leaders_per_node=4
 
-# Both redirects are active, and the clients of the load balancer use the agent. On a control-plane node, kubelet is no such client.
+# Pods are covered, and the clients of the load balancer use the agent. On a control-plane node, kubelet is no such client.
 is_protected() {
     wait_for_apiservers "$1"
-    within 60 redirect_is_active "$1" host
-    within 60 redirect_is_active "$1" pods
+    within 60 redirect_is_active "$1"
+    within 60 covers_all_pods "$1"
     within 90 is_redirected "$1" kube-proxy
     [[ $1 == cp-* ]] || within 90 is_redirected "$1" kubelet
 }
@@ -32,17 +32,29 @@ recover() {
 policies() {
     step "A pod that may reach the API still can, and a pod that may not still cannot"
     quietly kubectl apply -f "$here/add-ons/policies.yaml"
+    each "worker-3 worker-1" start_pods_with_policies
     each "worker-3 worker-1" check_policies
+    step "The same holds while pods are steered"
+    while_drained cp-1 check_policies_while_steered
     quietly kubectl delete pods -l 'role in (denied, api-only)'
 }
 
-check_policies() {
+check_policies_while_steered() {
+    within 30 prints prismesh-pods in_pod api-only-worker-1 nft list tables
+    check_policies worker-1
+    lacks prismesh-pods in_pod denied-worker-1 nft list tables
+}
+
+start_pods_with_policies() {
     start_client "$1" denied
     start_client "$1" api-only
     # A policy is in force when its pod cannot reach the load balancer, which the pod without a policy can.
     local load_balancer=(curl --silent --insecure --max-time 3 --output /dev/null https://10.88.0.10:6443/version)
     within 30 in_pod "client-$1" "${load_balancer[@]}"
     for role in denied api-only; do within 60 cannot_connect in_pod "$role-$1" "${load_balancer[@]}"; done
+}
+
+check_policies() {
     for _ in 1 2 3; do
         pod_reaches_api "client-$1"
         pod_reaches_api "api-only-$1"
@@ -83,7 +95,7 @@ load-balancer-killed() {
     within 120 has_renewed_lease worker-2 "$EPOCHSECONDS"
     within 120 pod_reaches_api client-worker-2
     within 120 new_service_answers worker-2 5
-    within 60 redirect_is_active worker-2 host
+    within 60 redirect_is_active worker-2
     within 30 prints '^degraded: .*max-conections' verdict_of worker-2
     on worker-2 rm /etc/prismesh/config.yaml
     within 30 lacks max-conections on worker-2 prismesh status --json
@@ -187,7 +199,6 @@ create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client
 for node in $workers worker-3; do within 60 new_service_answers "$node" 5; done
-# The leaders start first, so that their connections have to move to the agent.
 each "$workers worker-3" start_leaders $leaders_per_node
 older=$(connections_of worker-1 kubelet)
 enable_everywhere

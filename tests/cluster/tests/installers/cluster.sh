@@ -29,12 +29,12 @@ start_unit() { on "$1" "systemctl stop '$2.*'; systemd-run --quiet --collect --p
 
 # A network namespace that the machine routes for.
 create_pod() {
-    on "$1" 'ip netns add pod
-        ip link add veth0 up type veth peer eth0 netns pod
+    on "$1" 'ip netns add cni-pod
+        ip link add veth0 up type veth peer eth0 netns cni-pod
         ip address add 10.244.0.1/24 dev veth0
-        ip -netns pod address add 10.244.0.2/24 dev eth0
-        ip -netns pod link set eth0 up
-        ip -netns pod route add default via 10.244.0.1
+        ip -netns cni-pod address add 10.244.0.2/24 dev eth0
+        ip -netns cni-pod link set eth0 up
+        ip -netns cni-pod route add default via 10.244.0.1
         iptables -t nat -A POSTROUTING -s 10.244.0.2 -j MASQUERADE'
 }
 

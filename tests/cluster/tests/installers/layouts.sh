@@ -127,7 +127,7 @@ k0s-external-address() {
 pods_are_protected() {
     local rule="PREROUTING -t nat -p tcp -d 10.96.0.1 -j DNAT --to 10.88.0.11:$port"
     each "lb worker-1" on iptables -A "$rule"
-    outlasts_cp_1 10.96.0.1 ip netns exec pod
+    outlasts_cp_1 10.96.0.1 ip netns exec cni-pod
     each "lb worker-1" on iptables -D "$rule"
 }
 

@@ -51,7 +51,7 @@ flags() {
     enables worker-1 degraded
     has_no_table worker-1
     enables worker-1 protected --redirect
-    lacks '^redirect-pods:' on worker-1 cat $state/agent.yaml
+    lacks '^steer-pods:' on worker-1 cat $state/agent.yaml
     outlasts_load_balancer worker-1
 }
 

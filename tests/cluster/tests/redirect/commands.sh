@@ -48,7 +48,6 @@ enable_everywhere() {
     step "All nodes are protected, and Kubernetes is as it was"
     each "$protected" is_protected
     each "$protected" gets_verdict protected
-    each "$protected" covers_all_pods
     for node in cp-1 worker-1; do within 90 prints 'Errors: 0. Warnings: 0.' output_of $node install#check-a-node; done
     diff <(echo "$before") <(state_of_kubernetes)
     each "$protected" on test ! -e /etc/prismesh/config.yaml

@@ -55,20 +55,17 @@ agents-restarted() {
     does_no_harm each "$protected" on systemctl restart prismesh
 }
 
-# client-go logs each failed request of a leader as an error or a warning.
-failed_requests() {
-    local node
-    for node in $workers; do sed -n '/^[EW][0-9]/p' leader-"$node"-*.log; done
-}
-
+# The leaders' connections stay on the drained apiserver, and all new connections go elsewhere.
 kill_drained_apiserver() {
-    failed_requests >failed-requests
+    on worker-1 pkill -x leader
+    within 120 all_lead worker-1 "$leaders_per_node"
+    sleep 5
+    lacks "$victim" apiservers_of_leaders worker-1
     kill_apiserver "$victim" 5
-    failed_requests | diff failed-requests -
 }
 
 drain() {
-    choose_victim "An apiserver is drained and then killed, which fails no request of a leader"
+    choose_victim "Pods are steered away from a drained apiserver, which is then killed"
     does_no_harm while_drained "$victim" kill_drained_apiserver
 }
 
@@ -83,7 +80,7 @@ works_again() {
 
 resets_of() {
     on "$1" curl --silent --fail http://127.0.0.1:7446/metrics |
-        awk '/^prismesh_upstream_resets_total/ { sum += $NF } END { print sum }' | grep .
+        awk '/^prismesh_(upstream|pod)_resets_total/ { sum += $NF } END { print sum }' | grep .
 }
 
 etcd-frozen() {
