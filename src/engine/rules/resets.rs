@@ -149,9 +149,12 @@ impl Engine {
             let reason = HealthReason::Traffic(UpstreamEvent::DialLost);
             known.health.suspect_until(now + MAX_DAMPING, reason);
         }
+        // The clients of a machine that is gone, or of a hung process that is empty, have left anyway.
+        let has_emptied = outage.is_some_and(|outage| outage.ordered.is_some());
+        let moves_nobody =
+            order.reason == ResetReason::Silent || has_emptied && !known.has_clients();
         self.effects.push(Effect::Reset(order));
-        // The clients of a machine that is gone would have left it anyway.
-        if severity == Severity::Sickness && order.reason != ResetReason::Silent {
+        if severity == Severity::Sickness && !moves_nobody {
             self.take_turn(endpoint);
         }
     }

@@ -225,6 +225,26 @@ fn lost_etcd_waits_only_if_it_follows_closely() {
 }
 
 #[test]
+fn a_hung_apiserver_that_is_empty_already_takes_no_turn() {
+    let mut harness = Harness::with_connections(3, 1);
+    harness.overload(1);
+    harness.run_for(secs(15));
+    let hang = harness.now;
+    harness.set_server(apiserver(2), Server::Hung);
+    harness.run_until(LEADER_LIMIT, |it| !it.orders(apiserver(2), hang).is_empty());
+    harness.set_connections(apiserver(2), 0);
+    harness.run_for(secs(18));
+    harness.set_server(apiserver(2), Server::Status(200));
+    harness.run_for(secs(3));
+
+    let fault = harness.now;
+    harness.set_server(apiserver(3), Server::WithoutEtcd(Duration::ZERO));
+    harness.run_until(LEADER_LIMIT, |it| {
+        !it.orders(apiserver(3), fault).is_empty()
+    });
+}
+
+#[test]
 fn a_pause_before_a_late_readyz_is_forgotten() {
     let mut harness = Harness::in_cluster_of(200, 1);
     let fault = harness.now;
