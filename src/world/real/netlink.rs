@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind, Read as _};
 use std::net::IpAddr;
 
+use rustix::net::netlink::SocketAddrNetlink;
 use socket2::{Socket, Type};
 
 // From `linux/netlink.h`, with the types of their fields. libc has them as `int`.
@@ -145,8 +146,7 @@ pub(crate) fn exchange_at_most(
 }
 
 fn exchange_once(protocol: i32, messages: &[u8], limit: usize) -> io::Result<Vec<Vec<u8>>> {
-    let kind = Type::DGRAM.nonblocking();
-    let mut socket = Socket::new(libc::AF_NETLINK.into(), kind, Some(protocol.into()))?;
+    let mut socket = connect_to_kernel(protocol)?;
     // The rules for a name with many addresses exceed the default. Linux allows twice as much.
     if messages.len() > RECEIVE_BUFFER_BYTES {
         socket.set_send_buffer_size(messages.len())?;
@@ -163,6 +163,15 @@ fn exchange_once(protocol: i32, messages: &[u8], limit: usize) -> io::Result<Vec
     }
     answers.truncate(limit);
     Ok(answers)
+}
+
+/// Without the connection, any process with `CAP_NET_ADMIN` in this network namespace could send answers.
+/// In a pod's namespace, that may be the pod.
+fn connect_to_kernel(protocol: i32) -> io::Result<Socket> {
+    let kind = Type::DGRAM.nonblocking();
+    let socket = Socket::new(libc::AF_NETLINK.into(), kind, Some(protocol.into()))?;
+    rustix::net::connect(&socket, &SocketAddrNetlink::new(0, 0))?;
+    Ok(socket)
 }
 
 /// The payloads of the messages in a datagram, without netlink's own control messages.
@@ -225,6 +234,12 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
+/// Whether a link or a name leads to another network namespace, as `ip netns list-id` would show.
+pub(crate) fn has_peer_namespaces() -> io::Result<bool> {
+    let request = message(libc::RTM_GETNSID, NLM_F_DUMP, &[0; 4], &attributes());
+    Ok(!exchange_at_most(libc::NETLINK_ROUTE, &request, 1)?.is_empty())
+}
+
 /// Whether `ip route get IP` would show the type `local`. Fails if there is no route.
 pub(super) fn has_local_route(ip: IpAddr) -> io::Result<bool> {
     // `struct rtmsg`. A query needs only the family and the length of the prefix.
@@ -244,6 +259,15 @@ mod tests {
     use super::*;
 
     const DATA: u16 = 20;
+
+    #[test]
+    fn only_the_kernel_can_answer() {
+        // With this protocol, a sender needs no capability.
+        let [own, foreign] = [(); 2].map(|()| connect_to_kernel(libc::NETLINK_USERSOCK).unwrap());
+        let address = rustix::net::getsockname(&own).unwrap();
+        let sent = rustix::net::sendto(&foreign, b"x", rustix::net::SendFlags::empty(), &address);
+        assert_eq!(sent, Err(rustix::io::Errno::CONNREFUSED));
+    }
 
     #[test]
     fn a_datagram_is_split_into_its_messages() {
