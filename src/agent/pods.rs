@@ -12,7 +12,7 @@ use super::root_problems::beside_config;
 use crate::config::HostPort;
 use crate::engine::pods::{PodConnections, PodOrders};
 use crate::engine::policy::{HEARTBEAT_INTERVAL, POD_VISIT_INTERVAL};
-use crate::world::real::Link;
+use crate::world::real::{Link, Uptime};
 
 /// The root service's socket, beside the agent's configuration.
 pub(crate) const SOCKET: &str = "pods.socket";
@@ -46,6 +46,7 @@ pub(super) async fn run(
 }
 
 /// Nothing is sent while all is well. Other orders are repeated, so that those of a frozen agent expire.
+/// Each message has its time, because a root service that was frozen reads it late.
 async fn relay(
     mut link: Link,
     orders: &mut watch::Receiver<PodOrders>,
@@ -53,7 +54,7 @@ async fn relay(
 ) -> io::Result<Infallible> {
     loop {
         let current = orders.borrow_and_update().clone();
-        link.send(&current)?;
+        link.send(&(Uptime::now(), &current))?;
         let repetition = tokio::time::Instant::now() + POD_VISIT_INTERVAL;
         loop {
             tokio::select! {

@@ -84,6 +84,9 @@ impl Service {
             _ = terminate.recv() => {}
         }
 
+        if let Ok(config) = pass::agent_config().await {
+            steering::withdraw(&config).await;
+        }
         // Rules must stay for the connections of a running agent. If the agent was stopped first, the
         // package or the pod is being removed, and nothing else would remove the rules.
         if let Ok(config) = pass::agent_config().await

@@ -81,7 +81,9 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
                 pod_trial = Some(pods::try_out(cluster_ip).await);
             }
             paths.pods.extend(pod_trial.clone());
-            paths.pods.extend(check_list(&config).err().map(Err));
+            paths
+                .pods
+                .extend(check_list(&config, cluster_ip).err().map(Err));
         }
         problems
             .publish_check(agent, PathCheck::new(&config, paths))
@@ -149,8 +151,9 @@ async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<()
     }
 }
 
-fn check_list(config: &Config) -> Result<(), Finding> {
-    if config.service_endpoints.len() > 1 {
+fn check_list(config: &Config, cluster_ip: SocketAddr) -> Result<(), Finding> {
+    let is_of_family = |one: &&SocketAddr| one.is_ipv4() == cluster_ip.is_ipv4();
+    if config.service_endpoints.iter().filter(is_of_family).count() > 1 {
         return Ok(());
     }
     Err(Finding::unprotected(

@@ -15,8 +15,10 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail};
+use futures_util::future::join_all;
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -43,7 +45,7 @@ use crate::root::state;
 use crate::root::user::Account;
 use crate::support::text::list;
 use crate::world::Store as _;
-use crate::world::real::{self, Link, RealNet, SystemClock};
+use crate::world::real::{self, Link, RealNet, SystemClock, Uptime, netlink};
 
 /// The name of a pod's namespace; [`None`] for the node's own namespace.
 type Name = Option<String>;
@@ -71,7 +73,25 @@ pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reload
                 problems.set_pods(None);
             }
         }
+        if let Some(config) = &config {
+            withdraw(config).await;
+        }
     }
+}
+
+/// Ends all steering, and removes the tables that no connection needs.
+pub(super) async fn withdraw(config: &Config) {
+    let Some(cluster_ip) = config.steer_pods else {
+        return;
+    };
+    let plan = Arc::new(Plan {
+        apiservers: config.service_endpoints.clone(),
+        ..Plan::new(cluster_ip)
+    });
+    let names = pods::names().unwrap_or_default().into_iter().map(Some);
+    let visits = (names.chain([None])).map(async |name| Pod::new(name).visit(&plan).await);
+    // A pod must not keep the service from stopping.
+    let _ = timeout(POD_VISIT_INTERVAL, join_all(visits)).await;
 }
 
 async fn serve(
@@ -105,11 +125,15 @@ async fn serve(
                     link = None;
                 }
                 // A new agent knows nothing yet, and the orders of the last agent expire by themselves.
-                if let Ok(orders) = received {
+                if let Ok((sent, orders)) = received
+                    && let Some(age) = sent.map_or(Some(Duration::ZERO), |sent| sent.elapsed())
+                    && let Some(validity) = STEERING_EXPIRY.checked_sub(age)
+                {
                     if steering.orders.watched.is_empty() {
                         next_tick = Instant::now();
                     }
-                    (steering.orders, steering.ordered) = (orders, Instant::now());
+                    steering.orders = orders;
+                    steering.expiry.send_replace(Instant::now() + validity);
                 }
             }
             Some((name, outcome)) = outcomes.recv() => steering.record(&name, outcome),
@@ -122,14 +146,9 @@ async fn serve(
                 }
             }
             () = sleep_until(next_tick) => {
-                steering.find_pods();
-                problems.update(Topic::Pods, &steering.assess());
-                let is_calm = !steering.plan.borrow().is_urgent();
-                next_tick = Instant::now() + match (is_calm, steering.orders.watched.is_empty()) {
-                    (true, true) => PATH_CHECK_INTERVAL,
-                    (true, false) => POD_VISIT_INTERVAL,
-                    (false, _) => POD_SEARCH_INTERVAL,
-                };
+                problems.update(Topic::Pods, &steering.find_pods().and_then(|()| steering.assess()));
+                steering.update_plan();
+                next_tick = Instant::now() + steering.time_to_next_tick();
             }
         }
         steering.update_plan();
@@ -154,7 +173,7 @@ fn listen(path: &Path, agent: Account) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn receive(link: &mut Option<Link>) -> io::Result<PodOrders> {
+async fn receive(link: &mut Option<Link>) -> io::Result<(Option<Uptime>, PodOrders)> {
     match link {
         Some(link) => link.receive().await,
         None => pending().await,
@@ -164,10 +183,15 @@ async fn receive(link: &mut Option<Link>) -> io::Result<PodOrders> {
 struct Steering {
     ca: PathBuf,
     orders: PodOrders,
-    ordered: Instant,
+    /// When the orders expire.
+    expiry: watch::Sender<Instant>,
+    /// The token bucket for changes of the plan, as the time at which it is full again.
+    changes_refilled: Instant,
     plan: watch::Sender<Arc<Plan>>,
     targets: BTreeMap<SocketAddr, Verification>,
-    verifications: JoinSet<(SocketAddr, Result<()>)>,
+    verifications: JoinSet<(SocketAddr, Result<Option<String>>)>,
+    /// What was wrong with the last certificate of a target. This outlasts the fault.
+    rejections: BTreeMap<SocketAddr, String>,
     pods: BTreeMap<Name, Tended>,
     visited: mpsc::Sender<(Name, Outcome)>,
     resets: u64,
@@ -197,10 +221,12 @@ impl Steering {
         let mut steering = Steering {
             ca: PathBuf::new(),
             orders: PodOrders::default(),
-            ordered: Instant::now(),
+            expiry: watch::Sender::new(Instant::now()),
+            changes_refilled: Instant::now(),
             plan: watch::Sender::new(Arc::new(Plan::new(cluster_ip))),
             targets: BTreeMap::new(),
             verifications: JoinSet::new(),
+            rejections: BTreeMap::new(),
             pods: BTreeMap::new(),
             visited,
             resets: 0,
@@ -219,11 +245,12 @@ impl Steering {
         plan.listed = plan.apiservers.iter().copied().collect();
         plan.listed.retain(|one| !departed.contains_key(one));
         self.targets.retain(|one, _| plan.listed.contains(one));
+        self.rejections.retain(|one, _| plan.listed.contains(one));
         self.publish(self.confirm(plan));
     }
 
     fn update_plan(&mut self) {
-        if self.ordered.elapsed() >= STEERING_EXPIRY {
+        if Instant::now() >= *self.expiry.borrow() {
             self.orders = PodOrders::default();
         }
         // A result stays in use while the next verification runs, but not until the next fault.
@@ -241,7 +268,25 @@ impl Steering {
                 self.verify_if_due(target, plan.cluster_ip);
             }
         }
-        self.publish(self.confirm(plan));
+
+        // Each change causes a visit of all pods. A change that has to wait follows at the next tick.
+        let (plan, now) = (self.confirm(plan), Instant::now());
+        let refilled = self.changes_refilled.max(now) + POD_SEARCH_INTERVAL;
+        if plan != **self.plan.borrow() && refilled <= now + STEERING_EXPIRY {
+            self.changes_refilled = refilled;
+            self.publish(plan);
+        }
+    }
+
+    fn time_to_next_tick(&self) -> Duration {
+        let plan = self.plan.borrow();
+        if plan.is_urgent() {
+            POD_SEARCH_INTERVAL
+        } else if plan.watched.is_empty() && self.orders.watched.is_empty() {
+            PATH_CHECK_INTERVAL
+        } else {
+            POD_VISIT_INTERVAL
+        }
     }
 
     /// Adds those orders to the plan that root can confirm.
@@ -296,24 +341,31 @@ impl Steering {
         (self.verifications).spawn(async move { (target, verify(&ca, target, cluster_ip).await) });
     }
 
-    fn record_verification(&mut self, target: SocketAddr, result: Result<()>) {
+    /// `result` is an error if the apiserver has not answered, and otherwise says why pods would reject it.
+    fn record_verification(&mut self, target: SocketAddr, result: Result<Option<String>>) {
         let Some(last) = self.targets.get_mut(&target) else {
             return;
         };
-        if let Err(error) = &result
-            && (last.is_valid || last.ended.is_none())
-        {
-            print_error(&format!("steers no pod to {target}: {error:#}"));
-        }
+        let was_valid = last.is_valid || last.ended.is_none();
         *last = Verification {
-            is_valid: result.is_ok(),
+            is_valid: matches!(result, Ok(None)),
             pending_since: None,
             ended: Some(Instant::now()),
         };
+        match result {
+            Ok(None) => drop(self.rejections.remove(&target)),
+            Ok(Some(problem)) => drop(self.rejections.insert(target, problem)),
+            Err(error) if was_valid => {
+                print_error(&format!("steers no pod to {target}: {error:#}"))
+            }
+            Err(_) => {}
+        }
     }
 
-    fn find_pods(&mut self) {
-        let names: BTreeSet<Name> = pods::names().into_iter().map(Some).chain([None]).collect();
+    fn find_pods(&mut self) -> Result<()> {
+        let names = pods::names()
+            .with_context(|| format!("cannot look for pods in {}", pods::DIRECTORY))?;
+        let names: BTreeSet<Name> = names.into_iter().map(Some).chain([None]).collect();
         self.pods.retain(|name, _| names.contains(name));
         for name in names {
             let (plan, visited) = (&self.plan, &self.visited);
@@ -323,6 +375,7 @@ impl Steering {
                 _task: AbortOnDropHandle::new(tokio::spawn(tend(
                     name.clone(),
                     plan.subscribe(),
+                    self.expiry.subscribe(),
                     visited.clone(),
                 ))),
             });
@@ -331,6 +384,7 @@ impl Steering {
         if count > 0 {
             print_error(&format!("has reset connections of pods: {count}"));
         }
+        Ok(())
     }
 
     fn record(&mut self, name: &Name, outcome: Outcome) {
@@ -370,19 +424,45 @@ impl Steering {
         status
     }
 
-    /// Only a warning, because any pod can cause an obstacle.
+    /// Only warnings, because any pod can cause some of them.
     fn assess(&self) -> Result<()> {
+        if let Some((target, problem)) = self.rejections.first_key_value() {
+            bail!(Finding::warning(
+                format!(
+                    "pods could not be steered to {target}, because they would reject it: {problem}"
+                ),
+                "give that apiserver a valid certificate for the ClusterIP, and restart the root service",
+            ));
+        }
+        if self.pods.len() == 1 && netlink::has_peer_namespaces()? {
+            bail!(Finding::warning(
+                format!(
+                    "no pod was found in {}, although this node has other networks",
+                    pods::DIRECTORY
+                ),
+                "if pods with their own network run here, make the container runtime use that directory",
+            ));
+        }
         for (name, pod) in &self.pods {
+            let example = match (name, pod.outcome.address) {
+                (None, _) => "the pods in the node's network".to_owned(),
+                (Some(_), Some(address)) => format!("the pod {address}"),
+                (Some(name), None) => format!("the pod in the network namespace {name}"),
+            };
             if let Some(obstacle) = pod.obstacle() {
-                let example = match (name, pod.outcome.address) {
-                    (None, _) => "each pod in the node's network".to_owned(),
-                    (Some(_), Some(address)) => format!("the pod {address}"),
-                    (Some(name), None) => format!("the pod in the network namespace {name}"),
-                };
                 let reason = format!("some pods are not protected, such as {example}: {obstacle}");
-                return Err(
-                    Finding::warning(reason, "run important controllers in other pods").into(),
-                );
+                bail!(Finding::warning(
+                    reason,
+                    "run important controllers in other pods"
+                ));
+            }
+            if pod.outcome.has_unknown_apiserver {
+                bail!(Finding::warning(
+                    format!(
+                        "some pods can be steered but not reset, such as {example}: conntrack does not know their apiserver"
+                    ),
+                    "with Cilium, turn socketLB.hostNamespaceOnly off",
+                ));
             }
         }
         Ok(())
@@ -400,11 +480,17 @@ impl Tended {
 async fn tend(
     name: Name,
     mut plans: watch::Receiver<Arc<Plan>>,
+    expiry: watch::Receiver<Instant>,
     visited: mpsc::Sender<(Name, Outcome)>,
 ) {
     let (mut pod, found) = (Pod::new(name.clone()), Instant::now());
     loop {
         let plan = plans.borrow_and_update().clone();
+        // After a freeze of this process, the plan may be obsolete.
+        if !plan.avoided.is_empty() && Instant::now() >= *expiry.borrow() {
+            let _ = timeout(POD_SEARCH_INTERVAL, plans.changed()).await;
+            continue;
+        }
         let mut pause = pod.visit(&plan).await;
         // The init container of a service mesh may run later.
         if found.elapsed() < PATH_CHECK_INTERVAL {
@@ -415,19 +501,17 @@ async fn tend(
     }
 }
 
-/// Checks the certificate as a pod does.
-async fn verify(ca_file: &Path, target: SocketAddr, cluster_ip: SocketAddr) -> Result<()> {
+/// Checks the certificate as a pod does, and returns what is wrong with it.
+async fn verify(
+    ca_file: &Path,
+    target: SocketAddr,
+    cluster_ip: SocketAddr,
+) -> Result<Option<String>> {
     let ca = real::Files.read(ca_file, MAX_FILE_BYTES).await?;
     let name = cluster_ip.ip().to_string();
     let trust = Trust::of_client(Arc::new(SystemClock), ca_file, &ca, None, &name)?;
     let inspection = trust.inspect(&RealNet, target, None).await?;
-    let problem = inspection.rejection.or(inspection.validity_problem);
-    ensure!(
-        problem.is_none(),
-        "pods would reject it: {}",
-        problem.unwrap_or_default()
-    );
-    Ok(())
+    Ok(inspection.rejection.or(inspection.validity_problem))
 }
 
 fn addresses(endpoints: &BTreeSet<Endpoint>) -> BTreeSet<SocketAddr> {

@@ -61,6 +61,7 @@ impl Socket {
     }
 
     /// The live sockets that have one of these local addresses, or one of these remote addresses.
+    /// An unspecified address stands for all addresses of its family.
     pub(crate) fn all(local: &[SocketAddr], remote: &[SocketAddr]) -> io::Result<Vec<Socket>> {
         Socket::at_most(usize::MAX, local, remote)
     }
@@ -159,7 +160,11 @@ fn filter(local: &[SocketAddr], remote: &[SocketAddr]) -> Vec<u8> {
         for address in addresses {
             // `struct inet_diag_hostcond`.
             let ip = address.ip();
-            let mut condition = vec![family(ip), ipnet::IpNet::from(ip).prefix_len(), 0, 0];
+            let prefix_length = match ip.is_unspecified() {
+                true => 0,
+                false => ipnet::IpNet::from(ip).prefix_len(),
+            };
+            let mut condition = vec![family(ip), prefix_length, 0, 0];
             condition.extend(u32::from(address.port()).to_ne_bytes());
             condition.extend(octets(ip));
             let accept = operation(INET_DIAG_BC_JMP, &[], program.len());

@@ -16,7 +16,7 @@ use std::time::Duration;
 use rand::seq::SliceRandom as _;
 use tokio::time::Instant;
 
-pub(crate) use self::namespace::names;
+pub(crate) use self::namespace::{DIRECTORY, names};
 use self::namespace::{inside, on_own_thread};
 pub(crate) use self::network::Obstacle;
 use super::conntrack;
@@ -57,6 +57,8 @@ pub(crate) struct Outcome {
     pub(crate) obstacle: Option<Obstacle>,
     pub(crate) is_steered: bool,
     pub(crate) connections: PodConnections,
+    /// The pod has connections to the ClusterIP, and conntrack knows the apiserver of none.
+    pub(crate) has_unknown_apiserver: bool,
     /// The connections that this visit has reset.
     pub(crate) resets: u64,
 }
@@ -83,6 +85,8 @@ pub(crate) struct Pod {
 #[derive(Clone, Copy)]
 struct Steering {
     target: SocketAddr,
+    /// When the pod has reached the target.
+    reached: Instant,
     /// The pod's sockets have the addresses of apiservers instead of the ClusterIP.
     translates_at_connect: bool,
 }
@@ -163,6 +167,9 @@ impl Pod {
         }
         (self.outcome.connections, self.outcome.resets) = (usage, 0);
         if needs_scan {
+            connections.retain(|one| one.socket.is_open() || one.socket.is_dialling());
+            self.outcome.has_unknown_apiserver = connections.iter().any(|one| one.socket.is_open())
+                && connections.iter().all(|one| one.apiserver.is_none());
             self.scanned = Some((Instant::now(), plan.clone()));
         }
 
@@ -183,7 +190,7 @@ impl Pod {
             earlier == plan && then.elapsed() < MAX_NEEDED_PROBE_DELAY
         });
         let has_no_use = self.outcome.connections.is_empty() && plan.emptied.is_empty();
-        !(plan.watched.is_empty() || is_current && has_no_use)
+        !(is_current && has_no_use)
     }
 
     /// The connections to the API, each with its address after the translations inside the pod.
@@ -198,7 +205,12 @@ impl Pod {
             return Ok(Vec::new());
         }
         let mut connections = Vec::new();
-        for socket in self.sockets(plan)? {
+        // On the node, probes and health checks must reach the apiserver that they ask for.
+        let mut servers = vec![plan.cluster_ip];
+        if self.name.is_some() {
+            servers.extend(&plan.apiservers);
+        }
+        for socket in Socket::at_most(MAX_POD_SOCKETS, &[], &servers)? {
             let mut apiserver = Some(socket.remote);
             if self.has_table {
                 apiserver = translation_of(&socket)?.or(apiserver);
@@ -206,15 +218,6 @@ impl Pod {
             connections.push(Connection { socket, apiserver });
         }
         Ok(connections)
-    }
-
-    /// On the node, probes and health checks must reach the apiserver that they ask for.
-    fn sockets(&self, plan: &Plan) -> io::Result<Vec<Socket>> {
-        let mut servers = vec![plan.cluster_ip];
-        if self.name.is_some() {
-            servers.extend(&plan.apiservers);
-        }
-        Socket::at_most(MAX_POD_SOCKETS, &[], &servers)
     }
 
     /// Returns whether new connections are steered now.
@@ -228,7 +231,13 @@ impl Pod {
             return Ok(false);
         }
         let steering = match self.steering {
-            Some(steering) if plan.targets.contains(&steering.target) => Some(steering),
+            // The pod's policy can change during a long drain.
+            Some(steering)
+                if plan.targets.contains(&steering.target)
+                    && steering.reached.elapsed() < MAX_PROBE_GAP_IN_USE =>
+            {
+                Some(steering)
+            }
             _ => self.choose_target(plan)?,
         };
         let Some(steering) = steering else {
@@ -259,6 +268,7 @@ impl Pod {
                     && network::translates_at_connect(plan.cluster_ip, &plan.apiservers)?;
                 return Ok(Some(Steering {
                     target,
+                    reached: Instant::now(),
                     translates_at_connect,
                 }));
             }
@@ -283,7 +293,14 @@ impl Pod {
             }
             // If the pod has changed the table, the elements expire or are gone.
             let _ = table.fill(rules::STEERED, &[]);
-            let sockets = self.sockets(plan)?;
+            // A steered socket may have the address of an apiserver that is long gone.
+            let any = match plan.cluster_ip {
+                SocketAddr::V4(_) => IpAddr::from([0; 4]),
+                SocketAddr::V6(_) => IpAddr::from([0; 16]),
+            };
+            let mut servers = vec![plan.cluster_ip];
+            servers.extend((plan.apiservers.iter()).map(|one| SocketAddr::new(any, one.port())));
+            let sockets = Socket::at_most(MAX_POD_SOCKETS, &[], &servers)?;
             if sockets.len() == MAX_POD_SOCKETS {
                 return Ok(());
             }
@@ -316,7 +333,8 @@ impl Pod {
     /// Whether a new connection in place of this socket would reach the target. A program that has
     /// dialled one apiserver on purpose has nowhere better to go.
     fn is_steered_to_target(&self, plan: &Plan, socket: &Socket) -> bool {
-        (self.steering).is_some_and(|one| one.destinations(plan).contains(&socket.remote))
+        socket.remote == plan.cluster_ip
+            || (self.steering).is_some_and(|one| one.translates_at_connect)
     }
 
     fn reset(&mut self, plan: &Plan, connections: &[Connection]) -> io::Result<()> {
@@ -342,8 +360,12 @@ impl Pod {
 
         let table = rules::empty(plan.cluster_ip);
         let clients: Vec<_> = doomed.iter().map(|socket| socket.local).collect();
-        table.fill(rules::RESETS, &clients)?;
-        for server in BTreeSet::from_iter(doomed.iter().map(|socket| socket.remote)) {
+        let servers = Vec::from_iter(BTreeSet::from_iter(
+            doomed.iter().map(|socket| socket.remote),
+        ));
+        table.fill(rules::SERVERS, &servers)?;
+        table.fill(rules::CLIENTS, &clients)?;
+        for server in servers {
             let of_server = doomed.iter().filter(|socket| socket.remote == server);
             // The pod's firewall may stop the SYNs, and the last resort follows.
             let _ = send_syns(server, &Vec::from_iter(of_server.map(|one| one.local)));
@@ -351,7 +373,7 @@ impl Pod {
         if doomed.iter().any(|socket| is_still_open(socket)) {
             std::thread::sleep(RESET_TIME);
         }
-        table.fill(rules::RESETS, &[])?;
+        table.fill(rules::CLIENTS, &[])?;
 
         for socket in doomed.iter().filter(|socket| is_still_open(socket)) {
             if self.survivors.contains(&socket.inode) {

@@ -13,13 +13,26 @@ use nix::sched::{CloneFlags, setns, unshare};
 use tokio::sync::oneshot;
 
 /// Where containerd and CRI-O mount the namespaces.
-const DIRECTORY: &str = "/run/netns";
+pub(crate) const DIRECTORY: &str = "/run/netns";
 
 /// The names of the pods' namespaces. The namespaces of an administrator are left out.
-pub(crate) fn names() -> BTreeSet<String> {
-    let entries = fs::read_dir(DIRECTORY).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| is_of_pod(name)).collect()
+pub(crate) fn names() -> io::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    let entries = match fs::read_dir(DIRECTORY) {
+        // The directory appears with the first pod.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(names),
+        entries => entries?,
+    };
+    for entry in entries {
+        names.extend(
+            entry?
+                .file_name()
+                .into_string()
+                .ok()
+                .filter(|name| is_of_pod(name)),
+        );
+    }
+    Ok(names)
 }
 
 /// containerd's names begin with `cni-`, and those of CRI-O are UUIDs.

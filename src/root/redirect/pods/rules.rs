@@ -10,8 +10,9 @@ use crate::engine::policy::STEERING_EXPIRY;
 
 /// The destinations whose new connections get the target's address.
 pub(super) const STEERED: &str = "steered";
-/// The local addresses of the connections that the root service is resetting.
-pub(super) const RESETS: &str = "resets";
+/// The local and the remote addresses of the sockets that the root service is resetting.
+pub(super) const CLIENTS: &str = "reset_clients";
+pub(super) const SERVERS: &str = "reset_servers";
 /// After the translations of a service mesh, which have -100, so that no connection passes its proxy.
 const AFTER_NAT: i32 = -90;
 
@@ -27,8 +28,9 @@ pub(super) fn table(
     node_source: Option<IpAddr>,
 ) -> Table {
     let mut table = empty(cluster_ip);
-    table.set(STEERED, Key::Socket, STEERING_EXPIRY);
-    table.set(RESETS, Key::Socket, STEERING_EXPIRY);
+    for set in [STEERED, CLIENTS, SERVERS] {
+        table.set(set, Key::Socket, STEERING_EXPIRY);
+    }
     table.chain("first-output", ("filter", Hook::Output, FIRST));
     // On the node, kube-proxy's rules would translate the connection first.
     let priority = node_source.map_or(AFTER_NAT, |_| BEFORE_NAT);
@@ -56,8 +58,8 @@ pub(super) fn table(
 
     // See `reset.rs`.
     let of_reset = |client, server| {
-        (tcp(&table).found_in(Field::Socket(client), RESETS))
-            .found_in(Field::Socket(server), STEERED)
+        (tcp(&table).found_in(Field::Socket(client), CLIENTS))
+            .found_in(Field::Socket(server), SERVERS)
     };
     let (rejection, untracking) = (
         of_reset(Source, Destination).reset(),

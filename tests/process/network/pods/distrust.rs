@@ -27,7 +27,7 @@ fn connect_as(user: u32) -> Result<UnixStream> {
 fn order(link: &mut UnixStream, from: &str, to: &str) -> Result<()> {
     let emptied = json!({from: {"secs": 0, "nanos": 0}});
     let orders = json!({"watched": [from], "avoided": [from], "targets": [to], "emptied": emptied});
-    Ok(link.write_all(format!("{orders}\n").as_bytes())?)
+    Ok(link.write_all(format!("[null, {orders}]\n").as_bytes())?)
 }
 
 #[test]
@@ -56,12 +56,16 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
                 "{user}, {target}"
             );
         }
-        ensure!(service.output().contains("pods would reject it"));
+        let has_warned = async || service.output().contains("they would reject it");
+        wait_until("the warning", TIMEOUT, has_warned).await?;
         for garbage in [&b"{\"watched\": 1}\n"[..], &[b'['; 100_000], b"\xff\n"] {
             let _ = connect_as(USER)?.write_all(garbage);
         }
 
+        // The service drops a link whose answers nobody reads.
         let mut link = connect_as(USER)?;
+        let mut answers = link.try_clone()?;
+        std::thread::spawn(move || std::io::copy(&mut answers, &mut std::io::sink()));
         for round in 0..12 {
             let (from, to) = (round % 3, (round + 1) % 3);
             order(&mut link, &addresses[from], &addresses[to])?;
@@ -69,6 +73,24 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
         }
         let resets = watcher.streams().len() - 1;
         ensure!((1..=6).contains(&resets), "{resets} resets");
+
+        // Each change of the plan is a line in the log, and a visit of all pods.
+        let changes = || service.output().matches("steers pods from").count();
+        let (before, began) = (changes(), Instant::now());
+        for round in 0..500 {
+            order(
+                &mut link,
+                &addresses[round % 3],
+                &addresses[(round + 1) % 3],
+            )?;
+            sleep(millis(2)).await;
+        }
+        let allowed = 13.0 + 4.0 * began.elapsed().as_secs_f64();
+        ensure!(
+            (changes() - before) as f64 <= allowed,
+            "{} changes",
+            changes() - before
+        );
         service.check_running()
     })
 }

@@ -253,6 +253,55 @@ fn pods_that_cannot_be_covered_are_named_and_left_alone() -> Result<()> {
 }
 
 #[test]
+fn pods_that_are_not_found_or_cannot_be_reset_are_named() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new(Network::Routed).await?;
+        node.add_pod("elsewhere", 1)?;
+        let (_service, agent) = node.protect().await?;
+        agent.wait_for_note("no pod was found").await?;
+
+        // As with eBPF, the node's conntrack does not see the translation.
+        let (cluster_ip, first) = (node.network.cluster_ip().ip(), node.network.apiserver(0));
+        shell(&format!(
+            "nft flush ruleset
+            ip netns exec servers nft 'table ip ebpf {{ chain in {{
+                type nat hook prerouting priority -100; ip daddr {cluster_ip} tcp dport 443 dnat to {first}; }}; }}'"
+        ))?;
+        node.add_pod(POD, 2)?;
+        let _watcher = start_watch(&node.client(Some(POD))?).await?;
+        agent
+            .wait_for_verdict("protected", "but not reset, such as the pod 10.0.2.2")
+            .await
+    })
+}
+
+#[test]
+fn a_service_that_stops_leaves_only_the_tables_that_are_in_use() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        node.add_pod(POD, 1)?;
+        node.add_pod("cni-idle", 2)?;
+        let (mut service, _agent) = node.protect().await?;
+        node.set_fault(0, Fault::PortClosed, true)?;
+        let pod = node.client(Some(POD))?;
+        wait_until_steered(&pod, true).await?;
+        let watcher = start_watch(&pod).await?;
+        let tables =
+            || shell("nft list tables; ip netns exec cni-idle nft list tables").unwrap_or_default();
+        wait_until("all are steered", TIMEOUT, async || {
+            tables().matches("prismesh").count() == 2
+        })
+        .await?;
+
+        service.terminate()?;
+        ensure!(service.wait_for_exit(TIMEOUT).await?.success());
+        ensure!(!tables().contains("prismesh"), "{}", tables());
+        ensure!(tables_of(POD)?.contains("prismesh") && watcher.is_undisturbed());
+        Ok(())
+    })
+}
+
+#[test]
 fn without_the_right_to_enter_pods_the_node_is_unprotected() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(Network::Routed).await?;

@@ -133,7 +133,7 @@ impl Node {
     pub(super) async fn protect(&self) -> Result<(Process, Agent)> {
         let service = self.start_service(command(&self.env.prismesh)).await?;
         let agent = self.start_agent().await?;
-        agent.wait_for_verdict("protected", "pods").await?;
+        agent.wait_for_verdict("protected", "pod").await?;
         for index in 0..3 {
             let address = self.network.apiserver(index);
             agent
