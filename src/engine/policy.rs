@@ -473,3 +473,6 @@ pub(crate) const MAX_POD_SOCKETS: usize = 1024;
 /// Capacity of the token bucket that limits one pod's resets, whatever the agent orders. A visit that
 /// resets connections takes a token, and the bucket gains a token in each [`MIN_TURN_PAUSE`].
 pub(crate) const MAX_POD_RESET_ROUNDS: u32 = 6;
+/// Capacity of the token bucket that limits how often new orders cause a visit of all pods. The bucket
+/// gains a token in each [`POD_SEARCH_INTERVAL`].
+pub(crate) const MAX_PLAN_CHANGES: u32 = 12;

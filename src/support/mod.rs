@@ -5,3 +5,4 @@ pub(crate) mod metrics;
 pub(crate) mod mutex;
 pub(crate) mod supervise;
 pub(crate) mod text;
+pub(crate) mod token_bucket;

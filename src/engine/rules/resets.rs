@@ -150,9 +150,10 @@ impl Engine {
             known.health.suspect_until(now + MAX_DAMPING, reason);
         }
         // The clients of a machine that is gone, or of a hung process that is empty, have left anyway.
+        // Pods do not count, because a pod can keep a connection that no order ends.
         let has_emptied = outage.is_some_and(|outage| outage.ordered.is_some());
         let moves_nobody =
-            order.reason == ResetReason::Silent || has_emptied && !known.has_clients();
+            order.reason == ResetReason::Silent || has_emptied && known.connections == 0;
         self.effects.push(Effect::Reset(order));
         if severity == Severity::Sickness && !moves_nobody {
             self.take_turn(endpoint);

@@ -73,6 +73,27 @@ fn a_leader_in_a_pod_is_reset_in_time_at_any_size() {
     }
 }
 
+/// Prometheus keeps such a connection, because it has dialled the apiserver's own address.
+#[test]
+fn a_connection_that_stays_on_a_hung_apiserver_delays_no_other_reset() {
+    let mut harness = with_pods(5, 1);
+    for n in [2, 3] {
+        harness.set_connections(apiserver(n), 10);
+    }
+    harness.overload(2);
+    harness.run_for(secs(15));
+    harness.set_server(apiserver(1), Server::Hung);
+    assert!(run_with_root(&mut harness, secs(24)).is_some());
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.run_for(secs(3));
+
+    let fault = harness.now;
+    harness.set_server(apiserver(3), Server::WithoutEtcd(Duration::ZERO));
+    harness.run_until(LEADER_LIMIT, |it| {
+        !it.orders(apiserver(3), fault).is_empty()
+    });
+}
+
 #[test]
 fn a_short_fault_or_a_shutdown_steers_pods_and_resets_none() {
     for (server, lasts) in [

@@ -13,7 +13,7 @@ impl Harness {
     }
 
     /// Apiserver `n` is slow until it is emptied. Returns how long that took.
-    fn overload(&mut self, n: u8) -> Duration {
+    pub(super) fn overload(&mut self, n: u8) -> Duration {
         let fault = self.now;
         self.set_server(apiserver(n), Server::Slow(ms(800)));
         let took = self.run_until(secs(1_000), |it| !it.orders(apiserver(n), fault).is_empty());

@@ -12,6 +12,11 @@ const IPCTNL_MSG_CT_DELETE: u8 = 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+/// The states of the handshake are lower, and those after a FIN or a reset are higher.
+const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
@@ -28,11 +33,17 @@ pub(super) type Tuple = [SocketAddr; 2];
 struct Entry {
     other_end: Tuple,
     status: u32,
+    is_open: bool,
 }
 
 /// The addresses of the socket at the other end, after all translations; [`None`] without an entry.
 pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
     Ok(find(socket)?.map(|entry| entry.other_end))
+}
+
+/// Whether the connection has an entry, and that entry has seen no FIN and no reset.
+pub(super) fn is_open(socket: Tuple) -> io::Result<bool> {
+    Ok(find(socket)?.is_some_and(|entry| entry.is_open))
 }
 
 /// Whether the connection has an entry, and that entry has seen no answer.
@@ -53,7 +64,9 @@ fn find(socket: Tuple) -> io::Result<Option<Entry>> {
     let entry = parse_answer(answers.first().ok_or(io::ErrorKind::InvalidData)?)?;
     let original = parse_tuple(&entry.nested(CTA_TUPLE_ORIG)?, ip_kinds(socket))?;
     let reply = parse_tuple(&entry.nested(CTA_TUPLE_REPLY)?, ip_kinds(socket))?;
+    let tcp = entry.nested(CTA_PROTOINFO)?.nested(CTA_PROTOINFO_TCP)?;
     Ok(Some(Entry {
+        is_open: tcp.bytes(CTA_PROTOINFO_TCP_STATE) <= &[TCP_CONNTRACK_ESTABLISHED][..],
         other_end: if original == socket { reply } else { original },
         status: u32::from_be_bytes(netlink::take(&mut entry.bytes(CTA_STATUS))?),
     }))

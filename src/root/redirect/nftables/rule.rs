@@ -150,6 +150,12 @@ impl Rule {
         self.push("reject", &reject)
     }
 
+    pub(crate) fn drop(self) -> Rule {
+        let verdict = attributes().number(NFTA_VERDICT_CODE, libc::NF_DROP.cast_unsigned());
+        let verdict = attributes().nested(NFTA_DATA_VERDICT, &verdict);
+        self.immediate(NFT_REG_VERDICT, &verdict)
+    }
+
     /// Hides the packet from conntrack.
     pub(crate) fn untrack(self) -> Rule {
         self.push("notrack", &attributes())

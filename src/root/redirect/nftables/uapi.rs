@@ -16,6 +16,7 @@ pub(super) const IP_CT_DIR_ORIGINAL: u8 = 0;
 pub(super) const IP_CT_DIR_REPLY: u8 = 1;
 
 // linux/netfilter/nf_tables.h
+pub(super) const NFT_REG_VERDICT: u32 = 0;
 pub(super) const NFT_REG_1: u32 = 1;
 pub(super) const NFT_REG_2: u32 = 2;
 pub(super) const NFT_REG32_01: u32 = 9;
@@ -71,6 +72,8 @@ pub(super) const NFTA_SET_ELEM_LIST_SET: u16 = 2;
 pub(super) const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 
 pub(super) const NFTA_DATA_VALUE: u16 = 1;
+pub(super) const NFTA_DATA_VERDICT: u16 = 2;
+pub(super) const NFTA_VERDICT_CODE: u16 = 1;
 
 pub(super) const NFTA_EXPR_NAME: u16 = 1;
 pub(super) const NFTA_EXPR_DATA: u16 = 2;

@@ -7,7 +7,7 @@
 //! A pod controls its namespace. What is found there decides only about that pod's own connections,
 //! and is read only up to a limit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 pub(crate) use self::namespace::{DIRECTORY, names};
 use self::namespace::{inside, on_own_thread};
 pub(crate) use self::network::Obstacle;
+pub(crate) use self::plan::Plan;
 use super::conntrack;
 use super::reset::{RESET_TIME, send_syns};
 use crate::engine::pods::PodConnections;
@@ -28,26 +29,13 @@ use crate::engine::policy::{
     POD_SEARCH_INTERVAL, POD_SURVEY_INTERVAL, POD_VISIT_INTERVAL,
 };
 use crate::engine::verdict::Finding;
+use crate::support::token_bucket::TokenBucket;
 use crate::world::real::sock_diag::Socket;
 
 mod namespace;
 mod network;
+mod plan;
 mod rules;
-
-/// The agent's orders, as far as root has confirmed them.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Plan {
-    pub(crate) cluster_ip: SocketAddr,
-    /// The addresses that the Service lists, or has listed within the last hour.
-    pub(crate) apiservers: Vec<SocketAddr>,
-    /// The addresses to which the Service leads new connections now.
-    pub(crate) listed: BTreeSet<SocketAddr>,
-    pub(crate) watched: BTreeSet<SocketAddr>,
-    pub(crate) avoided: BTreeSet<SocketAddr>,
-    /// Listed apiservers whose certificate root has just verified.
-    pub(crate) targets: Vec<SocketAddr>,
-    pub(crate) emptied: BTreeMap<SocketAddr, Duration>,
-}
 
 /// What the last visit has found and done.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -72,12 +60,13 @@ pub(crate) struct Pod {
     /// The namespace has or may have our table.
     has_table: bool,
     steering: Option<Steering>,
+    /// The destinations that the table steers.
+    steered: Vec<SocketAddr>,
     /// When the pod last failed to reach any target, and how long to wait before the next trial.
     unreachable: Option<(Instant, Duration)>,
     /// When the sockets were last listed, and for which plan.
     scanned: Option<(Instant, Arc<Plan>)>,
-    /// The token bucket for resets, as the time at which it is full again.
-    resets_refilled: Instant,
+    reset_rounds: TokenBucket,
     /// The inodes of the sockets that have outlasted the last reset.
     survivors: Vec<u32>,
 }
@@ -85,6 +74,8 @@ pub(crate) struct Pod {
 #[derive(Clone, Copy)]
 struct Steering {
     target: SocketAddr,
+    /// The address from which the pod has reached the target.
+    source: IpAddr,
     /// When the pod has reached the target.
     reached: Instant,
     /// The pod's sockets have the addresses of apiservers instead of the ClusterIP.
@@ -104,9 +95,10 @@ impl Pod {
             outcome: Outcome::default(),
             has_table: true,
             steering: None,
+            steered: Vec::new(),
             unreachable: None,
             scanned: None,
-            resets_refilled: Instant::now(),
+            reset_rounds: TokenBucket::new(MAX_POD_RESET_ROUNDS, MIN_TURN_PAUSE),
             survivors: Vec::new(),
         }
     }
@@ -150,12 +142,15 @@ impl Pod {
         let needs_scan = self.needs_scan(plan);
         let mut connections = inside(name, || self.observe(plan, needs_scan))?;
 
-        // Only the node knows where kube-proxy has sent a connection to the ClusterIP.
+        // Only the node knows where it has sent a connection to the ClusterIP.
         let mut usage = PodConnections::new();
         for connection in &mut connections {
             let Connection { socket, apiserver } = connection;
             if *apiserver == Some(plan.cluster_ip) {
                 *apiserver = translation_of(socket)?;
+            }
+            if apiserver.is_none() && name.is_some() {
+                *apiserver = translation_before_conntrack(socket, &plan.apiservers)?;
             }
             if let Some(apiserver) = apiserver.filter(|one| plan.watched.contains(one))
                 && socket.is_open()
@@ -243,13 +238,20 @@ impl Pod {
         let Some(steering) = steering else {
             return Ok(false);
         };
-        let node_source = match self.name {
-            Some(_) => None,
-            None => Some(network::source_for(steering.target)?),
-        };
-        (self.steering, self.has_table) = (Some(steering), true);
-        rules::table(plan.cluster_ip, steering.target, node_source)
-            .overwrite(rules::STEERED, &steering.destinations(plan))?;
+        let Steering { target, source, .. } = steering;
+        let destinations = steering.destinations(plan);
+        let last = self.steering.replace(steering);
+        let is_renewed = last.is_some_and(|last| (last.target, last.source) == (target, source))
+            && self.steered == destinations
+            && destinations.iter().all(|one| rules::renew(*one, source));
+        if !is_renewed {
+            self.has_table = true;
+            self.steered.clear();
+            let node_source = self.name.is_none().then_some(source);
+            rules::table(plan.cluster_ip, target, node_source)
+                .overwrite(rules::STEERED, &destinations)?;
+            self.steered = destinations;
+        }
         Ok(true)
     }
 
@@ -262,12 +264,13 @@ impl Pod {
         let mut targets = plan.targets.clone();
         targets.shuffle(&mut rand::rng());
         for target in targets {
-            if network::reaches(target)? {
+            if let Some(source) = network::reach(target)? {
                 self.unreachable = None;
                 let translates_at_connect = self.name.is_some()
                     && network::translates_at_connect(plan.cluster_ip, &plan.apiservers)?;
                 return Ok(Some(Steering {
                     target,
+                    source,
                     reached: Instant::now(),
                     translates_at_connect,
                 }));
@@ -348,12 +351,9 @@ impl Pod {
                 doomed.push(socket);
             }
         }
-        let now = Instant::now();
-        let refilled = self.resets_refilled.max(now) + MIN_TURN_PAUSE;
-        if doomed.is_empty() || refilled > now + MAX_POD_RESET_ROUNDS * MIN_TURN_PAUSE {
+        if doomed.is_empty() || !self.reset_rounds.take() {
             return Ok(());
         }
-        self.resets_refilled = refilled;
         // A client that has just sent something may be a leader whose lease is running out.
         doomed.sort_by_key(|socket| socket.since_sent);
         doomed.truncate(MAX_LOST_RESETS);
@@ -388,25 +388,6 @@ impl Pod {
     }
 }
 
-impl Plan {
-    pub(crate) fn new(cluster_ip: SocketAddr) -> Plan {
-        Plan {
-            cluster_ip,
-            apiservers: Vec::new(),
-            listed: BTreeSet::new(),
-            watched: BTreeSet::new(),
-            avoided: BTreeSet::new(),
-            targets: Vec::new(),
-            emptied: BTreeMap::new(),
-        }
-    }
-
-    /// Whether new connections can reach an apiserver that may fail.
-    pub(crate) fn is_urgent(&self) -> bool {
-        !self.watched.is_disjoint(&self.listed)
-    }
-}
-
 impl Steering {
     fn destinations(self, plan: &Plan) -> Vec<SocketAddr> {
         let mut destinations = vec![plan.cluster_ip];
@@ -424,6 +405,25 @@ fn translation_of(socket: &Socket) -> io::Result<Option<SocketAddr>> {
     Ok(other_end
         .map(|[server, _]| server)
         .filter(|server| *server != socket.remote))
+}
+
+/// Beside kube-proxy, Cilium translates each packet as it leaves the pod. The node's conntrack then sees
+/// a connection from the pod's port to an apiserver.
+fn translation_before_conntrack(
+    socket: &Socket,
+    apiservers: &[SocketAddr],
+) -> io::Result<Option<SocketAddr>> {
+    let mut found = Vec::new();
+    for apiserver in apiservers {
+        if conntrack::is_open([socket.local, *apiserver])? {
+            found.push(*apiserver);
+        }
+    }
+    // An entry can outlast its socket, so a port that was used before can have several entries.
+    Ok(match found[..] {
+        [apiserver] => Some(apiserver),
+        _ => None,
+    })
 }
 
 fn is_still_open(socket: &Socket) -> bool {

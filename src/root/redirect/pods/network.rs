@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use nix::net::if_::if_nametoindex;
-use socket2::{Domain, Type};
+use socket2::{Domain, SockFilter, Type};
 
 use super::rules;
 use crate::engine::policy::MIN_PROBE_PHASE_TIMEOUT;
@@ -52,11 +52,13 @@ pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
     Ok(UdpSocket::from(socket).local_addr()?.ip())
 }
 
-/// Whether the apiserver's kernel answers a SYN.
-pub(super) fn reaches(apiserver: SocketAddr) -> io::Result<bool> {
-    let answered =
-        half_open(apiserver)?.connect_timeout(&apiserver.into(), MIN_PROBE_PHASE_TIMEOUT);
-    Ok(answered.is_ok())
+/// The address from which this namespace reaches the apiserver; [`None`] if a SYN gets no answer.
+pub(super) fn reach(apiserver: SocketAddr) -> io::Result<Option<IpAddr>> {
+    let socket = half_open(apiserver)?;
+    if (socket.connect_timeout(&apiserver.into(), MIN_PROBE_PHASE_TIMEOUT)).is_err() {
+        return Ok(None);
+    }
+    Ok(socket.local_addr()?.as_socket().map(|local| local.ip()))
 }
 
 /// Whether `connect()` itself replaces the ClusterIP by an apiserver's address, as Cilium's socket load
@@ -65,8 +67,11 @@ pub(super) fn translates_at_connect(
     cluster_ip: SocketAddr,
     apiservers: &[SocketAddr],
 ) -> io::Result<bool> {
+    const ACCEPT_NOTHING: SockFilter = SockFilter::new(0x06, 0, 0, 0); // BPF_RET | BPF_K
     let socket = half_open(cluster_ip)?;
     socket.set_nonblocking(true)?;
+    // The refusal of a dead apiserver would end the socket before it is found.
+    socket.attach_filter(&[ACCEPT_NOTHING])?;
     // The socket has its addresses without an answer.
     let _ = socket.connect(&cluster_ip.into());
     let Some(local) = socket.local_addr()?.as_socket() else {

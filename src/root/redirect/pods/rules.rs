@@ -4,7 +4,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::super::nftables::Side::{Destination, Source};
-use super::super::nftables::{Field, Hook, Key, Table};
+use super::super::nftables::{Field, Hook, Key, SetOperation, Table};
+use super::super::reset::send_syns;
 use super::super::rules::{BEFORE_NAT, FIRST, SYN, packets, tcp, to};
 use crate::engine::policy::STEERING_EXPIRY;
 
@@ -15,6 +16,8 @@ pub(super) const CLIENTS: &str = "reset_clients";
 pub(super) const SERVERS: &str = "reset_servers";
 /// After the translations of a service mesh, which have -100, so that no connection passes its proxy.
 const AFTER_NAT: i32 = -90;
+/// No connection has this port.
+const RENEWAL_PORT: u16 = 0;
 
 /// The table without its content, for questions and for its removal.
 pub(super) fn empty(cluster_ip: SocketAddr) -> Table {
@@ -56,6 +59,12 @@ pub(super) fn table(
         table.add("nat-postrouting", "the apiserver can answer", &rule);
     }
 
+    let rule = (tcp(&table).is(Field::Port(Destination), &RENEWAL_PORT.to_be_bytes()))
+        .found_in(Field::Socket(Source), STEERED)
+        .change(STEERED, SetOperation::Update, Field::Socket(Source))
+        .drop();
+    table.add("first-output", "the steering is renewed", &rule);
+
     // See `reset.rs`.
     let of_reset = |client, server| {
         (tcp(&table).found_in(Field::Socket(client), CLIENTS))
@@ -72,4 +81,15 @@ pub(super) fn table(
     );
     table.add("first-output", "the reset is not translated", &untracking);
     table
+}
+
+/// Restarts the timeout of an element of [`STEERED`], and returns false if the element is gone. `own` is
+/// an address of this namespace.
+///
+/// A packet does this, because each transaction makes a running `iptables-restore` begin again. In a
+/// large cluster, kube-proxy would then never finish.
+pub(super) fn renew(destination: SocketAddr, own: IpAddr) -> bool {
+    // The rule drops the packet, which is an error to its sender.
+    let _ = send_syns(destination, &[SocketAddr::new(own, RENEWAL_PORT)]);
+    empty(destination).contains(STEERED, destination)
 }

@@ -1,6 +1,6 @@
 //! The root service trusts neither the agent nor pods.
 
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 
 use lab::fault::Fault;
@@ -91,6 +91,20 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
             "{} changes",
             changes() - before
         );
+
+        // A flood of messages leaves the service time for its other work.
+        let (before, began) = (lab::procfs::cpu(service.pid())?, Instant::now());
+        let orders = json!([null, {"watched": [], "avoided": [], "targets": [], "emptied": {}}]);
+        let burst = format!("{orders}\n").repeat(100);
+        while began.elapsed() < secs(3) {
+            let mut link = connect_as(USER)?;
+            link.set_read_timeout(Some(secs(1)))?;
+            link.write_all(burst.as_bytes())?;
+            let answers = BufReader::new(link).lines().map_while(Result::ok);
+            ensure!(answers.take(100).count() == 100);
+        }
+        let cpu = lab::procfs::cpu(service.pid())? - before;
+        ensure!(cpu < began.elapsed() / 4, "{cpu:?}");
         service.check_running()
     })
 }

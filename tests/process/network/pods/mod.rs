@@ -64,6 +64,13 @@ fn a_pod_behind_a_bridge_leaves_an_apiserver_without_etcd() -> Result<()> {
 }
 
 #[test]
+fn a_pod_is_reset_although_conntrack_does_not_translate() -> Result<()> {
+    in_namespace_as_root(check_fault(Network::Untracked, |node| {
+        node.apiservers[0].suspend()
+    }))
+}
+
+#[test]
 fn a_pod_leaves_a_machine_without_power() -> Result<()> {
     in_namespace_as_root(check_fault(Network::Routed, |node| node.cut_power()))
 }
@@ -88,6 +95,11 @@ fn the_node_is_steered_although_it_has_the_cluster_ip() -> Result<()> {
         let _running = node.protect().await?;
         node.set_fault(0, Fault::PortClosed, true)?;
         wait_until_steered(&node.client(None)?, true).await?;
+
+        // Each transaction would make kube-proxy's `iptables-restore` begin again.
+        let transactions = shell("timeout 5 nft monitor || true")?;
+        ensure!(transactions.is_empty(), "{transactions}");
+        ensure!(is_steered(&node.client(None)?).await);
 
         let saved = node.env.path("ruleset");
         let saved = saved.display();

@@ -29,6 +29,8 @@ pub(super) enum Network {
     /// As with Flannel.
     Bridge,
     RoutedIpv6,
+    /// The ClusterIP is translated before conntrack sees a packet, as by Cilium beside kube-proxy.
+    Untracked,
 }
 
 impl Network {
@@ -100,6 +102,17 @@ impl Node {
                 "ip link add cni0 up type bridge
                 ip address add {pod_gateway}/24 dev cni0
                 echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables"
+            ))?;
+        }
+        if network == Network::Untracked {
+            let (cluster_ip, first) = (cluster_ip.ip(), first.ip());
+            shell(&format!(
+                "nft 'table ip cilium {{
+                    chain request {{ type filter hook prerouting priority raw;
+                        ip daddr {cluster_ip} tcp dport 443 ip daddr set {first} tcp dport set 6443 meta mark set 1; }}
+                    chain reply {{ type filter hook postrouting priority 300;
+                        meta mark 1 ct mark set 1;
+                        ct mark 1 tcp sport 6443 ip saddr set {cluster_ip} tcp sport set 443; }}; }}'"
             ))?;
         }
 

@@ -1,0 +1,39 @@
+//! What the root service does in all pods at the moment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// The agent's [`PodOrders`](crate::engine::pods::PodOrders), as far as root has confirmed them.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Plan {
+    pub(crate) cluster_ip: SocketAddr,
+    /// The addresses that the Service lists, or has listed within the last hour.
+    pub(crate) apiservers: Vec<SocketAddr>,
+    /// The addresses to which the Service leads new connections now.
+    pub(crate) listed: BTreeSet<SocketAddr>,
+    pub(crate) watched: BTreeSet<SocketAddr>,
+    pub(crate) avoided: BTreeSet<SocketAddr>,
+    /// Listed apiservers whose certificate root has just verified.
+    pub(crate) targets: Vec<SocketAddr>,
+    pub(crate) emptied: BTreeMap<SocketAddr, Duration>,
+}
+
+impl Plan {
+    pub(crate) fn new(cluster_ip: SocketAddr) -> Plan {
+        Plan {
+            cluster_ip,
+            apiservers: Vec::new(),
+            listed: BTreeSet::new(),
+            watched: BTreeSet::new(),
+            avoided: BTreeSet::new(),
+            targets: Vec::new(),
+            emptied: BTreeMap::new(),
+        }
+    }
+
+    /// Whether new connections can reach an apiserver that may fail.
+    pub(crate) fn is_urgent(&self) -> bool {
+        !self.watched.is_disjoint(&self.listed)
+    }
+}

@@ -1,0 +1,136 @@
+//! Makes a [`Plan`] of those orders of the agent that root can confirm.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::targets::Targets;
+use crate::config::{Config, DEFAULT_CA};
+use crate::engine::Endpoint;
+use crate::engine::pods::{PodConnections, PodOrders};
+use crate::engine::policy::{
+    MAX_PLAN_CHANGES, PATH_CHECK_INTERVAL, POD_SEARCH_INTERVAL, POD_VISIT_INTERVAL,
+};
+use crate::report::output::print_error;
+use crate::root::cluster::Cluster;
+use crate::root::redirect::pods::Plan;
+use crate::support::text::list;
+use crate::support::token_bucket::TokenBucket;
+
+pub(super) struct Planner {
+    pub(super) plan: watch::Sender<Arc<Plan>>,
+    /// When the orders expire.
+    pub(super) expiry: watch::Sender<Instant>,
+    pub(super) targets: Targets,
+    orders: PodOrders,
+    ca: PathBuf,
+    changes: TokenBucket,
+}
+
+impl Planner {
+    pub(super) fn new(cluster_ip: SocketAddr, config: &Config) -> Planner {
+        let mut planner = Planner {
+            plan: watch::Sender::new(Arc::new(Plan::new(cluster_ip))),
+            expiry: watch::Sender::new(Instant::now()),
+            targets: Targets::default(),
+            orders: PodOrders::default(),
+            ca: PathBuf::new(),
+            changes: TokenBucket::new(MAX_PLAN_CHANGES, POD_SEARCH_INTERVAL),
+        };
+        planner.configure(config);
+        planner
+    }
+
+    pub(super) fn configure(&mut self, config: &Config) {
+        self.ca = config.ca.clone().unwrap_or(DEFAULT_CA.into());
+        let mut plan = Plan::clone(&self.plan.borrow());
+        plan.apiservers.clone_from(&config.service_endpoints);
+        (plan.apiservers).retain(|one| one.is_ipv4() == plan.cluster_ip.is_ipv4());
+        let departed = Cluster::last_known().departed;
+        plan.listed = plan.apiservers.iter().copied().collect();
+        plan.listed.retain(|one| !departed.contains_key(one));
+        self.targets.forget_all_but(&plan.listed);
+        self.publish(self.confirm(plan));
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.orders.watched.is_empty() && self.plan.borrow().watched.is_empty()
+    }
+
+    pub(super) fn set_orders(&mut self, orders: PodOrders, validity: Duration) {
+        self.orders = orders;
+        self.expiry.send_replace(Instant::now() + validity);
+    }
+
+    /// To be called after each event, and after [`Planner::time_to_next_update`] without an event.
+    pub(super) fn update(&mut self, connections: &PodConnections) {
+        if Instant::now() >= *self.expiry.borrow() {
+            self.orders = PodOrders::default();
+        }
+        let plan = Plan::clone(&self.plan.borrow());
+        self.targets.forget_all_but(&plan.listed);
+        let is_needed = (self.orders.avoided.iter()).any(|avoided| {
+            plan.listed.contains(&avoided.addr()) || connections.contains_key(avoided)
+        });
+        if is_needed {
+            for target in &addresses(&self.orders.targets) & &plan.listed {
+                self.targets
+                    .verify_if_due(target, &self.ca, plan.cluster_ip);
+            }
+        }
+
+        let plan = self.confirm(plan);
+        if plan != **self.plan.borrow() && self.changes.take() {
+            self.publish(plan);
+        }
+    }
+
+    pub(super) fn time_to_next_update(&self) -> Duration {
+        if self.is_idle() {
+            PATH_CHECK_INTERVAL
+        } else if self.plan.borrow().is_urgent() {
+            POD_SEARCH_INTERVAL
+        } else {
+            POD_VISIT_INTERVAL
+        }
+    }
+
+    fn confirm(&self, mut plan: Plan) -> Plan {
+        let orders = &self.orders;
+        plan.watched = addresses(&orders.watched);
+        plan.watched.retain(|one| plan.apiservers.contains(one));
+        plan.avoided = &addresses(&orders.avoided) & &plan.watched;
+        // Without this wait, the first target to be verified would get all pods.
+        if !(plan.targets.is_empty() && self.targets.has_just_begun()) {
+            plan.targets = Vec::from_iter(&addresses(&orders.targets) - &plan.avoided);
+            plan.targets.retain(|one| self.targets.is_valid(*one));
+        }
+        let emptied = orders.emptied.iter().map(|(one, time)| (one.addr(), *time));
+        plan.emptied = emptied.collect();
+        plan.emptied.retain(|one, _| plan.avoided.contains(one));
+        plan
+    }
+
+    fn publish(&self, plan: Plan) {
+        let before = self.plan.borrow().clone();
+        if *before == plan {
+            return;
+        }
+        let (from, to) = (&plan.avoided, &plan.targets);
+        if to.is_empty() && !before.targets.is_empty() {
+            print_error("no longer steers pods");
+        } else if !to.is_empty() && (from, to) != (&before.avoided, &before.targets) {
+            print_error(&format!("steers pods from {} to {}", list(from), list(to)));
+        }
+        self.plan.send_replace(Arc::new(plan));
+    }
+}
+
+fn addresses(endpoints: &BTreeSet<Endpoint>) -> BTreeSet<SocketAddr> {
+    endpoints.iter().map(|endpoint| endpoint.addr()).collect()
+}

@@ -1,0 +1,183 @@
+//! Each pod has a task that visits it, so that a pod that is slow delays no other pod.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::planner::Planner;
+use crate::admin::status::PodStatus;
+use crate::engine::pods::PodConnections;
+use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_SEARCH_INTERVAL};
+use crate::engine::verdict::Finding;
+use crate::report::output::print_error;
+use crate::root::redirect::pods::{self, Outcome, Plan, Pod};
+use crate::world::real::netlink;
+
+/// The name of a pod's namespace; [`None`] for the node's own namespace.
+type Name = Option<String>;
+
+pub(super) struct Tasks {
+    pods: BTreeMap<Name, Task>,
+    visited: mpsc::Sender<(Name, Outcome)>,
+    outcomes: mpsc::Receiver<(Name, Outcome)>,
+    resets: u64,
+    /// The resets that are not in the log yet.
+    unlogged_resets: u64,
+}
+
+struct Task {
+    found: Instant,
+    outcome: Outcome,
+    _handle: AbortOnDropHandle<()>,
+}
+
+impl Tasks {
+    pub(super) fn new() -> Tasks {
+        let (visited, outcomes) = mpsc::channel(1);
+        Tasks {
+            pods: BTreeMap::new(),
+            visited,
+            outcomes,
+            resets: 0,
+            unlogged_resets: 0,
+        }
+    }
+
+    /// Starts the tasks of new pods, and ends those of deleted pods.
+    pub(super) fn find_pods(&mut self, planner: &Planner) -> Result<()> {
+        let names = pods::names()
+            .with_context(|| format!("cannot look for pods in {}", pods::DIRECTORY))?;
+        let names: BTreeSet<Name> = names.into_iter().map(Some).chain([None]).collect();
+        self.pods.retain(|name, _| names.contains(name));
+        for name in names {
+            self.pods.entry(name).or_insert_with_key(|name| {
+                let (plans, expiry) = (planner.plan.subscribe(), planner.expiry.subscribe());
+                let visits = visit_forever(name.clone(), plans, expiry, self.visited.clone());
+                Task {
+                    found: Instant::now(),
+                    outcome: Outcome::default(),
+                    _handle: AbortOnDropHandle::new(tokio::spawn(visits)),
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Waits until a visit ends, and records its outcome. Cancel-safe.
+    pub(super) async fn next_outcome(&mut self) {
+        let (name, outcome) = self.outcomes.recv().await.expect("`visited` is open");
+        self.resets += outcome.resets;
+        self.unlogged_resets += outcome.resets;
+        if let Some(pod) = self.pods.get_mut(&name) {
+            pod.outcome = outcome;
+        }
+    }
+
+    pub(super) fn log_resets(&mut self) {
+        let count = std::mem::take(&mut self.unlogged_resets);
+        if count > 0 {
+            print_error(&format!("has reset connections of pods: {count}"));
+        }
+    }
+
+    pub(super) fn connections(&self) -> PodConnections {
+        let mut sums = PodConnections::new();
+        for pod in self.pods.values() {
+            for (apiserver, usage) in &pod.outcome.connections {
+                let sum = sums.entry(*apiserver).or_default();
+                sum.connections += usage.connections;
+                sum.is_active |= usage.is_active;
+            }
+        }
+        sums
+    }
+
+    pub(super) fn status(&self) -> PodStatus {
+        let mut status = PodStatus {
+            resets: self.resets,
+            ..PodStatus::default()
+        };
+        for (_, pod) in self.pods.iter().filter(|(name, _)| name.is_some()) {
+            if pod.outcome.is_steered {
+                status.steered += 1;
+            } else if pod.obstacle().is_some() {
+                status.uncovered += 1;
+            } else {
+                status.untouched += 1;
+            }
+        }
+        status
+    }
+
+    /// Only warnings, because any pod can cause some of them.
+    pub(super) fn assess(&self) -> Result<()> {
+        if self.pods.len() == 1 && netlink::has_peer_namespaces()? {
+            bail!(Finding::warning(
+                format!(
+                    "no pod was found in {}, although this node has other networks",
+                    pods::DIRECTORY
+                ),
+                "if pods with their own network run here, make the container runtime use that directory",
+            ));
+        }
+        for (name, pod) in &self.pods {
+            let example = match (name, pod.outcome.address) {
+                (None, _) => "the pods in the node's network".to_owned(),
+                (Some(_), Some(address)) => format!("the pod {address}"),
+                (Some(name), None) => format!("the pod in the network namespace {name}"),
+            };
+            if let Some(obstacle) = pod.obstacle() {
+                let reason = format!("some pods are not protected, such as {example}: {obstacle}");
+                bail!(Finding::warning(
+                    reason,
+                    "run important controllers in other pods"
+                ));
+            }
+            if pod.outcome.has_unknown_apiserver {
+                bail!(Finding::warning(
+                    format!(
+                        "some pods can be steered but not reset, such as {example}: conntrack does not know their apiserver"
+                    ),
+                    "with Cilium, turn socketLB.hostNamespaceOnly or bpf.masquerade off",
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Task {
+    /// The network of a pod that has just started may not be complete.
+    fn obstacle(&self) -> Option<&pods::Obstacle> {
+        let obstacle = self.outcome.obstacle.as_ref();
+        obstacle.filter(|_| self.found.elapsed() >= PATH_CHECK_INTERVAL)
+    }
+}
+
+async fn visit_forever(
+    name: Name,
+    mut plans: watch::Receiver<Arc<Plan>>,
+    expiry: watch::Receiver<Instant>,
+    visited: mpsc::Sender<(Name, Outcome)>,
+) {
+    let (mut pod, found) = (Pod::new(name.clone()), Instant::now());
+    loop {
+        let plan = plans.borrow_and_update().clone();
+        // After a freeze of this process, the plan may be obsolete.
+        if !plan.avoided.is_empty() && Instant::now() >= *expiry.borrow() {
+            let _ = timeout(POD_SEARCH_INTERVAL, plans.changed()).await;
+            continue;
+        }
+        let mut pause = pod.visit(&plan).await;
+        // The init container of a service mesh may run later.
+        if found.elapsed() < PATH_CHECK_INTERVAL {
+            pause = pause.min(PATH_CHECK_INTERVAL);
+        }
+        let _ = visited.send((name.clone(), pod.outcome.clone())).await;
+        let _ = timeout(pause, plans.changed()).await;
+    }
+}
