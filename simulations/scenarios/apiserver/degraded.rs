@@ -155,12 +155,13 @@ pub(in super::super) const QUEUE_FULL: Scenario = Scenario {
 pub(in super::super) const WITHOUT_DESCRIPTORS: Scenario = Scenario {
     name: "apiserver-without-descriptors",
     description: "One apiserver runs out of file descriptors for a while: its kernel completes new connections that the process \
-                  never accepts, and established ones are served. New connections use other apiservers. A node that still \
-                  receives data from the apiserver resets none of its connections.",
+                  never accepts, and established ones are served. New connections use other apiservers, and HTTP/2 \
+                  connections are moved. A node that still receives data from the apiserver resets no `exec`.",
     plan: |setup| {
         let mut cluster = setup.cluster_with_exchanges(&[2, 3, 5]);
         // A load balancer could send any new connection to it.
         cluster.balancer = None;
+        cluster.execs = 2;
         let of = named(setup.control_plane(&cluster, "who"));
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 15_000, 30_000);

@@ -61,7 +61,7 @@ pub(crate) const ALL: &[Mutation] = &[
     engine_mutation(
         "one-upstream",
         1,
-        ("apiserver-drops", 1),
+        ("apiserver-crashes", 1),
         "the proxy gets a single upstream, which never changes",
         || Box::new(OneUpstream::default()),
     ),
