@@ -31,80 +31,94 @@ start_client() {
 # in_pod POD COMMAND...: runs a command in a pod of `start_client`. Unlike `kubectl exec`, this works while the node has no API.
 in_pod() {
     local process
-    process=$(pgrep --full --exact "pod-$1 infinity") && nsenter --target "$process" --mount --net --uts "${@:2}"
+    process=$(pgrep --full --exact "pod-$1 infinity") || return
+    (
+        # Cilium translates the addresses of Services only for the cgroups of its machine.
+        echo $BASHPID >"${TEST_BED_V2%/*}$(sed -n 's/^0:://p' "/proc/$process/cgroup")/cgroup.procs"
+        exec nsenter --target "$process" --mount --net --uts "${@:2}"
+    )
 }
 
-# pod_reaches_api POD: a new connection to the ClusterIP of the Service `kubernetes` is answered.
+# pod_reaches_api POD [FLAG_OF_CURL...]: a new connection to the ClusterIP of the Service `kubernetes` is answered.
 pod_reaches_api() {
-    in_pod "$1" curl --silent --show-error --fail --max-time 10 --output /dev/null \
+    in_pod "$1" curl --silent --show-error --fail --max-time 10 --output /dev/null "${@:2}" \
         --cacert /var/run/secrets/kubernetes.io/serviceaccount/ca.crt https://10.96.0.1/version
 }
 
-# start_leaders NODE N: N pods that each hold a lease. A leader that loses its lease starts again at once.
+# start_leaders NODE: $leaders_per_node pods that each hold a lease. A leader that loses its lease starts again at once.
 start_leaders() {
     local number
-    for number in $(seq "$2"); do
+    for number in $(seq "$leaders_per_node"); do
         start_pod "$1" "leader-$1-$number" role=leader 'while :; do /opt/kubernetes/leader; sleep 1; done 2>>/shared/$HOSTNAME.log'
     done
-    within 120 all_lead "$1" "$2"
+    within 120 all_lead "$1"
 }
 
-# all_lead NODE N
-all_lead() { [[ $(for log in leader-"$1"-*.log; do grep -E ' (acquired|lost)$' "$log" | tail -1; done | grep -c 'acquired$') == "$2" ]]; }
+# all_lead NODE
+all_lead() { [[ $(for log in leader-"$1"-*.log; do grep -E ' (acquired|lost)$' "$log" | tail -1; done | grep -c 'acquired$') == "$leaders_per_node" ]]; }
 
-# lost_leases NODE...: prints how often the leaders on these nodes have lost a lease so far.
-lost_leases() {
+# count_events WORD NODE...: prints how often the leaders on these nodes have logged this event so far: see leader/main.go.
+count_events() {
     local node
-    for node in "$@"; do cat leader-"$node"-*.log; done | awk '/ lost$/ { lost++ } END { print lost + 0 }'
+    for node in "${@:2}"; do cat leader-"$node"-*.log; done | awk -v word="$1" '$3 == word { count++ } END { print count + 0 }'
 }
 
-# choose_victim TITLE: sets $victim to the node whose apiserver has most of the leaders on worker-1.
+lost_leases() { count_events lost "$@"; }
+
+# choose_victim TITLE: sets $victim to the node whose apiserver has most of the leaders on $workers.
 choose_victim() {
-    victim=$(apiservers_of_leaders worker-1 | sort | uniq --count | sort --numeric | awk 'END { print $2 }' | grep .)
+    victim=$(each "$workers" apiservers_of_leaders | sort | uniq --count | sort --numeric | awk 'END { print $2 }' | grep .)
     step "$1: $victim"
 }
 
-# apiservers_of_leaders NODE: prints a control-plane node for each leader's connection. A steered connection leaves its pod with
-# the address of its apiserver.
+# apiservers_of_leaders NODE: prints a control-plane node for each leader's last connection.
 apiservers_of_leaders() {
-    local pods
-    pods=$(kubectl get pods --selector role=leader --field-selector "spec.nodeName=$1" -o 'jsonpath={.items[*].status.podIP}')
-    on "$1" conntrack --dump 2>/dev/null | sed -nE "s/.*ESTABLISHED src=(${pods// /|}) .* src=10.88.0.1(.) .*/cp-\2/p"
+    local log
+    for log in leader-"$1"-*.log; do sed -nE 's/.* connected .*\b(cp-[0-9]).*/\1/p' "$log" | tail -1; done
 }
+
+# restart_leaders NODE: the Service then chooses their apiservers at random.
+restart_leaders() {
+    local lists
+    lists=$(count_events listed "$1")
+    within 10 on "$1" pkill -x leader
+    within 60 has_logged listed "$1" $((lists + leaders_per_node))
+}
+
+# has_logged WORD NODE N: the event is in the logs at least N times.
+has_logged() { (($(count_events "$1" "$2") >= $3)); }
 
 # expose_leader NODE: makes sure that a leader on this node uses the apiserver of $victim.
 expose_leader() {
-    for _ in {1..15}; do
+    for _ in {1..20}; do
         if prints "$victim" apiservers_of_leaders "$1" 2>/dev/null; then return 0; fi
-        # The leaders start again, and kube-proxy chooses their apiservers at random.
-        within 10 on "$1" pkill -x leader
-        sleep 5
+        restart_leaders "$1"
     done
     prints "$victim" apiservers_of_leaders "$1"
 }
 
-# has_lost_more NODE N
-has_lost_more() { (($(lost_leases "$1") > $2)); }
-
-# control_plane_fault TITLE BEGIN END: the leaders on $workers must keep their leases. If the script has a node $unprotected, a
-# leader there must lose its lease, which shows that the fault does harm. The script defines `recover`.
+# control_plane_fault TITLE BEGIN END: the leaders on $workers must keep their leases, and their informers must not list again. If the
+# script has a node $unprotected, a leader there must lose its lease, which shows that the fault does harm. The script defines `recover`.
 control_plane_fault() {
-    local before contrast
+    local node exposed contrast
+    local -A lost lists
     choose_victim "$1"
-    if [[ ${unprotected-} ]]; then
-        expose_leader "$unprotected"
-        contrast=$(lost_leases "$unprotected")
-    fi
-    before=$(lost_leases $workers)
+    each "$workers ${unprotected-}" expose_leader
+    exposed=$(each "$workers" apiservers_of_leaders | grep -c "$victim")
+    for node in $workers ${unprotected-}; do lost[$node]=$(lost_leases "$node") lists[$node]=$(count_events listed "$node"); done
     eval "$2"
     # A leader gives up after at most 12 s.
     sleep 20
     if [[ ${unprotected-} ]]; then
-        within 15 has_lost_more "$unprotected" "$contrast"
-        echo "        leases lost without prismesh: $(($(lost_leases "$unprotected") - contrast))"
+        within 15 has_logged lost "$unprotected" $((lost[$unprotected] + 1))
+        contrast="; without prismesh $(($(lost_leases "$unprotected") - lost[$unprotected])) lost"
     fi
-    echo "        leases lost with prismesh: $(($(lost_leases $workers) - before))"
-    [[ $(lost_leases $workers) == "$before" ]]
+    for node in $workers; do
+        lost[$node]=$(($(lost_leases "$node") - lost[$node])) lists[$node]=$(($(count_events listed "$node") - lists[$node]))
+        ((lost[$node] + lists[$node] == 0)) || echo "        $node: ${lost[$node]} leases lost, ${lists[$node]} new lists"
+    done
+    for node in $workers; do ((lost[$node] + lists[$node] == 0)); done
+    echo "        $exposed leaders used $victim, and none has lost its lease or listed again${contrast-}"
     eval "$3"
     recover
 }
@@ -116,6 +130,27 @@ hang() {
 }
 
 etcd-stopped() { control_plane_fault "etcd is stopped on one node for 20 s" 'stop_etcd $victim' 'start_etcd $victim'; }
+
+apiserver-silent() { control_plane_fault "An apiserver's port is silent for 20 s" 'filter_port --insert' 'filter_port --delete'; }
+
+filter_port() {
+    on "$victim" "iptables -t raw $1 PREROUTING -p tcp --dport 6443 -j DROP; iptables -t raw $1 OUTPUT -p tcp --sport 6443 -j DROP"
+}
+
+slow() { control_plane_fault "An apiserver under load runs for 20 ms in each 400 ms" starve_apiserver end_starvation; }
+
+starve_apiserver() {
+    on "$victim" 'systemd-run --quiet --collect --unit starvation --property RuntimeMaxSec=60 \
+        bash -c "while kill -STOP $(pgrep -x kube-apiserver); do sleep 0.38; kill -CONT $(pgrep -x kube-apiserver); sleep 0.02; done"'
+    on lb "systemd-run --quiet --collect --unit load --property RuntimeMaxSec=60 --property StandardOutput=null \
+        curl --silent --insecure --http1.1 --parallel --parallel-immediate --parallel-max 100 \
+        --cert /shared/admin.crt --key /shared/admin.key 'https://$(address "$victim"):6443/metrics?[1-5000]'"
+}
+
+end_starvation() {
+    on lb systemctl stop load
+    on "$victim" 'systemctl stop starvation; pkill -CONT -x kube-apiserver'
+}
 
 # new_service_answers NODE SECONDS: creates a Service and an Ingress. Within this time, the node's client pod must resolve the Service,
 # and the node's ingress must answer for it. Prints how long that took. Needs `start_client NODE`.

@@ -19,6 +19,10 @@ spec:
     spec:
       serviceAccountName: trial
       hostNetwork: true
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms: [{matchExpressions: [{key: no-kube-router, operator: DoesNotExist}]}]
       containers:
         - name: network-policy
           image: shell:1
@@ -28,7 +32,7 @@ spec:
 ---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {name: ingress}
+metadata: {name: ingress, labels: {ingress: ""}}
 spec:
   selector: {matchLabels: {app: ingress}}
   template:
@@ -52,7 +56,7 @@ spec:
 # The backend of new Services.
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {name: web}
+metadata: {name: web, labels: {ingress: ""}}
 spec:
   selector: {matchLabels: {app: web}}
   template:

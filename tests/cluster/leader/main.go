@@ -1,18 +1,29 @@
 // Command leader holds a Lease that has the name of its pod, as a controller does: with client-go's leader election, the default times
-// of Kubernetes' controllers, and the in-cluster configuration.
+// of Kubernetes' controllers, and the in-cluster configuration. An informer on the same connection watches that Lease.
 //
-// It prints "acquired" when it leads. When it loses the lease, it prints "lost" and exits.
+// It prints a line for each of these events:
+//
+//	connected  a new connection, with the names in the apiserver's certificate
+//	acquired   the program leads
+//	listed     the informer has begun to fetch all objects
+//	lost       the lease is lost, and the program exits
 package main
 
 import (
 	"context"
+	"crypto/tls"
 	"log"
+	"net/http"
+	"net/http/httptrace"
 	"os"
 	"time"
 
+	api "k8s.io/api/coordination/v1"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/fields"
 	coordination "k8s.io/client-go/kubernetes/typed/coordination/v1"
 	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
 	"k8s.io/client-go/tools/leaderelection"
 	"k8s.io/client-go/tools/leaderelection/resourcelock"
 )
@@ -20,14 +31,14 @@ import (
 const renewDeadline = 10 * time.Second
 
 func main() {
-	name, err := os.Hostname()
-	if err != nil {
-		log.Fatal(err)
-	}
-	config, err := rest.InClusterConfig()
-	if err != nil {
-		log.Fatal(err)
-	}
+	name := must(os.Hostname())
+	config := must(rest.InClusterConfig())
+	config.Wrap(func(next http.RoundTripper) http.RoundTripper { return reporter{next} })
+	// Clients with the same TLS settings share their connection.
+	source := cache.NewListWatchFromClient(coordination.NewForConfigOrDie(config).RESTClient(),
+		"leases", "default", fields.OneTermEqualSelector("metadata.name", name))
+	informer := cache.NewSharedInformer(source, &api.Lease{}, 0)
+
 	// As in resourcelock.NewFromKubeconfig, and in controller-runtime: a request that hangs leaves time for a second request.
 	config.Timeout = renewDeadline / 2
 	leaderelection.RunOrDie(context.Background(), leaderelection.LeaderElectionConfig{
@@ -40,8 +51,35 @@ func main() {
 		RenewDeadline: renewDeadline,
 		RetryPeriod:   2 * time.Second,
 		Callbacks: leaderelection.LeaderCallbacks{
-			OnStartedLeading: func(context.Context) { log.Print("acquired") },
+			OnStartedLeading: func(leading context.Context) {
+				log.Print("acquired")
+				informer.RunWithContext(leading)
+			},
 			OnStoppedLeading: func() { log.Fatal("lost") },
 		},
 	})
+}
+
+// reporter prints the events "connected" and "listed".
+type reporter struct{ next http.RoundTripper }
+
+func (r reporter) RoundTrip(request *http.Request) (*http.Response, error) {
+	trace := &httptrace.ClientTrace{TLSHandshakeDone: func(state tls.ConnectionState, err error) {
+		if err == nil {
+			log.Print("connected ", state.PeerCertificates[0].DNSNames)
+		}
+	}}
+	query := request.URL.Query()
+	// Only the informer has a selector. It gets its list either by a plain request, or as the first events of a watch.
+	if query.Has("fieldSelector") && (!query.Has("watch") || query.Has("sendInitialEvents")) {
+		log.Print("listed")
+	}
+	return r.next.RoundTrip(request.WithContext(httptrace.WithClientTrace(request.Context(), trace)))
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
 }

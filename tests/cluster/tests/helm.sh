@@ -4,6 +4,7 @@ source "$here/pods.sh"
 
 workers="worker-1 worker-2 worker-3"
 protected="$control_planes $workers"
+leaders_per_node=3
 
 # is_protected NODE [pods]: the clients of the load balancer use the agent, and if given, pods are covered.
 is_protected() {
@@ -132,7 +133,7 @@ recover() {
     within 180 all_ready
     within 180 add_ons_ready
     each "$protected" is_protected pods
-    for node in $workers; do within 120 all_lead "$node" 3; done
+    for node in $workers; do within 120 all_lead "$node"; done
 }
 
 # changes_control_plane COMMAND...: the command restarts kubelets of the control plane, or rewrites their files.
@@ -146,7 +147,7 @@ changes_control_plane() {
 
 # Needs the part `rollout`, which protects pods.
 control-plane-faults() {
-    each "$workers" start_leaders 3
+    each "$workers" start_leaders
     power-loss
     hang
     changes_control_plane etcd-stopped

@@ -26,7 +26,7 @@ recover() {
     within 180 all_ready
     within 180 add_ons_ready
     each "$protected" is_protected
-    for node in $workers worker-3; do within 120 all_lead "$node" $leaders_per_node; done
+    for node in $workers worker-3; do within 120 all_lead "$node"; done
 }
 
 policies() {
@@ -199,7 +199,7 @@ create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client
 for node in $workers worker-3; do within 60 new_service_answers "$node" 5; done
-each "$workers worker-3" start_leaders $leaders_per_node
+each "$workers worker-3" start_leaders
 older=$(connections_of worker-1 kubelet)
 enable_everywhere
 step "The reset of kubelet's older connection is logged and counted"

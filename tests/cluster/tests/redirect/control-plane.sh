@@ -1,11 +1,5 @@
-# The parts of redirect.sh in which the control plane fails or restarts. pods.sh has three more, which helm.sh runs too.
+# The parts of redirect.sh in which the control plane fails or restarts. pods.sh has more, which other scripts run too.
 # shellcheck disable=SC2154 # The script that sources this file sets the variables.
-
-apiserver-silent() { control_plane_fault "An apiserver's port is silent for 20 s" 'filter_port --insert' 'filter_port --delete'; }
-
-filter_port() {
-    on "$victim" "iptables -t raw $1 PREROUTING -p tcp --dport 6443 -j DROP; iptables -t raw $1 OUTPUT -p tcp --sport 6443 -j DROP"
-}
 
 # does_no_harm COMMAND...: the workers stay Ready, and their leaders keep their leases. Clients without prismesh usually outlast
 # these faults too, so there is no contrast.
@@ -57,9 +51,7 @@ agents-restarted() {
 
 # The leaders' connections stay on the drained apiserver, and all new connections go elsewhere.
 kill_drained_apiserver() {
-    on worker-1 pkill -x leader
-    within 120 all_lead worker-1 "$leaders_per_node"
-    sleep 5
+    restart_leaders worker-1
     lacks "$victim" apiservers_of_leaders worker-1
     kill_apiserver "$victim" 5
 }

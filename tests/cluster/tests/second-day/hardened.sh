@@ -17,16 +17,18 @@ hardened() {
 
     quietly kubectl create clusterrolebinding leaders --clusterrole cluster-admin --serviceaccount default:default
     kubectl create token default >/run/shared/token
+    # shellcheck disable=SC2034 # pods.sh reads it.
+    local leaders_per_node=6
     each "worker-1 worker-2" start_leaders_on_host
-    choose_victim "etcd is frozen on one node for 20 s"
+    workers=worker-1 choose_victim "etcd is frozen on one node for 20 s"
     on "$victim" pkill -STOP -x etcd
     sleep 20
     # The apiserver's cache of tokens has expired by now.
     prints not-ready state_of worker-1 "$(address "$victim"):6443"
     prints 'resets_total.*etcd_lost.* [1-9]' on worker-1 curl --silent http://127.0.0.1:7446/metrics
     echo "        leases lost without prismesh: $(lost_leases worker-2), with prismesh: $(lost_leases worker-1)"
-    has_lost_more worker-2 0
-    all_lead worker-1 6
+    has_logged lost worker-2 1
+    all_lead worker-1
     on "$victim" pkill -CONT -x etcd
     each "worker-1 worker-2" on "systemctl stop 'leader-*'; rm -r /run/secrets"
     within 60 kubectl delete --ignore-not-found clusterrolebinding leaders
@@ -63,5 +65,5 @@ start_leaders_on_host() {
         on "$1" "systemd-run --quiet --collect --unit $name --setenv KUBERNETES_SERVICE_HOST=10.88.0.10 --setenv KUBERNETES_SERVICE_PORT=6443 \
             unshare --uts sh -c 'hostname $name && exec /opt/kubernetes/leader 2>/shared/$name.log'"
     done
-    within 60 all_lead "$1" 6
+    within 60 all_lead "$1"
 }
