@@ -412,19 +412,28 @@ impl KnownEndpoint {
 
     /// Begins, continues or ends the fault of the severity [`Severity::Unreachable`].
     pub(super) fn record_reachability(&mut self, now: Moment, probe: &ProbeResult) {
-        let last_dial = match probe.outcome {
-            ProbeOutcome::DialTimedOut => now - now.since(probe.sent) / MAX_DIALS_PER_PROBE,
-            ProbeOutcome::Unreachable(_) => now,
-            // The probe has sent no dial.
-            ProbeOutcome::LocalError(_) | ProbeOutcome::Stale => return,
-            ProbeOutcome::AnswerTimedOut if !probe.fresh => return,
-            _ => return self.unreachable = None,
-        };
         self.unreachable
             .take_if(|fault| probe.sent.since(fault.last_seen) > MAX_FAULT_GAP);
+        let period = match probe.outcome {
+            ProbeOutcome::DialTimedOut => {
+                probe.sent..now - now.since(probe.sent) / MAX_DIALS_PER_PROBE
+            }
+            ProbeOutcome::Unreachable(_) => probe.sent..now,
+            // The probe has sent no dial.
+            ProbeOutcome::LocalError(_) | ProbeOutcome::Stale => return,
+            // A kept connection can show the beginning of the fault, and only dials can confirm it.
+            ProbeOutcome::AnswerTimedOut if !probe.fresh => {
+                if self.unreachable.is_some() {
+                    return;
+                }
+                let since = now - MIN_PROBE_PHASE_TIMEOUT;
+                since..since
+            }
+            _ => return self.unreachable = None,
+        };
         let seen = Sighting {
             symptom: ResetReason::Silent,
-            ..self.sighting(ResetReason::PacketLoss, probe.sent..last_dial)
+            ..self.sighting(ResetReason::PacketLoss, period)
         };
         Fault::record(&mut self.unreachable, seen);
     }

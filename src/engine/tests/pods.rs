@@ -73,6 +73,22 @@ fn a_leader_in_a_pod_is_reset_in_time_at_any_size() {
     }
 }
 
+#[test]
+fn a_probe_on_a_kept_connection_does_not_delay_the_reset() {
+    for seed in 1..20 {
+        let mut harness = with_pods(5, seed);
+        let fault = harness.now;
+        harness.set_server(apiserver(1), Server::Silent);
+        let reset = run_with_root(&mut harness, LEADER_LIMIT).unwrap();
+        let probes = harness.effects_since(fault, |effect| match effect {
+            Effect::Probe(probe) if probe.endpoint == apiserver(1) => Some(()),
+            _ => None,
+        });
+        let took = reset.since(probes[0].0);
+        assert!(took < ms(4_500), "seed {seed}: {took:?}");
+    }
+}
+
 /// Prometheus keeps such a connection, because it has dialled the apiserver's own address.
 #[test]
 fn a_connection_that_stays_on_a_hung_apiserver_delays_no_other_reset() {
