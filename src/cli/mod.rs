@@ -17,7 +17,7 @@ use crate::config::ConfigOptions;
 use crate::report::output::{self, Failure};
 use crate::report::{explain, peers, status};
 use crate::root::enrolment::{disable, enable};
-use crate::root::{bundle, config_check, doctor, drain, forget, keys, service};
+use crate::root::{bundle, config_check, doctor, drain, drill, forget, keys, service};
 
 /// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.
 #[derive(Debug, Parser)]
@@ -64,6 +64,12 @@ enum CliCommand {
     /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check
     /// fails; warnings do not count.
     Doctor(Box<doctor::Doctor>),
+    /// Prove that this node keeps the API without its load balancer.
+    ///
+    /// Cuts this node from the load balancer's address and port for 20 s, and checks that new
+    /// connections work and that kubelet renews its lease. Ends the cut at the first failed check, and
+    /// then exits with 1. If the command is killed, the kernel ends the cut after the 20 s.
+    Drill(drill::Drill),
     /// Collect what a bug report needs in one file, without secrets.
     Bundle(Box<bundle::Bundle>),
     /// Move the connections of all nodes off an apiserver, for example before an upgrade.
@@ -133,6 +139,7 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Peers(peers) => peers.execute(),
         CliCommand::Explain(explain) => explain.execute(),
         CliCommand::Doctor(doctor) => doctor.execute(),
+        CliCommand::Drill(drill) => drill.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),
         CliCommand::Man { directory } => Ok(man::write(Cli::command(), &directory)?),
         CliCommand::Drain(drain) => drain.execute(),

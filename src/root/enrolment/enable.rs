@@ -4,9 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, ensure};
 use clap::Args;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::install::Installation;
 use super::options::Options;
@@ -17,6 +16,7 @@ use crate::agent::runtime::runtime;
 use crate::engine::verdict::Level;
 use crate::report::output::{Failure, Text, print};
 use crate::root::control_plane;
+use crate::root::interruption::unless_interrupted;
 use crate::root::state::{self, File, Writer, agent_status};
 use crate::root::user::Account;
 
@@ -163,18 +163,4 @@ async fn write(files: &[(File, Option<Vec<u8>>)], agent: Account) -> Result<()> 
         writer.write(*file, content.as_deref())?;
     }
     Ok(())
-}
-
-/// Fails at Ctrl-C, at SIGTERM, and when the terminal is lost. Later signals are ignored.
-async fn unless_interrupted(work: impl Future<Output = Result<()>>) -> Result<()> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    tokio::select! {
-        result = work => return result,
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-        _ = hangup.recv() => {}
-    }
-    bail!("interrupted")
 }

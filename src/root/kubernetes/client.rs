@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hyper::StatusCode;
 use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReview};
 use kube::api::PostParams;
 use kube::client::ConfigExt as _;
@@ -78,6 +79,15 @@ impl Client {
             .list_api_group_resources("config.openshift.io/v1")
             .await
             .is_ok()
+    }
+
+    /// The name of the node, if the credentials are a kubelet's and the API says so.
+    pub(crate) async fn node_name(&self) -> Option<String> {
+        let review = Api::all(self.kube.clone())
+            .create(&PostParams::default(), &SelfSubjectReview::default())
+            .await;
+        let user = review.ok()?.status?.user_info?.username?;
+        Some(user.strip_prefix("system:node:")?.to_owned())
     }
 
     /// Whether the credentials may create Roles in this namespace.

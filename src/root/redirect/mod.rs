@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::cut::Cut;
 use self::nftables::{Snapshot, Table};
 pub(crate) use self::sweeper::Sweeper;
 use crate::config::redirect::Redirect;
@@ -23,6 +24,7 @@ use crate::world::real::sock_diag::Socket;
 use crate::world::real::socket_table::{Protocol, holders_of, listening_users, peer_user};
 
 mod conntrack;
+mod cut;
 mod nftables;
 pub(super) mod pods;
 mod reset;
@@ -217,8 +219,9 @@ fn elements(set: &str) -> Vec<IpAddr> {
 pub(crate) fn unload() -> Result<bool> {
     let mut has_changed = false;
     for family in FAMILIES {
-        let empty = Table::new(family);
-        has_changed |= empty.apply().map_err(|error| explain(&error))?;
+        for empty in [Table::new(family), cut::empty(family)] {
+            has_changed |= empty.apply().map_err(|error| explain(&error))?;
+        }
     }
     Ok(has_changed)
 }

@@ -32,7 +32,7 @@ const AFTER_CONNTRACK: i32 = -150;
 /// Before kube-proxy's translations, which have -100.
 pub(super) const BEFORE_NAT: i32 = -110;
 /// After all translations, and before firewalls, which usually have 0 to 10.
-const BEFORE_FIREWALL: i32 = -50;
+pub(super) const BEFORE_FIREWALL: i32 = -50;
 
 const TCP: [u8; 1] = [6];
 pub(super) const SYN: [u8; 1] = [0x02];

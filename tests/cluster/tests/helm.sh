@@ -57,6 +57,11 @@ diagnosis() {
     prints '^skipped.*without the agent' finding cp-1 kubelet
 }
 
+drill() {
+    step "A drill passes"
+    prints '^passed: ' output_of cp-1 containers#run-a-drill
+}
+
 # The marker in the state directory shows that the new pod has the directory of the old pod.
 rollout() {
     local keys marker=var/lib/prismesh/60745/marker
@@ -189,7 +194,7 @@ uninstall() {
     lacks prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
 }
 
-(($#)) || set -- diagnosis privileges rollout rollout-in-outage load-balancer-{silent,killed} agent-frozen control-plane-faults upgrade rotation uninstall
+(($#)) || set -- diagnosis drill privileges rollout rollout-in-outage load-balancer-{silent,killed} agent-frozen control-plane-faults upgrade rotation uninstall
 create_cluster "$workers"
 start_add_ons "$protected"
 each "$workers" start_client

@@ -8,6 +8,9 @@ within 120 is_redirected worker-1 kubelet
 cluster_is_all_right() { prints '^All right: .* nodes live' on cp-1 prismesh status --cluster --wait --nodes 4 --timeout 5m; }
 cluster_is_all_right
 
+step "A drill passes"
+within 120 prints '^passed: ' output_of worker-1 install#run-a-drill
+
 step "The load balancer dies"
 # On a node with prismesh, the agent would answer.
 load_balancer_answers() { on lb curl --silent --insecure https://10.88.0.10:6443/readyz; }

@@ -5,6 +5,7 @@ source "$(dirname "$0")/../guides.sh"
 source "$here/pods.sh"
 source "$here/tests/redirect/commands.sh"
 source "$here/tests/redirect/control-plane.sh"
+source "$here/tests/redirect/drill.sh"
 source "$here/tests/redirect/new-nodes.sh"
 
 workers="worker-1 worker-2"
@@ -192,7 +193,7 @@ faults() { run_parts load-balancer-{silent,killed} power-loss hang etcd-stopped 
 
 control-plane() { run_parts apiserver-killed drain rolling-restart agents-restarted etcd-frozen all-down; }
 
-commands() { run_parts refusals at-rest secret key-rotation upgrade late-join single-file new-control-plane disable ansible; }
+commands() { run_parts refusals drill at-rest secret key-rotation upgrade late-join single-file new-control-plane disable ansible; }
 
 (($#)) || set -- faults control-plane commands
 create_cluster "$workers worker-3"

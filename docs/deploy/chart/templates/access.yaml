@@ -48,9 +48,9 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-{{ 
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}-{{ $role }}, namespace: {{ $.Release.Namespace }}}
 {{- end }}
-{{- range $namespace := list "default" "kube-system" "kube-public" }}
+{{- range $namespace := list "default" "kube-system" "kube-public" "kube-node-lease" }}
 ---
-# The root services find the apiservers and the cluster's endpoint in these objects.
+# The root services find the apiservers and the cluster's endpoint in these objects. `prismesh drill` reads kubelet's lease.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -64,8 +64,10 @@ rules:
   - {apiGroups: [""], resources: [services], resourceNames: [kubernetes], verbs: [get]}
   {{- else if eq $namespace "kube-system" }}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [kube-proxy], verbs: [get, watch]}
-  {{- else }}
+  {{- else if eq $namespace "kube-public" }}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [cluster-info], verbs: [get]}
+  {{- else }}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get]}
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

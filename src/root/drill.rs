@@ -1,0 +1,240 @@
+//! `prismesh drill`: cuts this node from the load balancer for a moment, and checks that its clients
+//! keep the API.
+//!
+//! What is cut comes from root's own configuration and rules. The agent's verdict can only make the
+//! command refuse.
+
+use std::io::{self, IsTerminal as _};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use k8s_openapi::api::coordination::v1::Lease;
+use serde::Serialize;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::agent::runtime::runtime;
+use crate::config::{Config, HostPort};
+use crate::engine::verdict::{Finding, Level};
+use crate::report::output::{Failure, Text, Tone, print, print_json};
+use crate::root::clients::kubelet_file;
+use crate::root::interruption::unless_interrupted;
+use crate::root::kubernetes::{Client, Kubeconfig, explain};
+use crate::root::redirect::{Cut, active_addresses};
+use crate::root::resolve::resolve;
+use crate::root::service::pass;
+use crate::root::state::{Enrolment, agent_status};
+use crate::root::user::check_is_root;
+use crate::support::text::list;
+use crate::world::{WallClock as _, real};
+
+/// kubelet renews its lease every 10 s, and its node is marked as not ready after 40 s or more.
+const DURATION: Duration = Duration::from_secs(20);
+/// The last check begins this long before the end, so that no check can succeed after the cut.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
+const CHECK_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(crate) struct Drill {
+    /// Do not ask
+    #[arg(long)]
+    yes: bool,
+    /// Print only the result, as JSON
+    #[arg(long, requires = "yes")]
+    json: bool,
+}
+
+/// What `--json` prints.
+#[derive(Default, Serialize)]
+struct Report {
+    passed: bool,
+    /// The first check that failed.
+    failure: Option<String>,
+    /// The addresses from which the node was cut.
+    addresses: Vec<SocketAddr>,
+    /// The findings of the node's verdict before the drill.
+    findings: Vec<Finding>,
+    /// The new connections that got an answer from the API.
+    connections: u32,
+    lease_renewed: bool,
+}
+
+/// Reads kubelet's lease as a client of the load balancer would.
+struct LeaseReader {
+    kubeconfig: Kubeconfig,
+    node: String,
+}
+
+impl Drill {
+    pub(crate) fn execute(self) -> Result<(), Failure> {
+        check_is_root()?;
+        runtime()?.block_on(self.run())
+    }
+
+    async fn run(&self) -> Result<(), Failure> {
+        let config = (pass::agent_config().await).context("prismesh does not run on this node")?;
+        let host = (config.redirect.as_ref())
+            .context("this node has no redirect, so a drill would prove nothing")?;
+        let addresses = addresses_to_cut(&config, host).await?;
+        let verdict = agent_status().await?.verdict;
+        if verdict.level == Level::Unprotected {
+            let reason = format!("{}; {}", verdict.reason, verdict.remedy);
+            return Err(anyhow::anyhow!("this node is unprotected: {reason}").into());
+        }
+        let reader = LeaseReader::new(&config, host).await?;
+        (reader.renewal().await).context("kubelet's lease cannot be read before the drill")?;
+
+        let mut report = Report {
+            addresses,
+            findings: verdict.findings,
+            ..Report::default()
+        };
+        if !self.json {
+            report.introduction().print()?;
+        }
+        if !self.yes {
+            ask()?;
+        }
+        let result = unless_interrupted(self.cut_and_check(&reader, &mut report)).await;
+        report.failure = result.err().map(|error| format!("{error:#}"));
+        report.passed = report.failure.is_none();
+
+        if self.json {
+            print_json(&report)?;
+        } else {
+            report.conclusion().print()?;
+        }
+        if report.passed {
+            Ok(())
+        } else {
+            Err(Failure::Reported(1))
+        }
+    }
+
+    /// The cut ends when this function returns or is cancelled.
+    async fn cut_and_check(&self, reader: &LeaseReader, report: &mut Report) -> Result<()> {
+        let began = Instant::now();
+        let cut = Cut::begin(&report.addresses, DURATION)?;
+        let began_at = real::SystemClock.unix_millis();
+        while began.elapsed() < DURATION - CHECK_TIMEOUT {
+            let renewal = (reader.renewal().await).context("a new connection has failed")?;
+            ensure!(cut.is_in_force(), "another program has removed the cut");
+            report.connections += 1;
+            report.lease_renewed = renewal > began_at;
+            if !self.json {
+                let seconds = began.elapsed().as_secs();
+                let lease = if report.lease_renewed {
+                    "kubelet has renewed its lease"
+                } else {
+                    "waiting for kubelet's next renewal"
+                };
+                print(&format!(
+                    "{seconds:>3} s  a new connection works; {lease}\n"
+                ))?;
+            }
+            sleep(CHECK_PAUSE).await;
+        }
+        ensure!(report.lease_renewed, "kubelet has not renewed its lease");
+        sleep_until(began + DURATION).await;
+        Ok(())
+    }
+}
+
+/// The load balancer's addresses: those that its name has now, and those that are still redirected.
+async fn addresses_to_cut(config: &Config, host: &HostPort) -> Result<Vec<SocketAddr>> {
+    let mut addresses = real::routable(resolve(host).await);
+    let redirected = active_addresses().into_iter();
+    addresses.extend(redirected.map(|ip| SocketAddr::new(ip, host.port)));
+    addresses.sort();
+    addresses.dedup();
+    for address in &addresses {
+        ensure!(
+            !real::is_own_address(*address),
+            "this node holds the address {address}, so it cannot be cut from it; run the drill on another node"
+        );
+        ensure!(
+            !config.service_endpoints.contains(address),
+            "{address} is the address of an apiserver, not of a load balancer"
+        );
+    }
+    Ok(addresses)
+}
+
+fn ask() -> Result<(), Failure> {
+    let is_confirmed = io::stdin().is_terminal() && {
+        print("Begin? [y/N] ")?;
+        let answer = io::stdin().lines().next().and_then(Result::ok);
+        answer.is_some_and(|text| matches!(text.trim().to_lowercase().as_str(), "y" | "yes"))
+    };
+    if !is_confirmed {
+        return Err(anyhow::anyhow!("nothing was cut; answer with y, or give --yes").into());
+    }
+    Ok(())
+}
+
+impl LeaseReader {
+    async fn new(config: &Config, host: &HostPort) -> Result<LeaseReader> {
+        let mut kubeconfig = match Enrolment::read()? {
+            Some(enrolment) => Kubeconfig::of(&enrolment.access).await?,
+            None => Kubeconfig::read(&kubelet_file()).await?,
+        };
+        kubeconfig.server = host.clone();
+        // kubelet may have another name than the machine. The chart gives the agent kubelet's name.
+        let node = Client::new(&kubeconfig, &[])?.node_name().await;
+        Ok(LeaseReader {
+            kubeconfig,
+            node: node.unwrap_or(config.node.clone()),
+        })
+    }
+
+    /// The time of the last renewal, in milliseconds since 1970 by this node's clock. Each call makes
+    /// a new connection.
+    async fn renewal(&self) -> Result<u64> {
+        let leases = Client::new(&self.kubeconfig, &[])?.api::<Lease>("kube-node-lease");
+        let Ok(lease) = timeout(CHECK_TIMEOUT, leases.get(&self.node)).await else {
+            let (server, seconds) = (&self.kubeconfig.server, CHECK_TIMEOUT.as_secs());
+            bail!("{server} has not answered within {seconds} s");
+        };
+        let spec = lease.map_err(explain)?.spec.unwrap_or_default();
+        let time = spec.renew_time.context("the lease was never renewed")?;
+        Ok(time.0.as_millisecond().try_into()?)
+    }
+}
+
+impl Report {
+    fn introduction(&self) -> Text {
+        let mut text = Text::from(format!(
+            "The drill cuts this node from {} for {} s. Other nodes and the pods' own networks are not cut. \
+             A program that bypasses the agent loses the API meanwhile.",
+            list(&self.addresses),
+            DURATION.as_secs()
+        ));
+        // The root service names these programs in its findings.
+        if self.findings.is_empty() {
+            text.paragraph("No program bypasses the agent.");
+        }
+        for finding in &self.findings {
+            text.item(Tone::Warning.paint("note:"), 6, &finding.reason);
+        }
+        text
+    }
+
+    fn conclusion(&self) -> Text {
+        let mut text = Text::default();
+        match &self.failure {
+            None => {
+                let result = format!(
+                    "without the load balancer, kubelet has renewed its lease, and {} new connections have worked.",
+                    self.connections
+                );
+                text.item(Tone::Good.paint("passed:"), 8, &result);
+            }
+            Some(failure) => {
+                let result = format!("{failure}. The cut has ended. Run `prismesh doctor`.");
+                text.item(Tone::Bad.paint("failed:"), 8, &result);
+            }
+        }
+        text
+    }
+}

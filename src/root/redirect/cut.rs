@@ -1,0 +1,65 @@
+//! Drops what this node's own programs send to some addresses, for `prismesh drill`. `nft list table ip
+//! prismesh-drill` shows the rule.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::nftables::Side::Destination;
+use super::nftables::{Field, Hook, Key, Table};
+use super::rules::{BEFORE_FIREWALL, tcp};
+
+const CUT: &str = "cut";
+
+/// The cut ends when this value is dropped. If the process is killed, the kernel ends it in time.
+pub(crate) struct Cut(Vec<SocketAddr>);
+
+impl Cut {
+    pub(crate) fn begin(addresses: &[SocketAddr], duration: Duration) -> Result<Cut> {
+        ensure!(
+            !addresses.iter().any(|address| is_cut(*address)),
+            "another drill is running"
+        );
+        let cut = Cut(addresses.to_vec());
+        for is_ipv4 in [true, false] {
+            let mut own = addresses.to_vec();
+            own.retain(|address| address.is_ipv4() == is_ipv4);
+            let Some(any) = own.first() else {
+                continue;
+            };
+            let mut table = empty(any.ip());
+            table.set(CUT, Key::Socket, duration);
+            // A redirected packet has the agent's address by then.
+            table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
+            let rule = tcp(&table).found_in(Field::Socket(Destination), CUT).drop();
+            table.add("output", "the load balancer does not answer", &rule);
+            (table.overwrite(CUT, &own)).context(
+                "cannot change the nftables rules; with the chart, use the container root-service",
+            )?;
+        }
+        Ok(cut)
+    }
+
+    pub(crate) fn is_in_force(&self) -> bool {
+        self.0.iter().all(|address| is_cut(*address))
+    }
+}
+
+impl Drop for Cut {
+    fn drop(&mut self) {
+        for address in &self.0 {
+            // If this fails, the elements expire.
+            let _ = empty(address.ip()).remove();
+        }
+    }
+}
+
+/// The table without its content. A drill that was killed leaves the table behind.
+pub(super) fn empty(family: IpAddr) -> Table {
+    Table::named("prismesh-drill", family)
+}
+
+fn is_cut(address: SocketAddr) -> bool {
+    empty(address.ip()).contains(CUT, address)
+}
