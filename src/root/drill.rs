@@ -14,11 +14,13 @@ use k8s_openapi::api::coordination::v1::Lease;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::admin::Status;
 use crate::agent::runtime::runtime;
 use crate::config::{Config, HostPort};
+use crate::engine::Source;
 use crate::engine::verdict::{Finding, Level};
 use crate::report::output::{Failure, Text, Tone, print, print_json};
-use crate::root::clients::kubelet_file;
+use crate::root::clients::{Process, kubelet_file};
 use crate::root::interruption::unless_interrupted;
 use crate::root::kubernetes::{Client, Kubeconfig, explain};
 use crate::root::redirect::{Cut, active_addresses};
@@ -48,12 +50,13 @@ pub(crate) struct Drill {
 /// What `--json` prints.
 #[derive(Default, Serialize)]
 struct Report {
+    node: String,
     passed: bool,
     /// The first check that failed.
     failure: Option<String>,
     /// The addresses from which the node was cut.
     addresses: Vec<SocketAddr>,
-    /// The findings of the node's verdict before the drill.
+    /// What limits the protection or the proof, as known before the drill.
     findings: Vec<Finding>,
     /// The new connections that got an answer from the API.
     connections: u32,
@@ -76,25 +79,16 @@ impl Drill {
         let config = (pass::agent_config().await).context("prismesh does not run on this node")?;
         let host = (config.redirect.as_ref())
             .context("this node has no redirect, so a drill would prove nothing")?;
-        let addresses = addresses_to_cut(&config, host).await?;
-        let verdict = agent_status().await?.verdict;
-        if verdict.level == Level::Unprotected {
-            let reason = format!("{}; {}", verdict.reason, verdict.remedy);
-            return Err(anyhow::anyhow!("this node is unprotected: {reason}").into());
-        }
+        let mut report = Report::prepare(host).await?;
         let reader = LeaseReader::new(&config, host).await?;
         (reader.renewal().await).context("kubelet's lease cannot be read before the drill")?;
-
-        let mut report = Report {
-            addresses,
-            findings: verdict.findings,
-            ..Report::default()
-        };
         if !self.json {
             report.introduction().print()?;
         }
         if !self.yes {
             ask()?;
+            // The answer may have taken long.
+            report = Report::prepare(host).await?;
         }
         let result = unless_interrupted(self.cut_and_check(&reader, &mut report)).await;
         report.failure = result.err().map(|error| format!("{error:#}"));
@@ -142,8 +136,9 @@ impl Drill {
 }
 
 /// The load balancer's addresses: those that its name has now, and those that are still redirected.
-async fn addresses_to_cut(config: &Config, host: &HostPort) -> Result<Vec<SocketAddr>> {
+async fn addresses_to_cut(host: &HostPort, status: &Status) -> Result<Vec<SocketAddr>> {
     let mut addresses = real::routable(resolve(host).await);
+    ensure!(!addresses.is_empty(), "{host} has no address");
     let redirected = active_addresses().into_iter();
     addresses.extend(redirected.map(|ip| SocketAddr::new(ip, host.port)));
     addresses.sort();
@@ -154,11 +149,36 @@ async fn addresses_to_cut(config: &Config, host: &HostPort) -> Result<Vec<Socket
             "this node holds the address {address}, so it cannot be cut from it; run the drill on another node"
         );
         ensure!(
-            !config.service_endpoints.contains(address),
+            !is_apiserver(*address, status),
             "{address} is the address of an apiserver, not of a load balancer"
         );
     }
     Ok(addresses)
+}
+
+fn is_apiserver(address: SocketAddr, status: &Status) -> bool {
+    let known = (status.upstreams.iter()).filter(|one| one.endpoint.addr() == address);
+    let mut sources = known.flat_map(|one| &one.sources);
+    sources.any(|source| !matches!(source, Source::LoadBalancer | Source::Cache))
+}
+
+/// Fails if kubelet could reach a load balancer in spite of the cut. Its lease would then prove nothing.
+async fn check_kubelet_is_cut(addresses: &[SocketAddr], status: &Status) -> Result<()> {
+    let kubeconfig = Kubeconfig::read(&kubelet_file()).await?;
+    let server = &kubeconfig.server;
+    ensure!(!kubeconfig.has_proxy_url, "its kubeconfig has a proxy-url");
+    if let Some(kubelet) = Process::kubelet() {
+        kubelet.check_no_proxy(server)?;
+    }
+    for address in resolve(server).await {
+        ensure!(
+            addresses.contains(&address)
+                || real::is_own_address(address)
+                || is_apiserver(address, status),
+            "it uses {address}, which is not redirected"
+        );
+    }
+    Ok(())
 }
 
 fn ask() -> Result<(), Failure> {
@@ -203,10 +223,40 @@ impl LeaseReader {
 }
 
 impl Report {
+    /// Fails if a drill would do harm, or prove nothing.
+    async fn prepare(host: &HostPort) -> Result<Report> {
+        let status = agent_status().await?;
+        let addresses = addresses_to_cut(host, &status).await?;
+        let verdict = &status.verdict;
+        ensure!(
+            verdict.level != Level::Unprotected,
+            "this node is unprotected: {}; {}",
+            verdict.reason,
+            verdict.remedy
+        );
+        let mut findings = verdict.findings.clone();
+        if Enrolment::read()?.is_some_and(|enrolment| enrolment.is_pod()) {
+            findings.push(Finding::warning(
+                "a pod cannot see kubelet's settings",
+                format!("the lease proves nothing unless kubelet uses {host}, without a proxy"),
+            ));
+        } else {
+            let checked = check_kubelet_is_cut(&addresses, &status).await;
+            checked.context("the drill would not cut kubelet")?;
+        }
+        Ok(Report {
+            node: status.node,
+            addresses,
+            findings,
+            ..Report::default()
+        })
+    }
+
     fn introduction(&self) -> Text {
         let mut text = Text::from(format!(
-            "The drill cuts this node from {} for {} s. Other nodes and the pods' own networks are not cut. \
+            "The drill cuts {} from {} for {} s. Other nodes and the pods' own networks are not cut. \
              A program that bypasses the agent loses the API meanwhile.",
+            self.node,
             list(&self.addresses),
             DURATION.as_secs()
         ));
@@ -215,7 +265,7 @@ impl Report {
             text.paragraph("No program bypasses the agent.");
         }
         for finding in &self.findings {
-            text.item(Tone::Warning.paint("note:"), 6, &finding.reason);
+            text.item(Tone::Warning.paint("note:"), 6, &finding.to_string());
         }
         text
     }
@@ -231,7 +281,7 @@ impl Report {
                 text.item(Tone::Good.paint("passed:"), 8, &result);
             }
             Some(failure) => {
-                let result = format!("{failure}. The cut has ended. Run `prismesh doctor`.");
+                let result = format!("{failure}. The cut has ended.");
                 text.item(Tone::Bad.paint("failed:"), 8, &result);
             }
         }

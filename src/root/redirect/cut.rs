@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::nftables::Side::Destination;
 use super::nftables::{Field, Hook, Key, Table};
-use super::rules::{BEFORE_FIREWALL, tcp};
+use super::rules::{BEFORE_FIREWALL, LOOPBACK, tcp};
 
 const CUT: &str = "cut";
 
@@ -32,7 +32,10 @@ impl Cut {
             table.set(CUT, Key::Socket, duration);
             // A redirected packet has the agent's address by then.
             table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
-            let rule = tcp(&table).found_in(Field::Socket(Destination), CUT).drop();
+            // If a virtual address moves to this node meanwhile, its health checks must pass.
+            let rule = (tcp(&table).found_in(Field::Socket(Destination), CUT))
+                .differs(Field::OutputInterface, &LOOPBACK)
+                .drop();
             table.add("output", "the load balancer does not answer", &rule);
             (table.overwrite(CUT, &own)).context(
                 "cannot change the nftables rules; with the chart, use the container root-service",

@@ -38,7 +38,7 @@ const TCP: [u8; 1] = [6];
 pub(super) const SYN: [u8; 1] = [0x02];
 const PUSH: [u8; 1] = [0x08];
 /// The index of the interface through which the node reaches its own addresses.
-const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
+pub(super) const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
 /// The source or the destination of the connection is translated.
 const TRANSLATED: [u8; 4] = 0x30_u32.to_ne_bytes();
 

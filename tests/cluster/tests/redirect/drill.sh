@@ -56,6 +56,7 @@ drill() {
     quietly drill_while on worker-1 pkill -KILL --full "'^prismesh drill'"
     is_cut
     within 20 reaches_load_balancer worker-1
+    [[ $(ready_since worker-1) == "$since" ]]
 
     step "A drill refuses without an answer, on the holder of the address, and for an apiserver's address"
     fails_with 'nothing was cut' on worker-1 prismesh drill
@@ -65,6 +66,12 @@ drill() {
     on worker-1 'echo "redirect: 10.88.0.11:6443" >/etc/prismesh/config.yaml; systemctl reload prismesh'
     within 30 fails_with 'is the address of an apiserver' on worker-1 prismesh drill
     on worker-1 'rm /etc/prismesh/config.yaml; systemctl reload prismesh'
+
+    step "A drill refuses if kubelet has an HTTP proxy, which the drill would not cut"
+    local drop_in=/run/systemd/system/kubelet.service.d/proxy.conf
+    on worker-1 "mkdir -p ${drop_in%/*}; printf '[Service]\nEnvironment=HTTPS_PROXY=http://10.88.0.10:3128\n' >$drop_in
+        systemctl daemon-reload; systemctl restart kubelet"
+    within 20 fails_with 'would not cut kubelet: its HTTPS_PROXY' on worker-1 prismesh drill
+    on worker-1 "rm $drop_in; systemctl daemon-reload; systemctl restart kubelet"
     recover
-    [[ $(ready_since worker-1) == "$since" ]]
 }
