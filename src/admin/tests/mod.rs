@@ -341,6 +341,7 @@ async fn the_status_is_json_with_the_documented_fields() {
         "listen",
         "node",
         "peers",
+        "pods",
         "redirects",
         "role",
         "seeds",
