@@ -139,17 +139,30 @@ fn check_new(result: &RunResult, tally: &mut InvariantTally) {
         let found = if place == 0 { 0 } else { FOUND_WITHIN };
         let until = other.map_or(result.ended, |(at, _)| *at);
         let span = ((quiet_periods[place].0 + found).min(until), until);
+        let state = result.history.at(quiet_periods[place].0);
         for (band, workers) in groups {
             let within = opened.partition_point(|(at, ..)| *at < span.0)
                 ..opened.partition_point(|(at, ..)| *at < span.1);
             let theirs: Vec<(Ms, SocketAddr)> = opened[within]
                 .iter()
                 .filter(|(_, n, _)| workers.contains(n))
-                .map(|(at, _, e)| (*at, *e))
+                .map(|(at, _, e)| (*at, first_address(state, band, *e)))
                 .collect();
-            check_windows(result, &theirs, band, span.1, tally);
+            let apiservers = band.iter().map(|e| first_address(state, band, *e));
+            check_windows(result, &theirs, &apiservers.collect(), span.1, tally);
         }
     }
+}
+
+/// An apiserver has one share, however many addresses it has. Its first address in the band stands
+/// for all of them.
+fn first_address(state: &State, band: &BTreeSet<SocketAddr>, e: SocketAddr) -> SocketAddr {
+    if !band.contains(&e) {
+        return e;
+    }
+    let machine = state.servers[&e].machine;
+    let mut addresses = band.iter().copied();
+    (addresses.find(|other| state.servers[other].machine == machine)).unwrap_or(e)
 }
 
 /// Checks the shares in a sliding window that begins at each connection in turn.
