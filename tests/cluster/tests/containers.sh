@@ -8,7 +8,7 @@ no_core=controlPlaneLabel=example.com/absent
 export HELM_NAMESPACE=kube-system
 
 # apply_chart [VALUES]: installs or upgrades the chart. Other values return to their defaults.
-apply_chart() { quietly helm upgrade --install prismesh chart --set "image.repository=registry.example.com/prismesh,${1-}"; }
+apply_chart() { quietly helm upgrade --install prismesh packages/*.tgz ${1:+--set "$1"} --reset-values; }
 
 rolls_out() { quietly kubectl -n $HELM_NAMESPACE rollout status --timeout 3m daemonset prismesh-core prismesh-worker; }
 
@@ -51,7 +51,7 @@ manifests() {
     step "The apiserver accepts all manifests, also under the definitions of the Prometheus Operator"
     quietly kubectl create -f "$PROGRAMS/definitions"
     within 30 kubectl get podmonitors,prometheusrules
-    helm template prismesh chart --set-json 'config.seeds=["[fd00::1]:7447"]' \
+    helm template prismesh packages/*.tgz --set-json 'config.seeds=["[fd00::1]:7447"]' \
         --set ipFamily=IPv6,podMonitor.enabled=true,prometheusRule.enabled=true,dashboard.enabled=true |
         quietly kubectl apply --dry-run=server --validate=strict --warnings-as-errors -f -
 }
@@ -77,7 +77,7 @@ guide() {
     local before
     secrets() { kubectl -n kube-system get secrets prismesh-chart{,-sealing-key,-probe} -o 'jsonpath={.items[*].data}'; }
     before=$(secrets)
-    helm template prismesh chart --set image.repository=registry.example.com/prismesh,redirect=false >rendered.yaml
+    helm template prismesh packages/*.tgz --set redirect=false >rendered.yaml
     quietly kubectl apply -f rendered.yaml
     quietly kubectl apply --server-side --force-conflicts -f rendered.yaml
     [[ $before && $(secrets) == "$before" ]]
@@ -141,8 +141,9 @@ local-proxy() {
     apply_chart
     worker_is_refused 'only pods can gain.*pods=true'
     apply_chart pods=true
-    all_are_protected
-    within 30 covers_all_pods worker-1
+    rolls_out
+    # This cluster has one apiserver.
+    each "$nodes" gets_verdict degraded 'pods have nowhere else to go'
     publish_server 10.88.0.10:6443
     quietly kubectl -n kube-system delete pods --selector k8s-app=kube-proxy
     each "$nodes" on systemctl stop haproxy
@@ -259,7 +260,7 @@ quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-end
     --apiserver-cert-extra-sans 127.0.0.1,api.cluster.test --patches /shared/patches
 become_admin
 join_node worker-1
-each "$nodes" prepare_for_containers
+prepare_for_containers "$nodes"
 saved kube-system kube-proxy >kube-proxy.json
 for part in "$@"; do
     "$part"
