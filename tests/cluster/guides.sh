@@ -1,7 +1,8 @@
-# Functions for the scripts that run the guides of docs/guides. They need the files that `.ci/run packages` makes.
+# Functions for the scripts that run the guides of docs/guides. They need the files that `.ci/run publish-optimised` makes.
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$repository/tests/packages/registry.sh"
 
-cp -r "$repository/target/packages" "$repository/docs/deploy/chart" .
+cp -r "$repository/target/packages" .
 
 # block PAGE#ANCHOR LANGUAGE: prints the code blocks below a heading, with the addresses of the test bed.
 block() {
@@ -33,14 +34,14 @@ install_package() {
     follow "$1" install#install-the-package
 }
 
-# prepare_for_containers MACHINE: gives the machine the static binary, the chart, and the image under the name that the guides use. cp-1 gets helm too.
+# prepare_for_containers "MACHINE...": these machines get the static program, and the registry with the image and the chart. cp-1 gets helm.
 prepare_for_containers() {
-    [[ $1 != cp-1 ]] || on "$1" 'cat >/usr/local/bin/helm; chmod +x /usr/local/bin/helm' <"$(command -v helm)"
-    on "$1" 'ln -s /shared/packages/prismesh-*-linux-amd64 /usr/local/bin/prismesh; cp -r /shared/chart .'
-    quietly on "$1" 'export CONTAINERD_NAMESPACE=k8s.io
-        ctr images import /shared/packages/*.oci.tar
-        image=$(ctr images list --quiet | grep ^localhost/prismesh:)
-        ctr images tag $image registry.example.com/${image#*/}'
+    cp -r "$repository/target/registry" .
+    serve_registry "$PWD/registry"
+    on cp-1 'cat >/usr/local/bin/helm; chmod +x /usr/local/bin/helm' <"$(command -v helm)"
+    each "$1" on 'ln -s /shared/packages/prismesh-*-linux-amd64 /usr/local/bin/prismesh
+        echo 10.88.0.1 registry.example.com >>/etc/hosts
+        cp /shared/registry/certificate /etc/ssl/certs/registry.pem'
 }
 
 configure_and_start() {

@@ -1,9 +1,8 @@
 image:
-  # No image is published. Push the one that you have built to your registry.
-  repository: localhost/prismesh
-  # The default is the chart's appVersion.
+  # A published chart names its own image here. Change that for a copy in your registry.
+  repository: ""
+  # These two select another image than the chart's own. A digest, such as sha256:0a1b..., replaces the tag.
   tag: ""
-  # Such as sha256:0a1b... It replaces the tag.
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []

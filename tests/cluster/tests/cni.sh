@@ -58,9 +58,9 @@ quietly_enable() { within 120 on "$1" prismesh enable --pods; }
 
 chart() {
     step "helm install, with pods=true"
-    each "$protected" prepare_for_containers
+    prepare_for_containers "$protected"
     quietly kubectl label nodes $protected protected=by-prismesh
-    quietly on cp-1 helm install prismesh ./chart --namespace kube-system --wait --set pods=true,nodeSelector.protected=by-prismesh
+    quietly on cp-1 helm install prismesh oci://registry.example.com/charts/prismesh --namespace kube-system --wait --set pods=true,nodeSelector.protected=by-prismesh
 }
 
 is_protected() {

@@ -198,7 +198,7 @@ uninstall() {
 create_cluster "$workers"
 start_add_ons "$protected"
 each "$workers" start_client
-each "$protected" prepare_for_containers
+prepare_for_containers "$protected"
 state=$(state_of_kubernetes) since=$(ready_since $protected)
 
 step "helm install"

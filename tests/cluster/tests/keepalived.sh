@@ -35,7 +35,7 @@ fail_over_and_back
 
 step "The chart's pods become Ready, also on the holder of the address"
 prints secondary ip -netns cp-1 address show to $virtual_address
-each "$protected worker-2" prepare_for_containers
+prepare_for_containers "$protected worker-2"
 follow cp-1 containers#install-with-helm
 within 60 holds cp-1
 within 30 prints '"state": ?"local"' on cp-1 prismesh status --json

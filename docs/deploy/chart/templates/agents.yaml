@@ -5,7 +5,6 @@
 {{- $ipv6 := eq .Values.ipFamily "IPv6" }}
 {{- $adminHost := ternary (ternary "[::]" "0.0.0.0" $ipv6) "127.0.0.1" .Values.podMonitor.enabled }}
 {{- $probeHost := ternary "::1" "127.0.0.1" (eq $adminHost "[::]") }}
-{{- $version := ternary (print "@" .Values.image.digest) (print ":" (.Values.image.tag | default .Chart.AppVersion)) (not (empty .Values.image.digest)) }}
 {{- $user := int .Values.user -}}
 apiVersion: v1
 kind: ConfigMap
@@ -61,7 +60,7 @@ spec:
         # Writes the agent's files, and loads the rules. kubelet starts this container before the agent, and stops it after the agent.
         - name: root-service
           restartPolicy: Always
-          image: {{ $.Values.image.repository }}{{ $version }}
+          image: {{ include "prismesh.image" $ }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           command:
             - /prismesh
@@ -104,7 +103,7 @@ spec:
             {{- end }}
       containers:
         - name: prismesh
-          image: {{ $.Values.image.repository }}{{ $version }}
+          image: {{ include "prismesh.image" $ }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           command: [/prismesh, run]
           env:

@@ -255,7 +255,8 @@ disable() {
 # After `disable`, this part begins with a cluster that has nothing of prismesh.
 ansible() {
     step "The playbook enables prismesh on all nodes, and a second run changes nothing"
-    block automation#ansible yaml | with_pods >packages/playbook.yaml
+    cp packages/*_amd64.deb prismesh.deb
+    block automation#ansible yaml | with_pods >playbook.yaml
     printf '%s\n' '[control_plane]' $control_planes '[workers]' $workers >inventory
     # The last two arguments of ssh are the machine and the command.
     printf '#!/bin/bash\nexec on "${@: -2}"\n' | install /dev/stdin ssh
@@ -272,7 +273,7 @@ ansible() {
 	EOF
     # Each task of apt would spend ten seconds on reading these lists.
     each "$protected" on 'rm -rf /var/lib/apt/lists/*'
-    play() { HOME=/run LC_ALL=C.UTF-8 ansible-playbook packages/playbook.yaml; }
+    play() { HOME=/run LC_ALL=C.UTF-8 ansible-playbook playbook.yaml; }
     quietly play
     each "$protected" is_protected
     within 90 has_seeds worker-1 11 12 13

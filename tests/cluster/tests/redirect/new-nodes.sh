@@ -18,7 +18,8 @@ late-join() {
     each "worker-4 worker-5" start_new_node
 
     step "cloud-init joins a worker, and enables prismesh"
-    block automation#cloud-init yaml | with_pods | sed "s|https://packages.example.com|file:///shared/packages|; s|kubeadm join .*|$join|" >user-data
+    cp packages/*_amd64.deb prismesh.deb
+    block automation#cloud-init yaml | with_pods | sed "s|https://packages.example.com|file:///shared|; s|kubeadm join .*|$join|" >user-data
     run_cloud_init worker-4
     is_protected worker-4
 
