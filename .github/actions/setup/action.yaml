@@ -1,0 +1,41 @@
+name: setup
+description: Installs what .ci/run expects of a machine, in a container with Debian 12 and rustup
+inputs:
+  rust:
+    description: The toolchain. The default is the oldest that Cargo.toml promises, so a new compiler cannot fail a change
+    default: ""
+  cache:
+    description: The name of the cache, or nothing for a build without a cache
+    default: ""
+  save:
+    description: Whether a run on the branch main saves that cache
+    default: "false"
+runs:
+  using: composite
+  steps:
+    - shell: bash
+      env:
+        RUST: ${{ inputs.rust }}
+      run: |
+        git config --global --add safe.directory "$PWD"
+        toolchain=${RUST:-$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)}
+        rustup toolchain install "$toolchain" --profile minimal --component clippy,rustfmt --no-self-update
+        rustup default "$toolchain"
+    - uses: actions/setup-go@v6
+      with:
+        # The module that needs the newest Go.
+        go-version-file: tests/cluster/cilium/go.mod
+        cache: ${{ inputs.cache != '' }}
+        cache-dependency-path: tests/**/go.sum
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        micromamba-binary-path: /usr/local/bin/micromamba
+        init-shell: none
+    - if: inputs.cache
+      uses: Swatinem/rust-cache@v2
+      with:
+        shared-key: ${{ inputs.cache }}
+        save-if: ${{ inputs.save == 'true' && github.ref == 'refs/heads/main' }}
+    # The cache keeps the directories that are not Cargo's, but not their files.
+    - shell: bash
+      run: rm -rf target/{tools,cluster,hosts,registry}
