@@ -17,6 +17,9 @@ use crate::sim::play::run::{self, Forwarder, RunOptions, RunResult};
 use crate::sim::results::outcome::Outcome;
 use crate::sim::results::page;
 
+/// Nodes with failed connections that the report of a run names.
+const MAX_NAMED_NODES: usize = 20;
+
 /// Number of violations that are shown per invariant.
 const MAX_VIOLATIONS: usize = 5;
 
@@ -153,8 +156,11 @@ fn print(outcome: &Outcome, result: &RunResult, took: Duration) {
     for client in result.proxied().filter(|client| client.failed()) {
         *failed.entry(&result.names[client.node]).or_default() += 1;
     }
-    for (node, count) in failed {
+    for (node, count) in failed.iter().take(MAX_NAMED_NODES) {
         say!("  connections failed on {node}: {count}");
+    }
+    if failed.len() > MAX_NAMED_NODES {
+        say!("  and on {} more nodes", failed.len() - MAX_NAMED_NODES);
     }
     for tally in &outcome.invariants {
         let how = match (tally.evaluated, tally.broken) {
