@@ -1,0 +1,22 @@
+# The test bed itself works: one node runs a pod and prismesh, and reboots. Small enough for an emulated host: see tests/hosts/kernel.
+source "$(dirname "$0")/../guides.sh"
+source "$here/pods.sh"
+
+control_planes=cp-1
+
+step "kubeadm $version creates a node on a host with $(stat --file-system --format %T /sys/fs/cgroup)"
+each "lb cp-1" start_machine
+start_haproxy lb 6443
+quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.88.0.10:6443 --pod-network-cidr 10.244.0.0/16
+become_admin
+within 120 all_ready
+within 120 kubectl create serviceaccount trial
+start_client cp-1
+within 120 pod_reaches_api client-cp-1
+enable_nodes ""
+within 90 is_redirected cp-1 kube-proxy
+
+step "The node reboots"
+reboot_machine cp-1
+within 300 pod_reaches_api client-cp-1
+within 120 redirect_is_active cp-1
