@@ -16,7 +16,9 @@ async fn check_virtual_address(address: &str, ways: &[&str]) -> Result<()> {
     let agent = node.agent.start_ready(&[11]).await?;
     let is_own = async || {
         let log = agent.log();
-        let last = log.lines().rfind(|line| line.contains("redirected"));
+        let last = log
+            .lines()
+            .rfind(|line| line.contains(&format!("heartbeat: {address} is ")));
         last.is_some_and(|line| line.contains("has that address itself"))
     };
     wait_for_path(address, Path::Agent).await?;
