@@ -102,9 +102,8 @@ async fn the_view_names_each_fault_and_wait_ends_with_the_last() -> Result<()> {
     let wanted = "cp-2 is not ready for 1 node, unlike for 3 nodes\n         reported by worker-1";
     wait_for(&cluster, false, &[wanted]).await?;
 
-    // No rules are loaded, so no heartbeat arrives.
-    let address = cluster.addr(Target::LoadBalancer).to_string();
-    cluster.nodes[2].settings = settings.clone().flag("--redirect", address);
+    // No root service runs, so nothing would steer the pods.
+    cluster.nodes[2].settings = settings.clone().flag("--steer-pods", "127.0.0.1:443");
     cluster.spawn(Target::Node(2))?;
     wait_for(
         &cluster,
