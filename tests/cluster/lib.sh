@@ -162,7 +162,7 @@ join_node() {
     quietly on "$1" "$(on cp-1 kubeadm token create --print-join-command "${key[@]}")"
 }
 
-# create_cluster "WORKER..." [FLAG_OF_KUBEADM_INIT...]: three control-plane nodes and these workers behind the load balancer, without prismesh.
+# create_cluster "WORKER..." [FLAG_OF_KUBEADM_INIT...]: $control_planes and these workers behind the load balancer, without prismesh.
 create_cluster() {
     step "kubeadm $version creates a cluster behind HAProxy"
     each "lb $control_planes $1" start_machine
@@ -174,8 +174,11 @@ create_cluster() {
 run_kubeadm() {
     quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint "$1" --pod-network-cidr 10.244.0.0/16 "${@:3}"
     become_admin
-    each "cp-2 $2" join_node
-    join_node cp-3
+    each "$2" join_node &
+    local node workers=$!
+    # etcd takes one new member at a time.
+    for node in ${control_planes#cp-1}; do join_node "$node"; done
+    wait $workers
     within 120 all_ready
 }
 

@@ -4,12 +4,8 @@ source "$here/pods.sh"
 
 control_planes=cp-1
 
-step "kubeadm $version creates a node on a host with $(stat --file-system --format %T /sys/fs/cgroup)"
-each "lb cp-1" start_machine
-start_haproxy lb 6443
-quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.88.0.10:6443 --pod-network-cidr 10.244.0.0/16
-become_admin
-within 120 all_ready
+echo "The host has $(stat --file-system --format %T /sys/fs/cgroup)"
+create_cluster ""
 within 120 kubectl create serviceaccount trial
 start_client cp-1
 within 120 pod_reaches_api client-cp-1

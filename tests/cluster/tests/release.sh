@@ -14,13 +14,7 @@ install_release() {
 # at_terminal MACHINE PAGE#ANCHOR: runs a section of a guide, and answers its question with yes.
 at_terminal() { on "$1" "NO_COLOR=1 script --quiet --return --command '$(block "$2" sh)' /dev/null" <<<y; }
 
-step "kubeadm $version creates a cluster behind HAProxy"
-each "lb $nodes" start_machine
-start_haproxy lb 6443
-quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.88.0.10:6443 --pod-network-cidr 10.244.0.0/16
-become_admin
-each "cp-2 worker-1" join_node
-within 120 all_ready
+create_cluster worker-1
 
 step "The package is installed and enabled"
 each "$nodes" install_release
