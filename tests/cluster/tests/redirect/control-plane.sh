@@ -17,9 +17,14 @@ does_no_harm() {
 
 apiserver_is_ready() { curl --silent --fail --insecure --max-time 5 "https://$(address "$1"):6443/readyz"; }
 
+# The controller-manager bypasses the agent. If it kept its lease through two restarts of its apiserver, its informers would back off
+# for so long that it would mark all nodes as not Ready.
+stop_kubelet_and_controllers() { on "$1" 'systemctl stop kubelet && { pkill -x kube-controller || true; }'; }
+
 # kill_apiserver NODE SECONDS
 kill_apiserver() {
-    on "$1" "systemctl stop kubelet; pkill -KILL -x kube-apiserver; sleep $2; systemctl start kubelet"
+    stop_kubelet_and_controllers "$1"
+    on "$1" "pkill -KILL -x kube-apiserver; sleep $2; systemctl start kubelet"
     within 120 apiserver_is_ready "$1"
 }
 
@@ -31,7 +36,7 @@ apiserver-killed() {
 restart_apiservers() {
     local node
     for node in $control_planes; do
-        on "$node" systemctl stop kubelet
+        stop_kubelet_and_controllers "$node"
         # Waits for the end of the graceful shutdown for 5 s only: with open watches it takes a minute.
         on "$node" 'pid=$(pgrep -x kube-apiserver); kill $pid; timeout 5 tail --pid $pid -f /dev/null || kill -KILL $pid || ! kill -0 $pid'
         on "$node" systemctl start kubelet
