@@ -210,8 +210,10 @@ fn the_redirect_ends_without_apiservers_and_returns_with_them() {
     check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[0, 1, 2].map(Target::Apiserver), Fault::Killed)?;
+        // The load balancer has no backend either, so clients first wait at the agent.
+        let limit = millis(9_500) + secs(4);
         for agent in cluster.cluster.nodes.iter().flat_map(|node| &node.agent) {
-            agent.wait_for_log(&["has lapsed"], secs(4)).await?;
+            agent.wait_for_log(&["has lapsed"], limit).await?;
         }
         // Only the redirect can serve the clients from now on.
         cluster.cluster.begin(Target::LoadBalancer, Fault::Killed)?;
