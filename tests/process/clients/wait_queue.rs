@@ -12,7 +12,7 @@ const MAX_WAITING_CLIENTS: u16 = 1024;
 const EXCESS_CLIENTS: u16 = 60;
 
 #[tokio::test]
-async fn with_all_apiservers_dead_a_client_is_reset_after_8_s() -> Result<()> {
+async fn with_all_apiservers_dead_a_client_is_reset_before_client_go_gives_up() -> Result<()> {
     let env = TestEnv::new().await?;
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
     let mut client = TcpStream::connect(agent.proxy).await?;
@@ -30,8 +30,9 @@ async fn with_all_apiservers_dead_a_client_is_reset_after_8_s() -> Result<()> {
         error.kind() == std::io::ErrorKind::ConnectionReset,
         "{error}"
     );
+    // The agent waits for 9.5 s, and client-go for 10 s.
     ensure!(
-        waited > millis(7800) && waited < allowed(millis(9500)),
+        waited > millis(9300) && waited < allowed(millis(9700)),
         "it waited {waited:?}"
     );
     ensure!(
