@@ -398,9 +398,9 @@ fn max_gossip(result: &RunResult, from: Ms, core: bool) -> Option<f64> {
     Some(1e3 * at_rest * again + joining + news)
 }
 
-/// Updates that a core member sends because something has changed: pushes, and answers to nodes
-/// that report a new health state. In a large cluster these Reports are spread over a whole probe
-/// interval.
+/// Updates that a core member sends because something has changed: pushes, answers to all nodes after
+/// its start, and answers to nodes that report a new health state. In a large cluster the Reports of
+/// a state are spread over a whole probe interval.
 fn additional_updates(result: &RunResult, from: Ms, to: Ms) -> usize {
     let is_recent = |at: Ms| (from.saturating_sub(WINDOW)..to).contains(&at);
     let is_fault = |step: &&Step| {
@@ -416,10 +416,11 @@ fn additional_updates(result: &RunResult, from: Ms, to: Ms) -> usize {
             || is_recent(step.at)
             || step.lasts.is_some_and(|lasts| is_recent(step.at + lasts))
     };
-    let pushes =
-        result.plan.steps.iter().filter(is_fault).count() * PUSHES_PER_FAULT * result.names.len();
+    let pushes = result.plan.steps.iter().filter(is_fault).count() * PUSHES_PER_FAULT;
+    let has_started = (result.log.runs.values())
+        .any(|run| result.plan.cluster.nodes[run.machine].control_plane && is_recent(run.from));
     let reported = from.saturating_sub(MAX_REPORT_DELAY)..to;
-    pushes
+    (pushes + usize::from(has_started)) * result.names.len()
         + result
             .log
             .health_changes
