@@ -32,8 +32,8 @@ kill_load_balancer
 each "$control_planes" stop_control_plane
 
 step "A running kubelet is given a static pod while all apiservers refuse connections"
-# Here prismesh does cost time, because kubelet first tries to create the mirror pod: docs/design/decisions/0009-waiting-clients.md.
-compare true 10000
+# Here prismesh costs one wait of a client, because kubelet first tries to create the mirror pod: docs/design/decisions/0009-waiting-clients.md.
+compare true $((9500 + 2000))
 
 step "kubelet starts while all apiservers refuse connections"
 cold_start
