@@ -76,7 +76,7 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
 
         // Each change of the plan is a line in the log, and a visit of all pods.
         let changes = || service.output().matches("steers pods from").count();
-        let (before, began) = (changes(), Instant::now());
+        let (began, before) = (Instant::now(), changes());
         for round in 0..500 {
             order(
                 &mut link,
@@ -85,12 +85,9 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
             )?;
             sleep(millis(2)).await;
         }
-        let allowed = 13.0 + 4.0 * began.elapsed().as_secs_f64();
-        ensure!(
-            (changes() - before) as f64 <= allowed,
-            "{} changes",
-            changes() - before
-        );
+        let count = changes() - before;
+        let limit = 13.0 + 4.0 * began.elapsed().as_secs_f64();
+        ensure!(count as f64 <= limit, "{count} changes");
 
         // A flood of messages leaves the service time for its other work.
         let (before, began) = (lab::procfs::cpu(service.pid())?, Instant::now());
@@ -98,7 +95,7 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
         let burst = format!("{orders}\n").repeat(100);
         while began.elapsed() < secs(3) {
             let mut link = connect_as(USER)?;
-            link.set_read_timeout(Some(secs(1)))?;
+            link.set_read_timeout(Some(allowed(secs(1))))?;
             link.write_all(burst.as_bytes())?;
             let answers = BufReader::new(link).lines().map_while(Result::ok);
             ensure!(answers.take(100).count() == 100);

@@ -3,8 +3,9 @@
 //! The node's kube-proxy sends all connections to the first apiserver. A client that reaches another
 //! apiserver was therefore steered.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use lab::client::Client;
@@ -170,7 +171,8 @@ impl Node {
         self.etc
             .write("prismesh/config.yaml", self.settings.config())?;
         let service = Process::start("root", self.env.dir(), root_service(prismesh, USER))?;
-        let listens = async || std::path::Path::new(SOCKET).exists();
+        // The service sets the mode last.
+        let listens = async || fs::metadata(SOCKET).is_ok_and(|file| file.mode() & 0o777 == 0o660);
         wait_until("the root service listens", START_TIMEOUT, listens)
             .await
             .with_context(|| service.output())?;
@@ -277,7 +279,20 @@ pub(super) async fn wait_until_steered(client: &Client, is_wanted: bool) -> Resu
     wait_until(&what, START_TIMEOUT, has_server).await
 }
 
+/// A watch at the first apiserver. On a busy machine, a late probe can steer pods for a moment.
 pub(super) async fn start_watch(client: &Client) -> Result<Watcher> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let watcher = start_watch_anywhere(client).await?;
+        let server = watcher.current().and_then(|stream| stream.server);
+        if server.as_deref() == Some(FIRST) {
+            return Ok(watcher);
+        }
+        ensure!(Instant::now() < deadline, "watches reach {server:?}");
+    }
+}
+
+pub(super) async fn start_watch_anywhere(client: &Client) -> Result<Watcher> {
     let watcher = Watcher::start(client.with_path("/watch"));
     wait_until("the watch runs", TIMEOUT, async || {
         watcher.current().is_some()
