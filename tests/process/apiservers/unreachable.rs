@@ -53,8 +53,9 @@ async fn one_unreachable() -> Result<()> {
             );
         }
         run(&format!("ip rule del {rule}"))?;
+        // Each round is a flap, so the last recovery is damped for 8 s.
         agent
-            .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
+            .wait_for_state(env.endpoint(11), "ready", secs(8) + TIMEOUT)
             .await
             .context(action)?;
     }

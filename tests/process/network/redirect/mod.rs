@@ -69,9 +69,12 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         check_is_reset(older).await?;
 
+        // Without any path, the redirect lasts for as long as clients wait.
         node.apiserver.kill();
+        let rests =
+            async || (agent.notes().await).contains("no apiserver answers the agent directly");
         agent
-            .wait_for_note("no apiserver answers the agent directly")
+            .wait_until("the redirect rests", millis(9_500) + TIMEOUT, rests)
             .await?;
         agent.check_no_panic().await
     })
