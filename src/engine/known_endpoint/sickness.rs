@@ -230,7 +230,7 @@ impl Sickness {
 
                 // An answer ends the inquiry, except a 200 that may be older than the fault.
                 if code == 200 && self.may_be_stale(probe.sent) {
-                    self.inquiry.start = self.inquiry.start.max(now + CONFIRM_DELAY);
+                    self.inquiry.start = self.inquiry.start.max(probe.sent + CONFIRM_DELAY);
                 } else {
                     self.inquiry = Range::default();
                 }

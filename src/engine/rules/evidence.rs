@@ -19,9 +19,9 @@ use crate::engine::event::{
 use crate::engine::jitter::{hash, share};
 use crate::engine::known_endpoint::{DialError, Failure, LastAnswer, ProbeAssessment, Readiness};
 use crate::engine::policy::{
-    CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_NEEDED_PROBE_DELAY,
-    MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS, MIN_PROBE_INTERVAL,
-    MIN_PROBE_PHASE_TIMEOUT,
+    CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, FAULT_PROBE_INTERVAL,
+    MAX_NEEDED_PROBE_DELAY, MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
+    MIN_PROBE_INTERVAL, MIN_PROBE_PHASE_TIMEOUT,
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::{Endpoint, Engine, HealthReason};
@@ -148,8 +148,9 @@ impl Engine {
                         known.health.suspect(now, HealthReason::SlowHandshake);
                     }
                     (true, true) => known.schedule.request_fresh(now + CONFIRM_DELAY),
-                    // A slow answer on a kept connection counts as the first of the two.
-                    (true, false) => known.schedule.request_fresh(now),
+                    // A slow answer on a kept connection counts as the first of the two. A process
+                    // that runs only now and then has just run, and would pass a probe at once.
+                    (true, false) => known.schedule.request_fresh(now + FAULT_PROBE_INTERVAL),
                     (false, _) => {}
                 }
                 known.had_slow_handshake = is_slow || known.had_slow_handshake && !probe.fresh;

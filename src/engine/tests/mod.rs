@@ -59,6 +59,8 @@ enum Server {
     NoAnswer,
     /// Is stopped until this moment, and then answers everything that has arrived.
     PausedUntil(Moment),
+    /// Runs for 5 ms once in each period of this length, and then answers everything that has arrived.
+    Starved(Duration),
     /// Answers 200 on fresh connections and has closed the kept ones.
     ClosedKept,
     /// Answers 200 after this time.
@@ -483,6 +485,16 @@ impl Harness {
                 self.pending.insert(((*until).min(deadline), id), probe);
                 return;
             }
+            Server::Starved(period) => {
+                let phase =
+                    Duration::from_nanos_u128(u128::from(when.as_nanos()) % period.as_nanos());
+                if phase >= ms(5) {
+                    let slice = when + (*period - phase);
+                    self.pending.insert((slice.min(deadline), id), probe);
+                    return;
+                }
+                ok
+            }
             Server::Silent | Server::Hung | Server::NoAnswer => {
                 self.pending.insert((deadline, id), probe);
                 return;
@@ -497,6 +509,7 @@ impl Harness {
         let server = self.servers.get(&probe.request.endpoint);
         let (slow, etcd) = match server {
             Some(Server::Slow(by)) if probe.request.fresh => (*by, None),
+            Some(Server::Starved(_)) if probe.request.fresh => (took.saturating_sub(RTT), None),
             Some(Server::WithoutEtcd(by)) => (Duration::ZERO, Some(*by)),
             _ => (Duration::ZERO, None),
         };

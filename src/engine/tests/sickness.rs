@@ -48,6 +48,22 @@ fn a_slow_apiserver_loses_its_http_2_connections_and_no_others() {
     }
 }
 
+/// A probe that follows an answer at once, or after a fixed time, can always find the process running.
+#[test]
+fn an_apiserver_that_stalls_again_and_again_is_left_without_a_claim() {
+    for period in [1_500, 1_600, 2_500] {
+        for phase in (0..6_000).step_by(260) {
+            let mut harness = Harness::with_connections(3, phase);
+            harness.run_for(ms(phase));
+            let fault = harness.now;
+            harness.set_server(apiserver(1), Server::Starved(ms(period)));
+            harness.run_for(LEADER_LIMIT - policy::RESET_SPREAD);
+            let orders = harness.orders(apiserver(1), fault);
+            assert_ne!(orders, [], "every {period} ms, from {phase} ms");
+        }
+    }
+}
+
 #[test]
 fn one_quick_answer_of_a_slow_apiserver_does_not_end_its_fault() {
     let mut harness = Harness::with_connections(3, 1);
