@@ -79,7 +79,7 @@ pub(crate) const MAX_FOREIGN_USAGE: usize = 25;
 pub(crate) const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
 /// Maximum time in the wait queue, counted from the client's first byte. client-go abandons a TLS
 /// handshake after 10 s. It repeats a read after a reset, but not after its own timeout.
-pub(crate) const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_millis(9_500);
+pub const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_millis(9_500);
 /// Capacity of the wait queue. Further clients are reset.
 pub(crate) const MAX_WAITING_CLIENTS: usize = 1024;
 /// Clients released from the wait queue at once, so that a returning apiserver does not receive all

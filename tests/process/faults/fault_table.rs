@@ -6,7 +6,7 @@ use lab::cluster::ClusterConfig;
 use lab::fault::{Fault, Target};
 use lab::request_log::Request;
 use lab::time::{allowed, millis, secs};
-use prismesh::internal::engine::policy::SLOW_START;
+use prismesh::internal::engine::policy::{CLIENT_WAIT_TIMEOUT, SLOW_START};
 
 use super::checks::{Checks, check_guarantee, check_guarantee_as_root, strict_or_ordinary};
 use super::loaded_cluster::{LoadedCluster, NOT_LATE};
@@ -211,7 +211,7 @@ fn the_redirect_ends_without_apiservers_and_returns_with_them() {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[0, 1, 2].map(Target::Apiserver), Fault::Killed)?;
         // The load balancer has no backend either, so clients first wait at the agent.
-        let limit = millis(9_500) + secs(4);
+        let limit = CLIENT_WAIT_TIMEOUT + secs(4);
         for agent in cluster.cluster.nodes.iter().flat_map(|node| &node.agent) {
             agent.wait_for_log(&["has lapsed"], limit).await?;
         }

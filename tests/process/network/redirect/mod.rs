@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::{fs, io};
 
 use lab::process::{command, output};
+use prismesh::internal::engine::policy::CLIENT_WAIT_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use self::node::*;
@@ -74,7 +75,7 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         let rests =
             async || (agent.notes().await).contains("no apiserver answers the agent directly");
         agent
-            .wait_until("the redirect rests", millis(9_500) + TIMEOUT, rests)
+            .wait_until("the redirect rests", CLIENT_WAIT_TIMEOUT + TIMEOUT, rests)
             .await?;
         agent.check_no_panic().await
     })
