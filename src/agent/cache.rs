@@ -27,15 +27,13 @@ use crate::engine::{Endpoint, Event, NodeId};
 use crate::gossip::crypto::{open_file, seal_file};
 use crate::gossip::{Keyring, SavedState};
 use crate::support::supervise::Supervised;
-use crate::world::{Store, WallClock};
+use crate::world::{DISK_TIMEOUT, Store, WallClock};
 
 const MAX_FILE: usize = 1024 * 1024;
 /// Minimum time between two writes, unless the keys or the set of endpoints have changed.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum time between two writes of the unsealed endpoints.
 const UNSEALED_WRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long gossip waits for the file at the start, and the agent for the last write.
-pub(super) const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {

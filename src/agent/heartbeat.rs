@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::backend::AdminBackend;
-use super::cache::DISK_TIMEOUT;
 use super::state_files;
 use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
@@ -34,7 +33,7 @@ use crate::names::Resolved;
 use crate::support::mutex::Mutex;
 use crate::world::address::covers;
 use crate::world::real::{self, RealNet};
-use crate::world::{BoxFuture, Listener, Net, Store as _, Stream};
+use crate::world::{BoxFuture, DISK_TIMEOUT, Listener, Net, Store as _, Stream};
 
 /// A heartbeat that arrives at all does so at once.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);

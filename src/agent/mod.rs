@@ -26,7 +26,7 @@ use crate::proxy::Proxy;
 use crate::proxy::handover::{Connection, Handover};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{Ended, Essential, Supervised};
-use crate::world::{DatagramSocket, Listener, World};
+use crate::world::{DISK_TIMEOUT, DatagramSocket, Listener, World};
 
 mod backend;
 mod ca;
@@ -390,7 +390,7 @@ impl Agent {
 
     async fn close_cache(&mut self) {
         self.backend.cache.close();
-        let _ = tokio::time::timeout(cache::DISK_TIMEOUT, &mut self.cache_task).await;
+        let _ = tokio::time::timeout(DISK_TIMEOUT, &mut self.cache_task).await;
     }
 }
 

@@ -36,7 +36,7 @@ use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 /// How often files are checked for changes. SIGHUP checks at once.
 const FILE_CHECK_INTERVAL: Duration = ca::RETRY_INTERVAL;
 /// The shorter interval that applies while a file is missing.
-const MISSING_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const MISSING_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the driver and the accept loops are checked for the watchdog.
 const STUCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// They count as stuck after this time without an answer. Established connections need neither.

@@ -5,7 +5,6 @@
 //! files; a later start treats them as missing. A wrong setting fails every start.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use tokio::signal::unix::{SignalKind, signal};
@@ -13,7 +12,7 @@ use tokio::time::timeout;
 
 use super::log::{self, Log};
 use super::logging;
-use super::process::{self, Signals, StartError, Stop};
+use super::process::{self, MISSING_FILE_CHECK_INTERVAL, Signals, StartError, Stop};
 use super::runtime::runtime;
 use super::secrets::{LoadError, Secrets};
 use super::service_manager::{self, Inherited};
@@ -23,9 +22,6 @@ use crate::probe::{PreviousCa, TrustError};
 use crate::support::supervise::{self, catch_panic};
 use crate::world::real;
 use crate::world::real::socket_table::{Protocol, holders_of};
-
-/// How often a missing configuration file is looked for.
-const MISSING_FILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal
 /// or pipe cannot block the agent.
@@ -124,7 +120,7 @@ async fn wait_for_configuration(
                     tracing::warn!("{error}; waiting for it, and serving nothing until then");
                     service_manager::status(&format!("waiting: {error}"));
                 }
-                let _ = timeout(MISSING_FILE_INTERVAL, hangup.recv()).await;
+                let _ = timeout(MISSING_FILE_CHECK_INTERVAL, hangup.recv()).await;
                 sources.refresh_hostname();
             }
             // An operator who starts a second agent as root fails at the owner of the service's

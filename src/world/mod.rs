@@ -345,6 +345,9 @@ pub enum ResolveError {
     Other(Arc<dyn Error + Send + Sync>),
 }
 
+/// How long work that can go on without a file waits for the disk.
+pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Seam: files.
 ///
 /// Each call ends within seconds, if necessary with [`io::ErrorKind::TimedOut`], so that a file

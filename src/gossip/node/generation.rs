@@ -13,13 +13,11 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use crate::world::{Store, World};
+use crate::world::{DISK_TIMEOUT, Store, World};
 
 /// The file of the last generation, in the state directory.
 const FILE: &str = "generation";
 const MAX_FILE: usize = 64;
-/// A disk that takes longer counts as broken.
-const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff before a restart doubles from the minimum to the maximum. A generation that has
 /// lasted for the maximum resets it.
 const MIN_PAUSE: Duration = Duration::from_secs(1);

@@ -8,16 +8,14 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::timeout;
 
 use super::conf::Conf;
 use crate::support::mutex::Mutex;
+use crate::world::DISK_TIMEOUT;
 use crate::world::real::open_regular;
 
-/// How long a look-up waits for a file.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// /etc/hosts may be a block list of many megabytes. The file is read line by line, and only the
 /// names that were asked for are cached.
 const MAX_HOSTS_BYTES: u64 = 256 << 20;
@@ -67,7 +65,7 @@ impl<T: Clone + Send + 'static> CachedFile<T> {
             });
             thread.await
         };
-        if timeout(READ_TIMEOUT, refresh).await.is_err() {
+        if timeout(DISK_TIMEOUT, refresh).await.is_err() {
             tracing::debug!(path = %self.path.display(), "reading the file takes too long");
         }
         self.cached.lock().get(key).map(|(_, value)| value.clone())
@@ -200,7 +198,7 @@ mod tests {
         });
         assert_eq!(hanging.await, Some(1), "the cached content");
         assert_eq!(file.get("", |_| Ok(3)).await, Some(1), "no second thread");
-        assert!(started.elapsed() < lab::time::allowed(3 * READ_TIMEOUT));
+        assert!(started.elapsed() < lab::time::allowed(3 * DISK_TIMEOUT));
         drop(release);
         assert_eq!(file.get("", |_| Ok(4)).await, Some(2), "the read has ended");
     }
