@@ -236,6 +236,14 @@ pub struct ProbeResult {
     pub has_lost_etcd: bool,
 }
 
+impl ProbeResult {
+    /// How long the apiserver's process took to react: to the ClientHello, or to the request on a kept
+    /// connection.
+    pub(crate) fn first_reaction(&self) -> Option<Duration> {
+        if self.fresh { self.handshake } else { self.rtt }
+    }
+}
+
 /// How a new CA judges the last certificate of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reverification {

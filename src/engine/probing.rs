@@ -106,6 +106,8 @@ pub(super) struct Schedule {
     next_periodic: Moment,
     /// The earliest deadline that was requested since the last probe was sent.
     requested: Option<Moment>,
+    /// No probe is sent earlier, whatever is requested.
+    paused_until: Moment,
     /// Whether the next probe uses a fresh connection: on request, or to measure the round trip.
     is_fresh: bool,
     /// The periodic probes are at least [`SPARE_PROBE_INTERVAL`] apart.
@@ -147,8 +149,14 @@ impl Schedule {
             .map_or(regular, |deadline| deadline.min(regular));
         match (self.pending, self.last_sent) {
             (Some(_), Some(sent)) => due.max(sent + PROBE_LOST_AFTER),
-            _ => due,
+            _ => due.max(self.paused_until),
         }
+    }
+
+    /// Holds the next probe back after an answer that took a while. A process that runs only now and
+    /// then is running now, and would pass that probe at once.
+    pub(super) fn pause(&mut self, now: Moment) {
+        self.paused_until = now + MIN_PROMPTED_PROBE_GAP;
     }
 
     /// Requests a probe no later than `deadline`.

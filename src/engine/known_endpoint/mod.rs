@@ -337,6 +337,11 @@ impl KnownEndpoint {
         took > Some(self.first_byte_timeout())
     }
 
+    /// A starved process sometimes just meets the first-byte timeout, but is rarely far below it.
+    pub(super) fn is_very_quick(&self, probe: &ProbeResult) -> bool {
+        (probe.first_reaction()).is_some_and(|took| took <= self.first_byte_timeout() / 5)
+    }
+
     pub(super) fn first_byte_timeout(&self) -> Duration {
         first_byte_timeout(self.latency.own_estimate().unwrap_or_default())
     }
@@ -455,9 +460,8 @@ impl KnownEndpoint {
             // Only the handshake of the next probe can tell a slow process from a slow `/readyz`.
             self.sickness.record_slowness(now);
         } else {
-            // A starved process sometimes just meets the first-byte timeout, but is rarely far below it.
-            if is_ordinary && probe.handshake.is_some_and(|took| took <= timeout / 5) {
-                self.sickness.record_quick_handshake(probe.sent);
+            if is_ordinary && self.is_very_quick(probe) {
+                self.sickness.record_quick_probe(probe.sent);
             }
             self.sickness.record_probe(now, probe, is_ordinary);
         }

@@ -8,8 +8,8 @@
 //! | the proxy's dials are lost while a connection retransmits | the path loses packets |
 //!
 //! A late `/readyz` is no symptom, because one of its checks may be slow while requests are quick.
-//! A sick apiserver passes a probe now and then. The fault therefore ends only with a probe that is
-//! sent [`CONFIRM_DELAY`] after the last symptom.
+//! A sick apiserver passes a probe now and then. The fault therefore ends only with a very quick probe
+//! that is sent [`CONFIRM_DELAY`] after the last symptom, or with any answer after [`MAX_FAULT_GAP`].
 //!
 //! # Inquiries
 //!
@@ -222,7 +222,7 @@ impl Sickness {
                     self.late_since = None;
                 }
                 let is_cured = matches!(self.symptom(), None | Some(ResetReason::EtcdLost))
-                    || is_ordinary && self.is_long_after_symptom(probe.sent);
+                    || is_ordinary && self.is_after_symptom(probe.sent, MAX_FAULT_GAP);
                 if !is_cured {
                     return;
                 }
@@ -244,16 +244,15 @@ impl Sickness {
         }
     }
 
-    /// An ordinary probe has had a very quick handshake, whatever became of its request.
-    pub(crate) fn record_quick_handshake(&mut self, sent: Moment) {
-        if self.is_long_after_symptom(sent) && !self.has_lost_etcd() {
+    /// The process has reacted very quickly to an ordinary probe, whatever became of the request.
+    pub(crate) fn record_quick_probe(&mut self, sent: Moment) {
+        if self.is_after_symptom(sent, CONFIRM_DELAY) && !self.has_lost_etcd() {
             self.end(sent);
         }
     }
 
-    fn is_long_after_symptom(&self, sent: Moment) -> bool {
-        self.fault
-            .is_some_and(|fault| sent >= fault.last_seen + CONFIRM_DELAY)
+    fn is_after_symptom(&self, sent: Moment, by: Duration) -> bool {
+        self.fault.is_some_and(|fault| sent >= fault.last_seen + by)
     }
 
     /// Ends the fault, and a claim that is older than the probe.

@@ -19,9 +19,9 @@ use crate::engine::event::{
 use crate::engine::jitter::{hash, share};
 use crate::engine::known_endpoint::{DialError, Failure, LastAnswer, ProbeAssessment, Readiness};
 use crate::engine::policy::{
-    CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, FAULT_PROBE_INTERVAL,
-    MAX_NEEDED_PROBE_DELAY, MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
-    MIN_PROBE_INTERVAL, MIN_PROBE_PHASE_TIMEOUT,
+    CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_NEEDED_PROBE_DELAY,
+    MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS, MIN_PROBE_INTERVAL,
+    MIN_PROBE_PHASE_TIMEOUT,
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::{Endpoint, Engine, HealthReason};
@@ -129,11 +129,10 @@ impl Engine {
                     known.latency.add_sample(rtt);
                 }
                 known.overtaken_dials = 0;
-                let is_slow = known.is_slow(if probe.fresh {
-                    probe.handshake
-                } else {
-                    probe.rtt
-                });
+                let is_slow = known.is_slow(probe.first_reaction());
+                if !known.is_very_quick(probe) {
+                    known.schedule.pause(now);
+                }
                 // An apiserver that starts goes from 403 to 200 without a change of its state.
                 if known.health.is_readiness_unknown() && answer.readiness == Readiness::Ready {
                     known.slow_start_began = Some(now);
@@ -148,9 +147,8 @@ impl Engine {
                         known.health.suspect(now, HealthReason::SlowHandshake);
                     }
                     (true, true) => known.schedule.request_fresh(now + CONFIRM_DELAY),
-                    // A slow answer on a kept connection counts as the first of the two. A process
-                    // that runs only now and then has just run, and would pass a probe at once.
-                    (true, false) => known.schedule.request_fresh(now + FAULT_PROBE_INTERVAL),
+                    // A slow answer on a kept connection counts as the first of the two.
+                    (true, false) => known.schedule.request_fresh(now),
                     (false, _) => {}
                 }
                 known.had_slow_handshake = is_slow || known.had_slow_handshake && !probe.fresh;

@@ -51,7 +51,7 @@ fn a_slow_apiserver_loses_its_http_2_connections_and_no_others() {
 /// A probe that follows an answer at once, or after a fixed time, can always find the process running.
 #[test]
 fn an_apiserver_that_stalls_again_and_again_is_left_without_a_claim() {
-    for period in [1_500, 1_600, 2_500] {
+    for period in [1_400, 1_500, 2_500] {
         for phase in (0..6_000).step_by(260) {
             let mut harness = Harness::with_connections(3, phase);
             harness.run_for(ms(phase));
