@@ -112,6 +112,7 @@ const ALL: &[Scenario] = &[
     apiserver::established::ETCD_STALLS,
     apiserver::established::HANGS_UNDER_LEADERS,
     apiserver::established::SLOW_UNDER_LEADERS,
+    apiserver::established::STALLS_UNDER_LEADERS,
     apiserver::established::PAUSES_REPEATEDLY,
     apiserver::established::LOSS_UNDER_LEADERS,
     apiserver::established::NETWORK_GAP,

@@ -144,6 +144,30 @@ pub(in super::super) const SLOW_UNDER_LEADERS: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+pub(in super::super) const STALLS_UNDER_LEADERS: Scenario = Scenario {
+    name: "apiserver-stalls-under-leaders",
+    description: "One apiserver runs for only 20 ms in each 1.5 to 2.5 s, and then answers everything that has arrived. \
+                  Leaders leave it within 8 s, and keep their leases.",
+    plan: |setup| {
+        let cluster = with_leaders(setup, &[2, 3, 5]);
+        let of = named(setup.control_plane(&cluster, "who"));
+        let period = setup.draw.choose("period", &[1_500, 1_600, 2_500]);
+        let at = setup.moment("when", 12_000, 15_000);
+        let mut plan = Plan::new(cluster, 55_000);
+        for stall in 0..10 {
+            let (of, mode) = (of.clone(), Mode::Hung);
+            let fault = Fault::Apiserver { of, mode };
+            plan = plan.fault(at + stall * period, period - 20, fault);
+        }
+        plan
+    },
+    expect: |run| {
+        run.leaders_leave_within(8_000, &run.step(0));
+        run.figure("lost_leases", run.lost_leases() as f64, 0.0);
+    },
+    ..Scenario::QUICK
+};
+
 pub(in super::super) const PAUSES_REPEATEDLY: Scenario = Scenario {
     name: "apiserver-pauses-repeatedly",
     description: "One apiserver, or its network, pauses three times for 3 s, with 4 to 9 s in between. No connection is reset.",

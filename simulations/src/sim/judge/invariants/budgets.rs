@@ -223,6 +223,16 @@ fn credits(
         to: change.at + PROMPT - SILENCE_LEAD,
         probes: AFTER_REPORT,
     }));
+    // So it does after a slow handshake, which changes no health state if the hang is short.
+    for step in &result.plan.steps {
+        if matches!(step.what, Fault::Apiserver { mode, .. } if mode == Mode::Hung) {
+            credits.push(Credit {
+                from: step.at,
+                to: step.at + PROMPT,
+                probes: AFTER_REPORT,
+            });
+        }
+    }
     credits.extend(waiting_periods(result, n).into_iter().map(|(from, to)| {
         let probes = usize::try_from((to - from) / (nodes * 10).clamp(500, 10_000) + 1)
             .unwrap_or(usize::MAX);

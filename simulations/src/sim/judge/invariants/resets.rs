@@ -42,6 +42,8 @@ const MIN_LONE_HTTP2_SILENCE: Ms = 4_500;
 const LONE_SILENCE_MARGIN: Ms = 4_000;
 /// An apiserver is slow if its answers take at least this much longer.
 const SLOW: Ms = 490;
+/// A starved process that runs for less than this time has not recovered.
+const CPU_SLICE: Ms = 25;
 /// After an apiserver was emptied, the next one may have to wait for this time.
 const TURN_PAUSE: Ms = 30_000;
 /// Longest probe interval for which [`HUNG_LIMIT`] holds unchanged: that of 200 nodes.
@@ -206,10 +208,11 @@ fn alone_was_slow(result: &RunResult, e: SocketAddr, at: Ms) -> bool {
     // What has arrived during an overload keeps its delay when the overload ends.
     let backlog = result.history.at(until.saturating_sub(MAX_OVERLOAD_DELAY));
     let mode = backlog.servers.get(&e).map(|server| server.mode);
-    let since = result.history.since(until, is_slow);
+    let was_slow = (at.saturating_sub(MIN_SILENCE) / CPU_SLICE..=until / CPU_SLICE)
+        .map(|slice| slice * CPU_SLICE)
+        .all(|from| result.history.during(from, from + CPU_SLICE).any(is_slow));
     matches!(mode, Some(Mode::Capacity(_)))
-        || since.is_some_and(|since| since + MIN_SILENCE <= at)
-            && result.history.during(until, at).any(is_alone)
+        || was_slow && result.history.during(until, at).any(is_alone)
 }
 
 fn has_lost_etcd(state: &State, e: SocketAddr) -> bool {
