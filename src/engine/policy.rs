@@ -247,7 +247,7 @@ pub(crate) const PROBING_NODES_PER_SECOND_WHILE_WAITING: u32 = 100;
 /// Above 1,000 nodes, an endpoint gets N / 10 such probes a second.
 pub(crate) const MAX_NEEDED_PROBE_DELAY: Duration = Duration::from_secs(10);
 /// Debounces probes that evidence prompts: a probe that was sent less than this time ago may
-/// already show the same failure.
+/// already show the same failure. Also the pause after an answer that was not very quick.
 pub(crate) const MIN_PROMPTED_PROBE_GAP: Duration = Duration::from_millis(200);
 /// Nodes that send a prompted probe within one second. Larger clusters spread these probes over a
 /// longer time.

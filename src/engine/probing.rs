@@ -106,7 +106,7 @@ pub(super) struct Schedule {
     next_periodic: Moment,
     /// The earliest deadline that was requested since the last probe was sent.
     requested: Option<Moment>,
-    /// No probe is sent earlier, whatever is requested.
+    /// The next probe is not due earlier, whatever is requested.
     paused_until: Moment,
     /// Whether the next probe uses a fresh connection: on request, or to measure the round trip.
     is_fresh: bool,

@@ -8,8 +8,8 @@
 //! | the proxy's dials are lost while a connection retransmits | the path loses packets |
 //!
 //! A late `/readyz` is no symptom, because one of its checks may be slow while requests are quick.
-//! A sick apiserver passes a probe now and then. The fault therefore ends only with a very quick probe
-//! that is sent [`CONFIRM_DELAY`] after the last symptom, or with any answer after [`MAX_FAULT_GAP`].
+//! A sick apiserver passes a probe now and then. So only probes that are sent [`CONFIRM_DELAY`] after the
+//! last symptom end the fault: a very quick probe, or two in a row that pass.
 //!
 //! # Inquiries
 //!
@@ -40,6 +40,8 @@ pub(crate) struct Sickness {
     pub(crate) claim: Option<Claim>,
     /// Connections have received data during this fault, so the process does not hang.
     pub(crate) is_serving: bool,
+    /// The last ordinary probe was the first of the two that end the fault.
+    pub(crate) has_passed_once: bool,
     /// When this node first saw a symptom. Unlike the fault, this survives a long gap between probes.
     first_seen: Option<Moment>,
     /// When a check of etcd first failed during this fault.
@@ -164,6 +166,7 @@ impl Sickness {
     /// Applies a symptom. `sent` is when the probe or the dial began that has shown the symptom.
     pub(crate) fn record_symptom(&mut self, now: Moment, sent: Moment, seen: Sighting) {
         self.first_seen.get_or_insert(now);
+        self.has_passed_once = false;
         // Two symptoms that are far apart may belong to two pauses.
         self.fault
             .take_if(|fault| seen.from.since(fault.last_seen) > MAX_FAULT_GAP);
@@ -198,6 +201,7 @@ impl Sickness {
 
     /// Applies the result of a probe that shows no symptom: an ordinary probe, or one of the inquiry.
     pub(crate) fn record_probe(&mut self, now: Moment, probe: &ProbeResult, is_ordinary: bool) {
+        let had_passed = is_ordinary && std::mem::take(&mut self.has_passed_once);
         match probe.outcome {
             ProbeOutcome::AnswerTimedOut => {
                 // The late request has started a check that may fail. Until then the apiserver gives
@@ -221,9 +225,8 @@ impl Sickness {
                 if is_ordinary {
                     self.late_since = None;
                 }
-                let is_cured = matches!(self.symptom(), None | Some(ResetReason::EtcdLost))
-                    || is_ordinary && self.is_after_symptom(probe.sent, MAX_FAULT_GAP);
-                if !is_cured {
+                if !had_passed && !matches!(self.symptom(), None | Some(ResetReason::EtcdLost)) {
+                    self.has_passed_once |= is_ordinary && self.is_long_after_symptom(probe.sent);
                     return;
                 }
                 self.end(probe.sent);
@@ -246,13 +249,14 @@ impl Sickness {
 
     /// The process has reacted very quickly to an ordinary probe, whatever became of the request.
     pub(crate) fn record_quick_probe(&mut self, sent: Moment) {
-        if self.is_after_symptom(sent, CONFIRM_DELAY) && !self.has_lost_etcd() {
+        if self.is_long_after_symptom(sent) && !self.has_lost_etcd() {
             self.end(sent);
         }
     }
 
-    fn is_after_symptom(&self, sent: Moment, by: Duration) -> bool {
-        self.fault.is_some_and(|fault| sent >= fault.last_seen + by)
+    fn is_long_after_symptom(&self, sent: Moment) -> bool {
+        self.fault
+            .is_some_and(|fault| sent >= fault.last_seen + CONFIRM_DELAY)
     }
 
     /// Ends the fault, and a claim that is older than the probe.

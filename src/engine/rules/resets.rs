@@ -195,7 +195,8 @@ impl Engine {
         }
         let sent = known.schedule.last_sent().unwrap_or_default();
         let cure_from = fault.last_seen + CONFIRM_DELAY;
-        let due = if severity == Severity::Sickness && sent < cure_from {
+        let may_cure = sent < cure_from || known.sickness.has_passed_once;
+        let due = if severity == Severity::Sickness && may_cure {
             cure_from
         } else {
             sent + CONFIRM_DELAY

@@ -102,6 +102,31 @@ fn separate_pauses_of_3_s_reset_nothing() {
 }
 
 #[test]
+fn separate_incidents_of_a_busy_apiserver_reset_nothing() {
+    for nodes in [5, 5_000] {
+        for (incident, gap) in [(3_000, 2_000), (3_000, 4_000), (700, 3_000)] {
+            for phase in (0..1_000).step_by(200) {
+                let mut harness = Harness::in_cluster_of(nodes, 1);
+                harness.run_for(ms(phase));
+                let fault = harness.now;
+                for _ in 0..3 {
+                    let end = harness.now + ms(incident);
+                    harness.set_server(apiserver(1), Server::PausedUntil(end));
+                    harness.observe(apiserver(1), UpstreamEvent::ClientWaits);
+                    harness.owner_claims(1, ApiserverState::Unresponsive);
+                    harness.run_for(ms(incident));
+                    harness.set_server(apiserver(1), Server::Slow(ms(200)));
+                    harness.owner_claims(1, ApiserverState::Ready);
+                    harness.run_for(ms(gap));
+                }
+                let case = format!("{nodes} nodes, {incident}, {gap} and {phase} ms");
+                harness.assert_no_orders(fault, &case);
+            }
+        }
+    }
+}
+
+#[test]
 fn what_is_no_symptom_resets_nothing() {
     for server in [
         Server::Slow(ms(450)),
