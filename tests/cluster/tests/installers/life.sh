@@ -46,6 +46,9 @@ flags() {
     on worker-1 mv /etc/kubernetes/{kubelet,other}.conf
     enable_worker_alone --pods --kubeconfig ../../etc/kubernetes/other.conf
     prints '^unchanged:' on worker-1 prismesh enable
+    # Without gossip, the worker's next probe would be minutes away.
+    enables cp-1 protected
+    within 60 has_keyring worker-1 reader
     pods_are_protected
     enables worker-1 degraded --no-pods --no-redirect
     enables worker-1 degraded
