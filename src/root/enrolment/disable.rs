@@ -9,7 +9,6 @@ use clap::Args;
 use super::command;
 use super::install::Installation;
 use super::systemd::{self, AGENT, ROOT_SERVICE, systemctl};
-use crate::admin::Status;
 use crate::agent::runtime::runtime;
 use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Settings};
 use crate::gossip::crypto::Keyring;
@@ -57,9 +56,7 @@ impl Disable {
         }
         let by_hand = configuration_by_hand();
         if !self.force {
-            if let Ok(status) = agent_status().await {
-                check_load_balancer_works(&status)?;
-            }
+            check_load_balancer_works().await?;
             if by_hand.is_none() {
                 check_is_not_pointed("kubelet", Some(kubelet_file())).await?;
                 check_is_not_pointed("kube-proxy", kube_proxy_file()).await?;
@@ -99,6 +96,7 @@ impl Disable {
     /// Works without systemd, and on a node that is not enabled. The package stops the units.
     async fn prepare_removal(&self) -> Result<()> {
         if !self.force {
+            check_load_balancer_works().await?;
             check_is_not_pointed("kubelet", Some(kubelet_file())).await?;
         }
         // kube-proxy keeps its rules without the API, and cannot be changed for one node.
@@ -170,7 +168,10 @@ fn update_keyring(path: &Path) -> Result<()> {
 }
 
 /// Fails if clients reach the API only because they are redirected.
-fn check_load_balancer_works(status: &Status) -> Result<()> {
+async fn check_load_balancer_works() -> Result<()> {
+    let Ok(status) = agent_status().await else {
+        return Ok(());
+    };
     let mut down = Vec::new();
     for redirect in status.active_redirects() {
         let mut upstreams = status.upstreams.iter();
