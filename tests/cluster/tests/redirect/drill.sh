@@ -10,7 +10,9 @@ is_cut() { cannot_connect reaches_load_balancer worker-1; }
 # drill_while COMMAND...: runs the command as soon as a drill has cut worker-1, and prints the drill's output and exit code.
 drill_while() {
     on worker-1 'prismesh drill --yes || echo "exit code $?"' &
-    within 10 is_cut
+    # On a busy machine, a slow connection would look like the cut.
+    within 10 prints drill on worker-1 nft list tables
+    is_cut
     "$@"
     wait $!
 }
