@@ -11,7 +11,7 @@ use super::log;
 use super::root_problems::RootReport;
 use crate::config::Config;
 use crate::engine::policy::{MIN_PROBE_INTERVAL, PATH_CHECK_INTERVAL};
-use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
+use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, WithoutGossip, judge};
 use crate::gossip::Gossip;
 use crate::support::supervise::Supervised;
 
@@ -66,6 +66,9 @@ impl AdminBackend {
         let of_parts = self.findings_of_parts(engine);
         let isolation = self.gossip.get().and_then(Gossip::isolation);
         let port = config.gossip.as_ref().map(|one| one.listen.addr.port());
+        let isolated = isolation
+            .zip(port)
+            .map(|(reason, port)| WithoutGossip::Isolated { reason, port });
 
         let conditions = self.conditions.lock();
         let mut findings = conditions.findings();
@@ -82,7 +85,7 @@ impl AdminBackend {
             endpoints: &engine.endpoints,
             paths: paths(&config, &conditions),
             check: conditions.root.check_for(&config),
-            without_gossip: no_keys.or(isolation).zip(port),
+            without_gossip: no_keys.map(WithoutGossip::NoKeys).or(isolated),
         })
     }
 

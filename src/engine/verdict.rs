@@ -153,8 +153,13 @@ pub(crate) struct Facts<'a> {
     pub(crate) endpoints: &'a [Explanation],
     pub(crate) paths: Paths,
     pub(crate) check: Check,
-    /// Why gossip does not work although it is configured, and its UDP port.
-    pub(crate) without_gossip: Option<(String, u16)>,
+    pub(crate) without_gossip: Option<WithoutGossip>,
+}
+
+/// Why gossip does not work although it is configured.
+pub(crate) enum WithoutGossip {
+    NoKeys(String),
+    Isolated { reason: String, port: u16 },
 }
 
 /// For each redirected address, whether its clients reach the agent. An address that this node has
@@ -225,7 +230,7 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
         findings.extend(of_check);
     }
 
-    if let Some((reason, port)) = facts.without_gossip {
+    if let Some(cause) = facts.without_gossip {
         // Without the Service's list, only gossip would tell this node of a new apiserver.
         let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
         let (level, effect) = if facts.endpoints.iter().any(is_listed) {
@@ -233,11 +238,18 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
         } else {
             (Level::Degraded, "new apiservers stay unknown")
         };
-        findings.push(Finding::new(
-            level,
-            format!("{effect} without gossip on UDP port {port}: {reason}"),
-            format!("allow UDP port {port} between the nodes; keys come from prismesh on a control-plane node"),
-        ));
+        findings.push(match cause {
+            WithoutGossip::NoKeys(reason) => Finding::new(
+                level,
+                format!("{effect} while {reason}"),
+                "the keyring arrives by itself once prismesh runs on a control-plane node, unless you have set `keyring`",
+            ),
+            WithoutGossip::Isolated { reason, port } => Finding::new(
+                level,
+                format!("{effect} without gossip on UDP port {port}: {reason}"),
+                format!("allow UDP port {port} to and from the control-plane nodes"),
+            ),
+        });
     }
 
     let success = match (facts.paths.host.is_empty(), facts.paths.pods.is_empty()) {
@@ -439,6 +451,20 @@ mod tests {
     }
 
     #[test]
+    fn a_missing_keyring_is_not_blamed_on_the_firewall() {
+        let verdict = judge(Facts {
+            endpoints: &[known(Service, Ready)],
+            without_gossip: Some(WithoutGossip::NoKeys("gossip waits".to_owned())),
+            ..Facts::default()
+        });
+        let text = verdict.to_string();
+        assert!(
+            text.contains("arrives by itself") && !text.contains("UDP"),
+            "{text}"
+        );
+    }
+
+    #[test]
     fn without_gossip_only_the_services_list_keeps_a_node_protected() {
         for (source, level, reason) in [
             (Service, Protected, "slower without gossip on UDP port 7447"),
@@ -446,7 +472,10 @@ mod tests {
         ] {
             let facts = Facts {
                 endpoints: &[known(source, Ready)],
-                without_gossip: Some(("nothing arrives".to_owned(), 7447)),
+                without_gossip: Some(WithoutGossip::Isolated {
+                    reason: "nothing arrives".to_owned(),
+                    port: 7447,
+                }),
                 ..Facts::default()
             };
             expect(facts, level, reason);

@@ -208,7 +208,7 @@ cp-3       ready  10 min   33% (10)
 problem  cp-2 is down: the reason
 problem  cp-2 is ready for 1 node, unlike for 4 nodes
          reported by worker-2
-problem  No gossip from 1 node: isolated or stopped. If deleted, give --nodes
+problem  No gossip from 1 node: isolated or stopped. If intended, give --nodes N
          worker-3
 "
         );

@@ -26,7 +26,7 @@ use crate::root::kubernetes::{Client, Kubeconfig, explain};
 use crate::root::redirect::{Cut, active_addresses};
 use crate::root::resolve::resolve;
 use crate::root::service::pass;
-use crate::root::state::{Enrolment, agent_status};
+use crate::root::state::{Enrolment, File, agent_status};
 use crate::root::user::check_is_root;
 use crate::support::text::list;
 use crate::world::{WallClock as _, real};
@@ -76,6 +76,9 @@ impl Drill {
     }
 
     async fn run(&self) -> Result<(), Failure> {
+        if !File::Agent.exists() {
+            return Err(anyhow::anyhow!("this node is not enabled; run `prismesh enable`").into());
+        }
         let config = (pass::agent_config().await).context("prismesh does not run on this node")?;
         let host = (config.redirect.as_ref())
             .context("this node has no redirect, so a drill would prove nothing")?;

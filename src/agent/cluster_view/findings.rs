@@ -185,7 +185,7 @@ impl<'a> Findings<'a> {
                 )
             }
             Trait::WorkerAway => {
-                format!("No gossip from {nodes}: isolated or stopped. If deleted, give --nodes")
+                format!("No gossip from {nodes}: isolated or stopped. If intended, give --nodes N")
             }
             Trait::Namesake => format!("Two machines share the name of {nodes}; set `node`"),
             Trait::OtherVersion => {

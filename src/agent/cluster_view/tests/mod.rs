@@ -199,7 +199,7 @@ fn workers_cannot_change_the_state_of_an_apiserver_or_invent_one() {
 fn a_silent_worker_is_a_problem_unless_it_is_not_expected() {
     let mut cluster = Cluster::new(2, 1);
     cluster.nodes[2].away = Some(4 * MINUTE);
-    let away = "No gossip from 1 node: isolated or stopped. If deleted, give --nodes [worker-1]";
+    let away = "No gossip from 1 node: isolated or stopped. If intended, give --nodes N [worker-1]";
     cluster.check(false, &[away]);
     assert_eq!(cluster.view().apiservers[0].connections, 4);
     cluster.nodes[2].away = Some(59 * MINUTE);
