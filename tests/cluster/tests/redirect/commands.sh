@@ -231,6 +231,7 @@ disable() {
     changes_nothing worker-1 quietly on worker-1 prismesh disable --dry-run
     kill_load_balancer
     within 60 fails_with 'load balancer .* is down' on worker-1 prismesh disable --dry-run
+    fails_with 'load balancer .* is down' on worker-1 dpkg --remove prismesh
     on lb systemctl start haproxy
     for node in $protected; do within 90 quietly on "$node" prismesh disable --dry-run; done
     # Neither a file that a tool has overwritten nor a mistake in it blocks the way back.
@@ -240,6 +241,7 @@ disable() {
         ends_with changed: output_of "$node" uninstall#disable-prismesh
         is_disabled "$node"
     done
+    fails_with 'not enabled' on worker-1 prismesh drill --yes
     prints '^rebalance: true$' on worker-1 cat /etc/prismesh/config.yaml
     changes_nothing worker-1 ends_with unchanged: output_of worker-1 uninstall#disable-prismesh
     for node in $workers; do
