@@ -106,6 +106,9 @@ control_plane_fault() {
     each "$workers ${unprotected-}" expose_leader
     exposed=$(each "$workers" apiservers_of_leaders | grep -c "$victim")
     for node in $workers ${unprotected-}; do lost[$node]=$(lost_leases "$node") lists[$node]=$(count_events listed "$node"); done
+    # For 30 s after an apiserver was emptied, the clients of the next one wait by design.
+    sleep $((${turn_ends-0} > SECONDS ? turn_ends - SECONDS : 0))
+    turn_ends=$((SECONDS + 8 + 30))
     eval "$2"
     # A leader gives up after at most 12 s.
     sleep 20
