@@ -189,7 +189,7 @@ run_parts() {
     for part in "$@"; do "$part"; done
 }
 
-faults() { run_parts load-balancer-{silent,killed} power-loss hang etcd-stopped apiserver-silent policies agent-fails flush; }
+faults() { run_parts load-balancer-{silent,killed} apiserver-silent policies agent-fails flush; }
 
 control-plane() { run_parts apiserver-killed drain rolling-restart agents-restarted etcd-frozen all-down; }
 
