@@ -3,7 +3,7 @@ apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 cgroupDriver: cgroupfs
 cgroupsPerQOS: false
-enforceNodeAllocatable: [none]
+enforceNodeAllocatable: []
 failCgroupV1: false
 failSwapOn: false
 localStorageCapacityIsolation: false
