@@ -193,6 +193,8 @@ has_renewed_lease() { (($(date +%s -d "$(kubectl -n kube-node-lease get lease "$
 state_of_kubernetes() {
     for node in ${protected:?}; do
         on "$node" 'set -o pipefail; find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort'
+        # On a node that has just joined, kubelet can postpone kube-proxy for many seconds.
+        within 60 on "$node" pgrep -x kube-proxy
         # A child has the name of its parent until it has started its own program.
         on "$node" 'pgrep --oldest -x kubelet; pgrep --oldest -x kube-proxy'
     done

@@ -147,7 +147,8 @@ changes_control_plane() {
     before=$(ready_since $workers)
     "$@"
     [[ $(ready_since $workers) == "$before" ]]
-    state=$(state_of_kubernetes) since=$(ready_since $protected)
+    state=$(state_of_kubernetes)
+    since=$(ready_since $protected)
 }
 
 # Needs the part `rollout`, which protects pods.
@@ -199,7 +200,8 @@ create_cluster "$workers"
 start_add_ons "$protected"
 each "$workers" start_client
 prepare_for_containers "$protected"
-state=$(state_of_kubernetes) since=$(ready_since $protected)
+state=$(state_of_kubernetes)
+since=$(ready_since $protected)
 
 step "helm install"
 follow cp-1 containers#install-with-helm

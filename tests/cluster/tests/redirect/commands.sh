@@ -227,7 +227,8 @@ enable_and_disable_file() {
 disable() {
     step "prismesh disable is the way back"
     local before since
-    before=$(state_of_kubernetes) since=$(ready_since $protected)
+    before=$(state_of_kubernetes)
+    since=$(ready_since $protected)
     changes_nothing worker-1 quietly on worker-1 prismesh disable --dry-run
     kill_load_balancer
     within 60 fails_with 'load balancer .* is down' on worker-1 prismesh disable --dry-run
