@@ -90,9 +90,9 @@ async fn check_restarts(
         begin.elapsed()
     ));
     live.with_context(|| agent.log())?;
-    // At first a killed process may still count as live, and expire just before the last one counts.
+    // A killed process can count as live at first, and expire just before the last process counts.
+    // So the agent has to stay live from 2 s on, until all earlier processes have expired.
     sleep(secs(2).saturating_sub(begin.elapsed())).await;
-    // By then the others have noticed that the processes before are gone.
     while begin.elapsed() < secs(5) {
         // In an ordinary run the others rightly miss an agent while it is stalled.
         agent
@@ -125,6 +125,26 @@ async fn check_restarts(
 
 #[tokio::test]
 async fn a_core_member_restarted_ten_times_is_live_to_all_within_2_s() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let third = gossip_agent(&cluster.env, "third", 44)
+        .start_ready(&[11])
+        .await?;
+    let second = control_plane_agent(&cluster.env, "second", 43, 11);
+    let mut first_process = second.clone().start_ready(&[11]).await?;
+    let knows_all = async || {
+        live_peers(&first_process)
+            .await
+            .is_ok_and(|all| all.len() == 3)
+    };
+    wait_until("the workers have reported", START_TIMEOUT, knows_all).await?;
+    // An agent that stops saves its workers.
+    first_process.stop().await?;
+    let all = [&cluster.control_plane, &cluster.worker, &third];
+    check_restarts(&cluster, second, "second", &all, None).await
+}
+
+#[tokio::test]
+async fn a_new_core_member_restarted_ten_times_is_live_to_all_within_2_s() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let third = gossip_agent(&cluster.env, "third", 44)
         .start_ready(&[11])
