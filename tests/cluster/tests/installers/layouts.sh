@@ -126,6 +126,8 @@ k0s-external-address() {
 # The rule is that of a kube-proxy that has chosen cp-1.
 pods_are_protected() {
     local rule="PREROUTING -t nat -p tcp -d 10.96.0.1 -j DNAT --to 10.88.0.11:$port"
+    # Until gossip has counted the nodes, the worker assumes a large cluster, and may steer 10 s later.
+    within 60 prints '^prismesh_cluster_size [2-9]' on worker-1 curl --silent http://127.0.0.1:7446/metrics
     each "lb worker-1" on iptables -A "$rule"
     outlasts_cp_1 10.96.0.1 ip netns exec cni-pod
     each "lb worker-1" on iptables -D "$rule"
