@@ -11,7 +11,8 @@ config_maps() { jq -nc "range($2) | {apiVersion: \"v1\", kind: \"ConfigMap\", me
 count='for i in $(seq 30); do echo $i; sleep 0.5; done'
 
 watch_and_apply() {
-    config_maps small 500 1 | quietly through_agent apply -f - &
+    # kubectl 1.29 would validate for a minute or more before it sends the first object.
+    config_maps small 500 1 | quietly through_agent apply --validate=false -f - &
     through_agent get configmaps -l small --watch -o name >watched 2>/dev/null &
     within 120 prints '^500 ' wc -l watched
 }
