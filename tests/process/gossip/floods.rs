@@ -248,24 +248,33 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Result<()> {
-    let mut missed = Vec::new();
+    let (mut quiet, mut flooded) = (Vec::new(), Vec::new());
     for index in 0.. {
         // New agents, because the last flood still fills the receive buffers.
         let cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
         let Some((name, agent, step)) = floods(&cluster).await?.into_iter().nth(index) else {
             break;
         };
-        let quiet = measure(agent, QUIET_MEASUREMENT)?.median;
+        quiet.push(measure(agent, QUIET_MEASUREMENT)?.median);
         let flood = Flood::start(step);
         sleep(WARM_UP).await;
+        flooded.push((name, measure(agent, MEASUREMENT)?));
+        drop(flood);
+        let is_over = async || agent.status().await.is_ok();
+        wait_until("the admin port serves again", TIMEOUT, is_over).await?;
+        cluster.worker.check_all_stayed_ready().await?;
+        cluster.control_plane.check_all_stayed_ready().await?;
+    }
+    // Single quiet measurements differ by a factor of two, so all floods share their median.
+    quiet.sort();
+    let quiet = quiet[quiet.len() / 2];
+    let mut missed = Vec::new();
+    for (name, figures) in flooded {
         let Figures {
             median,
             slowest_check,
             cpu,
-        } = measure(agent, MEASUREMENT)?;
-        drop(flood);
-        let is_over = async || agent.status().await.is_ok();
-        wait_until("the admin port serves again", TIMEOUT, is_over).await?;
+        } = figures;
         let ratio = median.div_duration_f64(quiet);
         print_measurement(&format!(
             "{name}: {ratio:.2} times {quiet:.2?}; slowest check {slowest_check:.1?}; {cpu:.2} cores"
@@ -273,8 +282,6 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
         if ratio > 2.0 || slowest_check.is_none_or(|took| took > secs(1)) {
             missed.push(name);
         }
-        cluster.worker.check_all_stayed_ready().await?;
-        cluster.control_plane.check_all_stayed_ready().await?;
     }
     ensure!(missed.is_empty(), "{missed:?}");
     Ok(())
