@@ -267,7 +267,7 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
     }
     // Single quiet measurements differ by a factor of two, so all floods share their median.
     quiet.sort();
-    let quiet = quiet[quiet.len() / 2];
+    let quiet = quantile(&quiet, 0.5).context("there are floods")?;
     let mut missed = Vec::new();
     for (name, figures) in flooded {
         let Figures {
