@@ -172,8 +172,6 @@ flush() {
     # Nothing restores the rules of the pod network and of the ingress's host port. kube-proxy takes up to a minute.
     on worker-1 iptables-restore /run/iptables
     within 120 new_service_answers worker-1 5
-    # If the root service has visited the pods just after the flush, its warning about conntrack lasts until its next visit in 5 minutes.
-    within 310 covers_all_pods worker-1
     recover
     [[ $(ready_since worker-1) == "$before" ]]
 }

@@ -121,12 +121,13 @@ impl Pod {
 
         // A pod that has just started has no network yet.
         let may_be_starting = self.outcome.address.is_none();
+        // These warnings can pass by themselves. After a flush, conntrack learns each connection again.
+        let warning_may_pass = self.outcome.has_unknown_apiserver
+            || matches!(self.outcome.obstacle, Some(Obstacle::Failed(_)));
         match (self.has_work(plan), may_be_starting) {
             (true, true) => POD_SEARCH_INTERVAL,
             (true, false) => POD_VISIT_INTERVAL,
-            (false, _) if matches!(self.outcome.obstacle, Some(Obstacle::Failed(_))) => {
-                PATH_CHECK_INTERVAL
-            }
+            (false, _) if warning_may_pass => PATH_CHECK_INTERVAL,
             (false, _) => POD_SURVEY_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
         }
     }

@@ -142,7 +142,7 @@ impl Tasks {
                     format!(
                         "some pods can be steered but not reset, such as {example}: conntrack does not know their apiserver"
                     ),
-                    "with Cilium, turn socketLB.hostNamespaceOnly or bpf.masquerade off",
+                    "if this lasts and the CNI is Cilium, turn socketLB.hostNamespaceOnly or bpf.masquerade off",
                 ));
             }
         }

@@ -286,10 +286,17 @@ fn pods_that_are_not_found_or_cannot_be_reset_are_named() -> Result<()> {
                 type nat hook prerouting priority -100; ip daddr {cluster_ip} tcp dport 443 dnat to {first}; }}; }}'"
         ))?;
         node.add_pod(POD, 2)?;
-        let _watcher = start_watch(&node.client(Some(POD))?).await?;
-        agent
-            .wait_for_verdict("protected", "but not reset, such as the pod 10.0.2.2")
-            .await
+        let watcher = start_watch(&node.client(Some(POD))?).await?;
+        let warning = "but not reset, such as the pod 10.0.2.2";
+        agent.wait_for_verdict("protected", warning).await?;
+
+        // The warning ends with its cause, also after the two visits that each new pod gets.
+        sleep(secs(12)).await;
+        agent.check_note(warning).await?;
+        drop(watcher);
+        let has_ended = async || agent.has_no_note(warning).await;
+        let ended = wait_until("the warning ends", 2 * START_TIMEOUT, has_ended).await;
+        ended.map(drop)
     })
 }
 
