@@ -3,7 +3,7 @@
 //
 // It prints a line for each of these events:
 //
-//	connected  a new connection, with the names in the apiserver's certificate
+//	connected  the first use of a connection, with the names in the apiserver's certificate
 //	acquired   the program leads
 //	listed     the informer has begun to fetch all objects
 //	lost       the lease is lost, and the program exits
@@ -64,9 +64,10 @@ func main() {
 type reporter struct{ next http.RoundTripper }
 
 func (r reporter) RoundTrip(request *http.Request) (*http.Response, error) {
-	trace := &httptrace.ClientTrace{TLSHandshakeDone: func(state tls.ConnectionState, err error) {
-		if err == nil {
-			log.Print("connected ", state.PeerCertificates[0].DNSNames)
+	// Two requests may each dial a connection. The client then closes the slower connection without using it.
+	trace := &httptrace.ClientTrace{GotConn: func(got httptrace.GotConnInfo) {
+		if !got.Reused {
+			log.Print("connected ", got.Conn.(*tls.Conn).ConnectionState().PeerCertificates[0].DNSNames)
 		}
 	}}
 	query := request.URL.Query()
