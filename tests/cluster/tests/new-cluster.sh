@@ -13,6 +13,8 @@ on worker-1 test ! -e /etc/kubernetes/pki/ca.crt
 for node in $workers cp-2 cp-3; do join_by_guide "$node"; done
 each "$nodes" is_healthy
 each "$workers" clients_use_prismesh
+# kubeadm refuses an upgrade while a control-plane node is not Ready.
+within 120 all_ready
 prints 'server: https://127.0.0.1:7445' kubectl -n kube-public get configmap cluster-info -o yaml
 follow cp-1 new-cluster#use-kubectl-from-elsewhere
 quietly on cp-1 kubectl --kubeconfig remote.conf get nodes
