@@ -4,6 +4,7 @@
 //! So a process counts only if root runs it, and a pod only if its namespace is `kube-system`.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::config::{Host, HostPort};
 use crate::root::installers::{KUBELET_KUBECONFIGS, first_existing};
+use crate::world::address::dialable;
+use crate::world::real::socket_table::clients_of;
 
 /// The key of the kubeconfig in kube-proxy's ConfigMap.
 const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
@@ -86,6 +89,15 @@ impl Process {
                 .ok()?
                 .join(rest.split('\0').next()?),
         )
+    }
+
+    /// Whether the process has dialled this listener. A redirected connection does not count,
+    /// because its socket keeps the address that the process has dialled.
+    pub(crate) fn is_connected_to(&self, listener: SocketAddr) -> bool {
+        let clients = clients_of(dialable(listener));
+        clients
+            .iter()
+            .any(|client| self.0.ends_with(client.pid.to_string()))
     }
 
     /// Sends SIGTERM. A process that has ended is no error.

@@ -14,7 +14,7 @@ use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Settings};
 use crate::gossip::crypto::Keyring;
 use crate::report::output::{Failure, Text, print, print_error};
 use crate::root::client_file::ClientFile;
-use crate::root::clients::{kube_proxy_file, kubelet_file};
+use crate::root::clients::{Process, kube_proxy_file, kubelet_file};
 use crate::root::control_plane;
 use crate::root::service::{hosts, pass};
 use crate::root::state::{self, Enrolment, File, agent_status};
@@ -58,8 +58,9 @@ impl Disable {
         if !self.force {
             check_load_balancer_works().await?;
             if by_hand.is_none() {
-                check_is_not_pointed("kubelet", Some(kubelet_file())).await?;
-                check_is_not_pointed("kube-proxy", kube_proxy_file()).await?;
+                check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
+                check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy())
+                    .await?;
             }
         }
         let removal = Installation::plan_removal();
@@ -97,10 +98,12 @@ impl Disable {
     async fn prepare_removal(&self) -> Result<()> {
         if !self.force {
             check_load_balancer_works().await?;
-            check_is_not_pointed("kubelet", Some(kubelet_file())).await?;
+            check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
         }
         // kube-proxy keeps its rules without the API, and cannot be changed for one node.
-        if let Err(error) = check_is_not_pointed("kube-proxy", kube_proxy_file()).await {
+        if let Err(error) =
+            check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await
+        {
             print_error(&format!("warning: {error:#}"));
         }
         self.restore_control_plane()?;
@@ -190,8 +193,13 @@ async fn check_load_balancer_works() -> Result<()> {
     )
 }
 
-/// Fails if a client's kubeconfig names the agent's listener, or cannot be read.
-async fn check_is_not_pointed(client: &str, path: Option<PathBuf>) -> Result<()> {
+/// Fails if a client's kubeconfig or its process uses the agent's listener, or if the kubeconfig
+/// cannot be read.
+async fn check_is_not_pointed(
+    client: &str,
+    path: Option<PathBuf>,
+    process: Option<Process>,
+) -> Result<()> {
     let Some(path) = path.filter(|path| path.exists()) else {
         return Ok(());
     };
@@ -208,6 +216,17 @@ async fn check_is_not_pointed(client: &str, path: Option<PathBuf>) -> Result<()>
         file.find_server(&listeners).await.is_none(),
         "{client} is pointed at the agent, and would lose the API; first give it another server \
          with `kubectl config set-cluster`, and restart it"
+    );
+    // A client reads its kubeconfig only when it starts.
+    let Some(process) = process else {
+        return Ok(());
+    };
+    ensure!(
+        !listeners
+            .iter()
+            .any(|&listener| process.is_connected_to(listener)),
+        "{client} still uses the agent, and would lose the API; first restart it, so that it reads \
+         its new kubeconfig"
     );
     Ok(())
 }

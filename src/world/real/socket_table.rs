@@ -73,6 +73,12 @@ pub(crate) fn listeners_at(addr: SocketAddr) -> BTreeSet<Holder> {
     holders(&found, usize::MAX)
 }
 
+/// The processes that have a TCP connection to exactly this address.
+pub(crate) fn clients_of(addr: SocketAddr) -> BTreeSet<Holder> {
+    let found = sockets(Protocol::Tcp, |_, remote| remote == addr);
+    holders(&found, usize::MAX)
+}
+
 /// The user who has accepted the other end of this TCP connection; [`None`] while no process of
 /// this machine has. The kernel gives a socket to the user who accepts it, whoever has bound the port.
 pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {

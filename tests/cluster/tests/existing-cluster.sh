@@ -23,13 +23,22 @@ within 30 has_renewed_lease worker-1 "$EPOCHSECONDS"
 on lb systemctl start haproxy
 
 step "prismesh can be removed only after its clients have gone back"
-go_back() { quietly on "$1" "$(block "$2" sh | sed 's/127.0.0.1:7445 --tls-server-name kubernetes/10.88.0.10:6443/')"; }
+way_back() { block "$1" sh | sed 's/127.0.0.1:7445 --tls-server-name kubernetes/10.88.0.10:6443/'; }
+kube_proxy_goes_back() {
+    local node
+    on cp-1 "$(way_back existing-cluster#point-kube-proxy)" || return
+    for node in $nodes; do on "$node" prismesh disable --dry-run || return; done
+}
 fails_with 'kubelet is pointed at the agent' output_of worker-1 uninstall#disable-prismesh
 fails_with 'kubelet is pointed at the agent' output_of worker-1 uninstall#remove-the-package
-go_back worker-1 existing-cluster#point-kubelet
+quietly on worker-1 "$(way_back existing-cluster#point-kubelet | sed 's/&& systemctl restart kubelet//')"
 lacks tls-server-name on worker-1 cat /etc/kubernetes/kubelet.conf
+fails_with 'kubelet still uses the agent' output_of worker-1 uninstall#disable-prismesh
+fails_with 'kubelet still uses the agent' output_of worker-1 uninstall#remove-the-package
+on worker-1 systemctl restart kubelet
 fails_with 'kube-proxy is pointed at the agent' output_of worker-1 uninstall#disable-prismesh
-go_back cp-1 existing-cluster#point-kube-proxy
+# After the outage, kubelet's watch of the ConfigMap backs off, so a new pod can still get the old kubeconfig.
+within 120 kube_proxy_goes_back
 each "$nodes" follow uninstall#disable-prismesh
 each "$nodes" follow uninstall#remove-the-package
 each "$nodes" has_no_process
