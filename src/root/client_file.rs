@@ -14,8 +14,8 @@ use serde_saphyr::DuplicateKeyPolicy;
 
 use crate::config::{HostPort, MAX_FILE_BYTES};
 use crate::root::resolve::resolve;
-use crate::world::address::dialable;
 use crate::world::real::Place;
+use crate::world::real::socket_table::reaches;
 
 pub(crate) struct ClientFile {
     place: Place,
@@ -67,11 +67,12 @@ impl ClientFile {
             .ok()
     }
 
-    /// The one of these listeners to which the server resolves.
+    /// The first address of the server that belongs to one of these listeners.
     pub(crate) async fn find_server(&self, listeners: &[SocketAddr]) -> Option<SocketAddr> {
         let servers = resolve(&self.address()?).await;
-        let mut listeners = listeners.iter().copied().map(dialable);
-        listeners.find(|listener| servers.contains(listener))
+        servers
+            .into_iter()
+            .find(|&server| listeners.iter().any(|&listener| reaches(server, listener)))
     }
 
     /// Replaces the file atomically, unless another program has changed the file since it was read.
@@ -132,6 +133,28 @@ mod tests {
         fs::write(&path, text)?;
         ClientFile::read(&path)?.set_server("https://new")?;
         Ok(fs::read_to_string(path)?)
+    }
+
+    #[tokio::test]
+    async fn a_wildcard_listener_serves_only_this_machines_addresses() -> Result<()> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("config");
+        for (server, listener, expected) in [
+            ("127.0.0.1:7445", "127.0.0.1:7445", true),
+            ("127.0.0.2:7445", "127.0.0.1:7445", false),
+            ("127.0.0.1:7445", "[::]:7445", true),
+            ("127.0.0.2:7445", "0.0.0.0:7445", true),
+            ("127.0.0.1:6443", "0.0.0.0:7445", false),
+            ("203.0.113.1:7445", "0.0.0.0:7445", false),
+            ("203.0.113.1:7445", "203.0.113.1:7445", true),
+        ] {
+            let text = format!("clusters: [{{cluster: {{server: 'https://{server}'}}}}]");
+            fs::write(&path, text)?;
+            let file = ClientFile::read(&path)?;
+            let found = file.find_server(&[listener.parse()?]).await;
+            assert_eq!(found.is_some(), expected, "{server} and {listener}");
+        }
+        Ok(())
     }
 
     #[test]

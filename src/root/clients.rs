@@ -15,8 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::config::{Host, HostPort};
 use crate::root::installers::{KUBELET_KUBECONFIGS, first_existing};
-use crate::world::address::dialable;
-use crate::world::real::socket_table::clients_of;
+use crate::world::real::socket_table::is_client_of;
 
 /// The key of the kubeconfig in kube-proxy's ConfigMap.
 const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
@@ -91,19 +90,18 @@ impl Process {
         )
     }
 
-    /// Whether the process has dialled this listener. A redirected connection does not count,
-    /// because its socket keeps the address that the process has dialled.
-    pub(crate) fn is_connected_to(&self, listener: SocketAddr) -> bool {
-        let clients = clients_of(dialable(listener));
-        clients
-            .iter()
-            .any(|client| self.0.ends_with(client.pid.to_string()))
+    fn pid(&self) -> Result<i32> {
+        Ok(self.0.strip_prefix("/proc")?.to_string_lossy().parse()?)
+    }
+
+    pub(crate) fn is_connected_to(&self, listeners: &[SocketAddr]) -> bool {
+        self.pid().is_ok_and(|pid| is_client_of(pid, listeners))
     }
 
     /// Sends SIGTERM. A process that has ended is no error.
     pub(crate) fn terminate(&self) -> Result<()> {
-        let pid = self.0.strip_prefix("/proc")?.to_string_lossy().parse()?;
-        match kill_process(Pid::from_raw(pid).context("not a process")?, Signal::TERM) {
+        let pid = Pid::from_raw(self.pid()?).context("not a process")?;
+        match kill_process(pid, Signal::TERM) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
             Err(error) => Err(error.into()),
         }

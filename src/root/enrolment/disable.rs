@@ -218,13 +218,8 @@ async fn check_is_not_pointed(
          with `kubectl config set-cluster`, and restart it"
     );
     // A client reads its kubeconfig only when it starts.
-    let Some(process) = process else {
-        return Ok(());
-    };
     ensure!(
-        !listeners
-            .iter()
-            .any(|&listener| process.is_connected_to(listener)),
+        !process.is_some_and(|process| process.is_connected_to(&listeners)),
         "{client} still uses the agent, and would lose the API; first restart it, so that it reads \
          its new kubeconfig"
     );
