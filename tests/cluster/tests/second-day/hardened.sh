@@ -21,6 +21,7 @@ hardened() {
     local leaders_per_node=6
     each "worker-1 worker-2" start_leaders_on_host
     workers=worker-1 choose_victim "etcd is frozen on one node for 20 s"
+    within 120 expose_leader_on_host worker-2
     on "$victim" pkill -STOP -x etcd
     sleep 20
     # The apiserver's cache of tokens has expired by now.
@@ -66,4 +67,12 @@ start_leaders_on_host() {
             unshare --uts sh -c 'hostname $name && exec /opt/kubernetes/leader 2>/shared/$name.log'"
     done
     within 60 all_lead "$1"
+}
+
+# expose_leader_on_host NODE: succeeds if a leader on this node uses the apiserver of $victim. Otherwise the leaders connect again.
+expose_leader_on_host() {
+    all_lead "$1" || return
+    prints "$victim" apiservers_of_leaders "$1" && return
+    on "$1" "systemctl restart 'leader-*'"
+    return 1
 }
