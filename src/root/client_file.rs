@@ -14,8 +14,7 @@ use serde_saphyr::DuplicateKeyPolicy;
 
 use crate::config::{HostPort, MAX_FILE_BYTES};
 use crate::root::resolve::resolve;
-use crate::world::real::Place;
-use crate::world::real::socket_table::reaches;
+use crate::world::real::{Place, reaches};
 
 pub(crate) struct ClientFile {
     place: Place,

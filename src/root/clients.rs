@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::config::{Host, HostPort};
 use crate::root::installers::{KUBELET_KUBECONFIGS, first_existing};
+use crate::world::real::reaches;
 use crate::world::real::socket_table::is_client_of;
 
 /// The key of the kubeconfig in kube-proxy's ConfigMap.
@@ -94,8 +95,11 @@ impl Process {
         Ok(self.0.strip_prefix("/proc")?.to_string_lossy().parse()?)
     }
 
+    /// A redirected connection does not count, because its socket keeps the address that the
+    /// process has dialled.
     pub(crate) fn is_connected_to(&self, listeners: &[SocketAddr]) -> bool {
-        self.pid().is_ok_and(|pid| is_client_of(pid, listeners))
+        let is_agent = |server| listeners.iter().any(|&listener| reaches(server, listener));
+        self.pid().is_ok_and(|pid| is_client_of(pid, is_agent))
     }
 
     /// Sends SIGTERM. A process that has ended is no error.

@@ -32,7 +32,7 @@ use tokio::net::UdpSocket;
 use super::netlink::has_local_route;
 use super::socket_table::udp_sockets_at;
 use crate::support::mutex::Mutex;
-use crate::world::address::{dialable, wildcard_for};
+use crate::world::address::{covers, dialable, wildcard_for};
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
 /// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds
@@ -85,6 +85,11 @@ pub(crate) fn is_own_address(addr: SocketAddr) -> bool {
         let source = RealDatagram.source_address_for(SocketAddr::new(ip, 9));
         source.is_ok_and(|source| source == ip)
     })
+}
+
+/// Whether a dial to `addr` arrives at this listener, which can have a wildcard address.
+pub(crate) fn reaches(addr: SocketAddr, listener: SocketAddr) -> bool {
+    addr == listener || covers(listener, dialable(addr)) && is_own_address(addr)
 }
 
 pub(super) fn has_route(to: SocketAddr) -> bool {

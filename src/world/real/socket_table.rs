@@ -6,10 +6,9 @@ use std::{fmt, io};
 
 use procfs::process::{FDTarget, Process, all_processes};
 
-use super::is_own_address;
 use super::sock_diag::{Socket, TCP_ESTABLISHED};
 use crate::support::text::printable;
-use crate::world::address::{covers, dialable};
+use crate::world::address::covers;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -74,17 +73,9 @@ pub(crate) fn listeners_at(addr: SocketAddr) -> BTreeSet<Holder> {
     holders(&found, usize::MAX)
 }
 
-/// Whether a dial to `addr` arrives at this listener, which can have a wildcard address.
-pub(crate) fn reaches(addr: SocketAddr, listener: SocketAddr) -> bool {
-    addr == listener || covers(listener, dialable(addr)) && is_own_address(addr)
-}
-
-/// Whether the process has a TCP connection to one of these listeners. A redirected connection does
-/// not count, because its socket keeps the address that the process has dialled.
-pub(crate) fn is_client_of(pid: i32, listeners: &[SocketAddr]) -> bool {
-    let found = sockets(Protocol::Tcp, |_, remote| {
-        listeners.iter().any(|&listener| reaches(remote, listener))
-    });
+/// Whether the process has a TCP connection to an address for which `is_server` is true.
+pub(crate) fn is_client_of(pid: i32, is_server: impl Fn(SocketAddr) -> bool) -> bool {
+    let found = sockets(Protocol::Tcp, |_, remote| is_server(remote));
     let mut budget = usize::MAX;
     Process::new(pid).is_ok_and(|process| holder(&process, &found, &mut budget).is_some())
 }
