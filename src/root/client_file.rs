@@ -71,7 +71,7 @@ impl ClientFile {
         let servers = resolve(&self.address()?).await;
         servers
             .into_iter()
-            .find(|&server| listeners.iter().any(|&listener| reaches(server, listener)))
+            .find(|&server| reaches(server, listeners))
     }
 
     /// Replaces the file atomically, unless another program has changed the file since it was read.

@@ -98,7 +98,7 @@ impl Process {
     /// A redirected connection does not count, because its socket keeps the address that the
     /// process has dialled.
     pub(crate) fn is_connected_to(&self, listeners: &[SocketAddr]) -> bool {
-        let is_agent = |server| listeners.iter().any(|&listener| reaches(server, listener));
+        let is_agent = |server| reaches(server, listeners);
         self.pid().is_ok_and(|pid| is_client_of(pid, is_agent))
     }
 

@@ -87,9 +87,11 @@ pub(crate) fn is_own_address(addr: SocketAddr) -> bool {
     })
 }
 
-/// Whether a dial to `addr` arrives at this listener, which can have a wildcard address.
-pub(crate) fn reaches(addr: SocketAddr, listener: SocketAddr) -> bool {
-    addr == listener || covers(listener, dialable(addr)) && is_own_address(addr)
+/// Whether a dial to `addr` arrives at one of these listeners, which can have wildcard addresses.
+pub(crate) fn reaches(addr: SocketAddr, listeners: &[SocketAddr]) -> bool {
+    listeners.iter().any(|&listener| {
+        addr == listener || covers(listener, dialable(addr)) && is_own_address(addr)
+    })
 }
 
 pub(super) fn has_route(to: SocketAddr) -> bool {
