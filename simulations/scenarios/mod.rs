@@ -109,6 +109,7 @@ const ALL: &[Scenario] = &[
     apiserver::established::LOSES_ETCD,
     apiserver::established::ETCD_LEADER_LOST,
     apiserver::established::TWO_LOSE_ETCD,
+    apiserver::established::LOSES_ETCD_AFTER_A_RESTART,
     apiserver::established::ETCD_STALLS,
     apiserver::established::HANGS_UNDER_LEADERS,
     apiserver::established::SLOW_UNDER_LEADERS,

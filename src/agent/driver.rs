@@ -428,6 +428,9 @@ fn log(notice: &Notice, prober: &dyn Prober) {
                 info!(%endpoint, reason, spared = result.spared, "no connection reset: the endpoint still serves established ones");
             }
         }
+        Notice::ResetPostponed { endpoint, wait } => {
+            warn!(%endpoint, wait_s = wait.as_secs(), "no connection is reset yet: another apiserver fell sick before this one");
+        }
         Notice::EndpointNotAllowed(endpoint) => {
             warn!(%endpoint, "endpoint left out: it is outside allow-cidrs");
         }

@@ -318,6 +318,12 @@ pub enum Notice {
     },
     /// The proxy has reset connections, or has spared all that an order concerned.
     ConnectionsReset(ResetResult),
+    /// The connections to a sick apiserver stay, because another apiserver fell sick before. The
+    /// wait can still become shorter or longer.
+    ResetPostponed {
+        endpoint: Endpoint,
+        wait: Duration,
+    },
     /// No endpoint can serve clients any more. The list has all known endpoints.
     OutageBegan(Vec<(Endpoint, HealthReason)>),
     /// An endpoint answers again after an outage of this length.

@@ -144,6 +144,7 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
     let slow_start = known
         .slow_start_began
         .filter(|began| now.since(*began) < SLOW_START && health.state() == HealthState::Ready);
+    let hold = (known.sickness.fault).and_then(|fault| fault.remaining_hold(now));
     let sentences = [
         Some(health.reason().to_string()),
         known
@@ -171,6 +172,12 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
                 _ => "its TLS handshakes are slow or time out",
             };
             format!("{symptom}, first seen {}", ago(since))
+        }),
+        hold.map(|wait| {
+            format!(
+                "no connection is reset yet: another apiserver fell sick before; the expected wait is {}",
+                duration(wait.as_secs_f64())
+            )
         }),
         exclusion,
         slow_start.map(|began| {

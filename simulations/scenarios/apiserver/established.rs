@@ -83,6 +83,29 @@ pub(in super::super) const TWO_LOSE_ETCD: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+pub(in super::super) const LOSES_ETCD_AFTER_A_RESTART: Scenario = Scenario {
+    name: "apiserver-loses-etcd-after-another-restarts",
+    description: "One apiserver restarts, and answers no handshake for 4 to 8 s after it has opened its port. Soon afterwards \
+                  another apiserver loses its etcd. No client was moved for the first, so leaders leave the second within 8 s.",
+    plan: |setup| {
+        let first = |mode| Fault::Apiserver {
+            of: named("cp-1"),
+            mode,
+        };
+        let stop = setup.moment("when", 12_000, 15_000);
+        let (open, start) = (stop + 4_000, setup.moment("the start takes", 4_000, 8_000));
+        let second = open + start + setup.moment("the second follows after", 1_000, 5_000);
+        Plan::new(with_leaders(setup, &[3, 5]), 60_000)
+            .fault(stop, open - stop, first(Mode::Refusing))
+            .fault(open, start, first(Mode::Hung))
+            .fault(second, 20_000, without_etcd(named("cp-2")))
+    },
+    expect: |run| {
+        run.leaders_leave_within(8_000, &run.step(2));
+    },
+    ..Scenario::QUICK
+};
+
 pub(in super::super) const ETCD_STALLS: Scenario = Scenario {
     name: "etcd-stalls-repeatedly",
     description: "etcd stalls for all apiservers four times, for 1 to 9 s, as during elections. The apiservers give cached \

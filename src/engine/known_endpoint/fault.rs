@@ -93,6 +93,11 @@ impl Fault {
         }
     }
 
+    /// For how long step 2 is still postponed.
+    pub(crate) fn remaining_hold(&self, now: Moment) -> Option<Duration> {
+        (self.held_until > now).then(|| self.held_until.since(now))
+    }
+
     /// Probes that are sent from this moment on count for step 2.
     pub(crate) fn control_from(&self) -> Moment {
         self.control_from.max(self.held_until)

@@ -40,6 +40,8 @@ pub(crate) struct Sickness {
     pub(crate) claim: Option<Claim>,
     /// Connections have received data during this fault, so the process does not hang.
     pub(crate) is_serving: bool,
+    /// The apiserver was down, and has not been ready since.
+    pub(crate) is_starting: bool,
     /// The last ordinary probe was the first of the two that end the fault.
     pub(crate) has_passed_once: bool,
     /// When this node first saw a symptom. Unlike the fault, this survives a long gap between probes.
@@ -119,6 +121,11 @@ impl Sickness {
     }
 
     pub(crate) fn record_claim(&mut self, now: Moment, state: ApiserverState) {
+        if state == ApiserverState::Down {
+            self.is_starting = true;
+        } else if !state.is_failing() {
+            self.is_starting = false;
+        }
         if !state.is_sick() {
             self.claim = None;
             return;
@@ -217,8 +224,10 @@ impl Sickness {
                 }
             }
             ProbeOutcome::Status { code, .. } | ProbeOutcome::Unverified { code, .. } => {
+                let is_not_ready = Readiness::of(code) == Some(Readiness::NotReady);
+                self.is_starting &= is_not_ready;
                 // A 429, or a 500 without its body, may hide a failed check of etcd.
-                if Readiness::of(code) == Some(Readiness::NotReady) && self.has_lost_etcd() {
+                if is_not_ready && self.has_lost_etcd() {
                     return;
                 }
                 // The probes of an inquiry wait longer, so they do not show that answers are on time.
@@ -240,6 +249,7 @@ impl Sickness {
             }
             // The process is gone, or shuts down and still serves its connections.
             ProbeOutcome::Refused => {
+                self.is_starting = true;
                 self.end(probe.sent);
                 self.inquiry = Range::default();
             }

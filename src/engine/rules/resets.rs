@@ -37,7 +37,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::engine::event::{
-    ApiserverState, HealthState, ProbeLimits, ProbeRequest, ResetCondition, ResetOrder,
+    ApiserverState, HealthState, Notice, ProbeLimits, ProbeRequest, ResetCondition, ResetOrder,
     ResetReason, ResetResult, ResetScope, UpstreamEvent,
 };
 use crate::engine::known_endpoint::{Fault, KnownEndpoint, Readiness, Severity};
@@ -285,7 +285,15 @@ impl Engine {
             if fault.ordered.is_some() {
                 return;
             }
+            let was_held = fault.remaining_hold(now).is_some();
             fault.hold(now, self.turn_of(failing));
+            if let Some(wait) = fault.remaining_hold(now)
+                && !was_held
+                && failing.has_clients()
+            {
+                let notice = Notice::ResetPostponed { endpoint, wait };
+                self.effects.push(Effect::Notice(notice));
+            }
         }
         let previous = fault.control;
         fault.control = self.control_answer(failing, severity, &fault);

@@ -6,6 +6,9 @@
 //!
 //! Each node keeps its own turns. Claims make them agree: a node without connections to the first
 //! apiserver waits too. Nodes may disagree about the order of faults that begin within about 2 s.
+//!
+//! An apiserver that starts, is drained or is unlisted has few clients to move. Its sickness delays no
+//! other reset, unless this node has connections to it.
 
 use super::state::{Apiserver, Turn};
 use crate::engine::known_endpoint::KnownEndpoint;
@@ -29,6 +32,7 @@ impl Engine {
                 && is_watched
                 && other.sickness.is_current(self.now)
                 && !other.is_standby
+                && !self.is_vacant(other)
                 && self.apiserver_of(other) != apiserver
                 // The address breaks a tie.
                 && (Some(since), other.endpoint) < (sick.sickness.since(), sick.endpoint)
@@ -42,6 +46,9 @@ impl Engine {
     /// Records that the sick apiserver is emptied now.
     pub(super) fn take_turn(&mut self, endpoint: Endpoint) {
         let sick = &self.endpoints[&endpoint];
+        if self.is_vacant(sick) {
+            return;
+        }
         let apiserver = self.apiserver_of(sick);
         let pause = match self.turn {
             Some(last) if may_follow_from(sick, last) => {
@@ -72,11 +79,19 @@ impl Engine {
         let sick = &self.endpoints[&endpoint];
         // If the others fail too, as while etcd elects a leader, no client has anywhere to go.
         let is_alone = self.endpoints.values().all(|other| {
-            other.sickness.claim.is_none() || self.apiserver_of(other) == self.apiserver_of(sick)
+            other.sickness.claim.is_none()
+                || self.is_vacant(other)
+                || self.apiserver_of(other) == self.apiserver_of(sick)
         });
         if is_alone && self.turn_of(sick) <= now {
             self.take_turn(endpoint);
         }
+    }
+
+    /// Whether this node has no connections to the apiserver, and other nodes probably have none either.
+    fn is_vacant(&self, known: &KnownEndpoint) -> bool {
+        !known.has_clients()
+            && (known.sickness.is_starting || known.is_standby || self.is_drained(known))
     }
 
     fn apiserver_of(&self, known: &KnownEndpoint) -> Apiserver {

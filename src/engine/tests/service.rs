@@ -88,6 +88,16 @@ fn listed_endpoints_obey_the_allowed_networks_and_are_no_own_listener() {
 }
 
 #[test]
+fn the_claim_of_an_unlisted_endpoint_delays_no_reset() {
+    let mut harness = with_relay();
+    harness.set_connections(apiserver(1), 3);
+    harness.set_server(relay(), Server::Hung);
+    harness.owner_claims(66, ApiserverState::Unresponsive);
+    harness.run_for(secs(6));
+    assert!(harness.overload(1) <= LEADER_LIMIT);
+}
+
+#[test]
 fn no_forgery_routes_to_a_relay_or_evicts_a_listed_endpoint() {
     let mut harness = with_relay();
     harness.set_connections(apiserver(1), 3);

@@ -21,6 +21,22 @@ impl Harness {
         took
     }
 
+    fn recover(&mut self, n: u8) {
+        self.set_server(apiserver(n), Server::Status(200));
+        self.owner_claims(n, ApiserverState::Ready);
+        self.run_for(secs(3));
+    }
+
+    /// Apiserver `n` loses its etcd. Returns whether leaders would keep their leases.
+    fn is_left_in_time_without_etcd(&mut self, n: u8) -> bool {
+        let fault = self.now;
+        self.set_server(apiserver(n), Server::WithoutEtcd(Duration::ZERO));
+        self.observe(apiserver(n), UpstreamEvent::ClientWaits);
+        self.owner_claims(n, ApiserverState::WithoutEtcd);
+        self.run_for(LEADER_LIMIT);
+        !self.orders(apiserver(n), fault).is_empty()
+    }
+
     fn assert_no_orders(&self, since: Moment, case: &str) {
         for n in 1..=3 {
             assert_eq!(self.orders(apiserver(n), since), [], "{case}");
@@ -227,6 +243,74 @@ fn of_two_sick_apiservers_the_second_waits_for_its_turn() {
             let [first, second] = [1, 2].map(|n| harness.orders(apiserver(n), fault)[0].0);
             assert!(first.max(second).since(first.min(second)) >= policy::MIN_TURN_PAUSE);
         }
+    }
+}
+
+#[test]
+fn the_wait_for_a_turn_is_logged_once_and_explained() {
+    let mut harness = Harness::with_connections(3, 1);
+    harness.overload(1);
+    let fault = harness.now;
+    harness.set_server(apiserver(2), Server::WithoutEtcd(Duration::ZERO));
+    harness.run_for(secs(20));
+    let logged = harness.effects_since(fault, |effect| match effect {
+        Effect::Notice(Notice::ResetPostponed { endpoint, .. }) => Some(*endpoint),
+        _ => None,
+    });
+    assert!(matches!(logged[..], [(_, endpoint)] if endpoint == apiserver(2)));
+    for explained in harness.engine.explain(harness.now) {
+        let waits = (explained.reasons.iter()).any(|reason| reason.contains("fell sick before"));
+        assert_eq!(waits, explained.endpoint == apiserver(2));
+    }
+}
+
+/// A real apiserver opens its port seconds before it answers a handshake, and longer if its etcd starts
+/// with it.
+#[test]
+fn an_apiserver_that_starts_holds_no_other_back() {
+    for nodes in [5, 5_000] {
+        for is_ready_again in [true, false] {
+            let mut harness = Harness::in_cluster_of(nodes, 1);
+            harness.set_connections(apiserver(1), 0);
+            harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
+            harness.owner_claims(1, ApiserverState::Down);
+            harness.run_for(secs(3));
+            harness.set_server(apiserver(1), Server::Hung);
+            harness.owner_claims(1, ApiserverState::Unresponsive);
+            harness.run_for(secs(10));
+            if is_ready_again {
+                harness.recover(1);
+            }
+            let case = format!("{nodes} nodes, ready again: {is_ready_again}");
+            assert!(harness.is_left_in_time_without_etcd(2), "{case}");
+        }
+    }
+}
+
+#[test]
+fn an_apiserver_that_has_started_takes_the_turn_again() {
+    let mut harness = Harness::in_cluster_of(5_000, 1);
+    harness.set_connections(apiserver(1), 0);
+    harness.owner_claims(1, ApiserverState::Down);
+    harness.recover(1);
+    harness.owner_claims(1, ApiserverState::Unresponsive);
+    harness.run_for(secs(6));
+    harness.recover(1);
+    assert!(!harness.is_left_in_time_without_etcd(2));
+}
+
+/// As in an upgrade, which drains an apiserver and then stops its etcd.
+#[test]
+fn a_drained_apiserver_holds_no_other_back_once_it_is_empty() {
+    for (connections, is_left) in [(0, true), (1, false)] {
+        let mut harness = Harness::in_cluster_of(5, 1);
+        harness.set_connections(apiserver(1), connections);
+        harness.handle(Event::Drained([control_plane(1)].into()));
+        harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
+        harness.owner_claims(1, ApiserverState::WithoutEtcd);
+        harness.run_for(secs(10));
+        harness.recover(1);
+        assert_eq!(harness.is_left_in_time_without_etcd(2), is_left);
     }
 }
 

@@ -49,6 +49,11 @@ hardened() {
 # edit_apiserver NODE SED_SCRIPT: changes the manifest, and waits for the new apiserver. A graceful shutdown would take a minute.
 edit_apiserver() {
     on "$1" "systemctl stop kubelet; sed -i '$2' /etc/kubernetes/manifests/kube-apiserver.yaml; pkill -KILL -x kube-apiserver; systemctl start kubelet"
+    # The last apiserver looks sick while it starts, as on a slower machine. That must not delay the reset for the next fault.
+    if [[ $1 == cp-3 ]]; then
+        within 120 on "$1" "pgrep --runstates R,S -x kube-apiserver && ss -Hltn 'sport = 6443' | grep ."
+        on "$1" 'pkill -STOP -x kube-apiserver; sleep 4; pkill -CONT -x kube-apiserver'
+    fi
     within 180 kubectl --server "https://$(address "$1"):6443" --request-timeout 5s get --raw /readyz
 }
 
