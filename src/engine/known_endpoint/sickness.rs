@@ -121,7 +121,9 @@ impl Sickness {
     }
 
     pub(crate) fn record_claim(&mut self, now: Moment, state: ApiserverState) {
-        if state == ApiserverState::Down {
+        // An overloaded apiserver alternates between `unresponsive` and `down`, and keeps its clients.
+        let previous = self.claim.map(|claim| claim.state);
+        if state == ApiserverState::Down && previous != Some(ApiserverState::Unresponsive) {
             self.is_starting = true;
         } else if !state.is_failing() {
             self.is_starting = false;

@@ -288,15 +288,23 @@ fn an_apiserver_that_starts_holds_no_other_back() {
 }
 
 #[test]
-fn an_apiserver_that_has_started_takes_the_turn_again() {
-    let mut harness = Harness::in_cluster_of(5_000, 1);
-    harness.set_connections(apiserver(1), 0);
-    harness.owner_claims(1, ApiserverState::Down);
-    harness.recover(1);
-    harness.owner_claims(1, ApiserverState::Unresponsive);
-    harness.run_for(secs(6));
-    harness.recover(1);
-    assert!(!harness.is_left_in_time_without_etcd(2));
+fn an_apiserver_that_has_started_or_only_looked_down_takes_the_turn() {
+    use ApiserverState::{Down, Ready, Unresponsive};
+
+    for claims in [
+        [Down, Ready, Unresponsive],
+        [Unresponsive, Down, Unresponsive],
+    ] {
+        let mut harness = Harness::in_cluster_of(5_000, 1);
+        harness.set_connections(apiserver(1), 0);
+        harness.set_server(apiserver(1), Server::Hung);
+        for claim in claims {
+            harness.owner_claims(1, claim);
+        }
+        harness.run_for(secs(6));
+        harness.recover(1);
+        assert!(!harness.is_left_in_time_without_etcd(2), "{claims:?}");
+    }
 }
 
 /// As in an upgrade, which drains an apiserver and then stops its etcd.
