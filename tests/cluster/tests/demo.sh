@@ -27,7 +27,10 @@ row() {
 }
 
 create_cluster "$without $with"
+# The workers without prismesh become NotReady. If CoreDNS ran only there, the other workers would lose DNS too.
+quietly kubectl cordon $without
 start_add_ons "$control_planes $without $with"
+quietly kubectl uncordon $without
 each "worker-1 worker-2" start_client
 for node in worker-1 worker-2; do within 60 new_service_answers $node 5; done
 
