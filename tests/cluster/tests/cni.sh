@@ -180,9 +180,10 @@ unknown-apiserver() {
     local resets
     resets=$(pod_resets $cilium_alone)
     filter_port --insert
+    # The warning ends if all leaders lose their leases after about 10 s, because their new connections are steered.
+    within 8 prints 'steered but not reset' verdict_of $cilium_alone
     sleep 8
     policies_hold $cilium_alone
-    prints 'steered but not reset' verdict_of $cilium_alone
     prints "^$resets\$" pod_resets $cilium_alone
     filter_port --delete
 }
