@@ -46,7 +46,8 @@ within 120 prints '^cp-2 +worker .* live' on cp-1 prismesh peers
 step "Two nodes are reset, and make a new cluster at the same address, while the old apiserver runs"
 on lb "sed -i '/server cp-1/d' /etc/haproxy/haproxy.cfg; systemctl restart haproxy"
 each "cp-2 worker-1" reset
-quietly on worker-1 prismesh disable --dry-run
+# The agent notices only after 2 s without a heartbeat that its redirect has ended.
+within 5 on worker-1 prismesh disable --dry-run
 init cp-2
 quietly on worker-1 "$(on cp-2 kubeadm token create --print-join-command)"
 within 60 on cp-2 kubectl --server https://10.88.0.12:6443 get node worker-1
