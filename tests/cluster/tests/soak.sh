@@ -6,6 +6,8 @@ source "$here/pods.sh"
 source "$here/tests/redirect/control-plane.sh"
 
 minutes=${1-60} seed=${2-$EPOCHSECONDS}
+# The rules remember each client for 5 minutes, so they grow at first, and that has to end within the first third.
+((minutes >= 15)) || { echo "A soak takes at least 15 minutes." >&2 && exit 2; }
 workers=worker-1
 protected="$control_planes $workers"
 leaders_per_node=4
