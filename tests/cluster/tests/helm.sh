@@ -54,7 +54,12 @@ diagnosis() {
         for check in agent ready verdict kube-proxy; do within 30 prints ^success finding $node $check; done
     done
     within 30 prints '^success.*which has a redirect' finding worker-1 kubelet
-    prints '^skipped.*without the agent' finding cp-1 kubelet
+    # Since 1.33, kubeadm points a control-plane node's kubelet at that node's apiserver.
+    if on cp-1 grep -q 10.88.0.11:6443 /etc/kubernetes/kubelet.conf; then
+        prints '^skipped.*without the agent' finding cp-1 kubelet
+    else
+        prints '^success.*which has a redirect' finding cp-1 kubelet
+    fi
 }
 
 drill() {
