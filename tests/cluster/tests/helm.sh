@@ -44,6 +44,9 @@ privileges() {
     for verb in create list; do fails_with '^no\b' may core $verb secrets; done
 }
 
+# On a control-plane node, since kubeadm 1.33. Before, that kubelet used the load balancer too.
+kubelet_uses_local_apiserver() { on cp-1 grep -q 10.88.0.11:6443 /etc/kubernetes/kubelet.conf; }
+
 diagnosis() {
     step "doctor finds nothing wrong, in the pods and on their nodes"
     for role in core worker; do
@@ -54,8 +57,7 @@ diagnosis() {
         for check in agent ready verdict kube-proxy; do within 30 prints ^success finding $node $check; done
     done
     within 30 prints '^success.*which has a redirect' finding worker-1 kubelet
-    # Since 1.33, kubeadm points a control-plane node's kubelet at that node's apiserver.
-    if on cp-1 grep -q 10.88.0.11:6443 /etc/kubernetes/kubelet.conf; then
+    if kubelet_uses_local_apiserver; then
         prints '^skipped.*without the agent' finding cp-1 kubelet
     else
         prints '^success.*which has a redirect' finding cp-1 kubelet
@@ -84,11 +86,11 @@ restart_pods() {
     quietly kubectl -n kube-system rollout status --timeout 4m daemonset "prismesh-$1"
 }
 
-# A kubelet needs its own server to replace a pod: the load balancer on a worker, and the node's apiserver on a control-plane node.
+# A kubelet needs its own server to replace a pod: the load balancer on a worker, and usually the node's apiserver on a control-plane node.
 rollout-in-outage() {
-    step "While the load balancer is dead, all pods stay Ready, and the core pods are replaced"
+    step "While the load balancer is dead, all pods stay Ready, and the core pods are replaced if their kubelets do not need it"
     kill_load_balancer
-    restart_pods core
+    if kubelet_uses_local_apiserver; then restart_pods core; else sleep 30; fi
     prints '^3$' kubectl -n kube-system get daemonset prismesh-worker -o 'jsonpath={.status.numberReady}'
     on lb systemctl start haproxy
     step "While the other machines cannot reach one apiserver, the workers' pods are replaced"
