@@ -50,8 +50,20 @@ is_not_steering() { on worker-1 prismesh status --json | jq -e '.pods.steered ==
 # A restart would hide a leak.
 processes_of() { on "$1" systemctl show --value --property MainPID prismesh prismesh-root | grep .; }
 
-# sample NODE: prints lines such as `worker-1/prismesh/descriptors 31`.
+# probe_connections NODE: the agent's connections to apiservers that serve no client, but at most one for each apiserver. The agent can keep a
+# probe's connection only once it sends its token, and that begins when an apiserver restarts and refuses an anonymous probe.
+probe_connections() {
+    on "$1" 'ss -Htnp state established | grep "pid=$(systemctl show --value --property MainPID prismesh),"' |
+        awk -v most="$(wc -w <<<"$control_planes")" '$4 ~ /:6443$/ { count++ } $3 ~ /:7445$/ { count-- }
+            END { print (count < 0 ? 0 : count > most ? most : count + 0) }'
+}
+
+# sample NODE: prints lines such as `worker-1/prismesh/descriptors 31`. The agent's descriptors exclude the connections of probes.
 sample() {
+    figures_of "$1" | awk -v probes="$(probe_connections "$1")" '$1 ~ "/prismesh/descriptors" { $2 -= probes } { print }'
+}
+
+figures_of() {
     on "$1" 'for unit in prismesh prismesh-root; do
             cd /proc/$(systemctl show --value --property MainPID $unit)
             echo $HOSTNAME/$unit/kilobytes $(awk "/^(RssAnon|VmSwap)/ { sum += \$2 } END { print sum }" status)
