@@ -81,8 +81,10 @@ pub(crate) struct UpstreamStatus {
     pub unreachable: bool,
     /// Why the endpoint is known.
     pub sources: Vec<Source>,
-    /// The estimated round trip in milliseconds; [`None`] before it was measured.
+    /// The round trip that this node measures, in milliseconds; [`None`] before its first sample.
     pub rtt_ms: Option<f64>,
+    /// The median round trip that peers report, in milliseconds; [`None`] without a report.
+    pub peer_rtt_ms: Option<f64>,
     /// The established connections of all nodes to this endpoint; [`None`] when gossip is off.
     pub cluster_connections: Option<u32>,
     /// This node's own established connections to this endpoint.

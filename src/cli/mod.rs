@@ -49,8 +49,9 @@ enum CliCommand {
     Run(Box<ConfigOptions>),
     /// Show this node's agent and the endpoints that it knows, best first.
     ///
-    /// `*` marks the endpoints that get new connections first. CONNS counts the connections
-    /// from this node, CLUSTER those from all nodes. Exits with 1 if the node is unprotected.
+    /// `*` marks the endpoints that get new connections first. RTT is the round trip that this
+    /// node measures, and PEER RTT the median that other nodes report. CONNS counts this node's
+    /// connections. Exits with 1 if the node is unprotected.
     Status(status::Status),
     /// Show the other nodes.
     ///

@@ -27,6 +27,10 @@ pub struct Explanation {
     pub sources: Vec<Source>,
     /// The estimated round trip.
     pub rtt: Option<Duration>,
+    /// The round trip from this node's own samples.
+    pub own_rtt: Option<Duration>,
+    /// The median round trip that peers report.
+    pub peer_rtt: Option<Duration>,
     /// Connections of all nodes; [`None`] if gossip is off.
     pub cluster_connections: Option<u32>,
     /// This node's own connections.
@@ -54,6 +58,8 @@ impl Explanation {
             unreachable: false,
             sources: vec![source],
             rtt: None,
+            own_rtt: None,
+            peer_rtt: None,
             cluster_connections: None,
             connections: 0,
             eligible: true,
@@ -88,6 +94,8 @@ impl Engine {
                 unreachable: known.unreachable_since().is_some(),
                 sources: known.sources(),
                 rtt: known.latency.estimate(),
+                own_rtt: known.latency.own_estimate(),
+                peer_rtt: known.latency.peer_reported(),
                 cluster_connections: self
                     .cluster_connections
                     .as_ref()

@@ -310,6 +310,7 @@ pub(crate) mod testing {
             state,
             sources: Vec::new(),
             rtt_ms: None,
+            peer_rtt_ms: None,
             cluster_connections: None,
             connections: 0,
             best: false,

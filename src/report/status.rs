@@ -136,8 +136,8 @@ fn text(status: &admin::Status) -> Text {
                 .map_or_else(|| format!("({})", sources(upstream)).into(), Span::from),
             state(upstream.state),
             milliseconds(upstream.rtt_ms).into(),
+            milliseconds(upstream.peer_rtt_ms).into(),
             upstream.connections.into(),
-            optional(upstream.cluster_connections).into(),
             optional(reason).into(),
         ]
     };
@@ -147,8 +147,8 @@ fn text(status: &admin::Status) -> Text {
         "NODE",
         "STATE",
         "RTT",
+        "PEER RTT",
         "CONNS",
-        "CLUSTER",
         "REASON",
     ];
     text.append(match rows[..] {

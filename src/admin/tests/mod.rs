@@ -142,6 +142,7 @@ fn a_status() -> Status {
             state: HealthState::Ready,
             sources: vec![Source::Gossip],
             rtt_ms: Some(0.4),
+            peer_rtt_ms: None,
             cluster_connections: None,
             connections: 2,
             best: true,
@@ -317,7 +318,7 @@ async fn the_status_is_json_with_the_documented_fields() {
     let upstream = &value["upstreams"][0];
     assert_eq!(
         *upstream,
-        serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4,
+        serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4, "peer_rtt_ms": null,
             "reason": "", "unreachable": false,
             "cluster_connections": null, "connections": 2, "best": true, "eligible": true, "drained": false,
             "readiness_unknown": false, "reasons": ["answers its probes"]})

@@ -66,6 +66,11 @@ impl Latency {
         self.prior = prior.map(|rtt| rtt.min(MAX_ROUND_TRIP));
     }
 
+    /// The round trip that peers report, also after it has lost its weight.
+    pub(crate) fn peer_reported(&self) -> Option<Duration> {
+        self.prior
+    }
+
     /// The prior, as long as it has any weight.
     pub(crate) fn prior(&self) -> Option<Duration> {
         self.prior.filter(|_| !self.is_settled())
