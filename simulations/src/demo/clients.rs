@@ -1,5 +1,6 @@
 //! The demo's cluster and the clients on its nodes.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -7,11 +8,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use lab::client::Client;
-use lab::cluster::Cluster;
+use lab::cluster::{Cluster, Node};
 use lab::fault::Target;
 use lab::load::{LoadGenerator, LoadOptions};
 use lab::request_log::RequestLog;
-use lab::status::Status;
+use lab::status::{Status, admin_page, sum_of};
 use lab::watcher::Watcher;
 
 /// client-go gives up a TLS handshake after this time.
@@ -114,18 +115,39 @@ impl Demo {
         })
     }
 
-    /// The status of every agent that answers.
-    pub(super) async fn statuses(&self) -> Vec<Status> {
-        let mut requests: JoinSet<Result<Status>> = self
+    /// The apiservers and the load balancer, with their names in the output.
+    pub(super) fn endpoints(&self) -> Vec<(&str, SocketAddr)> {
+        let apiservers = self.cluster.apiservers.iter();
+        apiservers
+            .map(|apiserver| (apiserver.name.as_str(), apiserver.listen))
+            .chain([("LB", self.cluster.addr(Target::LoadBalancer))])
+            .collect()
+    }
+
+    /// For each of [`Demo::endpoints`], the connections that the agents of these nodes have opened
+    /// for clients so far.
+    pub(super) async fn connections(&self, nodes: &[Node]) -> Result<Vec<f64>> {
+        let mut metrics = String::new();
+        for node in nodes {
+            let page = admin_page(node.settings.admin, "/metrics").await?;
+            let connected = page.lines().filter(|line| line.contains("\"connected\""));
+            metrics.extend(connected.flat_map(|line| [line, "\n"]));
+        }
+        let count = |(_, addr): (&str, SocketAddr)| {
+            let label = format!("\"{addr}\"");
+            sum_of(&metrics, "prismesh_upstream_dials_total", &label).unwrap_or_default()
+        };
+        Ok(self.endpoints().into_iter().map(count).collect())
+    }
+
+    /// The status of every agent.
+    pub(super) async fn statuses(&self) -> Result<Vec<Status>> {
+        let requests: JoinSet<Result<Status>> = self
             .cluster
             .nodes
             .iter()
             .map(|node| Status::fetch(node.settings.admin))
             .collect();
-        let mut statuses = Vec::new();
-        while let Some(status) = requests.join_next().await {
-            statuses.extend(status.ok().and_then(Result::ok));
-        }
-        statuses
+        requests.join_all().await.into_iter().collect()
     }
 }

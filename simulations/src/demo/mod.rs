@@ -1,4 +1,5 @@
-//! The demo: a small control plane whose parts fail one after another. On every node one client
+//! The demo: a new worker learns a small control plane by gossip, and chooses the near apiservers.
+//! Then the load balancer and the apiservers fail one after another. On every node one client
 //! reaches the API through prismesh, and another one through the load balancer, so that the output
 //! shows the difference.
 //!
@@ -11,28 +12,37 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lab::cluster::{Cluster, ClusterConfig, MAX_NODES};
+use lab::fault::{Fault, Target};
+use lab::needs::Need;
+use lab::netns;
+use lab::network::delay_packets_to;
 use lab::process::wait_for_signal;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use lab::status::Status;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::cluster::{self, MAX_WORKERS};
 use clients::{Demo, Paths};
 use kubernetes::KubernetesClients;
 use report::{PhaseTimes, Summary};
 use script::{Action, Phase};
-use terminal::{Reaction, Terminal};
+use terminal::Terminal;
 
 mod clients;
 mod kubernetes;
+mod newcomer;
 mod report;
 mod script;
 mod terminal;
 
 const CONTROL_PLANES: u8 = 3;
+/// The index of the apiserver that is far away, and the round trip to it.
+const FAR_APISERVER: usize = 2;
+const FAR_ROUND_TRIP: Duration = Duration::from_millis(30);
 /// Interval between two requests for the status of all agents.
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 const STATUSES_PER_SECOND: u32 = 4;
-/// A phase in which something is started again lasts until all nodes use it, but no longer than
-/// this.
+/// A phase in which something is started again lasts until all agents rate it ready, but no longer
+/// than this.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the requests that are pending after the last phase.
 const FINAL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -41,14 +51,11 @@ const FINAL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
     /// Number of nodes, of which three run an apiserver
-    #[arg(long, default_value_t = 6, value_name = "N", value_parser = clap::value_parser!(u8).range(i64::from(CONTROL_PLANES)..=i64::from(MAX_NODES)))]
+    #[arg(long, default_value_t = 6, value_name = "N", value_parser = clap::value_parser!(u8).range(i64::from(CONTROL_PLANES + 1)..=i64::from(MAX_NODES)))]
     pub nodes: u8,
     /// Determines which apiserver fails in which way, and the order; random by default
     #[arg(long, value_name = "S")]
     pub seed: Option<u64>,
-    /// Take half a minute instead of a minute
-    #[arg(long)]
-    pub fast: bool,
     /// Write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
@@ -72,8 +79,7 @@ pub fn main(options: &Options) -> ExitCode {
     let mut terminal = Terminal::new();
     if options.kubernetes == Some(Kubernetes::Cluster) {
         let workers = (options.nodes - CONTROL_PLANES).max(2).next_multiple_of(2);
-        if workers > MAX_WORKERS || options.fast || options.seed.is_some() || options.json.is_some()
-        {
+        if workers > MAX_WORKERS || options.seed.is_some() || options.json.is_some() {
             terminal.error(&format!(
                 "--kubernetes=cluster takes only --nodes, up to {}",
                 CONTROL_PLANES + MAX_WORKERS
@@ -94,10 +100,26 @@ pub fn main(options: &Options) -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    let kubernetes = match options
+        .kubernetes
+        .map(|_| runtime.block_on(build_apiservers(&terminal)))
+    {
+        Some(Err(reason)) => {
+            terminal.error(&format!("demo --kubernetes is not possible: {reason:#}"));
+            return ExitCode::from(2);
+        }
+        built => built.and_then(Result::ok),
+    };
+    // Only in a network namespace can a user delay packets. Without one, the demo has no distances.
+    if (netns::is_inside() || Need::Tun.check().is_ok())
+        && let Ok(Some(code)) = netns::run_inside(std::env::args_os().skip(1))
+    {
+        return code;
+    }
     let result = runtime.block_on(async {
         // Dropping the demo ends all its processes.
         tokio::select! {
-            result = run(options, &mut terminal) => result,
+            result = run(options, kubernetes, &mut terminal) => result,
             signal = wait_for_signal() => signal,
         }
     });
@@ -110,24 +132,33 @@ pub fn main(options: &Options) -> ExitCode {
     }
 }
 
-async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
-    let mut config = ClusterConfig {
-        workers: options.nodes - CONTROL_PLANES,
-        ..ClusterConfig::default()
-    };
-    if options.kubernetes.is_some() {
+async fn build_apiservers(terminal: &Terminal) -> Result<PathBuf> {
+    if !netns::is_inside() {
         terminal.print("Building the Kubernetes API servers. This takes minutes the first time, and seconds later.");
-        match lab::kubernetes::build().await {
-            Ok(program) => config.kubernetes = Some(program),
-            Err(reason) => {
-                terminal.error(&format!("demo --kubernetes is not possible: {reason:#}"));
-                return Ok(ExitCode::from(2));
-            }
-        }
     }
+    lab::kubernetes::build().await
+}
+
+async fn run(
+    options: &Options,
+    kubernetes: Option<PathBuf>,
+    terminal: &mut Terminal,
+) -> Result<ExitCode> {
     let seed = options.seed.unwrap_or_else(|| rand::random_range(1..1000));
-    let cluster = Cluster::start(config).await?;
-    introduce(terminal, &cluster, options, seed);
+    let mut cluster = Cluster::prepare(ClusterConfig {
+        workers: options.nodes - CONTROL_PLANES,
+        kubernetes,
+        ..ClusterConfig::default()
+    })?;
+    if netns::is_inside() {
+        let far = cluster.addr(Target::Apiserver(FAR_APISERVER));
+        delay_packets_to(far.ip(), FAR_ROUND_TRIP)?;
+    }
+    introduce(terminal, options, seed);
+    cluster.start_servers().await?;
+    cluster.start_agents(0..cluster.nodes.len() - 1).await?;
+    terminal.start_clock();
+    newcomer::join(&mut cluster, terminal).await?;
     let kubernetes_clients = if options.kubernetes.is_some() {
         Some(KubernetesClients::start(&cluster, terminal).await?)
     } else {
@@ -139,11 +170,19 @@ async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
         Paths::default()
     };
     let mut demo = Demo::start(cluster, &paths)?;
-    terminal.start_clock();
-    let mut phases = Vec::new();
-    for phase in script::phases(seed, options.fast) {
-        phases.push(play(terminal, &mut demo, &phase).await?);
+    newcomer::show_selection(&demo, terminal).await?;
+    terminal.second(&demo).await?;
+    let mut phases: Vec<PhaseTimes> = Vec::new();
+    for phase in script::phases(seed) {
+        let from = Instant::now();
+        play(terminal, &mut demo, &phase).await?;
         demo.cluster.check_running()?;
+        let to = Instant::now();
+        match (phase.row, phases.last_mut()) {
+            (Some(name), _) => phases.push(PhaseTimes { name, from, to }),
+            (None, Some(fault)) => fault.to = to,
+            (None, None) => {}
+        }
     }
     wait_for_pending_requests(&demo).await;
     let report = Summary::new(&demo, &phases, seed, options.kubernetes.is_some());
@@ -156,87 +195,81 @@ async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
     )
 }
 
-fn introduce(terminal: &Terminal, cluster: &Cluster, options: &Options, seed: u64) {
-    let nodes = cluster.nodes.len();
-    let kind = if options.kubernetes.is_some() {
-        "real Kubernetes API servers"
-    } else {
-        "small stand-ins for kube-apiserver"
+fn introduce(terminal: &Terminal, options: &Options, seed: u64) {
+    let nodes = options.nodes;
+    let (kind, flag) = match options.kubernetes {
+        Some(_) => ("real Kubernetes API servers", " --kubernetes"),
+        None => ("small stand-ins for kube-apiserver", ""),
     };
-    let flags = format!(
-        "{}{}",
-        if options.fast { " --fast" } else { "" },
-        if options.kubernetes.is_some() {
-            " --kubernetes"
-        } else {
-            ""
-        }
-    );
+    let distance = if netns::is_inside() {
+        format!(
+            "api-3 is far away: its round trip is {} ms",
+            FAR_ROUND_TRIP.as_millis()
+        )
+    } else {
+        "all are equally near: a delay needs iproute2, user namespaces and /dev/net/tun".to_owned()
+    };
     terminal.print(&format!(
-        "This demo runs a small Kubernetes control plane on this machine, in {subnet}, and breaks one part of it after another:\n\
+        "This demo runs a small control plane on this machine:\n\
          \n  \
-           3 apiservers: api-1, api-2 and api-3, {kind}\n  \
+           3 apiservers, which are {kind}\n    \
+             {distance}\n  \
            1 load balancer (LB) in front of them\n  \
-           {nodes} nodes, each with a prismesh agent that knows all of these\n\
+           {nodes} nodes, each with a prismesh agent; the agents gossip over UDP\n\
          \n\
-         On each node two clients send requests and keep a watch open, like a kubelet. One connects to the prismesh agent on \
-         its node (\"with prismesh\"), the other one to the load balancer (\"without prismesh\").\n\
-         \n\
-         Each line shows how many of the {nodes} nodes would send a new connection to each endpoint, and the requests of the \
-         last second.\n\
-         \n\
-         To repeat this run: demo --seed {seed} --nodes {nodes}{flags}",
-        subnet = cluster.lab.subnet.cidr(),
+         To repeat this run: demo --seed {seed} --nodes {nodes}{flag}"
     ));
 }
 
-/// Plays one phase. Prints a line each second, and another one when the agents have reacted.
-async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result<PhaseTimes> {
+/// Plays one phase, and says when all agents have reacted.
+async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result<()> {
     terminal.announce(&phase.description);
     let from = Instant::now();
     match phase.action {
-        Action::Nothing => {}
         Action::Begin(target, fault) => demo.cluster.begin(target, fault)?,
         Action::End(target, fault) => demo.cluster.end(target, fault)?,
     }
-    let mut expected = Reaction::to(phase.action);
-    let (end, latest_end) = (
-        from + phase.duration,
-        from + RECOVERY_TIMEOUT.max(phase.duration),
-    );
+    // If the target has failed already, the agents have nothing to react to.
+    let mut is_waiting = phase.action != Action::Begin(Target::LoadBalancer, Fault::Killed);
     let mut ticks = interval(STATUS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
-    let mut tick = 0;
-    loop {
+    for tick in 1.. {
         // The next failure comes only after this recovery. A real API server needs some time to
         // start.
-        let until = if matches!(expected, Some(Reaction::InUse(_))) {
-            latest_end
-        } else {
-            end
+        let limit = match phase.action {
+            Action::End(..) if is_waiting => RECOVERY_TIMEOUT,
+            _ => phase.duration,
         };
-        tokio::select! {
-            _ = ticks.tick() => {}
-            () = sleep_until(until) => break,
-        }
-        let statuses = demo.statuses().await;
-        if let Some(text) =
-            expected.and_then(|reaction| reaction.describe_if_complete(&statuses, &demo.cluster))
-        {
+        ticks.tick().await;
+        if is_waiting && let Some(text) = reaction(phase.action, demo, &demo.statuses().await?) {
             terminal.reaction(from.elapsed(), &text);
-            expected = None;
+            is_waiting = false;
         }
-        tick += 1;
         if tick % STATUSES_PER_SECOND == 0 {
-            terminal.second(demo, &statuses);
+            terminal.second(demo).await?;
+        }
+        if from.elapsed() >= limit {
+            break;
         }
     }
-    Ok(PhaseTimes {
-        name: phase.name.clone(),
-        from,
-        to: Instant::now(),
-    })
+    Ok(())
+}
+
+/// What the agents have concluded from an action, once all agree.
+fn reaction(action: Action, demo: &Demo, statuses: &[Status]) -> Option<String> {
+    let (Action::Begin(target, _) | Action::End(target, _)) = action;
+    let addr = demo.cluster.addr(target);
+    // The new worker does not know the load balancer.
+    let mut states = statuses.iter().filter_map(|status| status.state(addr));
+    match action {
+        Action::Begin(..) => states
+            .all(|state| state != "ready")
+            .then(|| format!("no agent rates {target} ready")),
+        Action::End(..) => states
+            .all(|state| state == "ready")
+            .then(|| format!("the agents rate {target} ready again")),
+    }
 }
 
 /// Everything works again after the last phase, so the pending requests end soon. Those that do not
@@ -301,13 +334,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_demo_rejects_fewer_nodes_than_apiservers() {
+    fn the_demo_needs_a_worker() {
         let error = Options::augment_args(clap::Command::new("demo"))
-            .try_get_matches_from(["demo", "--nodes", "2"])
+            .try_get_matches_from(["demo", "--nodes", "3"])
             .unwrap_err();
         assert_eq!(error.exit_code(), 2);
         assert!(
-            error.to_string().contains("3..=200"),
+            error.to_string().contains("4..=200"),
             "the error does not give the range"
         );
     }

@@ -15,7 +15,7 @@ const MIN_SHOWN_GAP: Duration = Duration::from_millis(500);
 /// Width of the table. Narrower terminals get a list instead.
 const TABLE_COLUMNS: usize = 74;
 
-/// A phase that was played.
+/// A fault that was played, with its recovery.
 #[derive(Clone, Debug)]
 pub(super) struct PhaseTimes {
     pub(super) name: String,
@@ -32,7 +32,7 @@ pub(super) struct Summary {
     pub(super) nodes: usize,
     /// Whether the API servers were real ones.
     pub(super) kubernetes: bool,
-    /// One row for each phase.
+    /// One row for each fault.
     pub(super) phases: Vec<Row>,
     /// All phases together.
     pub(super) total: Row,
@@ -116,7 +116,7 @@ impl Summary {
             "{:20} | {:^24} | {:^24}",
             "", "with prismesh", "without prismesh"
         );
-        let _ = writeln!(text, "{:20} | {head} | {head}", "phase");
+        let _ = writeln!(text, "{:20} | {head} | {head}", "fault");
         let _ = writeln!(text, "{0}-+-{1}-+-{1}", "-".repeat(20), "-".repeat(24));
         for Row {
             phase,
@@ -134,7 +134,7 @@ impl Summary {
         }
         let _ = writeln!(
             text,
-            "\nfailed: requests that failed, of those that began in the phase"
+            "\nfailed: requests that failed, of those that began in the fault or its recovery"
         );
         let _ = writeln!(
             text,

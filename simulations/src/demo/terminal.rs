@@ -1,17 +1,13 @@
-//! The demo's output. It fits terminals of 80 columns, and narrower ones with more lines.
+//! The demo's output: the story, and on a terminal also a line for each second.
 
 use std::io::IsTerminal;
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use lab::cluster::Cluster;
-use lab::fault::{Fault, Target};
+use anyhow::Result;
 use lab::print;
-use lab::status::Status;
 use tokio::time::Instant;
 
 use super::clients::{ClientGroup, Demo};
-use super::script::Action;
 
 const BOLD: &str = "1";
 const DIM: &str = "2";
@@ -21,7 +17,7 @@ const YELLOW: &str = "33";
 
 /// Text is not wider than this, even on a wider terminal.
 const MAX_TEXT_COLUMNS: usize = 100;
-/// Width of a line with the state of all endpoints and requests.
+/// Width of a line of the live picture, which a narrower terminal does not get.
 const LINE_COLUMNS: usize = 76;
 const LINES_PER_HEADER: u32 = 15;
 /// Indentation of text that belongs to a time.
@@ -35,57 +31,8 @@ pub(super) struct Terminal {
     colour: bool,
     columns: usize,
     lines: u32,
-}
-
-/// What the agents should do after an action.
-#[derive(Clone, Copy)]
-pub(super) enum Reaction {
-    /// No node uses this endpoint for new connections.
-    Unused(Target),
-    /// Every node uses this endpoint again.
-    InUse(Target),
-}
-
-impl Reaction {
-    /// The reaction to an action; [`None`] if there is nothing to wait for.
-    pub(super) fn to(action: Action) -> Option<Reaction> {
-        match action {
-            // The load balancer hangs before it is killed, so it is unused already.
-            Action::Nothing | Action::Begin(Target::LoadBalancer, Fault::Killed) => None,
-            Action::Begin(target, _) => Some(Reaction::Unused(target)),
-            Action::End(target, _) => Some(Reaction::InUse(target)),
-        }
-    }
-
-    /// A description, once all nodes have reacted.
-    pub(super) fn describe_if_complete(
-        self,
-        statuses: &[Status],
-        cluster: &Cluster,
-    ) -> Option<String> {
-        let nodes = cluster.nodes.len();
-        match self {
-            Reaction::Unused(target)
-                if statuses.len() == nodes && nodes_using(statuses, cluster.addr(target)) == 0 =>
-            {
-                Some(format!(
-                    "no node opens new connections to {target} any more"
-                ))
-            }
-            Reaction::InUse(target) if nodes_using(statuses, cluster.addr(target)) == nodes => {
-                Some(format!("all {nodes} nodes use {target} again"))
-            }
-            _ => None,
-        }
-    }
-}
-
-/// Number of nodes that consider an endpoint ready.
-fn nodes_using(statuses: &[Status], endpoint: SocketAddr) -> usize {
-    statuses
-        .iter()
-        .filter(|status| status.state(endpoint) == Some("ready"))
-        .count()
+    /// [`Demo::connections`] at the time of the last line.
+    connections: Vec<f64>,
 }
 
 impl Terminal {
@@ -98,6 +45,7 @@ impl Terminal {
             colour,
             columns: columns(),
             lines: 0,
+            connections: Vec::new(),
         }
     }
 
@@ -112,6 +60,14 @@ impl Terminal {
     /// Prints text, wrapped.
     pub(super) fn print(&self, text: &str) {
         print(&wrap(text, self.text_columns()));
+    }
+
+    /// Prints the lines of a table, indented like the text of a phase.
+    pub(super) fn table(&self, lines: &[String]) {
+        print("");
+        for line in lines {
+            print(&format!("{:INDENT$}{line}", ""));
+        }
     }
 
     pub(super) fn error(&self, text: &str) {
@@ -138,39 +94,21 @@ impl Terminal {
         print(&format!("{}  {}", self.clock(), self.paint(colour, &text)));
     }
 
-    /// Prints the endpoints in use, and the requests of the last second.
-    pub(super) fn second(&mut self, demo: &Demo, statuses: &[Status]) {
-        let nodes = demo.cluster.nodes.len();
-        let mut endpoints: Vec<(&str, SocketAddr)> = demo
-            .cluster
-            .apiservers
-            .iter()
-            .map(|apiserver| (apiserver.name.as_str(), apiserver.listen))
-            .collect();
-        endpoints.push(("LB", demo.cluster.addr(Target::LoadBalancer)));
-        let in_use = endpoints
-            .iter()
-            .map(|(name, addr)| (*name, nodes_using(statuses, *addr)));
-        if self.columns < LINE_COLUMNS {
-            let in_use: Vec<String> = in_use
-                .map(|(name, using)| format!("{name} {using}/{nodes}"))
-                .collect();
-            let [with, without] = [&demo.prismesh, &demo.load_balancer].map(|group| {
-                let [ok, failed, waiting] = last_second(group);
-                format!("{ok} ok, {failed} failed, {waiting} waiting")
-            });
-            self.print_with_clock(
-                DIM,
-                &format!(
-                    "{}\nwith prismesh: {with}\nwithout: {without}",
-                    in_use.join("  ")
-                ),
-            );
-            return;
+    /// On a terminal, prints where the agents have connected since the last call, and the requests
+    /// of the last second. The first call only counts.
+    pub(super) async fn second(&mut self, demo: &Demo) -> Result<()> {
+        if !std::io::stdout().is_terminal() || self.columns < LINE_COLUMNS {
+            return Ok(());
+        }
+        let now = demo.connections(&demo.cluster.nodes).await?;
+        let before = std::mem::replace(&mut self.connections, now);
+        if before.is_empty() {
+            return Ok(());
         }
         if self.lines.is_multiple_of(LINES_PER_HEADER) {
-            let title = format!("nodes using it, of {nodes}");
-            let names: Vec<String> = endpoints
+            let title = "agents' new connections";
+            let names: Vec<String> = demo
+                .endpoints()
                 .iter()
                 .map(|(name, _)| format!("{name:>5}"))
                 .collect();
@@ -188,8 +126,14 @@ impl Terminal {
             ));
         }
         self.lines += 1;
-        let in_use: Vec<String> = in_use
-            .map(|(_, using)| self.paint(usage_colour(using, nodes), &format!("{using:>5}")))
+        let opened: Vec<String> = std::iter::zip(&self.connections, before)
+            .map(|(now, before)| (now - before).max(0.0))
+            .map(|count| {
+                self.paint(
+                    if count > 0.0 { GREEN } else { DIM },
+                    &format!("{count:>5}"),
+                )
+            })
             .collect();
         let [with, without] = [&demo.prismesh, &demo.load_balancer].map(|group| {
             let [ok, failed, waiting] = last_second(group);
@@ -203,8 +147,9 @@ impl Terminal {
         print(&format!(
             "{}  {}  {with}  {without}",
             self.clock(),
-            in_use.join(" ")
+            opened.join(" ")
         ));
+        Ok(())
     }
 
     fn text_columns(&self) -> usize {
@@ -223,14 +168,6 @@ impl Terminal {
         } else {
             text.to_owned()
         }
-    }
-}
-
-fn usage_colour(using: usize, nodes: usize) -> &'static str {
-    match using {
-        0 => RED,
-        some if some < nodes => YELLOW,
-        _ => GREEN,
     }
 }
 

@@ -39,6 +39,8 @@ pub struct Upstream {
     pub state: String,
     /// Why the agent knows the endpoint.
     pub sources: Vec<String>,
+    pub rtt_ms: Option<f64>,
+    pub peer_rtt_ms: Option<f64>,
 }
 
 /// Another node in `/status`.
@@ -98,11 +100,12 @@ impl Status {
 
     /// The health state of an endpoint; [`None`] if the agent does not know it.
     pub fn state(&self, endpoint: SocketAddr) -> Option<&str> {
+        Some(&self.upstream(endpoint)?.state)
+    }
+
+    pub fn upstream(&self, endpoint: SocketAddr) -> Option<&Upstream> {
         let endpoint = endpoint.to_string();
-        self.upstreams
-            .iter()
-            .find(|upstream| upstream.endpoint == endpoint)
-            .map(|upstream| upstream.state.as_str())
+        self.upstreams.iter().find(|one| one.endpoint == endpoint)
     }
 }
 
@@ -131,11 +134,15 @@ pub async fn admin_page(admin: SocketAddr, path: &str) -> Result<String> {
 /// The sum of all metrics whose line starts with `prefix` and contains `label`; [`None`] if there
 /// is none.
 pub async fn metric(admin: SocketAddr, prefix: &str, label: &str) -> Result<Option<f64>> {
-    let text = admin_page(admin, "/metrics").await?;
-    let lines = text
+    Ok(sum_of(&admin_page(admin, "/metrics").await?, prefix, label))
+}
+
+/// As [`metric`], in a page that was already fetched.
+pub fn sum_of(metrics: &str, prefix: &str, label: &str) -> Option<f64> {
+    let lines = metrics
         .lines()
         .filter(|line| line.starts_with(prefix) && line.contains(label));
-    Ok(lines
+    lines
         .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
-        .reduce(|sum, value| sum + value))
+        .reduce(|sum, value| sum + value)
 }

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | an address that is unreachable | [`Blackhole`], or [`Fault`](crate::fault::Fault) in a cluster | the kernel drops packets on loopback |
 //! | an address that loses some packets | [`RandomLoss`] | nftables drops them |
+//! | a loopback address that is far away | [`delay_packets_to`] | a thread holds its packets back |
 //! | latency, jitter, loss, rate limits, a path MTU | [`Network`] | a thread routes packets between namespaces |
 //!
 //! The router could drop packets too. But all traffic would then pass through a thread of the test,
@@ -22,6 +23,7 @@
 //! are dropped without an ICMP message, so the kernel does not learn the path MTU.
 
 pub(crate) mod blackhole;
+mod delay;
 mod link;
 mod loss;
 mod router;
@@ -35,6 +37,7 @@ use anyhow::{Context, Result, anyhow};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 pub use blackhole::{Blackhole, Direction, exempt};
+pub use delay::delay_packets_to;
 pub use link::{Counters, Link};
 pub use loss::RandomLoss;
 use router::{LinkTable, Router};
