@@ -346,12 +346,12 @@ fn paths_in_the_documentation_and_in_comments_exist() {
 fn commands_in_the_documentation_are_valid() {
     let mut findings = Vec::new();
     for page in pages() {
-        // The tests of the guides run the commands that have variables.
-        let is_guide = page.path.starts_with("docs/guides/");
+        // Other tests run the commands of the guides and the README that have variables.
+        let is_run = page.path.starts_with("docs/guides/") || page.path == "README.md";
         for (line, command) in page
             .commands()
             .into_iter()
-            .filter(|(_, command)| !(is_guide && command.contains('$')))
+            .filter(|(_, command)| !(is_run && command.contains('$')))
         {
             // With `--help`, prismesh checks the arguments before it and does nothing.
             let arguments = command.split_whitespace().skip(1).chain(["--help"]);

@@ -27,17 +27,16 @@ use super::balancer::{Balancer, Instance};
 use super::results::Results;
 use super::{Options, progress};
 
-pub(super) const REQUESTS: &str = "requests";
+const REQUESTS: &str = "requests";
 pub(super) const FAILED: &str = "failed before the first byte";
 pub(super) const FAILED_LATER: &str = "failed after the first byte";
+pub(super) const FAILED_WRITES: &str = "failed writes";
 pub(super) const LEADERS_LOST: &str = "leaders lost";
 pub(super) const WATCHES_CUT: &str = "working watches cut";
 pub(super) const SILENCE: &str = "longest silence of a watch, s";
-pub(super) const STILL_SILENT: &str = "watches silent at the end";
+const STILL_SILENT: &str = "watches silent at the end";
 
-/// The leaders and the watches of each balancer.
-pub(super) const LEADERS: usize = 3 * LEADERS_PER_APISERVER;
-pub(super) const WATCHES: usize = 3 * WATCHES_PER_APISERVER;
+const WATCHES: usize = 3 * WATCHES_PER_APISERVER;
 const LEADERS_PER_APISERVER: usize = 3;
 const WATCHES_PER_APISERVER: usize = 5;
 /// Limits the search for watches that reach each apiserver.
@@ -262,7 +261,7 @@ async fn measure(
         let incidents = group.leaders.incidents()?;
         let leaders = [
             (LEADERS_LOST, incidents.lost_leases as f64),
-            ("failed writes", incidents.failed_writes as f64),
+            (FAILED_WRITES, incidents.failed_writes as f64),
             ("relists", incidents.relists as f64),
         ];
         lasting_figures.push(leaders.into_iter().chain(group.watch_figures(began, case)));

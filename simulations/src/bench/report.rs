@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use super::balancer::{HAPROXY, KUBEPRISM, NGINX, PRISMESH};
-use super::failover::FAILED;
+use super::failover::{FAILED, FAILED_LATER, FAILED_WRITES, LEADERS_LOST, SILENCE, WATCHES_CUT};
 use super::results::{Figure, Results, number};
 use super::{ROOT, Suite, chart, rest};
 
@@ -141,9 +141,56 @@ pub(super) fn tables(results: &Results) -> String {
     )
 }
 
-/// A table of the figures of the failover chart in which others were better than prismesh.
+/// What users notice of a fault.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Harm {
+    FailedRequests,
+    FailedWrites,
+    LostLeaders,
+    DeadWatch,
+    CutWatches,
+}
+
+impl Harm {
+    fn legend(self) -> &'static str {
+        match self {
+            Harm::FailedRequests => "failed requests",
+            Harm::FailedWrites => "failed renewals of leases",
+            Harm::LostLeaders => "leaders that lost their lease",
+            Harm::DeadWatch => "seconds for which a watch was dead",
+            Harm::CutWatches => "working watches that were cut",
+        }
+    }
+
+    /// A smaller value or difference means nothing. Without a fault, a watch gets an event every
+    /// 0.2 s.
+    fn noise(self) -> f64 {
+        if self == Harm::DeadWatch { 0.75 } else { 1.0 }
+    }
+}
+
+/// The harms among the figures of one fault.
+fn harms(fault: &[Figure]) -> impl Iterator<Item = (Harm, Figure)> {
+    let find = |name| fault.iter().find(|figure| figure.name == name);
+    let figure = |name| find(name).cloned();
+    let failed = figure(FAILED).zip(find(FAILED_LATER));
+    [
+        (
+            Harm::FailedRequests,
+            failed.map(|(before, after)| before.plus(after)),
+        ),
+        (Harm::FailedWrites, figure(FAILED_WRITES)),
+        (Harm::LostLeaders, figure(LEADERS_LOST)),
+        (Harm::DeadWatch, figure(SILENCE)),
+        (Harm::CutWatches, figure(WATCHES_CUT)),
+    ]
+    .into_iter()
+    .filter_map(|(harm, figure)| Some((harm, figure?)))
+}
+
+/// A table of the harms in which others did better than prismesh.
 fn losses(results: &Results) -> String {
-    let loss = |(harm, figure): (chart::Harm, Figure)| {
+    let loss = |(harm, figure): (Harm, Figure)| {
         let own = figure.spread(PRISMESH)?;
         let better = results.names().into_iter().filter_map(|name| {
             let is_better = figure.spread(name)?.p50 + harm.noise() <= own.p50;
@@ -155,7 +202,7 @@ fn losses(results: &Results) -> String {
             better.reduce(|first, next| format!("{first}; {next}"))?,
         ])
     };
-    let rows = results.cases().flat_map(chart::harms).filter_map(loss);
+    let rows = results.cases().flat_map(harms).filter_map(loss);
     markdown(
         "where prismesh loses",
         &[PRISMESH, "better"],
@@ -317,7 +364,6 @@ mod tests {
     use clap::ValueEnum;
 
     use super::*;
-    use crate::bench::failover::SILENCE;
 
     fn published(suite: Suite) -> Results {
         Results::load(&Path::new(ROOT).join(PUBLISHED), suite).unwrap()

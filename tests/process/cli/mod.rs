@@ -7,6 +7,7 @@
 
 mod configuration;
 mod keys;
+mod readme;
 mod status;
 
 use std::fs;
