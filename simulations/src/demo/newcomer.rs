@@ -41,7 +41,7 @@ pub(super) async fn join(cluster: &mut Cluster, terminal: &Terminal) -> Result<(
 pub(super) async fn show_selection(demo: &Demo, terminal: &Terminal) -> Result<()> {
     let worker = demo.cluster.nodes.last().context("a worker")?;
     terminal.announce(&format!(
-        "On each node, two clients now send requests and keep a watch open, like a kubelet. One uses its node's agent \
+        "On each node, two clients now keep a watch open, and send requests, each on a new connection and again after a reset. One uses its node's agent \
          (\"with prismesh\"), and the other the load balancer (\"without prismesh\"). This is how {} chooses:",
         worker.name
     ));

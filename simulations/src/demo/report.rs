@@ -70,7 +70,7 @@ impl Summary {
             .zip(phases.last())
             .map(|(first, last)| (first.from, last.to));
         let (from, to) = bounds.unwrap_or((Instant::now(), Instant::now()));
-        let total = Row::new(
+        let mut total = Row::new(
             demo,
             &PhaseTimes {
                 name: "total".to_owned(),
@@ -78,6 +78,13 @@ impl Summary {
                 to,
             },
         );
+        // A gap that begins just before a fault would make the total longer than any row.
+        let longest = |cell: fn(&Row) -> &Cell| {
+            let gaps = rows.iter().map(|row| cell(row).longest_watch_silence_ms);
+            gaps.max().unwrap_or_default()
+        };
+        total.prismesh.longest_watch_silence_ms = longest(|row| &row.prismesh);
+        total.load_balancer.longest_watch_silence_ms = longest(|row| &row.load_balancer);
         let passed = total.prismesh.failed == 0 && total.prismesh.requests > 0;
         Summary {
             passed,
@@ -134,7 +141,7 @@ impl Summary {
         }
         let _ = writeln!(
             text,
-            "\nfailed: requests that failed, of those that began in the fault or its recovery"
+            "\nfailed: requests, each on a new connection, in the fault and its recovery"
         );
         let _ = writeln!(
             text,

@@ -66,9 +66,11 @@ fn describe(action: Action) -> (Option<String>, String) {
     let (target, verb, text) = match action {
         Action::Begin(target @ Target::LoadBalancer, Fault::Suspended) => (
             target,
-            Some("hangs"),
+            Some("fails"),
             "hangs (SIGSTOP). It still accepts connections, but forwards nothing.",
         ),
+        // The requests that wait for the hung load balancer fail only now, so both share a row.
+        Action::Begin(target @ Target::LoadBalancer, _) => (target, None, "is killed (SIGKILL)."),
         Action::Begin(target, Fault::Suspended) => (
             target,
             Some("hangs"),
