@@ -5,7 +5,6 @@
 //! | [`demo`] | shows prismesh during faults in the lab |
 //! | [`cluster`] | runs real Kubernetes, created by kubeadm, on machines in namespaces |
 //! | [`mod@bench`] | compares failover and cost with those of KubePrism, HAProxy and nginx |
-//! | [`gossip`] | measures the cost and the speed of gossip |
 //! | [`sim`] | simulates whole clusters in virtual time |
 //!
 //! All but the simulator use the real processes of the crate `lab`.
@@ -13,9 +12,4 @@
 pub mod bench;
 pub mod cluster;
 pub mod demo;
-pub mod gossip;
-#[path = "../scenarios/mod.rs"]
-mod scenarios;
 pub mod sim;
-
-use lab::span;

@@ -6,7 +6,6 @@ use clap::{Parser, Subcommand};
 use simulations::bench;
 use simulations::cluster;
 use simulations::demo;
-use simulations::gossip;
 use simulations::sim;
 
 /// Demonstrations and simulations of prismesh.
@@ -22,8 +21,6 @@ enum Tool {
     Demo(demo::Options),
     /// Compare failover, cost and latency with those of KubePrism, HAProxy and nginx.
     Bench(bench::Options),
-    /// Measure the cost and the speed of gossip with real agents.
-    Gossip(gossip::Options),
     /// Run a test on real Kubernetes, with machines in namespaces. Needs root and Go.
     Cluster(cluster::Options),
     /// Clusters in virtual time.
@@ -37,7 +34,6 @@ fn main() -> ExitCode {
         Tool::Simulated(command) => command.main(),
         Tool::Demo(options) => demo::main(&options),
         Tool::Bench(options) => bench::main(&options),
-        Tool::Gossip(options) => gossip::main(&options),
         Tool::Cluster(options) => cluster::main(&options),
     }
 }

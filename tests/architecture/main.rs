@@ -86,13 +86,10 @@ const RESERVED: [Reserved; 8] = [
         advice: "this library is unmaintained; use src/gossip/codec.rs, so that it can be replaced there",
     },
     Reserved {
-        names: &["engine::Engine", "PolicyEngine", "Mutator"],
-        folder: "simulations/",
-        except: &[
-            "simulations/src/sim/judge/mutators/",
-            "simulations/src/sim/play/node/",
-        ],
-        advice: "a simulation makes no decisions for the agent; only a mutator may change what the engine receives or returns",
+        names: &["prismesh"],
+        folder: "simulations/src/sim/judge/",
+        except: &[],
+        advice: "the judge sees only the modelled world and its clients",
     },
     Reserved {
         names: &["engine::policy"],

@@ -2,20 +2,18 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | `model` | the modelled world: its state over time, network, apiservers, clients and load balancers |
-//! | `plan` | what a run does: the cluster, its faults and when they happen; also as a file |
+//! | `model` | the modelled world: its state over time, network, apiservers, clients and load balancer |
+//! | `plan` | what a run does: the cluster and its faults, from a file or at random |
 //! | `play` | runs a plan: agents on modelled machines, faults on time, one thread, one seed |
-//! | `judge` | what must hold in every run, what one scenario expects, and the deliberate defects that test both |
-//! | `scenario` | a plan and its expectations under a name |
-//! | `results` | the figures of a run, the baseline, and the HTML page |
+//! | `judge` | checks the eight promises against the world and its clients |
+//! | `report` | the verdict as text, and the HTML timeline |
 //! | `cli` | the command line |
 //!
 //! Each module imports only from those above it. `tests/architecture` checks that.
 
 pub mod cli;
-pub(crate) mod judge;
-pub(crate) mod model;
-pub(crate) mod plan;
-pub(crate) mod play;
-pub(crate) mod results;
-pub(crate) mod scenario;
+mod judge;
+mod model;
+mod plan;
+mod play;
+mod report;

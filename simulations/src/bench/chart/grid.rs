@@ -1,7 +1,6 @@
 //! Draws a table of horizontal bars as SVG. All bars have the same scale, which begins at zero.
 
 use crate::bench::results::Spread;
-use crate::sim::results::page::escape;
 
 /// Sizes in pixels. The width is about that of a README on GitHub.
 const WIDTH: f64 = 880.0;
@@ -156,6 +155,6 @@ fn rectangle(x: f64, y: f64, width: f64, colour: &str) -> String {
 }
 
 fn text(x: f64, y: f64, class: &str, content: &str) -> String {
-    let content = escape(content);
+    let content = content.replace('&', "&amp;").replace('<', "&lt;");
     format!(r#"<text x="{x}" y="{y}" class="{class}">{content}</text>"#)
 }

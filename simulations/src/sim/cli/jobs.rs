@@ -1,161 +1,178 @@
-//! Runs in child processes. Only the first run of a process is repeatable, and a run that hangs
-//! must not block the others.
+//! Runs jobs in child processes. Only the first run of a process is repeatable, and a run that
+//! hangs must not block the others.
 
-use std::fs::File;
-use std::io::IsTerminal as _;
-use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
+use std::num::NonZero;
+use std::ops::Range;
+use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use tokio::time::Instant;
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::{try_join, try_join_all};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tracing_subscriber::EnvFilter;
 
-use crate::sim::results::outcome::Outcome;
-use crate::sim::results::read_json;
+use crate::sim::judge::{Figures, Record, Verdict};
+use crate::sim::model::mutator::Mutator;
+use crate::sim::plan::Plan;
+use crate::sim::play::{self, Job};
+use crate::sim::report::{Report, page};
 
-/// In seconds.
-pub(super) const DEFAULT_TIMEOUT: u64 = 300;
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How many bytes at the end of a crashed child's standard error are kept.
-const MAX_STDERR: usize = 2_000;
+/// Each line has a plan's name or `*`, the number of a promise that it breaks, and a remark.
+const KNOWN_FAILURES: &str = include_str!("../../../known-failures.txt");
 
-/// How a user starts this program.
-pub(super) const PROGRAM: &str = "cargo run --release -p simulations --";
-
-/// One call of `run`.
-#[derive(Clone, Debug)]
-pub(super) struct Job {
-    pub(super) scenario: String,
-    pub(super) seed: u64,
-    /// Arguments after `run`.
-    pub(super) arguments: Vec<String>,
+/// What a child tells its parent.
+#[derive(Serialize, Deserialize)]
+struct Outcome {
+    figures: Figures,
+    verdict: Verdict,
+    timeline: String,
 }
 
-impl Job {
-    /// Adds arguments.
-    pub(super) fn with<const N: usize>(mut self, arguments: [&str; N]) -> Job {
-        self.arguments.extend(arguments.map(str::to_owned));
-        self
-    }
+/// The options of all commands.
+#[derive(Debug, clap::Args)]
+pub struct RunOptions {
+    /// The first seed. It determines all random numbers of a run
+    #[arg(long, default_value_t = 1, value_name = "S")]
+    seed: u32,
+    /// Run with so many seeds, and add up the results
+    #[arg(long, default_value = "1", value_name = "N")]
+    seeds: NonZero<u16>,
+    /// Give all agents a deliberate defect
+    #[arg(long, value_name = "NAME")]
+    mutator: Option<Mutator>,
+    /// Give up a run after so many real seconds
+    #[arg(long, default_value_t = 1_800, value_name = "SECONDS")]
+    timeout: u64,
+}
 
-    /// The outcome of a run that did not reach its end.
-    pub(super) fn aborted(&self, errors: Vec<String>) -> Outcome {
-        let command = command_line(&self.arguments);
-        Outcome {
-            scenario: self.scenario.clone(),
-            seed: self.seed,
-            command,
-            errors,
-            ..Outcome::default()
+pub(super) struct Runner {
+    pub(super) seeds: Range<u64>,
+    mutator: Option<Mutator>,
+    timeout: Duration,
+    cores: Semaphore,
+}
+
+impl Runner {
+    pub(super) fn new(options: &RunOptions) -> Runner {
+        let first = u64::from(options.seed);
+        Runner {
+            seeds: first..first + u64::from(options.seeds.get()),
+            mutator: options.mutator,
+            timeout: Duration::from_secs(options.timeout),
+            cores: Semaphore::new(std::thread::available_parallelism().map_or(2, NonZero::get)),
         }
     }
 
-    pub(super) fn timed_out(&self, seconds: u64) -> Outcome {
-        self.aborted(vec![format!("not finished after {seconds} s")])
+    /// Runs a plan with each seed, with and without prismesh. Also returns the timelines of the last
+    /// seed.
+    pub(super) async fn compare(&self, name: &str, plan: &Plan) -> Result<(Report, [String; 2])> {
+        let pair = |seed| try_join(self.run(plan, seed, true), self.run(plan, seed, false));
+        let pairs = try_join_all(self.seeds.clone().map(pair)).await?;
+        let (mut report, mut timelines) = (Report::default(), <[String; 2]>::default());
+        for (seed, (with, without)) in self.seeds.clone().zip(pairs) {
+            report.with.add(&with.figures);
+            report.without.add(&without.figures);
+            report.verdict.add(seed, with.verdict);
+            timelines = [with.timeline, without.timeline];
+        }
+        // The run without prismesh needs a load balancer. If the plan has none, no fault hits it.
+        if plan.cluster.balancer.is_some() {
+            report.verdict.compare(&report.with, &report.without);
+        }
+        report.known_failures = self.known_failures(name);
+        Ok((report, timelines))
     }
 
-    fn run(&self, timeout: u64) -> anyhow::Result<Outcome> {
-        let dir = tempfile::tempdir().context("cannot create a directory for a run")?;
-        let (json, stderr) = (dir.path().join("outcome.json"), dir.path().join("stderr"));
-        let mut child = Command::new(std::env::current_exe().context("cannot find this program")?)
-            .arg("run")
-            .args(&self.arguments)
-            .args(["--child", "--json"])
-            .arg(&json)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(File::create(&stderr)?)
-            // Ctrl-C reaches only the parent. Children end when their standard input closes.
-            .process_group(0)
-            .spawn()
-            .context("cannot start a run")?;
-        let Some(status) =
-            wait(&mut child, Duration::from_secs(timeout)).context("cannot wait for a run")?
-        else {
-            return Ok(self.timed_out(timeout));
+    /// The list does not excuse the promise that a mutator is meant to break.
+    fn known_failures(&self, name: &str) -> Vec<usize> {
+        let mut promises = Vec::new();
+        for line in KNOWN_FAILURES.lines() {
+            let mut words = line.split_whitespace();
+            if words.next().is_some_and(|plan| plan == name || plan == "*") {
+                promises.extend(words.next().and_then(|word| word.parse::<usize>().ok()));
+            }
+        }
+        promises.retain(|promise| {
+            self.mutator
+                .is_none_or(|mutator| mutator as usize != *promise)
+        });
+        promises
+    }
+
+    async fn run(&self, plan: &Plan, seed: u64, has_prismesh: bool) -> Result<Outcome> {
+        let _core = self.cores.acquire().await?;
+        let job = Job {
+            plan: plan.clone(),
+            seed,
+            has_prismesh,
+            mutator: self.mutator.filter(|_| has_prismesh),
         };
-        read_json(&json).or_else(|_| {
-            let stderr = std::fs::read(&stderr)?;
-            let end = String::from_utf8_lossy(&stderr[stderr.len().saturating_sub(MAX_STDERR)..]);
-            Ok(self.aborted(vec![format!("{status}: {}", end.trim())]))
-        })
+        let mut child = Command::new(std::env::current_exe()?)
+            .arg("job")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let mut input = child.stdin.take().context("the input of a run")?;
+        input.write_all(&serde_json::to_vec(&job)?).await?;
+        drop(input);
+        let output = timeout(self.timeout, child.wait_with_output()).await;
+        let output = output
+            .ok()
+            .with_context(|| format!("seed {seed}: not finished after {:?}", self.timeout))??;
+        ensure!(
+            output.status.success(),
+            "seed {seed}: the run has failed ({})",
+            output.status
+        );
+        Ok(serde_json::from_slice(&output.stdout)?)
     }
 }
 
-/// The shell command that calls `run` with these arguments.
-pub(super) fn command_line(arguments: &[String]) -> String {
-    let quoted = |word: &String| {
-        if is_plain(word) {
-            word.clone()
+/// The child's part: reads a job from standard input, and writes its outcome to standard output.
+pub(super) fn run_job() -> Result<()> {
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+    // An agent restarts some of its tasks after a panic, which would hide the bug.
+    let print_panic = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print_panic(panic);
+        std::process::exit(101);
+    }));
+    if let Ok(filter) = EnvFilter::try_from_default_env() {
+        let logs = tracing_subscriber::fmt().with_writer(std::io::stderr);
+        logs.with_env_filter(filter)
+            .with_timer(VirtualTime::default())
+            .init();
+    }
+    let job: Job = serde_json::from_reader(std::io::stdin().lock())?;
+    let (history, log) = play::run(&job)?;
+    let record = Record::new(&job.plan, history, log)?;
+    let outcome = Outcome {
+        figures: Figures::of(&record),
+        verdict: if job.has_prismesh {
+            Verdict::of(&record)
         } else {
-            format!("'{}'", word.replace('\'', r"'\''"))
-        }
+            Verdict::default()
+        },
+        timeline: page::timeline(&record),
     };
-    format!(
-        "{PROGRAM} run {}",
-        arguments.iter().map(quoted).collect::<Vec<_>>().join(" ")
-    )
+    Ok(serde_json::to_writer(std::io::stdout().lock(), &outcome)?)
 }
 
-fn is_plain(word: &str) -> bool {
-    !word.is_empty()
-        && word
-            .chars()
-            .all(|sign| sign.is_ascii_alphanumeric() || "-_./:=".contains(sign))
-}
+/// Stamps log lines with the virtual time since the first one.
+#[derive(Default)]
+struct VirtualTime(std::sync::OnceLock<tokio::time::Instant>);
 
-/// Waits for the child. Kills it after the timeout, and then returns [`None`].
-fn wait(child: &mut Child, timeout: Duration) -> std::io::Result<Option<ExitStatus>> {
-    let begun = Instant::now();
-    while begun.elapsed() < timeout {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Some(status));
-        }
-        std::thread::sleep(POLL_INTERVAL);
+impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
+    fn format_time(
+        &self,
+        line: &mut tracing_subscriber::fmt::format::Writer<'_>,
+    ) -> std::fmt::Result {
+        let first = self.0.get_or_init(tokio::time::Instant::now);
+        write!(line, "{:8.3}", first.elapsed().as_secs_f64())
     }
-    child.kill()?;
-    child.wait()?;
-    Ok(None)
-}
-
-/// Runs `parallel` jobs at a time, each for at most `timeout` seconds. The outcomes are in the
-/// order of the jobs.
-pub(super) fn run_all(jobs: &[Job], parallel: usize, timeout: u64) -> anyhow::Result<Vec<Outcome>> {
-    let next = &AtomicUsize::new(0);
-    let (sender, receiver) = mpsc::channel();
-    std::thread::scope(|scope| {
-        for sender in vec![sender; parallel.max(1)] {
-            scope.spawn(move || {
-                loop {
-                    let index = next.fetch_add(1, Ordering::Relaxed);
-                    if jobs
-                        .get(index)
-                        .is_none_or(|job| sender.send((index, job.run(timeout))).is_err())
-                    {
-                        return;
-                    }
-                }
-            });
-        }
-        let mut outcomes = vec![Outcome::default(); jobs.len()];
-        for (done, (index, outcome)) in (1..).zip(receiver) {
-            outcomes[index] = outcome?;
-            show_progress(&format!("{done} of {} runs", jobs.len()));
-        }
-        show_progress("");
-        Ok(outcomes)
-    })
-}
-
-/// Replaces the current line of a terminal.
-fn show_progress(text: &str) {
-    if std::io::stderr().is_terminal() {
-        eprint!("\r\x1b[K{text}");
-    }
-}
-
-pub(super) fn cores() -> usize {
-    std::thread::available_parallelism().map_or(2, std::num::NonZero::get)
 }

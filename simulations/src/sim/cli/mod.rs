@@ -1,62 +1,80 @@
 //! The command line of the simulator.
 //!
-//! Exit codes: 0 success, 1 a run failed, 2 wrong usage or an invalid file.
-#![expect(clippy::print_stderr, reason = "a command-line program")]
+//! Exit codes: 0 no promise was broken but for known failures, 1 one was, 2 wrong usage or a run that did not end.
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::Subcommand;
+use anyhow::{Context as _, Result};
+use clap::{Args, Subcommand};
+use lab::print;
+use lab::span::Span;
 
-/// Prints a line. A closed pipe is not an error, as in `list | head -1`.
-macro_rules! say {
-    ($($what:tt)*) => {{
-        use std::io::Write as _;
-        let _ = writeln!(std::io::stdout(), $($what)*);
-    }};
-}
+use crate::sim::plan::{Plan, random, shrink};
+use crate::sim::report::page;
+use jobs::{RunOptions, Runner};
 
-mod baselines;
-mod explain;
 mod jobs;
-mod list;
-mod mutators;
-mod run;
-mod selection;
-mod shrink;
 mod sweep;
-mod table;
 
 /// Subcommands that simulate clusters.
 #[derive(Debug, Subcommand)]
 pub enum SimulatorCommand {
-    /// List the scenarios.
-    List,
-    /// Run one scenario, or your own cluster, in virtual time.
-    Run(run::RunArgs),
-    /// Run many scenarios with many seeds.
-    Sweep(sweep::SweepArgs),
-    /// Find the smallest plan that still fails.
-    Shrink(shrink::ShrinkArgs),
-    /// Show `prismesh explain` for one node at one time of a run.
-    Explain(explain::ExplainArgs),
-    /// List the mutators (deliberate defects of agents), or check that the invariants detect them.
-    Mutators(mutators::MutatorsArgs),
+    /// Run a cluster and its faults in virtual time, with and without prismesh.
+    ///
+    /// The folder simulations/scenarios has examples. RUST_LOG=info shows the agents' logs.
+    Run {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        options: RunOptions,
+        /// Write a timeline to this file
+        #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
+        html: Option<PathBuf>,
+    },
+    /// Run many files and random faults, and fail if one breaks a promise.
+    Sweep(sweep::Sweep),
+    /// Print the smallest cluster and the fewest faults that still break a promise.
+    Shrink {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        options: RunOptions,
+        /// The number of the promise. By default, the first that is broken
+        #[arg(long, value_name = "N")]
+        promise: Option<usize>,
+    },
+    #[command(hide = true)]
+    Job,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+pub struct Source {
+    /// A file with a cluster and its faults
+    #[arg(long, value_name = "FILE")]
+    cluster: Option<PathBuf>,
+    /// The small cluster with random faults that has this number
+    #[arg(long, value_name = "N")]
+    random: Option<u64>,
+}
+
+impl Source {
+    /// The plan, and its name.
+    fn read(&self) -> Result<(String, Plan)> {
+        let Some(file) = &self.cluster else {
+            let number = self.random.unwrap_or_default();
+            return Ok((format!("random-{number}"), random::plan(number)));
+        };
+        let name = file.file_stem().unwrap_or_default().to_string_lossy();
+        Ok((name.into_owned(), Plan::read(file)?))
+    }
 }
 
 impl SimulatorCommand {
+    #[expect(clippy::print_stderr, reason = "a command-line program")]
     pub fn main(self) -> ExitCode {
-        let passed = match self {
-            Self::List => {
-                list::print();
-                Ok(true)
-            }
-            Self::Run(args) => args.execute(),
-            Self::Sweep(args) => args.execute(),
-            Self::Shrink(args) => args.execute(),
-            Self::Explain(args) => args.execute(),
-            Self::Mutators(args) => args.execute(),
-        };
-        match passed {
+        match self.execute() {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,
             Err(error) => {
@@ -64,5 +82,81 @@ impl SimulatorCommand {
                 ExitCode::from(2)
             }
         }
+    }
+
+    /// Returns whether the command has succeeded.
+    fn execute(self) -> Result<bool> {
+        let runtime = || {
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+        };
+        match self {
+            Self::Run {
+                source,
+                options,
+                html,
+            } => runtime()?.block_on(run(&source, &Runner::new(&options), html.as_deref())),
+            Self::Sweep(sweep) => runtime()?.block_on(sweep.execute()),
+            Self::Shrink {
+                source,
+                options,
+                promise,
+            } => runtime()?.block_on(shrink(&source, &Runner::new(&options), promise)),
+            Self::Job => jobs::run_job().map(|()| true),
+        }
+    }
+}
+
+async fn run(source: &Source, runner: &Runner, html: Option<&Path>) -> Result<bool> {
+    let (name, plan) = source.read()?;
+    let seeds = match (runner.seeds.start, runner.seeds.end - 1) {
+        (first, last) if first == last => format!("seed {first}"),
+        (first, last) => format!("seeds {first} to {last}"),
+    };
+    let (nodes, lasts) = (plan.cluster.expand().len(), Span(plan.lasts));
+    let title = format!("{name}: {nodes} nodes for {lasts}, {seeds}");
+    print(&title);
+    for step in &plan.steps {
+        let lasts = step.lasts.map(|lasts| format!(" for {}", Span(lasts)));
+        print(&format!(
+            "  at {}{}, {}",
+            Span(step.at),
+            lasts.unwrap_or_default(),
+            step.fault
+        ));
+    }
+    let (report, timelines) = runner.compare(&name, &plan).await?;
+    print(format!("\n{report}").trim_end());
+    if let Some(file) = html {
+        std::fs::write(file, page::render(&title, &plan, &report, &timelines))
+            .with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    Ok(report.new_failures().next().is_none())
+}
+
+async fn shrink(source: &Source, runner: &Runner, promise: Option<usize>) -> Result<bool> {
+    let (name, mut plan) = source.read()?;
+    let violation = async |plan: &Plan, wanted: Option<usize>| {
+        let (report, _) = runner.compare(&name, plan).await?;
+        let mut broken = report.verdict.broken();
+        let found = broken.find(|(promise, _)| wanted.is_none_or(|wanted| wanted == *promise));
+        anyhow::Ok(found.map(|(promise, example)| (promise, example.to_owned())))
+    };
+    let found = violation(&plan, promise).await?;
+    let (promise, mut example) = found.with_context(|| format!("{name} breaks no such promise"))?;
+    'smaller: loop {
+        for candidate in shrink::candidates(&plan) {
+            if let Some((_, found)) = violation(&candidate, Some(promise)).await? {
+                (plan, example) = (candidate, found);
+                continue 'smaller;
+            }
+        }
+        let yaml = serde_saphyr::to_string(&plan)?;
+        print(&format!(
+            "# Breaks promise {promise}. {example}\n{}",
+            yaml.trim_end()
+        ));
+        return Ok(true);
     }
 }

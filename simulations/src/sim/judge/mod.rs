@@ -1,7 +1,97 @@
-//! Checks of a run.
+//! Checks the eight promises against the modelled world and its clients.
+//!
+//! The judge imports nothing from prismesh, so it cannot copy the policy. Its times are those of
+//! the promises and of client-go. If a promise does not apply, because no agent could have known
+//! better, only the comparison with the run without prismesh counts (promise 4).
 
-pub(crate) mod expectations;
-pub(crate) mod invariants;
-pub(crate) mod limits;
-pub(crate) mod mutators;
-pub(crate) mod queries;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use figures::Figures;
+pub(crate) use record::Record;
+
+mod figures;
+mod promises;
+mod record;
+
+/// The promises, in the order of their numbers.
+pub(crate) const PROMISES: [&str; 8] = [
+    "a new connection succeeds if an apiserver is usable",
+    "a leader leaves a failed apiserver within 8 s, and keeps its lease",
+    "a short fault, a shutdown and a stall of all etcds cut nothing",
+    "clients do no worse than without prismesh",
+    "no byte is lost, and none goes to a server outside the cluster",
+    "new connections go to near apiservers, not to the load balancer",
+    "a node learns the control plane from one seed, and remembers it",
+    "a node's cost for an apiserver has a flat ceiling",
+];
+
+/// The findings by the number of their promise. A promise that was not exercised is missing.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Verdict(pub(crate) BTreeMap<usize, Finding>);
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Finding {
+    pub(crate) checks: usize,
+    pub(crate) violations: usize,
+    /// Describes one violation.
+    pub(crate) example: Option<String>,
+}
+
+impl Verdict {
+    /// Checks all promises but the fourth.
+    pub(crate) fn of(record: &Record<'_>) -> Verdict {
+        let mut verdict = Verdict::default();
+        for connection in &record.log.connections {
+            promises::connects(record, connection, &mut verdict);
+            promises::leader_moves(record, connection, &mut verdict);
+            promises::is_not_cut(record, connection, &mut verdict);
+            promises::keeps_bytes(record, connection, &mut verdict);
+            promises::goes_near(record, connection, &mut verdict);
+        }
+        promises::cost_is_flat(record, &mut verdict);
+        verdict
+    }
+
+    /// Checks promise 4 with the sums of several runs.
+    pub(crate) fn compare(&mut self, with: &Figures, without: &Figures) {
+        for (harm, with, without) in [
+            ("failed connections", with.failed, without.failed),
+            ("lost leases", with.lost_leases, without.lost_leases),
+        ] {
+            // Two counts with the same cause seldom differ by more than two standard deviations.
+            let noise = 2.0 * ((with + without) as f64).sqrt();
+            self.check(4, with as f64 <= without as f64 + noise, || {
+                format!("{with} {harm}, and {without} without prismesh")
+            });
+        }
+    }
+
+    fn check(&mut self, promise: usize, is_kept: bool, describe: impl FnOnce() -> String) {
+        let finding = self.0.entry(promise).or_default();
+        finding.checks += 1;
+        if !is_kept {
+            finding.violations += 1;
+            finding.example.get_or_insert_with(describe);
+        }
+    }
+
+    /// Adds the findings of the run with this seed.
+    pub(crate) fn add(&mut self, seed: u64, other: Verdict) {
+        for (promise, more) in other.0 {
+            let finding = self.0.entry(promise).or_default();
+            finding.checks += more.checks;
+            finding.violations += more.violations;
+            if finding.example.is_none() {
+                finding.example = more.example.map(|text| format!("seed {seed}: {text}"));
+            }
+        }
+    }
+
+    /// The numbers of the broken promises, each with an example.
+    pub(crate) fn broken(&self) -> impl Iterator<Item = (usize, &str)> {
+        let all = self.0.iter();
+        all.filter_map(|(promise, finding)| Some((*promise, finding.example.as_deref()?)))
+    }
+}

@@ -4,6 +4,14 @@
 //! The records have the real format, because the proxy reads them: it may replay a complete
 //! ClientHello, and only a handshake record counts as an answer. The content is not encrypted.
 
+use std::sync::LazyLock;
+
+use super::state::MachineId;
+
+/// More bytes than a client that does not read can receive, in an order that shows a gap.
+pub(crate) static LARGE_ANSWER: LazyLock<Vec<u8>> =
+    LazyLock::new(|| (0..100_000_u32).flat_map(u32::to_be_bytes).collect());
+
 /// TLS record types.
 pub(crate) const HANDSHAKE: u8 = 22;
 pub(crate) const DATA: u8 = 23;
@@ -17,7 +25,7 @@ const PADDING: u16 = 21;
 /// The extension that offers the protocol `h2` (RFC 7301).
 const OFFER_OF_HTTP2: &[u8] = b"\0\x10\0\x05\0\x03\x02h2";
 /// Length of client-go's ClientHello with its post-quantum key share: more than one segment.
-pub(crate) const CLIENT_HELLO_BYTES: usize = 1_700;
+const CLIENT_HELLO_BYTES: usize = 1_700;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_HELLO: u8 = 2;
 
@@ -41,12 +49,26 @@ pub(crate) fn take_record(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     Some((whole[0], whole[HEADER..].to_vec()))
 }
 
-/// A ClientHello. Its random ends in the connection's number, so that no two are equal.
-pub(crate) fn client_hello(connection: u64, offers_http2: bool) -> Vec<u8> {
+/// Who wrote a ClientHello, whichever proxy has passed it on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sender {
+    /// The connection with this index in the log.
+    Client(usize),
+    /// The agent of this node, for its own checks.
+    Agent(MachineId),
+}
+
+/// A ClientHello, whose random names its sender.
+pub(crate) fn client_hello(sender: Sender, offers_http2: bool) -> Vec<u8> {
     let offer = if offers_http2 { OFFER_OF_HTTP2 } else { &[] };
     let mut body = vec![3, 3];
-    body.extend([0; 24]);
-    body.extend(connection.to_be_bytes());
+    let (kind, number) = match sender {
+        Sender::Client(connection) => (0, connection),
+        Sender::Agent(node) => (1, node),
+    };
+    body.push(kind);
+    body.extend((number as u64).to_be_bytes());
+    body.extend([0; 23]);
     // No session id, one cipher suite, no compression. Padding stands for all other extensions.
     body.extend([0, 0, 2, 0x13, 0x01, 1, 0]);
     let padding =
@@ -60,37 +82,43 @@ pub(crate) fn client_hello(connection: u64, offers_http2: bool) -> Vec<u8> {
     record(HANDSHAKE, &message(CLIENT_HELLO, &body))
 }
 
+/// Reads the content of a ClientHello's record.
+pub(crate) fn sender(content: &[u8]) -> Option<Sender> {
+    let (kind, rest) = content.get(MESSAGE_HEADER + 2..)?.split_first()?;
+    let number = leading_number(rest)?;
+    Some(match kind {
+        0 => Sender::Client(number),
+        _ => Sender::Agent(number),
+    })
+}
+
+fn leading_number(bytes: &[u8]) -> Option<usize> {
+    u64::from_be_bytes(*bytes.first_chunk()?).try_into().ok()
+}
+
 /// The content of a server's handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServerIdentity {
-    /// The modelled connection on which it answers.
-    pub(crate) conn: u64,
-    pub(crate) incarnation: u64,
-    pub(crate) ca: u32,
-    pub(crate) expired: bool,
+    pub(crate) machine: MachineId,
+    /// The certificate is one of the cluster's CA.
+    pub(crate) is_trusted: bool,
+    /// The connection came from the load balancer.
+    pub(crate) is_relayed: bool,
 }
 
 pub(crate) fn server_hello(shown: ServerIdentity) -> Vec<u8> {
-    let mut body = Vec::with_capacity(21);
-    body.extend(shown.conn.to_be_bytes());
-    body.extend(shown.incarnation.to_be_bytes());
-    body.extend(shown.ca.to_be_bytes());
-    body.push(shown.expired.into());
+    let mut body = vec![shown.is_trusted.into(), shown.is_relayed.into()];
+    body.extend((shown.machine as u64).to_be_bytes());
     record(HANDSHAKE, &message(SERVER_HELLO, &body))
 }
 
-/// A CA that no agent has in its file.
-pub(crate) const UNKNOWN_CA: u32 = u32::MAX;
-/// The cluster's CA, with an algorithm that agents cannot verify.
-pub(crate) const UNSUPPORTED: u32 = u32::MAX - 1;
-
+/// Reads the content of a ServerHello's record.
 pub(crate) fn shown(content: &[u8]) -> Option<ServerIdentity> {
-    let body = content.get(4..)?;
+    let ([is_trusted, is_relayed], rest) = content.get(MESSAGE_HEADER..)?.split_first_chunk()?;
     Some(ServerIdentity {
-        conn: u64::from_be_bytes(body.get(..8)?.try_into().ok()?),
-        incarnation: u64::from_be_bytes(body.get(8..16)?.try_into().ok()?),
-        ca: u32::from_be_bytes(body.get(16..20)?.try_into().ok()?),
-        expired: *body.get(20)? == 1,
+        machine: leading_number(rest)?,
+        is_trusted: *is_trusted == 1,
+        is_relayed: *is_relayed == 1,
     })
 }
 
@@ -112,11 +140,6 @@ pub(crate) enum Verb {
     Get,
     Lease,
     Watch,
-    /// A watch without events.
-    QuietWatch,
-    Long,
-    /// Part of an upload; it gets no answer of its own.
-    Part,
     /// The apiserver sends a large answer, and closes the connection.
     AnswerAndClose,
     /// The apiserver sends a large answer, and resets the connection.
@@ -129,14 +152,11 @@ pub(crate) enum Verb {
     NoMore,
 }
 
-const VERBS: [(u8, Verb); 13] = [
+const VERBS: [(u8, Verb); 10] = [
     (b'R', Verb::Readyz),
     (b'G', Verb::Get),
     (b'L', Verb::Lease),
     (b'W', Verb::Watch),
-    (b'Q', Verb::QuietWatch),
-    (b'T', Verb::Long),
-    (b'U', Verb::Part),
     (b'C', Verb::AnswerAndClose),
     (b'X', Verb::AnswerAndReset),
     (b'P', Verb::Ping),
@@ -155,11 +175,6 @@ impl Frame {
     }
 
     pub(crate) fn encode(self) -> Vec<u8> {
-        self.encode_with(0)
-    }
-
-    /// As a record, padded by this many bytes.
-    pub(crate) fn encode_with(self, padding: usize) -> Vec<u8> {
         let verb = VERBS
             .iter()
             .find(|(_, verb)| *verb == self.verb)
@@ -167,7 +182,6 @@ impl Frame {
         let mut content = vec![verb];
         content.extend(self.stream.to_be_bytes());
         content.extend(self.status.to_be_bytes());
-        content.resize(content.len() + padding, 0);
         record(DATA, &content)
     }
 
@@ -198,35 +212,16 @@ mod tests {
 
     #[test]
     fn the_proxy_accepts_a_modelled_client_hello() {
-        let bytes = client_hello(77, true);
+        let bytes = client_hello(Sender::Client(77), true);
         let mut hello = HelloParser::default();
         hello.feed(&bytes, bytes.len());
         assert_eq!(hello.state(), HelloState::Complete { early_data: false });
         assert!(hello.offers_http2());
-        let (kind, _) = take_record(&mut bytes.clone()).expect("whole");
-        assert_eq!(kind, HANDSHAKE);
+        let (kind, content) = take_record(&mut bytes.clone()).expect("whole");
+        assert_eq!(
+            (kind, sender(&content)),
+            (HANDSHAKE, Some(Sender::Client(77)))
+        );
         assert_eq!(bytes.len(), CLIENT_HELLO_BYTES);
-    }
-
-    #[test]
-    fn frames_and_identities_survive_encoding() {
-        let frame = Frame {
-            verb: Verb::Lease,
-            stream: 9,
-            status: 200,
-        };
-        let mut bytes = frame.encode();
-        bytes.extend(Frame::ask(Verb::Ping, 1).encode());
-        let (_, content) = take_record(&mut bytes).expect("whole");
-        assert_eq!(Frame::decode(&content), Some(frame));
-        assert!(!bytes.is_empty(), "the second one is left");
-        let of = ServerIdentity {
-            conn: 3,
-            incarnation: 4,
-            ca: 2,
-            expired: true,
-        };
-        let (_, content) = take_record(&mut server_hello(of)).expect("whole");
-        assert_eq!(shown(&content), Some(of));
     }
 }

@@ -1,23 +1,25 @@
-//! What a run does, as data: a cluster, its faults, and the duration. A plan can be read from a
-//! file, and shrunk while its run still fails.
+//! What a run does, as data: a cluster, its faults, and the duration. The fields are the keys of the
+//! files in `simulations/scenarios`.
 
-use std::collections::BTreeMap;
-use std::ops::{Deref, DerefMut};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::Path;
 
+use anyhow::{Context as _, Result, bail, ensure};
+use lab::span::{self, Span};
 use serde::{Deserialize, Serialize};
 
-use crate::sim::model::state::{Mode, Ms, Traffic};
-use crate::span;
+use crate::sim::model::state::{MachineId, Mode, Ms, Traffic};
 
-mod describe;
-pub(crate) mod file;
-mod plan_serde;
-pub(crate) mod setup;
-mod shrink;
-pub(crate) mod validate;
+pub(crate) mod random;
+pub(crate) mod shrink;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+/// Limits beyond which a file has a typing error: no simulation would end.
+const MAX_NODES: usize = 16_384;
+const MAX_DURATION: Ms = 7 * 24 * 3_600_000;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Plan {
     pub(crate) cluster: Cluster,
     #[serde(default)]
@@ -26,56 +28,33 @@ pub(crate) struct Plan {
     pub(crate) lasts: Ms,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "kebab-case")]
 pub(crate) struct Cluster {
-    /// Round trips between zones in ms, as a square matrix. One zone: one row with one number.
-    #[serde(deserialize_with = "plan_serde::round_trips")]
+    /// Round trips between zones in ms, as a square matrix. The first zone has the number 0.
     pub(crate) zones: Vec<Vec<u32>>,
-    /// Maximum deviation of a packet's delay, as a share of it.
-    pub(crate) jitter: f64,
-    /// In a file one entry may stand for several nodes: `count: 3`.
-    #[serde(deserialize_with = "plan_serde::nodes")]
-    pub(crate) nodes: Vec<Node>,
-    /// Nodes start at random times within this span.
-    #[serde(with = "span")]
-    pub(crate) stagger: Ms,
-    /// Zone of the load balancer, which is then in each node's configuration; [`None`]: there is
-    /// none.
-    pub(crate) balancer: Option<usize>,
-    /// The configuration names the load balancer by its DNS name.
-    pub(crate) by_name: bool,
-    /// Number of control planes that each node has as gossip seeds.
-    pub(crate) seeds: usize,
-    /// Interval at which a client of each node opens a connection, in ms; 0: never.
-    #[serde(with = "span")]
-    pub(crate) fresh_every: Ms,
-    pub(crate) kubelets: bool,
-    /// Each of the first so many nodes has a client that renews a leader's lease every 2 s.
+    /// Each node has a kubelet.
+    pub(crate) nodes: Vec<NodeGroup>,
+    /// The zone of the load balancer. With one, clients are redirected to the agent. Without one,
+    /// they are pointed at the agent.
+    pub(crate) balancer: Option<u8>,
+    /// The seed peers of all nodes. By default, these are the control-plane nodes.
+    pub(crate) seeds: Option<Names>,
+    /// Whether agents also have the list of the Service `kubernetes`, as after `prismesh enable`.
+    pub(crate) listed: bool,
+    /// Controllers that hold a lease, spread over the nodes.
     pub(crate) leaders: usize,
-    /// Each of the first so many workers has such a client in a pod instead, which dials any apiserver
-    /// directly. The agents look after it if `config` has `steer-pods` and `service-endpoints`.
+    /// Such controllers in pods, one on each of the first workers. This implies `listed`.
     pub(crate) pods: usize,
-    /// Connections that the clients of each worker keep open; a tenth of them is renewed per
-    /// minute.
-    pub(crate) steady: usize,
-    /// Connections that the clients of each worker keep open and never renew.
-    pub(crate) lasting: usize,
-    /// The same without HTTP/2, as those of `kubectl exec`.
+    /// Streams without HTTP/2, as of `kubectl exec`, spread over the nodes.
     pub(crate) execs: usize,
-    /// Clients of each worker whose connections end while bytes wait for one of the ends.
-    pub(crate) pausing: usize,
-    /// Clients of each worker that pause for 8.5 s inside each request.
-    pub(crate) stalling: usize,
-    /// Each worker has clients with long exchanges: watches, uploads, long requests, kept
-    /// connections.
-    pub(crate) exchanges: bool,
-    /// Each client of `exchanges` has a twin that does the same without prismesh, directly at the
-    /// endpoint that prismesh chose.
-    pub(crate) direct_clients: bool,
-    /// Machines have only IPv6 addresses.
-    pub(crate) ipv6_only: bool,
-    /// Additional prismesh configuration of all nodes, as YAML.
+    /// Clients that pause before they read a large answer, spread over the nodes.
+    pub(crate) downloads: usize,
+    /// How often a client of each node sends a request on a new connection; 0: never.
+    #[serde(with = "span")]
+    pub(crate) request_every: Ms,
+    /// More settings for all agents, as lines of prismesh's configuration file.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) config: String,
 }
 
@@ -83,347 +62,391 @@ impl Default for Cluster {
     fn default() -> Cluster {
         Cluster {
             zones: vec![vec![2]],
-            jitter: 0.1,
             nodes: Vec::new(),
-            stagger: 500,
             balancer: None,
-            by_name: false,
-            seeds: 3,
-            fresh_every: 500,
-            kubelets: true,
+            seeds: None,
+            listed: false,
             leaders: 0,
             pods: 0,
-            steady: 0,
-            lasting: 0,
             execs: 0,
-            pausing: 0,
-            stalling: 0,
-            exchanges: false,
-            direct_clients: false,
-            ipv6_only: false,
+            downloads: 0,
+            request_every: 1_000,
             config: String::new(),
         }
     }
 }
 
-#[derive(Clone, Debug, Default, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) struct Node {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) name: String,
-    /// The node runs an apiserver.
-    #[serde(skip_serializing_if = "is_default")]
+/// Equal nodes. They are named `cp-1`, `worker-1` or `NAME-1`, and so on.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default, rename_all = "kebab-case")]
+pub(crate) struct NodeGroup {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<String>,
+    pub(crate) count: usize,
+    /// Whether the nodes run an apiserver.
     pub(crate) control_plane: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) zone: usize,
-    /// The node has an IPv4 and an IPv6 address.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) dual_stack: bool,
-    /// The node's gossip is behind a NAT, which forgets a flow after 30 s of silence. Its apiserver
-    /// is reached directly.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) nat: bool,
-    /// The node starts with a `join` step, and not at the beginning.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) later: bool,
-    /// Additional prismesh configuration, as YAML.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) config: String,
+    pub(crate) zone: u8,
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
+impl Default for NodeGroup {
+    fn default() -> NodeGroup {
+        NodeGroup {
+            name: None,
+            count: 1,
+            control_plane: false,
+            zone: 0,
+        }
+    }
 }
 
-/// A fault or another change, and when it happens.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "kebab-case")]
+/// One node. Its index in [`Cluster::expand`] is its machine's.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) name: String,
+    pub(crate) is_control_plane: bool,
+    pub(crate) zone: u8,
+}
+
+/// A fault, and when it happens. In a file, the fault is a key beside `at` and `lasts`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "StepInFile")]
 pub(crate) struct Step {
     #[serde(with = "span")]
     pub(crate) at: Ms,
-    /// In ms; [`None`]: permanent, or over at once.
+    /// [`None`]: until the end.
     #[serde(
         skip_serializing_if = "Option::is_none",
         serialize_with = "span::maybe::serialize"
     )]
     pub(crate) lasts: Option<Ms>,
     #[serde(flatten)]
-    pub(crate) what: Fault,
+    pub(crate) fault: Fault,
 }
 
-/// Node names. A `*` at the end matches any rest. In a file a single name needs no list.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) struct NodeNames(Vec<String>);
+/// A flattened [`Fault`] would accept a misspelt `lasts`.
+#[derive(Deserialize)]
+struct StepInFile {
+    at: Span,
+    lasts: Option<Span>,
+    #[serde(flatten)]
+    rest: serde_json::Map<String, serde_json::Value>,
+}
 
-impl Deref for NodeNames {
-    type Target = Vec<String>;
+impl TryFrom<StepInFile> for Step {
+    type Error = String;
 
-    fn deref(&self) -> &Vec<String> {
-        &self.0
+    fn try_from(step: StepInFile) -> Result<Step, String> {
+        if step.rest.len() != 1 {
+            let keys: Vec<&String> = step.rest.keys().collect();
+            return Err(format!(
+                "a step has `at`, `lasts` and one fault, but this one has {keys:?}"
+            ));
+        }
+        Ok(Step {
+            at: step.at.0,
+            lasts: step.lasts.map(|span| span.0),
+            fault: serde_json::from_value(step.rest.into()).map_err(|error| error.to_string())?,
+        })
     }
 }
 
-impl DerefMut for NodeNames {
-    fn deref_mut(&mut self) -> &mut Vec<String> {
-        &mut self.0
-    }
-}
-
-impl From<Vec<String>> for NodeNames {
-    fn from(names: Vec<String>) -> NodeNames {
-        NodeNames(names)
-    }
-}
-
-impl FromIterator<String> for NodeNames {
-    fn from_iter<I: IntoIterator<Item = String>>(names: I) -> NodeNames {
-        NodeNames(names.into_iter().collect())
-    }
-}
-
-pub(crate) fn named(name: impl Into<String>) -> NodeNames {
-    NodeNames(vec![name.into()])
-}
-
-/// Whether `pattern`, in which a `*` at the end matches any rest, matches `name`.
-pub(crate) fn matches_name(pattern: &str, name: &str) -> bool {
-    pattern
-        .strip_suffix('*')
-        .map_or(name == pattern, |prefix| name.starts_with(prefix))
-}
-
-/// What can happen to a cluster. Names and fields are the keys of plan files. Unless a variant says
-/// otherwise it concerns the nodes in `of`, and is reverted when the step ends.
+/// What can happen to a cluster. A fault concerns the machines in `of`, and ends with its step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum Fault {
-    /// Apiservers behave as `mode` says. After a crash ([`Mode::Refusing`], [`Mode::Gone`]) they
-    /// return as new processes.
-    Apiserver { of: NodeNames, mode: Mode },
-    /// Apiservers report for 5 s that they are not ready, then close, and return when the step
-    /// ends.
-    Drain { of: NodeNames },
-    /// Apiservers close their ports at once, serve open connections for `serves_on` ms, and return
-    /// when the step ends.
-    GracefulStop {
-        of: NodeNames,
-        #[serde(with = "span")]
-        serves_on: Ms,
+    /// Apiservers behave as `mode` says.
+    Apiserver {
+        of: Names,
+        mode: Mode,
     },
-    /// An apiserver crashes and returns, each for half a period (in ms).
-    Flap {
-        of: NodeNames,
-        #[serde(with = "span")]
-        period: Ms,
+    /// Apiservers shut down gracefully. They report for `delay` that they are not ready, close their
+    /// port, and serve their watches for 10 s more.
+    Shutdown {
+        of: Names,
+        #[serde(default, with = "span")]
+        delay: Ms,
     },
-    /// Another program answers at an apiserver's address.
-    Impostor { of: NodeNames, mode: Mode },
-    /// On machines with IPv4 and IPv6: API packets from other machines to addresses of one family
-    /// are dropped.
-    Family { of: NodeNames, ipv6: bool },
-    /// The load balancer behaves as `mode` says.
-    Balancer { mode: Mode },
-    /// The load balancer's health checks always succeed, so it continues to send connections to
-    /// dead apiservers.
-    BalancerChecksPass,
-    /// DNS answers with an error, or not at all if `silent`.
-    Dns { silent: bool },
-    /// Machines lose power.
-    Machine { of: NodeNames },
-    /// Agents are suspended, as by SIGSTOP.
-    Stall { of: NodeNames },
-    /// Agents are killed, and started when the step ends.
-    AgentKilled { of: NodeNames },
-    /// Agents are stopped in an orderly way, and started when the step ends.
-    AgentRestart { of: NodeNames },
-    /// Agents restart as with `systemctl restart`: their connections and the proxy's listeners pass
-    /// to the next agents, after a pause of 100 ms. The step needs no duration.
-    AgentHandover { of: NodeNames },
-    /// Nodes that are planned for later start, with their apiservers if they have one.
-    Join { of: NodeNames },
-    /// Nodes are shut down in an orderly way, for good.
-    Leave { of: NodeNames },
-    /// Machines reboot and return with other addresses, their apiservers included.
-    Readdress { of: NodeNames },
-    /// State directories are deleted. Agents notice at their next start.
-    StateLost { of: NodeNames },
-    /// State directories are restored to what they were at `from` ms.
-    StateRestored {
-        of: NodeNames,
-        #[serde(with = "span")]
-        from: Ms,
+    /// The load balancer is `refusing`, `hung` or `dropping`.
+    Balancer {
+        mode: Mode,
     },
-    /// Machine `of` gets the state directory and the name of machine `from`.
-    Cloned { of: String, from: String },
-    /// Packets from some machines to others are dropped.
+    /// Machines are without power. From the time 0 on, this models nodes that join later.
+    PowerOff {
+        of: Names,
+    },
+    AgentKilled {
+        of: Names,
+    },
+    /// Agents are suspended, as by SIGSTOP. The model has no watchdog.
+    AgentFrozen {
+        of: Names,
+    },
+    /// Agents hand their connections over, as in an upgrade. The step needs no duration.
+    AgentRestart {
+        of: Names,
+    },
+    /// Packets between these machines and others are dropped.
     Partition {
-        from: NodeNames,
-        /// Empty: all other machines.
-        #[serde(default)]
-        to: NodeNames,
-        /// In the opposite direction as well.
-        #[serde(default)]
-        both: bool,
-        /// Only this traffic; [`None`]: all.
-        #[serde(default)]
-        class: Option<Traffic>,
+        of: Names,
+        /// By default, all other machines.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        from: Option<Names>,
+        /// `gossip` or `api`. By default, both.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        only: Option<Traffic>,
     },
-    /// The kernels of these machines forbid new TCP connections to others, as a firewall rule does:
-    /// dials fail at once, open connections continue.
-    Forbid { of: NodeNames, to: NodeNames },
     /// Packets from and to these machines are lost with this probability.
-    Loss { of: NodeNames, share: f64 },
-    /// Packets between these machines and others take `ms` longer in each direction.
+    Loss {
+        of: Names,
+        share: f64,
+    },
+    /// Packets from and to these machines take `ms` longer.
     Latency {
-        of: NodeNames,
-        /// Empty: all other machines.
-        #[serde(default)]
-        to: NodeNames,
-        ms: u32,
+        of: Names,
+        ms: u16,
     },
-    /// Delays vary by this share.
-    Jitter { of: NodeNames, share: f64 },
-    /// Longer datagrams are dropped.
-    Mtu { of: NodeNames, bytes: usize },
-    /// Longer TCP segments are dropped without notice, as by a path MTU black hole.
-    SegmentHole {
-        from: NodeNames,
-        to: NodeNames,
-        bytes: usize,
-    },
-    /// Datagrams are duplicated and reordered with this probability.
-    Disorder { of: NodeNames, share: f64 },
-    /// Wall clocks jump by this many ms.
-    ClockJump { of: NodeNames, by: i64 },
-    /// Agents reload their configuration, with `config` in place of their node's additional
-    /// configuration.
-    Configure { of: NodeNames, config: String },
-    /// Apiservers restart with certificates of a new CA.
-    NewCa,
-    /// A new CA exists. No apiserver presents its certificates yet.
-    NextCa,
-    /// Apiservers present certificates of the newest CA to new connections, without a restart.
-    Reissue { of: NodeNames },
-    /// Agents get the file of the newest CA.
-    GiveCa {
-        of: NodeNames,
-        /// The file also contains the CA before it.
-        #[serde(default)]
-        old_too: bool,
-    },
-    /// Agents' CA files are deleted. Agents notice at their next start.
-    LoseCa { of: NodeNames },
-    /// One step of a gossip key rotation: `add`, `promote` or `remove`.
-    Keyring { of: NodeNames, step: String },
-    /// An administrator removes control planes from the cluster, at the agent of node `at`.
-    RemoveMember { of: NodeNames, at: String },
-    /// An administrator drains apiservers for this many seconds, at the agent of node `at`, and
-    /// undrains them if the step ends earlier.
-    AdminDrain {
-        of: NodeNames,
-        at: String,
-        seconds: u32,
-    },
-    /// A machine with the gossip key attacks the cluster.
-    Hostile { node: String, act: Hostility },
-    /// Certificates of apiservers are outside their validity period. Connections that were verified
-    /// before stay verified.
-    Expired { of: NodeNames },
-    /// Agents are replaced by a later build whose records this one cannot read.
-    LaterBuild { of: NodeNames },
-    /// The load balancer moves to another address, and its DNS name follows.
-    BalancerMoves,
-    /// The load balancer's DNS name resolves to the apiservers of these nodes, one node's at a
-    /// time.
-    RotatingName { of: NodeNames },
 }
 
+/// As in a file.
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let json = serde_json::to_string(self).map_err(|_| fmt::Error)?;
+        let yaml = json.replace('"', "").replace(':', ": ").replace(',', ", ");
+        f.write_str(&yaml[1..yaml.len() - 1])
+    }
+}
+
+/// Names of machines. A `*` at the end matches any rest, and `balancer` is the load balancer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Hostility {
-    ForgedEndpoint,
-    /// The attacker announces a relay to the real apiservers, which passes all probes.
-    Relay,
-    ForgedReports,
-    /// The attacker reports, several times in each Report, that the apiservers of its own zone are
-    /// far away and all others near.
-    FalseRoundTrips,
-    RecordStorm,
-    Oversize,
-    /// The attacker has only a worker's keyring, and cannot sign.
-    StolenWorkerKeyring,
-    /// The same attacker also overhears all gossip, and draws at random how it tries to keep news
-    /// from workers.
-    Blinding,
+#[serde(untagged, expecting = "expected a node's name, or a list of names")]
+pub(crate) enum Names {
+    One(String),
+    Many(Vec<String>),
 }
 
 impl Cluster {
-    /// Node names, generated where a node has none.
-    pub(crate) fn names(&self) -> Vec<String> {
-        let mut counts: BTreeMap<bool, usize> = BTreeMap::new();
-        let name = |node: &Node| {
-            let count = counts.entry(node.control_plane).or_default();
-            *count += 1;
-            if node.name.is_empty() {
-                format!(
-                    "{}-{count}",
-                    if node.control_plane { "cp" } else { "worker" }
-                )
-            } else {
-                node.name.clone()
+    pub(crate) fn expand(&self) -> Vec<Node> {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut nodes = Vec::new();
+        for group in &self.nodes {
+            let role = if group.control_plane { "cp" } else { "worker" };
+            let prefix = group.name.as_deref().unwrap_or(role);
+            let count = counts.entry(prefix).or_default();
+            for _ in 0..group.count {
+                *count += 1;
+                nodes.push(Node {
+                    name: format!("{prefix}-{count}"),
+                    is_control_plane: group.control_plane,
+                    zone: group.zone,
+                });
             }
-        };
-        self.nodes.iter().map(name).collect()
-    }
-
-    pub(crate) fn control_planes(&self) -> usize {
-        self.nodes.iter().filter(|node| node.control_plane).count()
-    }
-}
-
-impl Node {
-    /// A worker that starts with a step.
-    pub(crate) fn joining(name: impl Into<String>) -> Node {
-        Node {
-            name: name.into(),
-            later: true,
-            ..Node::default()
         }
+        nodes
+    }
+
+    /// An error if a name matches no machine.
+    pub(crate) fn machines(&self, names: &Names) -> Result<BTreeSet<MachineId>> {
+        let mut all: Vec<String> = self.expand().into_iter().map(|node| node.name).collect();
+        all.extend(self.balancer.map(|_| "balancer".to_owned()));
+        let patterns = match names {
+            Names::One(name) => std::slice::from_ref(name),
+            Names::Many(names) => names,
+        };
+        let mut machines = BTreeSet::new();
+        for pattern in patterns {
+            let matches = |machine: &MachineId| match pattern.strip_suffix('*') {
+                Some(prefix) => all[*machine].starts_with(prefix),
+                None => all[*machine] == *pattern,
+            };
+            let found: Vec<MachineId> = (0..all.len()).filter(matches).collect();
+            ensure!(!found.is_empty(), "there is no machine {pattern:?}");
+            machines.extend(found);
+        }
+        Ok(machines)
+    }
+
+    pub(crate) fn control_planes(&self) -> BTreeSet<MachineId> {
+        let nodes = self.expand().into_iter().enumerate();
+        nodes
+            .filter(|(_, node)| node.is_control_plane)
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    pub(crate) fn seed_machines(&self) -> Result<BTreeSet<MachineId>> {
+        match &self.seeds {
+            Some(names) => self.machines(names).context("seeds"),
+            None => Ok(self.control_planes()),
+        }
+    }
+
+    pub(crate) fn is_listed(&self) -> bool {
+        self.listed || self.pods > 0
+    }
+
+    fn check(&self) -> Result<()> {
+        let zones = self.zones.len();
+        let is_square = self.zones.iter().all(|row| row.len() == zones);
+        ensure!(
+            is_square,
+            "`zones` needs a row for each zone, with its round trip to each zone in ms"
+        );
+        for zone in self
+            .nodes
+            .iter()
+            .map(|group| group.zone)
+            .chain(self.balancer)
+        {
+            ensure!(
+                usize::from(zone) < zones,
+                "there is no zone {zone}; zones are counted from 0"
+            );
+        }
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|group| group.count)
+            .fold(0, usize::saturating_add);
+        let most = nodes.max(self.leaders).max(self.execs).max(self.downloads);
+        ensure!(
+            most <= MAX_NODES,
+            "at most {MAX_NODES} nodes or clients are possible, not {most}"
+        );
+        let control_planes = self.control_planes().len();
+        ensure!(control_planes > 0, "no node has `control-plane: true`");
+        ensure!(
+            self.pods <= nodes - control_planes,
+            "there are more pods than workers"
+        );
+        self.seed_machines().map(drop)
     }
 }
 
 impl Plan {
-    pub(crate) fn new(cluster: Cluster, lasts: Ms) -> Plan {
-        Plan {
-            cluster,
-            steps: Vec::new(),
-            lasts,
+    pub(crate) fn read(path: &Path) -> Result<Plan> {
+        let read = || Plan::parse(&std::fs::read_to_string(path)?);
+        read().with_context(|| path.display().to_string())
+    }
+
+    fn parse(text: &str) -> Result<Plan> {
+        let options = serde_saphyr::options! { with_snippet: false };
+        let plan: Plan = serde_saphyr::from_str_with_options(text, options)?;
+        plan.check()?;
+        Ok(plan)
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        self.cluster.check()?;
+        let longest = self.lasts.max(self.cluster.request_every);
+        ensure!(
+            self.lasts > 0 && longest <= MAX_DURATION,
+            "a run lasts between 1 ms and a week"
+        );
+        for step in &self.steps {
+            self.check_step(step)
+                .with_context(|| format!("the step at {}", Span(step.at)))?;
+        }
+        Ok(())
+    }
+
+    fn check_step(&self, step: &Step) -> Result<()> {
+        ensure!(step.at < self.lasts, "the run ends at {}", Span(self.lasts));
+        let machines = self.targets(&step.fault)?;
+        let all = self.cluster.machines(&Names::One("*".into()))?;
+        match &step.fault {
+            Fault::Partition { from: None, .. } | Fault::Loss { .. } | Fault::Latency { .. }
+                if machines == all =>
+            {
+                bail!(
+                    "this fault acts between the machines in `of` and others, but no other is left"
+                );
+            }
+            Fault::Apiserver { .. } | Fault::Shutdown { .. } => {
+                let has_apiserver = !machines.is_disjoint(&self.cluster.control_planes());
+                ensure!(has_apiserver, "these machines have no apiserver");
+            }
+            Fault::Balancer {
+                mode: Mode::Refusing | Mode::Hung | Mode::Dropping,
+            } => {}
+            Fault::Balancer { .. } => bail!("the load balancer can be refusing, hung or dropping"),
+            Fault::Loss { share, .. } => {
+                ensure!(
+                    (0.0..=1.0).contains(share),
+                    "a share is from 0 to 1, not {share}"
+                );
+            }
+            Fault::Partition {
+                from: Some(from), ..
+            } => drop(self.cluster.machines(from)?),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// The machines that a fault hits.
+    pub(crate) fn targets(&self, fault: &Fault) -> Result<BTreeSet<MachineId>> {
+        match fault {
+            Fault::Balancer { .. } => {
+                let balancer = self.cluster.machines(&Names::One("balancer".into()));
+                balancer.context("add `balancer: 0` to the cluster")
+            }
+            Fault::Apiserver { of, .. }
+            | Fault::Shutdown { of, .. }
+            | Fault::PowerOff { of }
+            | Fault::AgentKilled { of }
+            | Fault::AgentFrozen { of }
+            | Fault::AgentRestart { of }
+            | Fault::Partition { of, .. }
+            | Fault::Loss { of, .. }
+            | Fault::Latency { of, .. } => self.cluster.machines(of),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "\
+cluster:
+  zones: [[2, 10], [10, 2]]
+  nodes: [{control-plane: true}, {count: 3, zone: 1}]
+steps:
+  - {at: 10s, lasts: 5s, apiserver: {of: cp-1, mode: {slow: 20}}}
+  - {at: 21s, partition: {of: [cp-1, worker-*], only: gossip}}
+lasts: 60s
+";
+
+    #[test]
+    fn a_plan_survives_a_round_trip_through_yaml() {
+        for plan in (0..50).map(random::plan).chain(Plan::parse(GOOD)) {
+            let text = serde_saphyr::to_string(&plan).unwrap();
+            assert_eq!(Plan::parse(&text).unwrap(), plan);
         }
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
-        self.cluster.names()
-    }
-
-    /// Adds a step that is permanent or over at once.
-    #[must_use]
-    pub(crate) fn step(mut self, at: Ms, what: Fault) -> Plan {
-        self.steps.push(Step {
-            at,
-            lasts: None,
-            what,
-        });
-        self
-    }
-
-    /// Adds a step that lasts for `lasts` ms.
-    #[must_use]
-    pub(crate) fn fault(mut self, at: Ms, lasts: Ms, what: Fault) -> Plan {
-        self.steps.push(Step {
-            at,
-            lasts: Some(lasts),
-            what,
-        });
-        self
+    #[test]
+    fn an_error_says_what_is_wrong_and_where() {
+        for (right, wrong, expected) in [
+            ("at: 21s", "at: soon", ["line 6", "no span of time"]),
+            ("apiserver:", "apisever:", ["line", "apisever"]),
+            ("lasts: 5s", "last: 5s", ["line", "\"last\""]),
+            ("{slow: 20}", "lazy", ["line", "etcd-frozen"]),
+            ("control-plane", "control-plan", ["line 3", "control-plan"]),
+            ("of: cp-1", "of: cp-9", ["step at 10s", "cp-9"]),
+            ("of: cp-1", "of: worker-1", ["step at 10s", "no apiserver"]),
+            ("lasts: 60s", "lasts: 20s", ["step at 21s", "ends at 20s"]),
+            ("zone: 1", "zone: 7", ["zone 7", "from 0"]),
+            ("count: 3", "count: 99999999999", ["at most", "16384"]),
+        ] {
+            let error = format!(
+                "{:#}",
+                Plan::parse(&GOOD.replace(right, wrong)).unwrap_err()
+            );
+            assert!(
+                expected.iter().all(|part| error.contains(part)),
+                "{wrong}: {error}"
+            );
+        }
     }
 }

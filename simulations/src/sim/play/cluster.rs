@@ -1,468 +1,199 @@
 //! The modelled cluster while a run lasts: machines, agents, clients and the load balancer.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
-use anyhow::Context as _;
+use anyhow::Result;
 use prismesh::internal::gossip::Keyring;
-use tokio::runtime::Handle;
-use tokio::sync::{Mutex as Turns, watch};
+use rand::RngExt as _;
+use serde_json::json;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
-use super::node::mutation::Mutation;
-use super::node::{BaseConfig, SimNode};
-use super::options::{Forwarder, RunOptions};
-use super::single_thread::SingleThread;
-use crate::sim::model::addresses::{
-    API_PORT, BALANCER_NAME, CLUSTER, GOSSIP_PORT, LOAD_BALANCER_PORT, NAT, PROXY, address,
-    new_server, second_address,
-};
-use crate::sim::model::draw::Draw;
+use super::Job;
+use super::agent::{Command, Service};
 use crate::sim::model::log::ClientKind;
-use crate::sim::model::programs::{
-    client, exchange, kubelet, kubeprism, leader, load_balancer, pausing, pod,
-};
+use crate::sim::model::mutator::Mutator;
+use crate::sim::model::programs::client::Client;
+use crate::sim::model::programs::load_balancer;
 use crate::sim::model::state::{
-    DnsAnswer, Machine, MachineId, Mode, Ms, ProcessState, Server, State, Zones,
+    Machine, MachineId, Ms, PROXY, ProcessState, Server, State, address, api_address,
 };
 use crate::sim::model::world::Sim;
-use crate::sim::model::world::disk::Disk;
 use crate::sim::model::world::host::Host;
-use crate::sim::plan::Plan;
+use crate::sim::plan::{Cluster, Node};
 
-/// Everything must be closed within this time after the agents began to stop.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+const GOSSIP_PORT: u16 = 7447;
+const JITTER: f64 = 0.1;
+/// Nodes start at one of so many moments. Each moment adds a state to the history.
+const START_MOMENTS: Ms = 50;
 
-/// The running cluster: machines, agents, clients and the load balancer.
-pub(crate) struct LiveCluster {
-    pub(crate) single_thread: SingleThread,
-    pub(crate) sim: Sim,
-    pub(crate) plan: Plan,
-    pub(crate) names: Vec<String>,
-    /// tokio's mutex is fair, so the commands to one node run in order.
-    pub(crate) nodes: Vec<Arc<Turns<SimNode>>>,
-    pub(crate) disks: Vec<Disk>,
-    pub(crate) clients: JoinSet<()>,
-    pub(crate) work: JoinSet<anyhow::Result<()>>,
-    pub(crate) checks_always_pass: watch::Sender<bool>,
-    pub(crate) snapshots: BTreeMap<(MachineId, Ms), Disk>,
-    /// The newest CA.
-    pub(crate) ca: u32,
-    /// Nodes that joined later, and nodes that left for good.
-    pub(crate) joined: BTreeSet<MachineId>,
-    pub(crate) left: BTreeSet<MachineId>,
-    /// How often each machine has moved to another address.
-    pub(crate) address_changes: BTreeMap<MachineId, u8>,
-    pub(crate) extra_config: BTreeMap<MachineId, String>,
-    /// The key that a rotation adds.
-    pub(crate) second_key: Option<String>,
-    pub(crate) by: Forwarder,
-    /// Tasks of attackers, by node.
-    pub(crate) hostile: BTreeMap<String, JoinSet<()>>,
+pub(super) struct LiveCluster {
+    pub(super) sim: Sim,
+    /// For each node. Empty in a run without prismesh.
+    agents: Vec<mpsc::UnboundedSender<Command>>,
+    /// A service ends only with an error.
+    pub(super) services: JoinSet<Result<()>>,
 }
 
 impl LiveCluster {
-    /// Writes each node's keyring, CA and configuration. Nothing runs until [`LiveCluster::begin`].
-    pub(crate) fn new(
-        plan: Plan,
-        draw: Draw,
-        options: &RunOptions,
-        single_thread: SingleThread,
-    ) -> anyhow::Result<LiveCluster> {
-        let names = plan.names();
-        let state = first_state(&plan, &names);
-        let sim = Sim::new(draw, state);
-        sim.core().socket_defect = options.mutation.and_then(Mutation::socket_defect);
-        let disks: Vec<Disk> = names.iter().map(|_| Disk::default()).collect();
-        let keyring = Keyring::random();
-        let nodes = disks.iter().enumerate().map(|(machine, disk)| {
-            let node = SimNode {
-                sim: sim.clone(),
-                machine,
-                disk: disk.clone(),
-                mutation: options.mutation,
-                running: None,
-                later_build: false,
-                cluster_keyring: keyring.clone(),
-            };
-            let signs = plan.cluster.nodes[node.machine].control_plane;
-            node.keys(&if signs {
-                keyring.to_text()
-            } else {
-                keyring.reader_text()
-            })?;
-            node.trust(&[0])?;
-            Ok(Arc::new(Turns::new(node)))
-        });
-        let nodes = nodes.collect::<anyhow::Result<Vec<_>>>()?;
-        let live = LiveCluster {
-            single_thread,
-            sim,
-            plan,
-            names,
-            nodes,
-            disks,
-            clients: JoinSet::new(),
-            work: JoinSet::new(),
-            checks_always_pass: watch::Sender::new(false),
-            snapshots: BTreeMap::new(),
-            ca: 0,
-            joined: BTreeSet::new(),
-            left: BTreeSet::new(),
-            address_changes: BTreeMap::new(),
-            extra_config: BTreeMap::new(),
-            second_key: None,
-            by: options.by,
-            hostile: BTreeMap::new(),
+    pub(super) fn start(job: &Job) -> Result<LiveCluster> {
+        let (cluster, nodes) = (&job.plan.cluster, job.plan.cluster.expand());
+        let balancer = if job.has_prismesh {
+            cluster.balancer
+        } else {
+            cluster.balancer.or(Some(0))
         };
-        for machine in 0..live.names.len() {
-            live.write_config(machine)?;
+        let sim = Sim::new(job.seed, first_state(cluster, &nodes, balancer));
+        sim.core().mutator = job.mutator;
+        tokio::spawn(sim.clone().pump());
+        if balancer.is_some() {
+            let host = Host::new(&sim, nodes.len());
+            let listener = host.bind_listener(api_address(host.machine))?;
+            tokio::spawn(load_balancer::serve(host, listener));
+        }
+        let mut live = LiveCluster {
+            sim,
+            agents: Vec::new(),
+            services: JoinSet::new(),
+        };
+        if job.has_prismesh {
+            live.install_agents(job, &nodes)?;
+        }
+        // A small cluster starts within half a second, and 5,000 nodes within 5 s.
+        let spacing = (nodes.len() as Ms).max(500) / START_MOMENTS;
+        let mut rng = live.sim.core().rng(usize::MAX);
+        for (machine, kinds) in clients(cluster, &nodes).into_iter().enumerate() {
+            let host = Host::new(&live.sim, machine);
+            let clients = kinds
+                .into_iter()
+                .map(|kind| (kind, Client::new(host.clone(), kind)));
+            let clients: Vec<_> = clients.collect();
+            let at = rng.random_range(1..=START_MOMENTS) * spacing;
+            let (agent, interval) = (live.agents.get(machine).cloned(), cluster.request_every);
+            tokio::spawn(async move {
+                host.sim.until(at).await;
+                if let Some(agent) = agent {
+                    let _ = agent.send(Command::Start);
+                }
+                for (kind, client) in clients {
+                    match kind {
+                        ClientKind::Fresh => tokio::spawn(client.send_requests(interval)),
+                        _ => tokio::spawn(client.keep_connecting()),
+                    };
+                }
+            });
         }
         Ok(live)
     }
 
-    /// Writes a node's configuration as it should be now.
-    pub(crate) fn write_config(&self, machine: MachineId) -> anyhow::Result<()> {
-        let cluster = &self.plan.cluster;
-        let mut core = self.sim.core();
-        let at = |state: &State, machine: MachineId, port| {
-            SocketAddr::new(state.machines[machine].addrs[0], port)
-        };
-        let state = core.state.clone();
-        // The configuration names the control planes that exist when it is written.
-        let here = |other: &MachineId| !cluster.nodes[*other].later || self.joined.contains(other);
-        let control_planes = (0..self.names.len())
-            .filter(|other| cluster.nodes[*other].control_plane && here(other));
-        let control_planes = control_planes.filter(|other| !self.left.contains(other));
-        let seeds: Vec<SocketAddr> = control_planes
-            .take(cluster.seeds)
-            .map(|seed| at(&state, seed, GOSSIP_PORT))
-            .collect();
-        let node = &cluster.nodes[machine];
-        let addrs = state.machines[machine]
-            .addrs
-            .iter()
-            .map(|ip| SocketAddr::new(*ip, API_PORT));
-        let apiservers: Vec<SocketAddr> = if node.control_plane {
-            addrs.collect()
-        } else {
-            Vec::new()
-        };
-        let balancer = cluster
-            .balancer
-            .map(|_| at(&state, self.names.len(), LOAD_BALANCER_PORT));
-        let load_balancer = balancer.map(|addr| {
-            if cluster.by_name {
-                format!("{BALANCER_NAME}:{}", addr.port())
-            } else {
-                addr.to_string()
-            }
+    fn install_agents(&mut self, job: &Job, nodes: &[Node]) -> Result<()> {
+        let cluster = &job.plan.cluster;
+        let full = Keyring::random();
+        let reader = Keyring::parse(full.reader_text().as_bytes())?;
+        let gossip_address = |seed| SocketAddr::new(address(seed), GOSSIP_PORT);
+        let mut shared = json!({
+            "cluster": "simulated",
+            "keyring": "/etc/prismesh/keyring",
+            "ca": "/etc/kubernetes/pki/ca.crt",
+            "listen": [PROXY],
+            "seeds": Vec::from_iter(cluster.seed_machines()?.into_iter().map(gossip_address)),
         });
-        let base = BaseConfig {
-            cluster: CLUSTER.to_owned(),
-            node: self.names[machine].clone(),
-            seeds: seeds.clone(),
-            apiservers: apiservers.clone(),
-            load_balancer,
-        };
-        let more = self
-            .extra_config
-            .get(&machine)
-            .map_or(node.config.as_str(), String::as_str);
-        let yaml = base.yaml(&[cluster.config.as_str(), more]);
-        let named = yaml_addresses(&[cluster.config.as_str(), more]);
-        let own: Vec<&str> = [cluster.config.as_str(), more]
-            .into_iter()
-            .filter(|it| it.contains("load-balancers:"))
-            .collect();
-        let by_name = if own.is_empty() {
-            cluster.by_name
-        } else {
-            own.iter().any(|own| own.contains(BALANCER_NAME))
-        };
-        // The model's resolver adds the address behind a name at the first lookup.
-        let looked_up = |addr: &SocketAddr| state.machines[machine].configured.contains(addr);
-        let balancer = balancer.filter(|addr| {
-            if by_name {
-                looked_up(addr)
-            } else {
-                own.is_empty()
+        let knows_apiservers = job.mutator != Some(Mutator::BalancerOnly);
+        if cluster.balancer.is_some() {
+            shared["load-balancers"] = json!([api_address(nodes.len())]);
+        }
+        if cluster.is_listed() && knows_apiservers {
+            shared["service-endpoints"] = json!(Vec::from_iter(
+                cluster.control_planes().into_iter().map(api_address)
+            ));
+        }
+        if cluster.pods > 0 {
+            shared["steer-pods"] = json!("10.96.0.1:443");
+        }
+        for (machine, node) in nodes.iter().enumerate() {
+            let mut settings = shared.clone();
+            settings["node"] = json!(node.name);
+            let is_core = node.is_control_plane && knows_apiservers;
+            if is_core {
+                settings["apiservers"] = json!([api_address(machine)]);
             }
-        });
-        core.change(|state| {
-            let named_seeds = named.iter().filter(|addr| addr.port() == GOSSIP_PORT);
-            state.machines[machine].seeds = seeds.into_iter().chain(named_seeds.copied()).collect();
-            state.machines[machine].configured = apiservers
-                .into_iter()
-                .chain(balancer)
-                .chain(named)
+            let lines = settings.as_object().into_iter().flatten();
+            let lines: String = lines
+                .map(|(key, value)| format!("{key}: {value}\n"))
                 .collect();
-        });
-        drop(core);
-        self.disks[machine].write(
-            std::path::Path::new("/etc/prismesh/config.yaml"),
-            yaml.as_bytes(),
-        )?;
+            let service = Service {
+                host: Host::new(&self.sim, machine),
+                config: lines + &cluster.config,
+                keyring: if is_core { &full } else { &reader }.clone(),
+            };
+            let (sender, commands) = mpsc::unbounded_channel();
+            self.agents.push(sender);
+            self.services.spawn(service.run(commands));
+        }
         Ok(())
     }
 
-    /// Starts all nodes that are there from the beginning, spread over the plan's stagger time.
-    pub(crate) fn begin(&mut self, draw: Draw) {
-        let stagger = self.plan.cluster.stagger;
-        for machine in 0..self.names.len() {
-            if !self.plan.cluster.nodes[machine].later {
-                let after = draw.number(&format!("start of {}", self.names[machine]), 0, stagger);
-                self.start_after(machine, after);
-                self.add_clients(machine, draw);
-            }
-        }
-        if self.plan.cluster.balancer.is_some() {
-            let host = self.plain_host(self.names.len());
-            if let Ok(listener) = host.bind_listener(SocketAddr::new(
-                Ipv4Addr::UNSPECIFIED.into(),
-                LOAD_BALANCER_PORT,
-            )) {
-                self.clients.spawn(load_balancer::serve(
-                    host,
-                    listener,
-                    self.checks_always_pass.subscribe(),
-                ));
-            }
-        }
-    }
-
-    pub(crate) fn plain_host(&self, machine: MachineId) -> Host {
-        Host {
-            sim: self.sim.clone(),
-            machine,
-            run: None,
-            disk: Disk::default(),
-        }
-    }
-
-    pub(crate) fn start_after(&mut self, machine: MachineId, after: Ms) {
-        let node = self.nodes[machine].clone();
-        // Each moment at which a node starts adds a state to the history, so large clusters start
-        // in groups.
-        let after = after - after % (self.names.len() as Ms / 100).max(1);
-        self.work.spawn(async move {
-            sleep(Duration::from_millis(after)).await;
-            node.lock().await.start().await
-        });
-    }
-
-    pub(crate) fn add_clients(&mut self, machine: MachineId, draw: Draw) {
-        let cluster = &self.plan.cluster;
-        let host = self.plain_host(machine);
-        let name = &self.names[machine];
-        let to = match self.by {
-            Forwarder::Prismesh => PROXY,
-            Forwarder::Balancer => {
-                SocketAddr::new(address(self.names.len(), 0), LOAD_BALANCER_PORT)
-            }
-            Forwarder::KubeprismModel => {
-                if let Ok(listener) = host.bind_listener(kubeprism::PORT) {
-                    self.clients.spawn(kubeprism::serve(host.clone(), listener));
-                }
-                kubeprism::PORT
-            }
-        };
-        if cluster.fresh_every > 0 {
-            let rng = draw.stream(&format!("fresh clients of {name}"));
-            self.clients
-                .spawn(client::fresh(host.clone(), to, cluster.fresh_every, rng));
-        }
-        if cluster.kubelets {
-            let rng = draw.stream(&format!("kubelet of {name}"));
-            self.clients.spawn(kubelet::kubelet(host.clone(), to, rng));
-        }
-        let is_worker = |id: &MachineId| !cluster.nodes[*id].control_plane;
-        let mut with_pod = (0..cluster.nodes.len())
-            .filter(is_worker)
-            .take(cluster.pods);
-        if with_pod.any(|id| id == machine) {
-            let listed = (0..cluster.nodes.len())
-                .filter(|id| !is_worker(id))
-                .map(|id| SocketAddr::new(address(id, 0), API_PORT));
-            let rng = draw.stream(&format!("pod of {name}"));
-            self.clients
-                .spawn(pod::leader(host.clone(), listed.collect(), rng));
-        } else if machine < cluster.leaders {
-            let rng = draw.stream(&format!("leader of {name}"));
-            self.clients.spawn(leader::leader(host.clone(), to, rng));
-        }
-        if !cluster.nodes[machine].control_plane {
-            for (label, kind, count) in [
-                ("steady", ClientKind::Steady, cluster.steady),
-                ("lasting", ClientKind::Lasting, cluster.lasting),
-                ("exec", ClientKind::Exec, cluster.execs),
-            ] {
-                for each in 0..count {
-                    let rng = draw.stream(&format!("{label} client {each} of {name}"));
-                    self.clients
-                        .spawn(client::steady(host.clone(), to, kind, rng));
-                }
-            }
-            for each in 0..cluster.stalling {
-                let rng = draw.stream(&format!("stalling client {each} of {name}"));
-                self.clients.spawn(client::stalling(host.clone(), to, rng));
-            }
-            for each in 0..cluster.pausing {
-                let rng = draw.stream(&format!("pausing client {each} of {name}"));
-                self.clients.spawn(pausing::pausing(host.clone(), to, rng));
-            }
-            for what in exchange::ALL.iter().copied().filter(|_| cluster.exchanges) {
-                let rng = draw.stream(&format!("{what:?} of {name}"));
-                self.clients.spawn(exchange::exchanges(
-                    host.clone(),
-                    to,
-                    what,
-                    cluster.direct_clients,
-                    rng,
-                ));
-            }
-        }
-    }
-
-    /// Stops everything and returns what is still open.
-    pub(crate) async fn shut_down(
-        &mut self,
-        pump: tokio::task::JoinHandle<()>,
-    ) -> anyhow::Result<Vec<String>> {
-        self.clients.shutdown().await;
-        self.hostile.clear();
-        while let Some(done) = self.work.join_next().await {
-            done.context("a step panicked")??;
-        }
-        // End all faults, so that no fault prevents an orderly stop.
-        self.sim.change(|state| {
-            state.rules.clear();
-            for id in 0..state.machines.len() {
-                let machine = &mut state.machines[id];
-                machine.up = true;
-                if machine.agent == ProcessState::Stalled {
-                    machine.agent = ProcessState::Running;
-                }
-            }
-            for server in state.servers.values_mut() {
-                server.mode = Mode::Ready;
-            }
-        });
-        let mut stopping = JoinSet::new();
-        for node in self.nodes.clone() {
-            stopping.spawn(async move { node.lock().await.stop().await });
-        }
-        while let Some(done) = stopping.join_next().await {
-            done.context("a stop panicked")?;
-        }
-        sleep(SHUTDOWN_TIMEOUT).await;
-        let mut left = Vec::new();
+    pub(super) fn command(&self, machines: &BTreeSet<MachineId>, command: Command) {
+        for agent in machines
+            .iter()
+            .filter_map(|machine| self.agents.get(*machine))
         {
-            let core = self.sim.core();
-            let mut count = |what: &str, count: usize| {
-                if count > 0 {
-                    left.push(format!("{count} {what}"));
-                }
-            };
-            count("connections", core.tcp.conns.len());
-            count("connections of apiservers", core.apiserver_connections());
-            count("events queued in the world", core.waiting());
+            // The run reports a service that has ended.
+            let _ = agent.send(command);
         }
-        pump.abort();
-        let _ = pump.await;
-        let tasks = Handle::current().metrics().num_alive_tasks();
-        if tasks > 0 {
-            left.push(format!("{tasks} tasks"));
-        }
-        Ok(left)
     }
 }
 
-fn first_state(plan: &Plan, names: &[String]) -> State {
-    let cluster = &plan.cluster;
-    let one_way = cluster
-        .zones
-        .iter()
-        .map(|row| row.iter().map(|rtt| (rtt / 2).max(1)).collect())
-        .collect();
-    let machine = |id: MachineId, name: &str, zone: usize, dual: bool, up: bool| Machine {
-        name: name.into(),
+fn first_state(cluster: &Cluster, nodes: &[Node], balancer: Option<u8>) -> State {
+    let machine = |zone| Machine {
         zone,
-        addrs: match (dual, cluster.ipv6_only) {
-            (true, _) => vec![address(id, 0), second_address(id)],
-            (false, true) => vec![second_address(id)],
-            (false, false) => vec![address(id, 0)],
-        },
-        nat: None,
-        up,
+        up: true,
         agent: ProcessState::Off,
-        clock_off: 0,
-        trusts: [0].into(),
-        allows: Vec::new(),
-        configured: Default::default(),
-        seeds: Default::default(),
-        advertises: Default::default(),
-        gossips: false,
     };
-    let mut machines: Vec<Machine> = Vec::new();
-    let mut servers = BTreeMap::new();
-    for (id, (node, name)) in cluster.nodes.iter().zip(names).enumerate() {
-        machines.push(machine(id, name, node.zone, node.dual_stack, !node.later));
-        if node.nat {
-            machines[id].nat = Some(address(id, NAT));
-        }
-        if node.control_plane && !node.later {
-            for ip in machines[id].addrs.clone() {
-                servers.insert(SocketAddr::new(ip, API_PORT), new_server(id, 1, 0));
-            }
-        }
-    }
-    let mut dns = BTreeMap::new();
-    if let Some(zone) = cluster.balancer {
-        let id = machines.len();
-        machines.push(machine(id, "balancer", zone, false, true));
-        let backends: Vec<SocketAddr> = servers
-            .keys()
-            .filter(|addr| addr.is_ipv4())
-            .copied()
-            .collect();
-        servers.insert(
-            SocketAddr::new(address(id, 0), LOAD_BALANCER_PORT),
-            Server {
-                backends: Some(backends.into()),
-                ..new_server(id, 1, 0)
-            },
-        );
-        dns.insert(
-            BALANCER_NAME.to_owned(),
-            DnsAnswer::Is(vec![address(id, 0)]),
-        );
-    }
+    let apiservers = cluster
+        .control_planes()
+        .into_iter()
+        .map(|id| Server::new(id, false));
+    let servers = apiservers.chain(balancer.map(|_| Server::new(nodes.len(), true)));
     State {
-        zones: Arc::new(Zones {
-            one_way,
-            jitter: cluster.jitter,
-        }),
-        machines: machines.into_iter().collect(),
-        servers,
+        zones: cluster.zones.clone(),
+        jitter: JITTER,
+        machines: nodes
+            .iter()
+            .map(|node| node.zone)
+            .chain(balancer)
+            .map(machine)
+            .collect(),
+        servers: servers
+            .map(|server| (api_address(server.machine), server))
+            .collect(),
         rules: Vec::new(),
-        names: dns,
-        faults: 0,
-        by_ip: Arc::default(),
     }
 }
 
-/// Addresses of static and load balancer endpoints in additional configuration.
-fn yaml_addresses(texts: &[&str]) -> Vec<SocketAddr> {
-    let words = texts
-        .iter()
-        .flat_map(|text| text.lines())
-        .filter(|line| line.starts_with("static-endpoints") || line.starts_with("load-balancers"));
-    words
-        .flat_map(|line| line.split(['"', '\'', ' ', ',', '[', ']']))
-        .filter_map(|word| word.parse().ok())
-        .collect()
+/// The clients of each node.
+fn clients(cluster: &Cluster, nodes: &[Node]) -> Vec<Vec<ClientKind>> {
+    let mut clients = vec![vec![ClientKind::Kubelet]; nodes.len()];
+    let fresh = if cluster.request_every > 0 {
+        nodes.len()
+    } else {
+        0
+    };
+    for (kind, count) in [
+        (ClientKind::Fresh, fresh),
+        (ClientKind::Leader, cluster.leaders),
+        (ClientKind::Exec, cluster.execs),
+        (ClientKind::Download, cluster.downloads),
+    ] {
+        // From the last node on, so that a few clients are on workers.
+        for machine in (0..nodes.len()).rev().cycle().take(count) {
+            clients[machine].push(kind);
+        }
+    }
+    let workers = (0..nodes.len()).filter(|machine| !nodes[*machine].is_control_plane);
+    for machine in workers.take(cluster.pods) {
+        clients[machine].push(ClientKind::Pod);
+    }
+    clients
 }

@@ -1,14 +1,85 @@
-//! Runs a plan.
+//! Runs a plan: builds the cluster, and begins and ends its faults on time.
 
-pub(crate) mod cluster;
-pub(crate) mod error_capture;
-mod hostile;
-mod hostile_worker;
-mod machine_faults;
-pub(crate) mod node;
-mod options;
-pub(crate) mod run;
-mod single_thread;
-mod status_query;
-mod stolen_keyring;
-mod timeline;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context as _, Result, anyhow};
+use serde::{Deserialize, Serialize};
+
+use crate::sim::model::history::History;
+use crate::sim::model::log::Log;
+use crate::sim::model::mutator::Mutator;
+use crate::sim::plan::Plan;
+use cluster::LiveCluster;
+
+mod agent;
+mod cluster;
+mod faults;
+
+/// Everything that determines a run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Job {
+    pub(crate) plan: Plan,
+    pub(crate) seed: u64,
+    /// Without prismesh, no agent runs, and all clients use a load balancer.
+    pub(crate) has_prismesh: bool,
+    pub(crate) mutator: Option<Mutator>,
+}
+
+/// Runs a job. The same job always gives the same result.
+///
+/// # Panics
+/// If the process has run a job before, which may have left state in libraries.
+pub(crate) fn run(job: &Job) -> Result<(History, Log)> {
+    static HAS_RUN: AtomicBool = AtomicBool::new(false);
+    assert!(
+        !HAS_RUN.swap(true, Ordering::Relaxed),
+        "a process can run one simulation"
+    );
+    lab::seed::assert_controls_randomness();
+    let job = job.clone();
+    // A new thread has drawn no random numbers yet.
+    let thread = std::thread::Builder::new()
+        .stack_size(16 << 20)
+        .spawn(move || {
+            lab::seed::seed_thread(job.seed);
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_time()
+                .start_paused(true)
+                .build()?;
+            let result = runtime.block_on(play(&job));
+            // Closing the connections of thousands of agents one by one would take minutes.
+            std::mem::forget(runtime);
+            result
+        })?;
+    thread
+        .join()
+        .map_err(|_| anyhow!("the simulation panicked"))?
+}
+
+async fn play(job: &Job) -> Result<(History, Log)> {
+    let mut cluster = LiveCluster::start(job)?;
+    // At the same moment, steps end before others begin.
+    let mut timeline = Vec::new();
+    for (id, step) in job.plan.steps.iter().enumerate() {
+        timeline.push((step.at, true, id));
+        timeline.extend(
+            step.lasts
+                .map(|lasts| (step.at.saturating_add(lasts.max(1)), false, id)),
+        );
+    }
+    timeline.retain(|(at, ..)| *at < job.plan.lasts);
+    timeline.sort_unstable();
+    for (at, begins, id) in timeline {
+        cluster.sim.until(at).await;
+        faults::apply(&cluster, &job.plan, id, begins)?;
+    }
+    cluster.sim.until(job.plan.lasts).await;
+    if let Some(ended) = cluster.services.try_join_next() {
+        ended.context("an agent's service panicked")??;
+    }
+    let mut core = cluster.sim.core();
+    Ok((
+        std::mem::take(&mut core.history),
+        std::mem::take(&mut core.log),
+    ))
+}

@@ -1,217 +1,264 @@
-//! Modelled clients of a node's local port: one connection per request, or one that stays open.
+//! Modelled clients of the API, with the default times of client-go.
 
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use rand::RngExt;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
-use tokio::io::AsyncWriteExt;
-use tokio::time::{sleep, timeout};
+use rand::seq::IndexedRandom as _;
+use tokio::io::AsyncReadExt as _;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::next_record;
-use crate::sim::model::log::{ClientEnd, ClientKind};
-use crate::sim::model::state::Ms;
-use crate::sim::model::wire::{self, Frame, Verb};
-use crate::sim::model::world::Sim;
-use crate::sim::model::world::host::{Host, SimStream};
-use crate::sim::model::world::tcp::Owner;
+use super::session::Session;
+use crate::sim::model::log::{self, Answer, ClientKind, Connection, End, Request};
+use crate::sim::model::mutator::Mutator;
+use crate::sim::model::state::{Mode, Ms, PROXY, ProcessState, State, api_address};
+use crate::sim::model::wire::{self, Sender, Verb};
+use crate::sim::model::world::Core;
+use crate::sim::model::world::host::Host;
 
-/// Dial timeout of client-go.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// TLS handshake timeout of client-go.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Request timeout that most callers of client-go set.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest pause before a client connects again, in ms.
+const MAX_RECONNECT_DELAY: Ms = 2_000;
+/// After this silence a client with HTTP/2 sends a ping. It gives up after [`PING_TIMEOUT`] more.
+const PING_AFTER: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(15);
+/// A failed apiserver leaves the Service `kubernetes` after this time in ms. We measured 15 to 23 s.
+const UNLISTED_AFTER: Ms = 15_000;
 
-pub(crate) struct Session {
-    pub(crate) stream: SimStream,
-    pub(crate) read: Vec<u8>,
-    /// Index in the log.
-    pub(crate) number: usize,
-    sim: Sim,
+#[derive(Clone)]
+pub(crate) struct Client {
+    host: Host,
+    kind: ClientKind,
+    /// Index into the clients of the log.
+    id: usize,
 }
 
-/// Connects and completes the handshake. The log has the result; [`None`] if it failed.
-pub(crate) async fn open(host: &Host, to: SocketAddr, kind: ClientKind) -> Option<Session> {
-    let number = {
+impl Client {
+    pub(crate) fn new(host: Host, kind: ClientKind) -> Client {
         let mut core = host.sim.core();
-        let now = core.now;
-        core.log.client(now, host.machine, kind)
-    };
-    match handshake(host, to, number).await {
-        Ok(session) => Some(session),
-        Err(end) => {
-            ended(host, number, end);
-            None
+        let (id, now) = (core.log.clients.len(), core.now);
+        core.log.clients.push(log::Client {
+            node: host.machine,
+            kind,
+            renewals: vec![now],
+            events: vec![now],
+        });
+        drop(core);
+        Client { host, kind, id }
+    }
+
+    /// Opens a connection for each request, about every `interval` ms, forever.
+    pub(crate) async fn send_requests(self, interval: Ms) {
+        let mut rng = self.rng();
+        loop {
+            let pause = rng.random_range(interval.div_ceil(2)..=interval + interval / 2);
+            sleep(Duration::from_millis(pause)).await;
+            if self.has_power() {
+                tokio::spawn(self.clone().send_request());
+            }
         }
     }
-}
 
-async fn handshake(host: &Host, to: SocketAddr, number: usize) -> Result<Session, ClientEnd> {
-    let dialled = timeout(DIAL_TIMEOUT, host.dial(to, Owner::Task))
-        .await
-        .map_err(|_| ClientEnd::GaveUp)?;
-    let mut stream = dialled.map_err(|error| of_error(&error))?;
-    host.sim.core().log.client_dialled(number, stream.conn);
-    let offers_http2 = host.sim.core().log.clients[number].kind.is_http2();
-    stream
-        .write_all(&wire::client_hello(number as u64, offers_http2))
-        .await
-        .map_err(|error| of_error(&error))?;
-    {
-        let mut core = host.sim.core();
-        let now = core.now;
-        core.log.clients[number].hello = Some(now);
+    async fn send_request(self) {
+        let began = self.host.sim.now();
+        let get =
+            async |session: &mut Session| timeout(REQUEST_TIMEOUT, session.ask(Verb::Get)).await?;
+        let mut end = self.connect(get).await;
+        // client-go repeats a read after a reset.
+        if matches!(end, End::Broken | End::GoAway) {
+            end = self.connect(get).await;
+        }
+        let has_failed = end != End::Done;
+        let request = Request { began, has_failed };
+        self.host.sim.core().log.requests.push(request);
     }
-    let mut read = Vec::new();
-    let answer = timeout(HANDSHAKE_TIMEOUT, next_record(&mut stream, &mut read))
-        .await
-        .map_err(|_| ClientEnd::GaveUp)?;
-    let (_, content) = answer.map_err(|error| of_error(&error))?;
-    let mut core = host.sim.core();
-    let now = core.now;
-    let shown = wire::shown(&content);
-    let upstream = shown.as_ref().map(|shown| core.log.front(shown.conn));
-    let client = &mut core.log.clients[number];
-    client.first_byte = Some(now);
-    client.upstream = upstream;
-    drop(core);
-    if shown.is_some_and(|shown| shown.ca == wire::UNKNOWN_CA) {
-        return Err(ClientEnd::Distrusts);
-    }
-    Ok(Session {
-        stream,
-        read,
-        number,
-        sim: host.sim.clone(),
-    })
-}
 
-pub(crate) fn of_error(error: &io::Error) -> ClientEnd {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => ClientEnd::Refused,
-        io::ErrorKind::UnexpectedEof => ClientEnd::Closed,
-        _ => ClientEnd::Reset,
-    }
-}
-
-/// Records how a client's connection ended.
-pub(crate) fn ended(host: &Host, number: usize, end: ClientEnd) {
-    let mut core = host.sim.core();
-    let now = core.now;
-    // Clients on a machine without power do not count as failed.
-    let end = if core.state.machines[host.machine].up {
-        end
-    } else {
-        ClientEnd::Over
-    };
-    let client = &mut core.log.clients[number];
-    if client.ended.is_none() {
-        client.ended = Some((now, end));
-    }
-    let core = &mut *core;
-    core.trace.client(now, number, &core.log.clients[number]);
-}
-
-impl Session {
-    pub(crate) async fn ask(&mut self, verb: Verb, stream: u32) -> io::Result<()> {
-        self.sim.core().log.clients[self.number].awaits_answer = true;
-        self.stream
-            .write_all(&Frame::ask(verb, stream).encode())
-            .await?;
+    /// Uses one connection after another, forever.
+    pub(crate) async fn keep_connecting(self) {
+        let mut rng = self.rng();
         loop {
-            let (_, content) = next_record(&mut self.stream, &mut self.read).await?;
-            match Frame::decode(&content) {
-                Some(frame) if (frame.verb, frame.stream) == (verb, stream) => {
-                    self.sim.core().log.clients[self.number].awaits_answer = false;
-                    return Ok(());
+            let pause = rng.random_range(1..=MAX_RECONNECT_DELAY);
+            sleep(Duration::from_millis(pause)).await;
+            if !self.has_power() {
+                continue;
+            }
+            if self.kind.has_watch() {
+                self.connect(async |session| self.watch(session).await)
+                    .await;
+            } else {
+                let (pause, resets) = (rng.random_range(0..10_000), rng.random());
+                self.connect(async |session| download(session, pause, resets).await)
+                    .await;
+            }
+        }
+    }
+
+    /// The same numbers with and without prismesh.
+    fn rng(&self) -> StdRng {
+        self.host.sim.core().rng(self.id + 1)
+    }
+
+    fn has_power(&self) -> bool {
+        self.host.sim.core().state.machines[self.host.machine].up
+    }
+
+    /// Opens a connection, uses it, and records its course.
+    async fn connect(&self, work: impl AsyncFnOnce(&mut Session) -> Result<(), End>) -> End {
+        let (to, index) = {
+            let mut core = self.host.sim.core();
+            let (to, opened) = (self.destination(&mut core), core.now);
+            core.log.connections.push(Connection {
+                client: self.id,
+                is_proxied: to == PROXY,
+                opened,
+                strangers: Vec::new(),
+                answer: None,
+                ended: None,
+            });
+            (to, core.log.connections.len() - 1)
+        };
+        let offers_http2 = self.kind != ClientKind::Exec;
+        let result = match Session::open(&self.host, to, Sender::Client(index), offers_http2).await
+        {
+            Ok(mut session) => {
+                self.host.sim.core().log.connections[index].answer = Some(Answer {
+                    at: self.host.sim.now(),
+                    apiserver: session.server.machine,
+                    is_relayed: session.server.is_relayed,
+                });
+                self.show_to_root_service(Some(to));
+                let result = work(&mut session).await;
+                self.show_to_root_service(None);
+                result
+            }
+            Err(end) => Err(end),
+        };
+        let end = match result {
+            Err(end) if self.has_power() => end,
+            _ => End::Done,
+        };
+        self.host.sim.core().log.connections[index].ended = Some((self.host.sim.now(), end));
+        end
+    }
+
+    fn destination(&self, core: &mut Core) -> SocketAddr {
+        let node = self.host.machine;
+        if self.kind == ClientKind::Pod {
+            let mut choices = core.pods.entry(node).or_default().targets.clone();
+            if choices.is_empty() {
+                choices = service_endpoints(core);
+            }
+            return *choices.choose(&mut core.chance).expect("an apiserver");
+        }
+        // The redirect fails open. Without a load balancer, clients are pointed at the agent.
+        let is_redirected = core.state.machines[node].agent != ProcessState::Off
+            || core.mutator == Some(Mutator::FailsClosed);
+        match core.state.balancer() {
+            Some(balancer) if !is_redirected => api_address(balancer.machine),
+            _ => PROXY,
+        }
+    }
+
+    fn show_to_root_service(&self, apiserver: Option<SocketAddr>) {
+        if self.kind == ClientKind::Pod {
+            let mut core = self.host.sim.core();
+            core.pods.entry(self.host.machine).or_default().apiserver = apiserver;
+        }
+    }
+
+    /// Watches, and renews the client's lease, until the connection ends.
+    async fn watch(&self, session: &mut Session) -> Result<(), End> {
+        let (pause, limit) = if self.kind.is_leader() {
+            (2, 5)
+        } else {
+            (10, 10)
+        };
+        let is_http2 = self.kind != ClientKind::Exec;
+        let reset = self
+            .host
+            .sim
+            .core()
+            .pods
+            .entry(self.host.machine)
+            .or_default()
+            .reset
+            .clone();
+        session.send(Verb::Watch, 1).await?;
+        let (mut renewal, mut renew_at) = (1, Instant::now());
+        let (mut heard, mut has_pinged) = (Instant::now(), false);
+        loop {
+            let silence = PING_AFTER + PING_TIMEOUT * u32::from(has_pinged);
+            tokio::select! {
+                biased;
+                () = reset.notified(), if self.kind == ClientKind::Pod => return Err(End::Broken),
+                frame = session.receive() => {
+                    let frame = frame?;
+                    (heard, has_pinged) = (Instant::now(), false);
+                    let mut core = self.host.sim.core();
+                    let now = core.now;
+                    match frame.verb {
+                        Verb::NoMore if is_http2 => return Err(End::GoAway),
+                        Verb::Event => core.log.clients[self.id].events.push(now),
+                        // A late answer does not count for the next renewal.
+                        Verb::Lease if frame.stream == renewal => {
+                            core.log.clients[self.id].renewals.push(now);
+                            renew_at = heard + Duration::from_secs(pause);
+                        }
+                        _ => {}
+                    }
+                    if self.kind == ClientKind::Pod {
+                        core.pods.entry(self.host.machine).or_default().last_received = now;
+                    }
                 }
-                Some(frame) if frame.verb == Verb::GoAway => {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
+                // After a timeout, the next renewal uses the same connection.
+                () = sleep_until(renew_at), if is_http2 => {
+                    renewal += 1;
+                    renew_at = Instant::now() + Duration::from_secs(limit);
+                    session.send(Verb::Lease, renewal).await?;
                 }
-                _ => {}
+                () = sleep_until(heard + silence), if is_http2 => {
+                    if has_pinged {
+                        return Err(End::TimedOut);
+                    }
+                    has_pinged = true;
+                    session.send(Verb::Ping, 0).await?;
+                }
             }
         }
     }
 }
 
-/// Opens a connection for each request, about every `every` ms, forever.
-pub(crate) async fn fresh(host: Host, to: SocketAddr, every: Ms, mut rng: StdRng) {
-    loop {
-        sleep(Duration::from_millis(
-            rng.random_range(every / 2..=every + every / 2),
-        ))
-        .await;
-        if host.sim.core().state.machines[host.machine].up {
-            tokio::spawn(one_request(host.clone(), to));
-        }
-    }
-}
-
-async fn one_request(host: Host, to: SocketAddr) {
-    let Some(mut session) = open(&host, to, ClientKind::Fresh).await else {
-        return;
-    };
-    let end = match timeout(REQUEST_TIMEOUT, session.ask(Verb::Get, 1)).await {
-        Ok(Ok(())) => ClientEnd::Done,
-        Ok(Err(error)) => of_error(&error),
-        Err(_) => ClientEnd::GaveUp,
-    };
-    ended(&host, session.number, end);
-}
-
-/// Keeps one connection open and opens another when it ends. Of [`ClientKind::Steady`] about a
-/// tenth is renewed per minute; the other kinds never close by themselves.
-pub(crate) async fn steady(host: Host, to: SocketAddr, kind: ClientKind, mut rng: StdRng) {
-    loop {
-        sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
-        if !host.sim.core().state.machines[host.machine].up {
-            continue;
-        }
-        let Some(mut session) = open(&host, to, kind).await else {
-            continue;
+/// The apiservers among which kube-proxy chooses for a pod.
+fn service_endpoints(core: &Core) -> Vec<SocketAddr> {
+    let all = core.state.apiservers().map(|server| server.machine);
+    let (unlisted, listed): (Vec<_>, Vec<_>) = all.partition(|machine| {
+        let has_failed = |state: &State| {
+            use Mode::{Dropping, EtcdFrozen, Hung, Refusing};
+            let mode = state.server(*machine).mode;
+            matches!(mode, Refusing | Hung | Dropping | EtcdFrozen) || mode.is_stranger()
         };
-        // Lifetimes are distributed exponentially, with a mean of ten minutes.
-        let life = Duration::from_secs_f64(-600.0 * f64::ln(1.0 - rng.random::<f64>()));
-        let end = tokio::select! {
-            biased;
-            watched = watch(&mut session) => watched.err().map_or(ClientEnd::Closed, |error| of_error(&error)),
-            () = sleep(life), if kind == ClientKind::Steady => ClientEnd::Done,
-        };
-        ended(&host, session.number, end);
-    }
+        let since = core.now.saturating_sub(UNLISTED_AFTER);
+        core.history.throughout(since, core.now, has_failed)
+    });
+    let choices = if listed.is_empty() { unlisted } else { listed };
+    choices.into_iter().map(api_address).collect()
 }
 
-async fn watch(session: &mut Session) -> io::Result<()> {
-    session.ask(Verb::Watch, 1).await?;
-    loop {
-        let (_, content) = next_record(&mut session.stream, &mut session.read).await?;
-        if Frame::decode(&content).is_some_and(|frame| frame.verb == Verb::GoAway) {
-            return Ok(());
-        }
+/// Asks for an answer after which the apiserver ends the connection, and pauses before it reads.
+async fn download(session: &mut Session, pause: Ms, resets: bool) -> Result<(), End> {
+    let verb = if resets {
+        Verb::AnswerAndReset
+    } else {
+        Verb::AnswerAndClose
+    };
+    session.send(verb, 1).await?;
+    sleep(Duration::from_millis(pause)).await;
+    let mut bytes = Vec::new();
+    let read = timeout(REQUEST_TIMEOUT, session.stream.read_to_end(&mut bytes)).await?;
+    // The client must also learn in which way the apiserver has ended the connection.
+    if bytes != *wire::LARGE_ANSWER || read.is_err() != resets {
+        return Err(End::Corrupted);
     }
-}
-
-/// Pauses inside each request for so long that the apiserver seems not to answer, forever.
-pub(crate) async fn stalling(host: Host, to: SocketAddr, mut rng: StdRng) {
-    loop {
-        sleep(Duration::from_millis(rng.random_range(1_000..9_000))).await;
-        if let Some(mut session) = open(&host, to, ClientKind::Exchange).await {
-            let done = stall(&mut session).await;
-            let end = done.map_or_else(|error| of_error(&error), |()| ClientEnd::Done);
-            ended(&host, session.number, end);
-        }
-    }
-}
-
-async fn stall(session: &mut Session) -> io::Result<()> {
-    for pause in [8_500, 1_500] {
-        session
-            .stream
-            .write_all(&Frame::ask(Verb::Part, 1).encode())
-            .await?;
-        sleep(Duration::from_millis(pause)).await;
-    }
-    session.ask(Verb::Get, 1).await
+    Ok(())
 }

@@ -12,7 +12,7 @@ use prismesh::internal::world::Clock;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::sim::model::state::{Mode, Server};
+use crate::sim::model::state::{Mode, api_address};
 use crate::sim::model::world::host::{Host, SimListener, SimStream};
 use crate::sim::model::world::tcp::Owner;
 
@@ -23,57 +23,30 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a hung load balancer checks whether the fault is over.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) async fn serve(
-    host: Host,
-    listener: SimListener,
-    checks_always_pass: watch::Receiver<bool>,
-) {
+pub(crate) async fn serve(host: Host, listener: SimListener) {
     let (healthy, mut known) = watch::channel(Vec::new());
-    let checking = check(host.clone(), healthy, checks_always_pass);
     let serving = async {
         // The load balancer accepts connections only after the first round of health checks.
         let _ = known.changed().await;
-        let mut turn = 0_usize;
-        loop {
-            let Ok((client, _)) = listener.next().await else {
-                continue;
-            };
-            let backends = known.borrow().clone();
-            turn = turn.wrapping_add(1);
-            // A hung load balancer keeps new clients waiting.
-            if hangs(&host) {
-                tokio::spawn(hang(host.clone(), client));
-            } else if let Some(backend) = backends.get(turn % backends.len().max(1)).copied() {
-                tokio::spawn(relay(host.clone(), client, backend));
+        for turn in 0_usize.. {
+            if let Ok((client, _)) = listener.next().await {
+                let mut backends = known.borrow().clone();
+                let first = turn % backends.len().max(1);
+                backends.rotate_left(first);
+                tokio::spawn(relay(host.clone(), client, backends));
             }
         }
     };
-    tokio::join!(checking, serving);
+    tokio::join!(check(&host, healthy), serving);
 }
 
-async fn hang(host: Host, client: SimStream) {
-    while hangs(&host) && !client.dead() {
-        sleep(Duration::from_millis(250)).await;
-    }
-}
-
-async fn check(
-    host: Host,
-    healthy: watch::Sender<Vec<SocketAddr>>,
-    checks_always_pass: watch::Receiver<bool>,
-) {
+async fn check(host: &Host, healthy: watch::Sender<Vec<SocketAddr>>) {
+    let state = host.sim.core().state.clone();
     loop {
-        let backends = own(&host)
-            .and_then(|server| server.backends)
-            .unwrap_or_default();
         let mut open = Vec::new();
-        for backend in backends.iter() {
-            if *checks_always_pass.borrow()
-                || timeout(DIAL_TIMEOUT, host.dial(*backend, Owner::Task))
-                    .await
-                    .is_ok_and(|dialled| dialled.is_ok())
-            {
-                open.push(*backend);
+        for backend in state.apiservers().map(|server| api_address(server.machine)) {
+            if dial(host, &[backend]).await.is_some() {
+                open.push(backend);
             }
         }
         healthy.send_replace(open);
@@ -81,14 +54,20 @@ async fn check(
     }
 }
 
-async fn relay(host: Host, client: SimStream, backend: SocketAddr) {
-    let Ok(Ok(upstream)) = timeout(DIAL_TIMEOUT, host.dial(backend, Owner::Task)).await else {
+/// Connects to the first of these backends that accepts.
+async fn dial(host: &Host, backends: &[SocketAddr]) -> Option<SimStream> {
+    for backend in backends {
+        if let Ok(Ok(stream)) = timeout(DIAL_TIMEOUT, host.dial(*backend, Owner::Task)).await {
+            return Some(stream);
+        }
+    }
+    None
+}
+
+async fn relay(host: Host, client: SimStream, backends: Vec<SocketAddr>) {
+    let Some(upstream) = dial(&host, &backends).await else {
         return;
     };
-    host.sim
-        .core()
-        .log
-        .relayed((upstream.conn, backend), client.conn);
     let mut forwarding = pin!(forward(
         Box::new(client),
         Box::new(upstream),
@@ -107,14 +86,5 @@ async fn relay(host: Host, client: SimStream, backend: SocketAddr) {
 }
 
 fn hangs(host: &Host) -> bool {
-    own(host).is_some_and(|server| server.mode == Mode::Hung)
-}
-
-fn own(host: &Host) -> Option<Server> {
-    let core = host.sim.core();
-    core.state
-        .servers
-        .values()
-        .find(|server| server.machine == host.machine && server.backends.is_some())
-        .cloned()
+    host.sim.core().state.server(host.machine).mode == Mode::Hung
 }

@@ -8,14 +8,10 @@ use super::wire;
 use super::world::host::SimStream;
 
 pub(crate) mod client;
-pub(crate) mod exchange;
-pub(crate) mod kubelet;
-pub(crate) mod kubeprism;
-pub(crate) mod leader;
 pub(crate) mod load_balancer;
-pub(crate) mod pausing;
-pub(crate) mod pod;
 pub(crate) mod prober;
+pub(crate) mod root_service;
+pub(crate) mod session;
 
 /// Reads the next record. Data that is not TLS is an `InvalidData` error.
 pub(crate) async fn next_record(
@@ -29,11 +25,8 @@ pub(crate) async fn next_record(
         if let Some(record) = wire::take_record(read) {
             return Ok(record);
         }
-        let mut space = [0; 2048];
-        let count = stream.read(&mut space).await?;
-        if count == 0 {
+        if stream.read_buf(read).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        read.extend_from_slice(&space[..count]);
     }
 }

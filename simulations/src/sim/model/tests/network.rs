@@ -195,37 +195,6 @@ fn a_live_peer_acknowledges_window_probes() {
 }
 
 #[test]
-fn an_mtu_black_hole_drops_long_segments_and_blocks_later_data() {
-    in_virtual_time(state(2), async |sim| {
-        let (own, run) = agent(&sim, HERE);
-        let (mut one, mut other) = connected(&own, Owner::Agent(run), &listening(&sim)).await;
-        impair(&sim, HERE, THERE, Impairment::Segment(1_400));
-        let mut read = vec![0; 4_000];
-        one.write_all(&[1; 1_400]).await.expect("taken");
-        assert_eq!(other.read(&mut read).await.expect("a short segment"), 1_400);
-        one.write_all(&[2; 1_700]).await.expect("taken");
-        one.write_all(b"and this").await.expect("taken");
-        timeout(ms(20_000), other.read(&mut read))
-            .await
-            .expect_err("nothing comes");
-        assert_eq!(
-            one.ack_state().expect("a kernel").unacknowledged,
-            Unacknowledged::Data
-        );
-        other.write_all(&[3; 1_700]).await.expect("taken");
-        assert_eq!(
-            one.read(&mut read).await.expect("the other way is whole"),
-            1_700
-        );
-        heal(&sim);
-        other
-            .read_exact(&mut read[..1_708])
-            .await
-            .expect("all of it");
-    });
-}
-
-#[test]
 fn a_process_that_dies_resets_its_connections_and_refuses_new_ones() {
     in_virtual_time(state(2), async |sim| {
         let (own, run) = agent(&sim, THERE);
@@ -279,8 +248,8 @@ fn a_partition_can_affect_one_direction_only() {
     });
 }
 
-/// Sends 1,000 datagrams of this length: how many arrive, and the longest delay.
-async fn a_thousand(sim: &Sim, bytes: usize) -> (usize, Duration) {
+/// Sends 1,000 datagrams: how many arrive, and the longest delay.
+async fn a_thousand(sim: &Sim) -> (usize, Duration) {
     let (there, _) = agent(sim, THERE);
     let (here, _) = agent(sim, HERE);
     let to = at(PORT);
@@ -292,7 +261,7 @@ async fn a_thousand(sim: &Sim, bytes: usize) -> (usize, Duration) {
     let mut buffer = vec![0; 4_096];
     for _ in 0..1_000 {
         let begun = Instant::now();
-        sender.send(to, &vec![7; bytes]).await.expect("sent");
+        sender.send(to, &[7; 100]).await.expect("sent");
         while timeout(ms(50), receiver.receive(&mut buffer)).await.is_ok() {
             got += 1;
             slowest = slowest.max(begun.elapsed());
@@ -303,20 +272,17 @@ async fn a_thousand(sim: &Sim, bytes: usize) -> (usize, Duration) {
 
 #[test]
 fn datagrams_are_impaired_at_the_configured_rate() {
-    let of = |what: Impairment, bytes: usize| {
+    let of = |what: Impairment| {
         let mut found = (0, Duration::ZERO);
         in_virtual_time(state(2), async |sim| {
             impair(&sim, HERE, THERE, what);
-            found = a_thousand(&sim, bytes).await;
+            found = a_thousand(&sim).await;
         });
         found
     };
-    assert_eq!(of(Impairment::Loss(0.0), 100), (1_000, ms(1)));
-    assert!((640..760).contains(&of(Impairment::Loss(0.3), 100).0));
-    assert!((1_240..1_360).contains(&of(Impairment::Twice(0.3), 100).0));
-    assert_eq!(of(Impairment::Delay(9), 100), (1_000, ms(10)));
-    assert_eq!(of(Impairment::Mtu(1_200), 1_200).0, 1_000);
-    assert_eq!(of(Impairment::Mtu(1_200), 1_201).0, 0);
+    assert_eq!(of(Impairment::Loss(0.0)), (1_000, ms(1)));
+    assert!((640..760).contains(&of(Impairment::Loss(0.3)).0));
+    assert_eq!(of(Impairment::Delay(9)), (1_000, ms(10)));
 }
 
 #[test]

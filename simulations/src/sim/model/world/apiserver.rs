@@ -10,24 +10,22 @@ use rand::RngExt;
 
 use super::etcd_checks::{EtcdChecks, Readyz};
 use super::load::{INFORMER_HANDSHAKES, Load};
-use super::tcp::{Owner, Piece};
+use super::tcp::Piece;
 use super::{Core, WorldEvent};
-use crate::sim::model::state::{ConnId, HELLO_DURATION, Mode, Ms, REQUEST_DURATION, State};
-use crate::sim::model::wire::{self, Frame, ServerIdentity, Verb};
+use crate::sim::model::log::Checks;
+use crate::sim::model::mutator::Mutator;
+use crate::sim::model::state::{ConnId, MachineId, Mode, Ms, Server, State};
+use crate::sim::model::wire::{self, Frame, Sender, ServerIdentity, Verb};
 
-/// Share of the answers of [`Mode::LateReadyz`] that are 500.
-const LATE_NOT_READY_SHARE: f64 = 0.3;
+/// The least time for any answer, in ms.
+const MIN_ANSWER_TIME: Ms = 1;
 /// Interval of events on a watch, in ms.
 const WATCH_EVENT_INTERVAL: Ms = 2_000;
-/// Duration of a long request, in ms.
-const LONG_REQUEST_DURATION: Ms = 20_000;
-/// Size of a last answer: more than a client that does not read can receive.
-const LAST_ANSWER_BYTES: usize = 400_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Apiservers {
     served: BTreeMap<ConnId, ServedConnection>,
-    watch_events_scheduled: bool,
+    has_watch_timer: bool,
     /// Answers postponed until the process, or its etcd, continues.
     postponed: Vec<Answer>,
     pub(super) etcd: EtcdChecks,
@@ -39,40 +37,19 @@ struct ServedConnection {
     server: SocketAddr,
     /// Received data that is not a complete record yet.
     read: Vec<u8>,
-    greeted: bool,
-    /// The server has sent something.
-    spoke: bool,
-    watches: Vec<u32>,
-    /// A watch is open, possibly one without events.
-    watched: bool,
-    /// When the last request under way ends.
-    busy_until: Ms,
-    /// An upload is under way.
-    uploads: bool,
     /// Bytes that have arrived and that the process has not read.
     unread: usize,
-}
-
-/// Whether a server in this mode postpones some work until the mode changes.
-fn postpones_work(mode: Mode) -> bool {
-    matches!(
-        mode,
-        Mode::Hung | Mode::EtcdFrozen | Mode::NotReading | Mode::NoDescriptors
-    )
+    /// Known from the ClientHello on.
+    sender: Option<Sender>,
+    /// The server has sent its handshake.
+    has_spoken: bool,
+    has_watch: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Answer {
     conn: ConnId,
-    server: SocketAddr,
-    incarnation: u64,
     bytes: Vec<u8>,
-}
-
-impl Answer {
-    pub(crate) fn conn(&self) -> ConnId {
-        self.conn
-    }
 }
 
 impl Core {
@@ -80,23 +57,21 @@ impl Core {
         let served = ServedConnection {
             server,
             read: Vec::new(),
-            greeted: false,
-            spoke: false,
-            watches: Vec::new(),
-            watched: false,
-            busy_until: 0,
-            uploads: false,
             unread: 0,
+            sender: None,
+            has_spoken: false,
+            has_watch: false,
         };
         self.apiservers.served.insert(conn, served);
-        if !std::mem::replace(&mut self.apiservers.watch_events_scheduled, true) {
+        if !self.apiservers.has_watch_timer {
+            self.apiservers.has_watch_timer = true;
             self.at(self.now + WATCH_EVENT_INTERVAL, WorldEvent::Watches);
         }
     }
 
     pub(crate) fn apiserver_lost(&mut self, conn: ConnId) {
         if let Some(served) = self.apiservers.served.remove(&conn)
-            && served.watched
+            && served.has_watch
         {
             self.load(served.server).watchers -= 1;
         }
@@ -106,389 +81,211 @@ impl Core {
         self.apiservers.loads.entry(server).or_default()
     }
 
-    pub(crate) fn apiserver_connections(&self) -> usize {
-        self.apiservers.served.len()
+    fn connections_of(&self, server: SocketAddr) -> Vec<ConnId> {
+        let all = self.apiservers.served.iter();
+        let own = all.filter(|(_, served)| served.server == server);
+        own.map(|(conn, _)| *conn).collect()
     }
 
     pub(crate) fn apiserver_receives(&mut self, conn: ConnId, bytes: &[u8]) {
-        let Some(served) = self.apiservers.served.get_mut(&conn) else {
-            return;
-        };
-        served.read.extend(bytes);
-        served.unread += bytes.len();
-        if let Some(server) = self.state.servers.get(&served.server) {
-            self.log.arrived(conn, server.incarnation);
+        if let Some(served) = self.apiservers.served.get_mut(&conn) {
+            served.read.extend(bytes);
+            served.unread += bytes.len();
+            self.serve(conn);
         }
-        self.read_received(conn);
     }
 
-    /// Reads what has arrived, unless the mode prevents it.
-    fn read_received(&mut self, conn: ConnId) {
-        let Some(served) = self.apiservers.served.get_mut(&conn) else {
-            return;
-        };
-        let is_blocked = match self
-            .state
-            .servers
-            .get(&served.server)
-            .map(|server| server.mode)
-        {
-            Some(Mode::Hung) => true,
-            Some(Mode::NotReading) => served.uploads,
-            Some(Mode::NoDescriptors) => !served.spoke,
-            _ => false,
-        };
-        if is_blocked {
-            return;
-        }
-        let taken = std::mem::take(&mut served.unread);
-        self.apiserver_took(conn, taken);
-        self.serve(conn);
-    }
-
-    /// Handles all complete records.
+    /// Handles all complete records, unless the process hangs.
     fn serve(&mut self, conn: ConnId) {
-        loop {
-            let Some(served) = self.apiservers.served.get_mut(&conn) else {
-                return;
-            };
-            let Some(server) = self.state.servers.get(&served.server).cloned() else {
-                return;
-            };
+        while let Some(served) = self.apiservers.served.get_mut(&conn) {
+            let (addr, server) = (served.server, self.state.servers[&served.server]);
             if server.mode == Mode::Hung {
                 return;
             }
-            let load = self.apiservers.loads.entry(served.server).or_default();
-            let delay = load.delay(self.now, server.mode);
-            if server.mode == Mode::NotTls && !served.read.is_empty() {
-                served.read.clear();
-                self.prepare(
-                    conn,
-                    REQUEST_DURATION,
-                    b"HTTP/1.0 400 Bad Request\r\n\r\n".to_vec(),
-                );
-                return;
-            }
-            let Some((kind, content)) = wire::take_record(&mut served.read) else {
-                return;
-            };
-            match kind {
-                wire::HANDSHAKE if !served.greeted => {
-                    served.greeted = true;
-                    load.add_handshakes(self.now, 1);
-                    let ca = match server.mode {
-                        Mode::WrongCertificate => wire::UNKNOWN_CA,
-                        Mode::UnsupportedCertificate => wire::UNSUPPORTED,
-                        _ => server.ca,
-                    };
-                    let shown = ServerIdentity {
-                        conn,
-                        incarnation: server.incarnation,
-                        ca,
-                        expired: server.expired,
-                    };
-                    self.prepare(conn, HELLO_DURATION + delay, wire::server_hello(shown));
+            let taken = std::mem::take(&mut served.unread);
+            let record = wire::take_record(&mut served.read);
+            self.apiserver_took(conn, taken);
+            match record {
+                Some((wire::HANDSHAKE, content)) => self.greet(conn, addr, server, &content),
+                Some((_, content)) => {
+                    let frame = Frame::decode(&content).expect("the bytes that a client has sent");
+                    self.request(conn, addr, server, frame);
                 }
-                wire::DATA => match Frame::decode(&content) {
-                    Some(Frame {
-                        verb: verb @ (Verb::AnswerAndClose | Verb::AnswerAndReset),
-                        ..
-                    }) => self.answer_and_end(conn, verb),
-                    Some(frame) => self.request(conn, frame, server.mode, delay),
-                    None => {}
-                },
-                _ => {}
+                None => return,
             }
         }
     }
 
-    fn answer_and_end(&mut self, conn: ConnId, verb: Verb) {
-        self.send(conn, 1, Piece::Data(vec![0; LAST_ANSWER_BYTES]));
-        self.apiserver_lost(conn);
-        if verb == Verb::AnswerAndReset {
-            self.abort(conn, 1);
-        } else {
-            self.drop_end(conn, 1);
-        }
-    }
-
-    fn request(&mut self, conn: ConnId, frame: Frame, mode: Mode, delay: Ms) {
-        if frame.verb == Verb::Readyz
-            && matches!(mode, Mode::Ready | Mode::EtcdFrozen)
-            && let Some(served) = self.apiservers.served.get(&conn)
-        {
-            self.check_etcd(Readyz {
-                server: served.server,
-                conn,
-                answer: Frame {
-                    status: 200,
-                    ..frame
-                },
-                check: 0,
-            });
-            return;
-        }
-        let (status, later) = if frame.verb == Verb::Readyz {
-            self.readyz(mode, delay)
-        } else {
-            (200, delay)
-        };
-        if frame.verb == Verb::Watch
-            && let Some(served) = self.apiservers.served.get_mut(&conn)
-        {
-            served.watches.push(frame.stream);
-        }
-        if frame.verb == Verb::Part {
-            if let Some(served) = self.apiservers.served.get_mut(&conn) {
-                served.uploads = true;
-            }
-            return;
-        }
-        let later = if frame.verb == Verb::Long {
-            later + LONG_REQUEST_DURATION
-        } else {
-            later
-        };
-        if let Some(served) = self.apiservers.served.get_mut(&conn) {
-            served.busy_until = served.busy_until.max(self.now + later);
-            if matches!(frame.verb, Verb::Watch | Verb::QuietWatch) && !served.watched {
-                served.watched = true;
-                let load = self.apiservers.loads.entry(served.server).or_default();
-                load.watchers += 1;
-                load.add_handshakes(self.now, INFORMER_HANDSHAKES);
-            }
-            // The request that ends an upload.
-            served.uploads &= frame.verb != Verb::Get;
-        }
-        let needs_etcd = matches!(
-            frame.verb,
-            Verb::Get | Verb::Lease | Verb::Watch | Verb::QuietWatch
-        );
-        let bytes = Frame { status, ..frame }.encode();
-        if needs_etcd && mode == Mode::EtcdFrozen {
-            self.apiservers.postponed.extend(self.answer(conn, bytes));
-        } else {
-            self.prepare(conn, REQUEST_DURATION + later, bytes);
-        }
-    }
-
-    /// The status of `/readyz` and its additional delay.
-    fn readyz(&mut self, mode: Mode, delay: Ms) -> (u16, Ms) {
+    /// The additional time for a step that needs little CPU, in ms.
+    fn answer_delay(&mut self, addr: SocketAddr, mode: Mode) -> Ms {
+        let now = self.now;
         match mode {
-            Mode::NotReady => (500, delay),
-            Mode::DeniesReadyz(status) => (status, 0),
-            Mode::Overloaded => (429, delay),
-            Mode::LateReadyz(min, max) => {
-                let status = if self.chance.random_bool(LATE_NOT_READY_SHARE) {
-                    500
-                } else {
-                    200
-                };
-                (status, self.chance.random_range(min.into()..=max.into()))
+            Mode::Slow(ms) => ms.into(),
+            Mode::Overloaded => 300,
+            Mode::Starved => self.chance.random_range(500..=1_500),
+            Mode::Capacity(percent) => self.load(addr).delay(now, percent),
+            _ => 0,
+        }
+    }
+
+    fn greet(&mut self, conn: ConnId, addr: SocketAddr, server: Server, hello: &[u8]) {
+        let peer = self.tcp.conns.get(&conn).map(|conn| conn.ends[0].machine);
+        let is_relayed = peer == self.state.balancer().map(|balancer| balancer.machine);
+        let (sender, now) = (wire::sender(hello), self.now);
+        match sender {
+            Some(Sender::Agent(node)) => self.checks(node, server).handshakes.push(now),
+            Some(Sender::Client(index)) if server.mode.is_stranger() && !is_relayed => {
+                self.log.connections[index].strangers.push(server.machine);
             }
-            _ => (200, delay),
+            _ => {}
+        }
+        if let Some(served) = self.apiservers.served.get_mut(&conn) {
+            served.sender = sender;
+        }
+        let answer = if server.mode == Mode::NotTls {
+            b"HTTP/1.0 400 Bad Request\r\n\r\n".to_vec()
+        } else {
+            wire::server_hello(ServerIdentity {
+                machine: server.machine,
+                is_trusted: server.mode != Mode::WrongCertificate,
+                is_relayed,
+            })
+        };
+        let delay = self.answer_delay(addr, server.mode);
+        self.load(addr).add_handshakes(now, 1);
+        self.prepare(conn, 1 + delay, answer);
+    }
+
+    fn checks(&mut self, node: MachineId, server: Server) -> &mut Checks {
+        self.log.checks.entry((node, server.machine)).or_default()
+    }
+
+    fn request(&mut self, conn: ConnId, addr: SocketAddr, server: Server, frame: Frame) {
+        let (now, mode) = (self.now, server.mode);
+        let Some(served) = self.apiservers.served.get_mut(&conn) else {
+            return;
+        };
+        let sender = served.sender;
+        if frame.verb == Verb::Watch {
+            served.has_watch = true;
+            self.load(addr).watchers += 1;
+            self.load(addr).add_handshakes(now, INFORMER_HANDSHAKES);
+        }
+        if let Some(Sender::Agent(node)) = sender {
+            self.checks(node, server).requests.push(now);
+        }
+        let delay = self.answer_delay(addr, mode);
+        let answer = |status| Frame { status, ..frame };
+        match (frame.verb, mode) {
+            (Verb::AnswerAndClose | Verb::AnswerAndReset, _) => {
+                self.send(conn, 1, Piece::Data(wire::LARGE_ANSWER.clone()));
+                self.apiserver_lost(conn);
+                if frame.verb == Verb::AnswerAndReset {
+                    self.abort(conn, 1);
+                } else {
+                    self.drop_end(conn, 1);
+                }
+            }
+            (Verb::Readyz, Mode::Ready | Mode::EtcdFrozen) => self.check_etcd(Readyz {
+                server: addr,
+                conn,
+                answer: answer(200),
+                check: 0,
+            }),
+            (Verb::Readyz, Mode::NotReady | Mode::Closed) => {
+                self.prepare(conn, delay, answer(500).encode());
+            }
+            (Verb::Readyz, Mode::Overloaded) => self.prepare(conn, delay, answer(429).encode()),
+            (Verb::Readyz | Verb::Ping, _) => self.prepare(conn, delay, answer(200).encode()),
+            (_, Mode::EtcdFrozen) => {
+                let bytes = answer(200).encode();
+                self.apiservers.postponed.push(Answer { conn, bytes });
+            }
+            (_, Mode::Starved) => self.prepare(conn, 8 * delay, answer(200).encode()),
+            _ => self.prepare(conn, delay, answer(200).encode()),
         }
     }
 
-    pub(super) fn prepare(&mut self, conn: ConnId, takes: Ms, bytes: Vec<u8>) {
-        if let Some(answer) = self.answer(conn, bytes) {
-            self.at(self.now + takes, WorldEvent::Answer(answer));
-        }
-    }
-
-    fn answer(&self, conn: ConnId, bytes: Vec<u8>) -> Option<Answer> {
-        let server = self.apiservers.served.get(&conn)?.server;
-        let incarnation = self
-            .state
-            .servers
-            .get(&server)
-            .map_or(0, |server| server.incarnation);
-        Some(Answer {
-            conn,
-            server,
-            incarnation,
-            bytes,
-        })
+    /// Sends an answer after this additional time.
+    pub(super) fn prepare(&mut self, conn: ConnId, delay: Ms, bytes: Vec<u8>) {
+        let due = self.now + MIN_ANSWER_TIME + delay;
+        self.at(due, WorldEvent::Answer(Answer { conn, bytes }));
     }
 
     pub(crate) fn answer_due(&mut self, answer: Answer) {
-        let Some(server) = self.state.servers.get(&answer.server) else {
+        let Some(served) = self.apiservers.served.get_mut(&answer.conn) else {
             return;
         };
-        if server.incarnation != answer.incarnation {
-            return;
-        }
-        match server.mode {
-            Mode::Hung => self.apiservers.postponed.push(answer),
-            Mode::Refusing | Mode::Gone => {}
-            _ => {
-                let held = self.tcp.conns.get(&answer.conn).is_some_and(|conn| {
-                    conn.ends[1].owner == Owner::Apiserver && conn.ends[1].held
-                });
-                if held {
-                    let not_tls = server.mode == Mode::NotTls;
-                    if let Some(served) = self.apiservers.served.get_mut(&answer.conn) {
-                        served.spoke = true;
-                    }
-                    self.send(answer.conn, 1, Piece::Data(answer.bytes));
-                    if not_tls {
-                        self.send(answer.conn, 1, Piece::Fin);
-                    }
-                }
-            }
+        if self.state.servers[&served.server].mode == Mode::Hung {
+            self.apiservers.postponed.push(answer);
+        } else {
+            served.has_spoken = true;
+            self.send(answer.conn, 1, Piece::Data(answer.bytes));
         }
     }
 
     /// Sends an event on each watch, as in a busy cluster.
     pub(crate) fn send_watch_events(&mut self) {
-        let watches: Vec<(ConnId, u32, SocketAddr)> = self
-            .apiservers
-            .served
-            .iter()
-            .flat_map(|(conn, served)| {
-                served
-                    .watches
-                    .iter()
-                    .map(|stream| (*conn, *stream, served.server))
-            })
-            .collect();
-        for (conn, stream, server) in watches {
-            let serves = self
-                .state
-                .servers
-                .get(&server)
-                .is_some_and(|server| !matches!(server.mode, Mode::Hung | Mode::EtcdFrozen));
-            if serves && self.tcp.conns.contains_key(&conn) {
-                self.send(
-                    conn,
-                    1,
-                    Piece::Data(
-                        Frame {
-                            verb: Verb::Event,
-                            stream,
-                            status: 200,
-                        }
-                        .encode(),
-                    ),
-                );
-            }
+        let has_event = |served: &ServedConnection| {
+            let mode = self.state.servers[&served.server].mode;
+            served.has_watch && !matches!(mode, Mode::Hung | Mode::EtcdFrozen)
+        };
+        let all = self.apiservers.served.iter();
+        let watches = all.filter(|(_, served)| has_event(served));
+        for conn in watches.map(|(conn, _)| *conn).collect::<Vec<_>>() {
+            self.send(conn, 1, Piece::Data(Frame::ask(Verb::Event, 1).encode()));
         }
-        self.apiservers.watch_events_scheduled = !self.apiservers.served.is_empty();
-        if self.apiservers.watch_events_scheduled {
-            self.at(self.now + WATCH_EVENT_INTERVAL, WorldEvent::Watches);
-        }
+        self.at(self.now + WATCH_EVENT_INTERVAL, WorldEvent::Watches);
     }
 
     /// Resets the connections of servers whose process has ended, and continues postponed work of
     /// the others.
     pub(crate) fn servers_changed(&mut self, before: &State) {
-        let after = self.state.clone();
+        let (after, now) = (self.state.clone(), self.now);
         for (addr, server) in &after.servers {
-            let Some(was) = before.servers.get(addr) else {
+            let was = before.servers[addr];
+            if was == *server {
                 continue;
-            };
-            if was.mode != server.mode {
-                let now = self.now;
-                self.load(*addr).take_as_usual(now);
             }
-            let ended = was.incarnation != server.incarnation
-                || (matches!(server.mode, Mode::Refusing | Mode::Gone) && was.mode != server.mode);
-            if ended {
+            self.load(*addr).take_as_usual(now);
+            let is_mutated =
+                self.mutator == Some(Mutator::ResetsEarly) && server.mode == Mode::Hung;
+            if was.incarnation != server.incarnation || is_mutated {
                 self.server_ended(*addr);
-            } else if postpones_work(was.mode) && was.mode != server.mode {
+            } else if matches!(was.mode, Mode::Hung | Mode::EtcdFrozen) {
                 self.resume(*addr);
             }
-        }
-        for addr in before
-            .servers
-            .keys()
-            .filter(|addr| !after.servers.contains_key(*addr))
-        {
-            self.server_ended(*addr);
         }
     }
 
     fn resume(&mut self, server: SocketAddr) {
         self.resume_etcd_checks(server);
-        let (late, others): (Vec<Answer>, Vec<Answer>) =
-            std::mem::take(&mut self.apiservers.postponed)
-                .into_iter()
-                .partition(|answer| answer.server == server);
-        self.apiservers.postponed = others;
+        let connections = self.connections_of(server);
+        let is_own = |answer: &mut Answer| connections.binary_search(&answer.conn).is_ok();
+        let late: Vec<Answer> = self.apiservers.postponed.extract_if(.., is_own).collect();
         for answer in late {
             self.answer_due(answer);
         }
-        let waiting: Vec<ConnId> = self
-            .apiservers
-            .served
-            .iter()
-            .filter(|(_, served)| served.server == server)
-            .map(|(conn, _)| *conn)
-            .collect();
-        for conn in waiting {
-            self.read_received(conn);
+        for conn in connections {
+            self.serve(conn);
         }
     }
 
-    /// An apiserver has closed its port: it closes idle connections, and sends GOAWAY on the others
-    /// while their requests continue.
-    pub(crate) fn close_to_new_requests(&mut self, server: SocketAddr) {
-        let open: Vec<(ConnId, bool)> = self
-            .apiservers
-            .served
-            .iter()
-            .filter(|(_, served)| served.server == server && served.spoke)
-            .map(|(conn, served)| {
-                (
-                    *conn,
-                    served.watched || served.uploads || served.busy_until > self.now,
-                )
-            })
-            .collect();
-        for (conn, under_way) in open {
-            self.send(
-                conn,
-                1,
-                Piece::Data(
-                    Frame {
-                        verb: Verb::NoMore,
-                        stream: 0,
-                        status: 0,
-                    }
-                    .encode(),
-                ),
-            );
-            if !under_way {
-                self.send(conn, 1, Piece::Fin);
-            }
-        }
-    }
-
-    /// Orderly shutdown: GOAWAY and FIN on each connection.
-    pub(crate) fn shut_down(&mut self, server: SocketAddr) {
-        let open = self
-            .apiservers
-            .served
-            .iter()
-            .filter(|(_, served)| served.server == server);
-        let open: Vec<(ConnId, bool)> = open.map(|(conn, served)| (*conn, served.spoke)).collect();
-        for (conn, spoke) in open {
+    /// Sends GOAWAY on each connection. Watches continue after [`Verb::NoMore`], and end with
+    /// [`Verb::GoAway`].
+    pub(crate) fn announce_shutdown(&mut self, server: SocketAddr, verb: Verb) {
+        for conn in self.connections_of(server) {
+            let served = &self.apiservers.served[&conn];
+            let (has_spoken, has_watch) = (served.has_spoken, served.has_watch);
             // Without a handshake there is no HTTP/2 to send GOAWAY on.
-            if spoke {
-                self.send(
-                    conn,
-                    1,
-                    Piece::Data(
-                        Frame {
-                            verb: Verb::GoAway,
-                            stream: 0,
-                            status: 0,
-                        }
-                        .encode(),
-                    ),
-                );
+            if has_spoken {
+                let verb = if has_watch { verb } else { Verb::GoAway };
+                self.send(conn, 1, Piece::Data(Frame::ask(verb, 0).encode()));
             }
-            self.send(conn, 1, Piece::Fin);
+            if verb == Verb::GoAway || !has_watch {
+                self.apiserver_lost(conn);
+                self.drop_end(conn, 1);
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::{Core, WorldEvent};
-use crate::sim::model::state::{ConnId, Mode, Ms, REQUEST_DURATION};
+use crate::sim::model::state::{ConnId, Mode, Ms};
 use crate::sim::model::wire::{ETCD_FAILED, Frame};
 
 const CHECKS: usize = 2;
@@ -68,7 +68,7 @@ impl Core {
             }
             request.check += 1;
         }
-        self.prepare(request.conn, REQUEST_DURATION, request.answer.encode());
+        self.prepare(request.conn, 0, request.answer.encode());
     }
 
     /// Ends the check of a waiting request, unless it has ended before.

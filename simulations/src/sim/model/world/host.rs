@@ -9,30 +9,23 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
-use prismesh::internal::engine::event::{ProbeRequest, ProbeResult};
 use prismesh::internal::engine::liveness::AckState;
 use prismesh::internal::world::{
-    BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net,
-    Prober, Received, ResolveError, Resolver, Store, Stream, WallClock, World,
+    BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, Received, ResolveError,
+    Resolver, Store, Stream, WallClock,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::disk::Disk;
-use super::tcp::{Owner, SocketDefect};
+use super::tcp::Owner;
 use super::{Gate, Sim};
-use crate::sim::model::addresses::LOAD_BALANCER_PORT;
-use crate::sim::model::state::{ConnId, DnsAnswer, MachineId, Ms, RunId};
+use crate::sim::model::state::{ConnId, MachineId, RunId};
 
-/// Timeout of a lookup without an answer.
-const DNS_TIMEOUT: Duration = Duration::from_secs(10);
-/// TTL of DNS answers.
-const DNS_TTL: Duration = Duration::from_secs(30);
-/// How long one of several rotating answers is given, and its TTL, in ms.
-pub(crate) const DNS_TURN: Ms = 10_000;
+/// The time of day at the start of a simulation, since 1970.
+const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 
 /// A machine as one process sees it.
 #[derive(Clone)]
@@ -45,17 +38,13 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// The interfaces of a process on this machine. Probes through them never finish.
-    pub(crate) fn world(&self) -> World {
-        let host = Arc::new(self.clone());
-        World {
-            datagram: host.clone(),
-            net: host.clone(),
-            prober: Arc::new(NoProbes),
-            resolver: host.clone(),
-            store: host,
-            wall: Arc::new(SimClock(self.clone())),
-            clock: Clock::start(),
+    /// A program other than the agent.
+    pub(crate) fn new(sim: &Sim, machine: MachineId) -> Host {
+        Host {
+            sim: sim.clone(),
+            machine,
+            run: None,
+            disk: Disk::default(),
         }
     }
 
@@ -85,22 +74,6 @@ impl Host {
 
     fn owner(&self) -> Owner {
         self.run.map_or(Owner::Task, Owner::Agent)
-    }
-
-    /// Counts the addresses behind a name as configured from the first lookup on. Only the load
-    /// balancer has a name.
-    fn add_configured(&self, addrs: &[IpAddr]) {
-        let named: Vec<SocketAddr> = addrs
-            .iter()
-            .map(|ip| SocketAddr::new(*ip, LOAD_BALANCER_PORT))
-            .collect();
-        let configured = self.sim.core().state.machines[self.machine]
-            .configured
-            .clone();
-        if named.iter().any(|addr| !configured.contains(addr)) {
-            self.sim
-                .change(|state| state.machines[self.machine].configured.extend(named));
-        }
     }
 
     pub(crate) async fn dial(&self, to: SocketAddr, owner: Owner) -> io::Result<SimStream> {
@@ -138,16 +111,7 @@ impl Net for Host {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move {
-            let dial = self.dial(to, self.owner());
-            let defect = self.sim.core().socket_defect;
-            let stream = if defect == Some(SocketDefect::AbandonsDials) {
-                tokio::time::timeout(Duration::from_secs(2), dial).await?
-            } else {
-                dial.await
-            };
-            Ok(Box::new(stream?) as Box<dyn Stream>)
-        })
+        Box::pin(async move { Ok(Box::new(self.dial(to, self.owner()).await?) as Box<dyn Stream>) })
     }
 }
 
@@ -222,7 +186,7 @@ impl Drop for SimListener {
 
 pub(crate) struct SimStream {
     host: Host,
-    pub(crate) conn: ConnId,
+    conn: ConnId,
     end: usize,
 }
 
@@ -231,11 +195,6 @@ impl SimStream {
     fn gate(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
         let holder = self.host.sim.core().holder(self.conn, self.end);
         self.host.gate_of(holder.or(self.host.run), cx)
-    }
-
-    /// The peer has ended the connection.
-    pub(crate) fn dead(&self) -> bool {
-        self.host.sim.core().ended(self.conn, self.end)
     }
 }
 
@@ -305,7 +264,7 @@ impl Datagram for Host {
     }
 
     fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr> {
-        self.sim.core().source_address_for(self.machine, to.ip())
+        super::udp::source_address_for(self.machine, to.ip())
     }
 }
 
@@ -358,62 +317,14 @@ impl Drop for SimSocket {
     }
 }
 
+/// The model has no DNS.
 impl Resolver for Host {
     fn lookup<'a>(
         &'a self,
-        name: &'a str,
-        found: LookupCallback<'a>,
+        _: &'a str,
+        _: LookupCallback<'a>,
     ) -> BoxFuture<'a, Result<(), ResolveError>> {
-        Box::pin(async move {
-            let error = |reason: &str| ResolveError::Other(Arc::new(io::Error::other(reason)));
-            self.pass()
-                .await
-                .map_err(|_| error("the process is gone"))?;
-            let written = name.trim_end_matches('.').to_lowercase();
-            let answer = self.sim.core().state.names.get(&written).cloned();
-            let (answer, ttl) = match answer {
-                Some(DnsAnswer::Rotating(mut turns)) if !turns.is_empty() => {
-                    let turn = self.sim.core().now / DNS_TURN;
-                    let turn = usize::try_from(turn).unwrap_or_default() % turns.len();
-                    (
-                        Some(DnsAnswer::Is(turns.swap_remove(turn))),
-                        Duration::from_millis(DNS_TURN),
-                    )
-                }
-                answer => (answer, DNS_TTL),
-            };
-            match answer {
-                Some(DnsAnswer::Is(addrs)) => {
-                    tokio::time::sleep(Duration::from_millis(2)).await;
-                    self.pass()
-                        .await
-                        .map_err(|_| error("the process is gone"))?;
-                    self.add_configured(&addrs);
-                    for family in Family::ALL {
-                        let addrs = addrs
-                            .iter()
-                            .copied()
-                            .filter(|addr| Family::of(*addr) == family)
-                            .collect();
-                        found(
-                            family,
-                            Ok(Lookup {
-                                addrs,
-                                ttl,
-                                complete: false,
-                            }),
-                        );
-                    }
-                    Ok(())
-                }
-                Some(DnsAnswer::Silent) => {
-                    tokio::time::sleep(DNS_TIMEOUT).await;
-                    Err(ResolveError::NoAnswer)
-                }
-                Some(DnsAnswer::Fails) => Err(error("SERVFAIL")),
-                Some(DnsAnswer::Rotating(_)) | None => Err(ResolveError::NoSuchName),
-            }
-        })
+        Box::pin(async { Err(ResolveError::NoSuchName) })
     }
 }
 
@@ -428,26 +339,14 @@ impl Store for Host {
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             self.pass().await?;
-            self.disk.write(path, bytes)
+            self.disk.write(path, bytes);
+            Ok(())
         })
     }
 }
 
-/// Sends no probes.
-pub(crate) struct NoProbes;
-
-impl Prober for NoProbes {
-    fn probe(&self, _: ProbeRequest) -> BoxFuture<'_, ProbeResult> {
-        Box::pin(std::future::pending())
-    }
-}
-
-/// A machine's wall clock, with its offset.
-pub(crate) struct SimClock(pub(crate) Host);
-
-impl WallClock for SimClock {
+impl WallClock for Host {
     fn now(&self) -> SystemTime {
-        let core = self.0.sim.core();
-        core.wall(self.0.machine)
+        SystemTime::UNIX_EPOCH + EPOCH + Duration::from_millis(self.sim.now())
     }
 }

@@ -1,4 +1,4 @@
-//! The load of an apiserver with [`Mode::Capacity`], and the delay that follows from it.
+//! The load of an apiserver with a limited capacity, and the delay that follows from it.
 //!
 //! A connection with a watch is one unit of load, and so is each TLS handshake in the last second.
 //! A real client dials once for each of its informers, so a new connection with a watch counts several
@@ -6,8 +6,10 @@
 
 use std::collections::VecDeque;
 
-use crate::sim::model::state::{MAX_OVERLOAD_DELAY, Mode, Ms};
+use crate::sim::model::state::Ms;
 
+/// Additional time for an answer of an apiserver with twice the load that it can bear, in ms.
+const MAX_OVERLOAD_DELAY: Ms = 10_000;
 /// Time for which a handshake adds to the load, in ms.
 const HANDSHAKE_TIME: Ms = 1_000;
 /// The handshakes of a client that reconnects, beside the one that the model makes.
@@ -31,11 +33,8 @@ impl Load {
         self.usual = self.current(now);
     }
 
-    /// The additional time for an answer now, in ms.
-    pub(super) fn delay(&mut self, now: Ms, mode: Mode) -> Ms {
-        let Mode::Capacity(percent) = mode else {
-            return mode.delay();
-        };
+    /// The additional time for an answer in ms, if the capacity is this percentage of the usual load.
+    pub(super) fn delay(&mut self, now: Ms, percent: u32) -> Ms {
         let capacity = (self.usual as Ms * Ms::from(percent) / 100).max(1);
         let excess = (self.current(now) as Ms).saturating_sub(capacity);
         MAX_OVERLOAD_DELAY.min(MAX_OVERLOAD_DELAY * excess / capacity)

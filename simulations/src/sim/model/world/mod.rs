@@ -7,20 +7,19 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::draw::Draw;
 use super::history::History;
 use super::log::Log;
+use super::mutator::Mutator;
 use super::state::{ConnId, MachineId, Ms, ProcessState, RunId, State};
-use super::trace::Trace;
 use apiserver::Apiservers;
 use tcp::{Piece, Tcp};
 use udp::{Packet, Udp};
@@ -32,17 +31,6 @@ pub(crate) mod host;
 mod load;
 pub(crate) mod tcp;
 pub(crate) mod udp;
-
-/// The simulated time when the world was last locked, for code that has no handle on it.
-static LAST_NOW: AtomicU64 = AtomicU64::new(0);
-
-/// The simulated time, as of the last access to the world.
-pub(crate) fn last_now() -> Ms {
-    LAST_NOW.load(Ordering::Relaxed)
-}
-
-/// Wall clock at the start of a simulation, since 1970.
-const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 
 /// Handle on the world, cheap to clone.
 #[derive(Clone)]
@@ -57,7 +45,7 @@ struct SimInner {
 pub(crate) struct Core {
     /// The virtual time when the world was last locked.
     pub(crate) now: Ms,
-    pub(crate) draw: Draw,
+    seed: u64,
     /// Draws loss and delays of packets.
     pub(crate) chance: StdRng,
     pub(crate) state: Arc<State>,
@@ -67,12 +55,11 @@ pub(crate) struct Core {
     pub(crate) apiservers: Apiservers,
     pub(crate) runs: BTreeMap<RunId, AgentProcess>,
     pub(crate) pods: BTreeMap<MachineId, Pod>,
-    pub(crate) trace: Trace,
     pub(crate) log: Log,
     due: BinaryHeap<Reverse<(Ms, u64, WorldEvent)>>,
     queued: u64,
     next_run: RunId,
-    pub(crate) socket_defect: Option<tcp::SocketDefect>,
+    pub(crate) mutator: Option<Mutator>,
 }
 
 /// What a node's pod and its root service share.
@@ -80,6 +67,7 @@ pub(crate) struct Core {
 pub(crate) struct Pod {
     /// The apiserver of the pod's established connection.
     pub(crate) apiserver: Option<SocketAddr>,
+    pub(crate) last_received: Ms,
     /// Where new connections are steered; empty if they are not.
     pub(crate) targets: Vec<SocketAddr>,
     pub(crate) reset: Arc<Notify>,
@@ -109,7 +97,6 @@ pub(crate) enum WorldEvent {
     },
     SynArrives {
         conn: ConnId,
-        attempt: u32,
     },
     /// The answer to a SYN arrives.
     SynAnswer {
@@ -145,16 +132,14 @@ pub(crate) enum Gate {
 }
 
 impl Sim {
-    pub(crate) fn new(draw: Draw, state: State) -> Sim {
-        let mut state = state;
-        state.index();
+    pub(crate) fn new(seed: u64, state: State) -> Sim {
         let state = Arc::new(state);
         let mut history = History::default();
         history.push(0, state.clone());
         let core = Core {
             now: 0,
-            draw,
-            chance: draw.stream("network"),
+            seed,
+            chance: rng(seed, 0),
             state,
             history,
             tcp: Tcp::default(),
@@ -162,12 +147,11 @@ impl Sim {
             apiservers: Apiservers::default(),
             runs: BTreeMap::new(),
             pods: BTreeMap::new(),
-            trace: Trace::default(),
             log: Log::default(),
             due: BinaryHeap::new(),
             queued: 0,
             next_run: 1,
-            socket_defect: None,
+            mutator: None,
         };
         Sim(Arc::new(SimInner {
             core: Mutex::new(core),
@@ -180,7 +164,6 @@ impl Sim {
     pub(crate) fn core(&self) -> MutexGuard<'_, Core> {
         let mut core = self.0.core.lock().unwrap_or_else(PoisonError::into_inner);
         core.now = self.now();
-        LAST_NOW.store(core.now, Ordering::Relaxed);
         core
     }
 
@@ -230,29 +213,20 @@ impl Sim {
     }
 }
 
+/// One of the independent streams of random numbers that a seed determines.
+fn rng(seed: u64, stream: usize) -> StdRng {
+    StdRng::seed_from_u64(seed.rotate_left(32) ^ stream as u64)
+}
+
 impl Core {
+    /// Stream 0 is that of the network.
+    pub(crate) fn rng(&self, stream: usize) -> StdRng {
+        rng(self.seed, stream)
+    }
+
     pub(crate) fn at(&mut self, at: Ms, due: WorldEvent) {
         self.queued += 1;
         self.due.push(Reverse((at.max(self.now), self.queued, due)));
-    }
-
-    /// Number of queued events, without periodic ones and those of connections that no longer
-    /// exist.
-    pub(crate) fn waiting(&self) -> usize {
-        let counts = |due: &WorldEvent| match due {
-            WorldEvent::Watches | WorldEvent::Keepalive { .. } | WorldEvent::EtcdTimeout(_) => {
-                false
-            }
-            WorldEvent::Answer(answer) => self.tcp.conns.contains_key(&answer.conn()),
-            WorldEvent::Syn { conn, .. }
-            | WorldEvent::Retry { conn, .. }
-            | WorldEvent::Check { conn } => self.tcp.conns.contains_key(conn),
-            _ => true,
-        };
-        self.due
-            .iter()
-            .filter(|Reverse((.., due))| counts(due))
-            .count()
     }
 
     fn run_due_events(&mut self) {
@@ -266,7 +240,7 @@ impl Core {
                 WorldEvent::Datagram(packet) => self.datagram_arrives(packet),
                 WorldEvent::Piece { conn, from, piece } => self.piece_arrives(conn, from, piece),
                 WorldEvent::Syn { conn, attempt } => self.send_syn(conn, attempt),
-                WorldEvent::SynArrives { conn, attempt } => self.syn_arrives(conn, attempt),
+                WorldEvent::SynArrives { conn } => self.syn_arrives(conn),
                 WorldEvent::SynAnswer { conn, accepted } => self.syn_answered(conn, accepted),
                 WorldEvent::Retry { conn, from } => self.send_again(conn, from),
                 WorldEvent::Check { conn } => self.check_broken(conn),
@@ -284,47 +258,25 @@ impl Core {
         let before = self.state.clone();
         let mut after = (*before).clone();
         change(&mut after);
-        let is_rewired = after
-            .machines
-            .changed(&before.machines)
-            .any(|(_, was, is)| (&was.addrs, was.nat, was.up) != (&is.addrs, is.nat, is.up));
-        if is_rewired {
-            after.index();
-        }
         self.state = Arc::new(after);
-        self.history.push(self.now, self.state.clone());
-        self.trace.changed(self.now);
-        self.machines_changed(&before);
-        self.servers_changed(&before);
-        if is_rewired || self.state.rules != before.rules || self.state.servers != before.servers {
-            self.links_changed();
-        }
-    }
-
-    fn machines_changed(&mut self, before: &State) {
         let after = self.state.clone();
-        for (id, was, machine) in after.machines.changed(&before.machines) {
-            if was.up && !machine.up {
+        self.history.push(self.now, after.clone());
+        let mut is_rewired = after.rules != before.rules || after.servers != before.servers;
+        for (id, (was, is)) in before.machines.iter().zip(&after.machines).enumerate() {
+            is_rewired |= was.up != is.up;
+            if was.up && !is.up {
                 self.machine_lost(id);
             }
-            if was.agent == ProcessState::Stalled && machine.agent != ProcessState::Stalled {
-                let parked = self
-                    .runs
-                    .values_mut()
-                    .filter(|run| run.machine == id)
-                    .flat_map(|run| std::mem::take(&mut run.parked));
-                for waker in parked.collect::<Vec<_>>() {
-                    waker.wake();
+            if was.agent == ProcessState::Stalled && is.agent != ProcessState::Stalled {
+                for run in self.runs.values_mut().filter(|run| run.machine == id) {
+                    run.parked.drain(..).for_each(Waker::wake);
                 }
             }
         }
-    }
-
-    pub(crate) fn wall(&self, machine: MachineId) -> SystemTime {
-        let off = self.state.machines[machine].clock_off;
-        let right = SystemTime::UNIX_EPOCH + EPOCH + Duration::from_millis(self.now);
-        let by = Duration::from_millis(off.unsigned_abs());
-        if off < 0 { right - by } else { right + by }
+        self.servers_changed(&before);
+        if is_rewired {
+            self.links_changed();
+        }
     }
 
     pub(crate) fn new_run(&mut self, machine: MachineId) -> RunId {

@@ -1,5 +1,4 @@
-//! Modelled datagrams. They may be lost, delayed, duplicated, reordered, or dropped because they
-//! are too long.
+//! Modelled datagrams. They may be lost, delayed, and reordered by jitter.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -8,10 +7,9 @@ use std::task::{Poll, Waker};
 
 use prismesh::internal::world::Received;
 use rand::RngExt;
-use tokio::sync::mpsc;
 
 use super::{Core, WorldEvent};
-use crate::sim::model::state::{MachineId, Ms, RunId, Traffic};
+use crate::sim::model::state::{MachineId, RunId, Traffic, address};
 
 /// Maximum payload of a datagram over IPv4.
 const MAX_DATAGRAM: usize = 65_507;
@@ -19,8 +17,6 @@ const MAX_DATAGRAM: usize = 65_507;
 const FIRST_FREE_PORT: u16 = 40_000;
 /// Datagrams that a socket buffers: about as many as the kernel's default of 208 KiB holds.
 const BUFFER: usize = 256;
-/// How long a NAT lets answers in after the last outgoing datagram, in ms.
-const NAT_FLOW_TIMEOUT: Ms = 30_000;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Packet {
@@ -33,13 +29,7 @@ pub(crate) struct Packet {
 #[derive(Debug, Default)]
 pub(crate) struct Udp {
     sockets: BTreeMap<(MachineId, u16), Socket>,
-    /// Last datagram from a machine behind a NAT to an address.
-    sent_to: BTreeMap<(MachineId, SocketAddr), Ms>,
-    eavesdropper: Option<mpsc::UnboundedSender<Overheard>>,
 }
-
-/// The source, the destination and the bytes of a datagram.
-type Overheard = (SocketAddr, SocketAddr, Vec<u8>);
 
 #[derive(Debug)]
 struct Socket {
@@ -50,13 +40,6 @@ struct Socket {
 }
 
 impl Udp {
-    /// Returns a copy of each datagram that a socket sends from now on.
-    pub(crate) fn overhear(&mut self) -> mpsc::UnboundedReceiver<Overheard> {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        self.eavesdropper = Some(sender);
-        receiver
-    }
-
     pub(crate) fn end_run(&mut self, run: RunId) {
         self.sockets.retain(|_, socket| {
             let ended = socket.run == run;
@@ -73,6 +56,23 @@ pub(crate) fn listens_at(bound: IpAddr, to: IpAddr) -> bool {
     bound == to || (bound.is_unspecified() && (bound.is_ipv6() || to.is_ipv4()))
 }
 
+pub(super) fn has_address(machine: MachineId, ip: IpAddr) -> io::Result<()> {
+    if ip.is_unspecified() || ip.is_loopback() || ip == address(machine) {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::AddrNotAvailable.into())
+    }
+}
+
+/// The source address that a machine uses towards a destination. Machines have only IPv4.
+pub(super) fn source_address_for(machine: MachineId, to: IpAddr) -> io::Result<IpAddr> {
+    match to {
+        IpAddr::V4(to) if to.is_loopback() => Ok(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V4(_) => Ok(address(machine)),
+        IpAddr::V6(_) => Err(io::ErrorKind::NetworkUnreachable.into()),
+    }
+}
+
 impl Core {
     pub(crate) fn udp_bind(
         &mut self,
@@ -80,7 +80,7 @@ impl Core {
         run: RunId,
         addr: SocketAddr,
     ) -> io::Result<SocketAddr> {
-        self.has_address(machine, addr.ip())?;
+        has_address(machine, addr.ip())?;
         let free =
             || (FIRST_FREE_PORT..).find(|port| !self.udp.sockets.contains_key(&(machine, *port)));
         let port = if addr.port() == 0 {
@@ -114,34 +114,6 @@ impl Core {
         }
     }
 
-    pub(crate) fn has_address(&self, machine: MachineId, ip: IpAddr) -> io::Result<()> {
-        let has = ip.is_unspecified()
-            || ip.is_loopback()
-            || self.state.machines[machine].addrs.contains(&ip);
-        if has {
-            Ok(())
-        } else {
-            Err(io::ErrorKind::AddrNotAvailable.into())
-        }
-    }
-
-    /// The source address that a machine uses towards a destination.
-    pub(crate) fn source_address_for(&self, machine: MachineId, to: IpAddr) -> io::Result<IpAddr> {
-        if to.is_loopback() {
-            return Ok(if to.is_ipv4() {
-                Ipv4Addr::LOCALHOST.into()
-            } else {
-                std::net::Ipv6Addr::LOCALHOST.into()
-            });
-        }
-        let own = self.state.machines[machine]
-            .addrs
-            .iter()
-            .find(|own| own.is_ipv4() == to.is_ipv4());
-        own.copied()
-            .ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
-    }
-
     pub(crate) fn udp_send(
         &mut self,
         machine: MachineId,
@@ -159,43 +131,13 @@ impl Core {
             .get(&(machine, port))
             .map(|socket| socket.ip)
             .filter(|ip| !ip.is_unspecified());
-        let towards = self.source_address_for(machine, to.ip())?;
-        let mut from = SocketAddr::new(bound.unwrap_or(towards), port);
-        if let Some(seen) = self.state.machines[machine]
-            .nat
-            .filter(|_| !towards.is_loopback())
-        {
-            self.udp.sent_to.insert((machine, to), self.now);
-            from.set_ip(seen);
-        }
-        self.trace.datagram(self.now, from, to, bytes);
-        self.log.datagram(machine, self.now, to, bytes);
-        if let Some(eavesdropper) = &self.udp.eavesdropper {
-            // Fails only after the end of the attack.
-            let _ = eavesdropper.send((from, to, bytes.to_vec()));
-        }
+        let from = SocketAddr::new(bound.unwrap_or(source_address_for(machine, to.ip())?), port);
         let Some(receiver) = self.state.machine_at(to.ip(), machine) else {
             return Ok(());
         };
         let link = self.state.link(machine, receiver, Traffic::Gossip);
-        if !link.open
-            || bytes.len() > link.mtu
-            || (link.loss > 0.0 && self.chance.random_bool(link.loss))
-        {
-            return Ok(());
-        }
-        let copies = if link.twice > 0.0 && self.chance.random_bool(link.twice) {
-            2
-        } else {
-            1
-        };
-        for _ in 0..copies {
-            let mut delay = self.delay(link.delay, link.jitter);
-            if link.late > 0.0 && self.chance.random_bool(link.late) {
-                delay += 1 + self
-                    .chance
-                    .random_range(0..4 * u64::from(link.delay.max(5)));
-            }
+        if link.open && !self.lost(link) {
+            let delay = self.delay(link.delay);
             let packet = Packet {
                 from,
                 to,
@@ -208,7 +150,8 @@ impl Core {
     }
 
     /// Delay of one packet in ms, with jitter.
-    pub(crate) fn delay(&mut self, base: u32, jitter: f64) -> u64 {
+    pub(crate) fn delay(&mut self, base: u32) -> u64 {
+        let jitter = self.state.jitter;
         if base == 0 {
             return 0;
         }
@@ -230,17 +173,6 @@ impl Core {
         if !self.state.machines[packet.machine].up {
             return;
         }
-        let mut to = packet.to.ip();
-        if let Some(seen) = self.state.machines[packet.machine]
-            .nat
-            .filter(|_| !to.is_loopback())
-        {
-            let sent = self.udp.sent_to.get(&(packet.machine, packet.from));
-            if to != seen || sent.is_none_or(|sent| self.now > *sent + NAT_FLOW_TIMEOUT) {
-                return;
-            }
-            to = self.state.machines[packet.machine].addrs[0];
-        }
         let Some(socket) = self
             .udp
             .sockets
@@ -248,7 +180,7 @@ impl Core {
         else {
             return;
         };
-        if !listens_at(socket.ip, to) {
+        if !listens_at(socket.ip, packet.to.ip()) {
             return;
         }
         if socket.got.len() >= BUFFER {

@@ -5,10 +5,7 @@
 //! to both, and none depends on how long something takes.
 
 mod datagram;
-
-mod gossip;
 mod ground;
-mod machine;
 mod net;
 mod prober;
 mod server;

@@ -62,26 +62,10 @@ impl Bench {
     async fn does(&mut self, mode: Mode) {
         match &mut self.apiserver {
             Apiserver::Real(server) => server.does(mode).await,
-            Apiserver::Modelled(sim) => sim.change(|state| {
-                if let Some(server) = state.servers.get_mut(&support::api(1)) {
-                    server.set_mode(mode);
-                }
-            }),
+            Apiserver::Modelled(sim) => sim.change(|state| state.set_mode(1, mode)),
         }
         // Connections that this ends have ended by then.
         sleep(Duration::from_millis(50)).await;
-    }
-
-    async fn expires(&mut self) {
-        match &mut self.apiserver {
-            Apiserver::Real(server) => server.expires().await,
-            Apiserver::Modelled(sim) => sim.change(|state| {
-                state
-                    .servers
-                    .values_mut()
-                    .for_each(|server| server.expired = true);
-            }),
-        }
     }
 
     async fn probe(&self, order: ProbeRequest) -> ProbeResult {
@@ -116,7 +100,7 @@ fn real(contract: impl AsyncFnOnce(Bench)) {
 
 fn modelled(contract: impl AsyncFnOnce(Bench)) {
     support::in_virtual_time(support::with_apiserver(support::state(2), 1), async |sim| {
-        let prober = SimProber::new(support::host(&sim, 0), Clock::start(), Some([0].into()));
+        let prober = Arc::new(SimProber::new(support::host(&sim, 0), Clock::start()));
         contract(Bench {
             prober,
             apiserver: Apiserver::Modelled(sim),
@@ -142,7 +126,6 @@ holds_for_both! {
     a_closed_port_is_refused
     a_server_without_tls_is_reported
     a_certificate_of_another_ca_is_not_trusted
-    an_expired_certificate_is_reported_with_the_answer
     a_hang_takes_the_timeout_and_the_kept_connection
     a_late_answer_is_ignored
     the_round_trip_is_that_of_the_dial_or_of_the_answer
@@ -209,30 +192,6 @@ async fn a_certificate_of_another_ca_is_not_trusted(mut bench: Bench) {
             "{outcome:?}"
         );
     }
-}
-
-async fn an_expired_certificate_is_reported_with_the_answer(mut bench: Bench) {
-    bench.expires().await;
-    assert_eq!(
-        bench.finds().await,
-        (
-            true,
-            ProbeOutcome::Status {
-                code: 200,
-                expired: true
-            }
-        )
-    );
-    assert_eq!(
-        bench.finds().await,
-        (
-            false,
-            ProbeOutcome::Status {
-                code: 200,
-                expired: true
-            }
-        )
-    );
 }
 
 async fn a_hang_takes_the_timeout_and_the_kept_connection(mut bench: Bench) {

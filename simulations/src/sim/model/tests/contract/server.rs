@@ -29,7 +29,6 @@ pub(crate) struct Server {
     directory: PathBuf,
     ours: Ca,
     foreign: Ca,
-    expired: bool,
     mode: watch::Sender<Mode>,
     serving: JoinSet<()>,
 }
@@ -44,7 +43,6 @@ impl Server {
             directory: directory.to_owned(),
             ours: ca("ours"),
             foreign: ca("foreign"),
-            expired: false,
             mode: watch::Sender::new(Mode::Ready),
             serving: JoinSet::new(),
         };
@@ -104,18 +102,12 @@ impl Server {
         }
     }
 
-    pub(crate) async fn expires(&mut self) {
-        self.expired = true;
-        self.serve().await;
-    }
-
     async fn serve(&mut self) {
         self.serving.shutdown().await;
         let mode = *self.mode.borrow();
         let own = [self.addr.ip()];
         let pair = match mode {
             Mode::WrongCertificate => self.foreign.server_certificate("api", &own),
-            _ if self.expired => self.ours.expired_server_certificate("api", &own),
             _ => self.ours.server_certificate("api", &own),
         };
         let tls = acceptor(&pair.expect("a certificate"));
@@ -152,7 +144,7 @@ fn acceptor(pair: &CertificateFiles) -> TlsAcceptor {
 async fn while_hung(mode: &mut watch::Receiver<Mode>) -> Mode {
     mode.wait_for(|mode| *mode != Mode::Hung)
         .await
-        .map_or(Mode::Gone, |mode| *mode)
+        .map_or(Mode::Refusing, |mode| *mode)
 }
 
 async fn connection(mut stream: TcpStream, tls: TlsAcceptor, mut mode: watch::Receiver<Mode>) {
@@ -176,7 +168,9 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, mut mode: watch
         }
         request.clear();
         let mode = while_hung(&mut mode).await;
-        sleep(Duration::from_millis(mode.delay())).await;
+        if let Mode::Slow(ms) = mode {
+            sleep(Duration::from_millis(ms.into())).await;
+        }
         let code = match mode {
             Mode::NotReady => 500,
             Mode::Overloaded => 429,

@@ -16,9 +16,9 @@ use prismesh::internal::engine::policy::{
 };
 use rand::RngExt;
 
-use super::udp::listens_at;
+use super::udp::{has_address, listens_at, source_address_for};
 use super::{Core, WorldEvent};
-use crate::sim::model::log::{Dial, Transfer};
+use crate::sim::model::mutator::Mutator;
 use crate::sim::model::state::{ConnId, Link, MachineId, Mode, Ms, RunId, State, Traffic};
 
 mod socket_events;
@@ -103,8 +103,6 @@ pub(crate) struct End {
     /// A task or process holds this end.
     pub(crate) held: bool,
     received: VecDeque<u8>,
-    /// All bytes that have ever entered `received`.
-    received_bytes: u64,
     eof: bool,
     error: Option<io::ErrorKind>,
     /// The owner knows of the error.
@@ -118,19 +116,6 @@ pub(crate) struct End {
     reset_on_drop: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
-}
-
-/// A mutator at the sockets of all agents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SocketDefect {
-    /// A dial ends after two seconds.
-    AbandonsDials,
-    /// A closed window looks like unacknowledged data, as it does to the kernel's user timeout.
-    ClosedWindowsAreSilent,
-    /// A reset discards the bytes that the agent has not read yet.
-    ResetsOvertakeData,
-    /// `TCP_INFO` does not show that the peer has ended the connection.
-    EndsAreHidden,
 }
 
 /// What holds an end of a connection.
@@ -173,15 +158,6 @@ pub(crate) enum Piece {
     Reset,
 }
 
-impl Piece {
-    fn bytes(&self) -> usize {
-        match self {
-            Piece::Data(bytes) => bytes.len(),
-            Piece::Fin | Piece::Reset => 0,
-        }
-    }
-}
-
 impl Owner {
     fn run(self) -> Option<RunId> {
         match self {
@@ -198,7 +174,6 @@ impl End {
             owner,
             held: owner != Owner::Unowned,
             received: VecDeque::new(),
-            received_bytes: 0,
             eof: false,
             error: None,
             error_reported: false,
@@ -267,7 +242,7 @@ fn link(state: &State, conn: &Conn, from: usize) -> Link {
     if state
         .servers
         .get(&conn.to)
-        .is_some_and(|server| server.vanishes_for(conn.ends[0].machine))
+        .is_some_and(|server| server.mode == Mode::Dropping)
     {
         link.open = false;
     }
@@ -282,7 +257,7 @@ impl Core {
         run: Option<RunId>,
         addr: SocketAddr,
     ) -> io::Result<SocketAddr> {
-        self.has_address(machine, addr.ip())?;
+        has_address(machine, addr.ip())?;
         let free = || {
             (FIRST_LISTENER_PORT..).find(|port| !self.tcp.listeners.contains_key(&(machine, *port)))
         };
@@ -362,7 +337,7 @@ impl Core {
         owner: Owner,
         to: SocketAddr,
     ) -> io::Result<ConnId> {
-        let source = self.source_address_for(machine, to.ip())?;
+        let source = source_address_for(machine, to.ip())?;
         self.tcp.next += 1;
         let id = self.tcp.next;
         let port = FIRST_DIAL_PORT + u16::try_from(id % DIAL_PORTS).unwrap_or_default();
@@ -372,9 +347,6 @@ impl Core {
             .state
             .machine_at(to.ip(), machine)
             .unwrap_or(usize::MAX);
-        if self.state.link(machine, there, Traffic::Api).forbidden {
-            return Err(io::ErrorKind::PermissionDenied.into());
-        }
         let conn = Conn {
             ends: [
                 End::new(machine, owner, owner.run().is_some()),
@@ -390,16 +362,6 @@ impl Core {
             keepalive_queued: false,
         };
         self.tcp.conns.insert(id, conn);
-        if let Owner::Agent(run) = owner {
-            self.log.dialled(
-                id,
-                Dial {
-                    at: self.now,
-                    run,
-                    to,
-                },
-            );
-        }
         self.at(
             self.now,
             WorldEvent::Syn {
@@ -432,12 +394,9 @@ impl Core {
             return;
         }
         let there = link(&self.state, conn, 0);
-        if self.gets_through(id, attempt, there) {
-            let delay = self.delay(there.delay, there.jitter);
-            self.at(
-                self.now + delay,
-                WorldEvent::SynArrives { conn: id, attempt },
-            );
+        if there.open && !self.lost(there) {
+            let delay = self.delay(there.delay);
+            self.at(self.now + delay, WorldEvent::SynArrives { conn: id });
         }
         match syn_wait(attempt) {
             Some(wait) => self.at(
@@ -451,17 +410,7 @@ impl Core {
         }
     }
 
-    /// Whether a SYN or SYN-ACK arrives. Random loss is recorded, because it excuses a wait in the
-    /// invariants. A blocked path is no excuse.
-    fn gets_through(&mut self, id: ConnId, attempt: u32, link: Link) -> bool {
-        let lost = link.open && self.lost(link);
-        if lost {
-            self.note_retry(id, syn_wait(attempt).unwrap_or(0));
-        }
-        link.open && !lost
-    }
-
-    pub(crate) fn syn_arrives(&mut self, id: ConnId, attempt: u32) {
+    pub(crate) fn syn_arrives(&mut self, id: ConnId) {
         let Some(conn) = self.tcp.conns.get(&id) else {
             return;
         };
@@ -481,15 +430,12 @@ impl Core {
             .state
             .servers
             .get(&to)
-            .filter(|server| server.backends.is_none())
+            .filter(|server| !server.is_balancer)
         {
             if server.mode == Mode::QueueFull {
                 return;
             }
-            let accepts = !matches!(
-                server.mode,
-                Mode::Refusing | Mode::Gone | Mode::Dropping | Mode::Closed
-            );
+            let accepts = !matches!(server.mode, Mode::Refusing | Mode::Dropping | Mode::Closed);
             if accepts {
                 self.own(id, Owner::Apiserver);
                 self.apiserver_accepts(to, id);
@@ -525,8 +471,8 @@ impl Core {
             return;
         };
         let back = link(&self.state, conn, 1);
-        if self.gets_through(id, attempt, back) {
-            let delay = self.delay(back.delay, back.jitter);
+        if back.open && !self.lost(back) {
+            let delay = self.delay(back.delay);
             self.at(
                 self.now + delay,
                 WorldEvent::SynAnswer { conn: id, accepted },
@@ -569,7 +515,7 @@ impl Core {
         self.remove_if_closed(id);
     }
 
-    fn lost(&mut self, link: Link) -> bool {
+    pub(super) fn lost(&mut self, link: Link) -> bool {
         link.loss > 0.0 && self.chance.random_bool(link.loss)
     }
 }

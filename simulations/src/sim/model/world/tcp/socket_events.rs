@@ -70,7 +70,6 @@ impl Core {
             return Poll::Pending;
         }
         let count = bytes.len().min(room);
-        self.agent_sends(id, end);
         self.send(id, end, Piece::Data(bytes[..count].to_vec()));
         Poll::Ready(Ok(count))
     }
@@ -89,14 +88,6 @@ impl Core {
     /// The agent's process that owns an end now.
     pub(crate) fn holder(&self, id: ConnId, end: usize) -> Option<RunId> {
         self.tcp.conns.get(&id)?.ends[end].owner.run()
-    }
-
-    /// The peer has ended the connection.
-    pub(crate) fn ended(&self, id: ConnId, end: usize) -> bool {
-        self.tcp
-            .conns
-            .get(&id)
-            .is_none_or(|conn| conn.ends[end].eof || conn.ends[end].error.is_some())
     }
 
     /// What the kernel knows of the peer (`TCP_INFO`). Keepalives fail only with the path, never by
@@ -134,7 +125,7 @@ impl Core {
             acknowledged_bytes: flow.delivered,
             has_sent: this.peer_sent,
             round_trip: self.round_trip(conn),
-            remote_end: self.remote_end(conn, end),
+            remote_end: Core::remote_end(conn, end),
         })
     }
 
@@ -152,14 +143,8 @@ impl Core {
                 acknowledged = acknowledged.max(at);
             }
         }
-        let is_silent = self.socket_defect == Some(SocketDefect::ClosedWindowsAreSilent);
-        if is_silent {
-            acknowledged = closed;
-        }
         AckState {
-            unacknowledged: if is_silent {
-                Unacknowledged::Data
-            } else if unacknowledged > 0 {
+            unacknowledged: if unacknowledged > 0 {
                 Unacknowledged::WindowProbes(unacknowledged)
             } else {
                 Unacknowledged::FreshData
@@ -168,15 +153,14 @@ impl Core {
             acknowledged_bytes: conn.flows[end].delivered,
             has_sent: conn.ends[end].peer_sent,
             round_trip: self.round_trip(conn),
-            remote_end: self.remote_end(conn, end),
+            remote_end: Core::remote_end(conn, end),
         }
     }
 
-    fn remote_end(&self, conn: &Conn, end: usize) -> RemoteEnd {
+    fn remote_end(conn: &Conn, end: usize) -> RemoteEnd {
         let this = &conn.ends[end];
         let is_over = this.eof && this.finished && conn.flows[end].retry.is_none();
         match this.remote_end() {
-            _ if self.socket_defect == Some(SocketDefect::EndsAreHidden) => RemoteEnd::Open,
             RemoteEnd::Closed if is_over => RemoteEnd::Gone,
             remote_end => remote_end,
         }
@@ -203,11 +187,14 @@ impl Core {
 
     /// A task drops its end.
     pub(crate) fn drop_end(&mut self, id: ConnId, end: usize) {
-        self.agent_drops(id, end);
         let Some(conn) = self.tcp.conns.get(&id) else {
             return;
         };
         let it = &conn.ends[end];
+        let resets_client = it.reset_on_drop && end == 1 && matches!(it.owner, Owner::Agent(_));
+        if resets_client && self.mutator == Some(Mutator::NeverResets) {
+            return;
+        }
         if conn.dial_state == DialState::Dialling || it.error.is_some() {
             self.release(id, end);
         } else if it.reset_on_drop || !it.received.is_empty() {
@@ -218,55 +205,6 @@ impl Core {
             self.release(id, end);
         }
         self.remove_if_closed(id);
-    }
-}
-
-/// Records for the invariants.
-impl Core {
-    /// A packet on a proxy's connection to an upstream was lost, in either direction.
-    pub(crate) fn note_retry(&mut self, id: ConnId, wait: Ms) {
-        let Some(conn) = self.tcp.conns.get(&id) else {
-            return;
-        };
-        if let Owner::Agent(_) = conn.ends[0].owner {
-            self.log
-                .retries
-                .entry(conn.ends[0].machine)
-                .or_default()
-                .push((self.now, id, wait));
-        }
-    }
-
-    /// Records the first client data that an agent sends to an upstream.
-    pub(crate) fn agent_sends(&mut self, id: ConnId, end: usize) {
-        let Some(conn) = self.tcp.conns.get(&id) else {
-            return;
-        };
-        if let (0, Owner::Agent(run)) = (end, conn.ends[end].owner) {
-            let machine = conn.ends[0].machine;
-            self.log.client_bytes(self.now, id, (machine, run), conn.to);
-        }
-    }
-
-    /// An agent closes an end. Records whether the peer had ended the connection before.
-    pub(crate) fn agent_drops(&mut self, id: ConnId, end: usize) {
-        let Some(conn) = self.tcp.conns.get(&id) else {
-            return;
-        };
-        let it = &conn.ends[end];
-        if let Owner::Agent(_) = it.owner {
-            let peer_first = it.eof || it.error.is_some();
-            let transfer = Transfer {
-                received: it.received_bytes,
-                last_received: it.last_received,
-                sent: conn.flows[end].delivered,
-                remote_end: it.remote_end(),
-                has_received_fin: it.eof,
-                has_sent_fin: it.finished || !it.reset_on_drop,
-            };
-            self.log.transferred(id, transfer);
-            self.log.agent_ended(self.now, id, peer_first);
-        }
     }
 }
 
@@ -377,7 +315,11 @@ impl Core {
             }
             self.remove_if_closed(id);
         }
-        self.tcp.listeners.retain(|(at, _), _| *at != machine);
+        // The load balancer listens again as soon as its machine has power.
+        let stays = |at: MachineId, socket: &ListenSocket| at != machine || socket.run.is_none();
+        self.tcp
+            .listeners
+            .retain(|(at, _), socket| stays(*at, socket));
         for run in runs {
             self.end_run(run);
         }
@@ -386,13 +328,10 @@ impl Core {
     /// The kept listeners of a process, and the connections that its proxy has not dropped, pass to
     /// another process.
     pub(crate) fn pass_sockets(&mut self, from: RunId, to: RunId) {
-        for (id, conn) in &mut self.tcp.conns {
+        for conn in self.tcp.conns.values_mut() {
             let passes = |end: &&mut End| end.held && end.owner == Owner::Agent(from);
             for end in conn.ends.iter_mut().filter(passes) {
                 end.owner = Owner::Agent(to);
-                if let Some(upstream) = self.log.upstreams.get_mut(id) {
-                    upstream.holder = to;
-                }
             }
         }
         for listening in self.tcp.listeners.values_mut() {
@@ -410,7 +349,6 @@ impl Core {
                     conn.ends[end].owner.run() == Some(run) && conn.ends[end].held
                 });
                 if owned {
-                    self.agent_drops(id, end);
                     if let Some(conn) = self.tcp.conns.get_mut(&id) {
                         conn.ends[end].fail(io::ErrorKind::ConnectionReset);
                         conn.ends[end].received.clear();

@@ -22,29 +22,18 @@ impl Core {
             link(&self.state, conn, from),
             link(&self.state, conn, 1 - from),
         );
-        let swallowed = self.swallowed(id, there, &piece);
         let lost = there.open && self.lost(there);
-        if there.open && !lost && !swallowed {
+        if there.open && !lost {
             self.deliver(id, from, [piece], there);
         } else if let Some(conn) = self.tcp.conns.get_mut(&id) {
             conn.flows[from].queue.push_back(piece);
         }
         // If only the way back is blocked, the data arrives but its ack does not, so the sender
         // retransmits too.
-        if lost || swallowed || !there.open || !back.open {
-            self.retry_after(id, from, MIN_RETRANSMIT_TIMEOUT, lost);
+        if lost || !there.open || !back.open {
+            self.retry_after(id, from, MIN_RETRANSMIT_TIMEOUT);
         }
         self.watch(id);
-    }
-
-    /// Whether the path drops a piece because it is too long. Data longer than a segment contains a
-    /// full-sized one.
-    fn swallowed(&mut self, id: ConnId, link: Link, piece: &Piece) -> bool {
-        let swallowed = matches!(piece, Piece::Data(bytes) if bytes.len() > link.segment);
-        if swallowed {
-            self.log.swallowed.entry(id).or_insert(self.now);
-        }
-        swallowed
     }
 
     pub(crate) fn deliver(
@@ -54,7 +43,7 @@ impl Core {
         pieces: impl IntoIterator<Item = Piece>,
         link: Link,
     ) {
-        let delay = self.delay(link.delay, link.jitter);
+        let delay = self.delay(link.delay);
         let Some(conn) = self.tcp.conns.get_mut(&id) else {
             return;
         };
@@ -76,9 +65,8 @@ impl Core {
         }
     }
 
-    /// Schedules a retransmission in `wait` ms. `lost` says that the cause is random loss, and not
-    /// a broken path.
-    pub(crate) fn retry_after(&mut self, id: ConnId, from: usize, wait: Ms, lost: bool) {
+    /// Schedules a retransmission in `wait` ms.
+    pub(crate) fn retry_after(&mut self, id: ConnId, from: usize, wait: Ms) {
         let Some(conn) = self.tcp.conns.get_mut(&id) else {
             return;
         };
@@ -86,9 +74,6 @@ impl Core {
         conn.flows[from]
             .unacknowledged_since
             .get_or_insert(self.now);
-        if lost {
-            self.note_retry(id, wait);
-        }
         self.at(self.now + wait, WorldEvent::Retry { conn: id, from });
     }
 
@@ -103,32 +88,13 @@ impl Core {
             link(&self.state, conn, from),
             link(&self.state, conn, 1 - from),
         );
-        let swallowed = conn.flows[from]
-            .queue
-            .front()
-            .is_some_and(|piece| piece.bytes() > there.segment);
-        let lost = there.open && self.lost(there);
-        if there.open && back.open && !lost && !swallowed {
+        if there.open && back.open && !self.lost(there) {
             let Some(conn) = self.tcp.conns.get_mut(&id) else {
                 return;
             };
             conn.flows[from].unacknowledged_since = None;
-            let pass = conn.flows[from]
-                .queue
-                .iter()
-                .take_while(|piece| piece.bytes() <= there.segment)
-                .count();
-            let rest = conn.flows[from].queue.split_off(pass);
-            let pieces = std::mem::replace(&mut conn.flows[from].queue, rest);
+            let pieces = std::mem::take(&mut conn.flows[from].queue);
             self.deliver(id, from, pieces, there);
-            if self
-                .tcp
-                .conns
-                .get(&id)
-                .is_some_and(|conn| !conn.flows[from].queue.is_empty())
-            {
-                self.retry_after(id, from, MIN_RETRANSMIT_TIMEOUT, false);
-            }
             return;
         }
         let Some(conn) = self.tcp.conns.get_mut(&id) else {
@@ -139,7 +105,7 @@ impl Core {
             conn.flows[from].queue.clear();
             self.give_up(id, from);
         } else {
-            self.retry_after(id, from, (wait * 2).min(MAX_RETRANSMIT_TIMEOUT), lost);
+            self.retry_after(id, from, (wait * 2).min(MAX_RETRANSMIT_TIMEOUT));
         }
     }
 
@@ -176,9 +142,7 @@ impl Core {
         if piece == Piece::Reset {
             let apiserver = end.owner == Owner::Apiserver;
             end.fail(io::ErrorKind::ConnectionReset);
-            if self.socket_defect == Some(SocketDefect::ResetsOvertakeData)
-                && matches!(end.owner, Owner::Agent(_))
-            {
+            if self.mutator == Some(Mutator::LosesBytes) && matches!(end.owner, Owner::Agent(_)) {
                 end.received.clear();
             }
             if apiserver {
@@ -201,13 +165,9 @@ impl Core {
         match piece {
             Piece::Data(bytes) if owner == Owner::Apiserver => self.apiserver_receives(id, &bytes),
             Piece::Data(bytes) => {
-                end.received_bytes += bytes.len() as u64;
                 end.received.extend(bytes);
                 if let Some(waker) = end.reader.take() {
                     waker.wake();
-                }
-                if to == 0 {
-                    self.log.heard(self.now, id);
                 }
             }
             Piece::Fin if owner == Owner::Apiserver => {
@@ -254,7 +214,7 @@ impl Core {
         if conn.ends[from].held && conn.ends[from].error.is_none() {
             conn.flows[from].queue.push_back(piece);
             if conn.flows[from].retry.is_none() {
-                self.retry_after(id, from, MIN_RETRANSMIT_TIMEOUT, false);
+                self.retry_after(id, from, MIN_RETRANSMIT_TIMEOUT);
             }
         }
     }

@@ -1,0 +1,135 @@
+//! A finished run, and the questions that the promises ask about its world.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+
+use crate::sim::model::history::History;
+use crate::sim::model::log::{Client, Connection, Log};
+use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, State, Traffic};
+use crate::sim::plan::{Node, Plan};
+
+/// A node must know an apiserver once gossip about it has been possible for this long, in ms.
+const DISCOVERY_TIME: Ms = 5_000;
+/// A path with a longer round trip in ms is not a working path: a TLS handshake takes a second.
+const MAX_ROUND_TRIP: u32 = 300;
+
+pub(crate) struct Record<'a> {
+    pub(crate) plan: &'a Plan,
+    pub(crate) history: History,
+    pub(crate) log: Log,
+    pub(crate) apiservers: BTreeSet<MachineId>,
+    nodes: Vec<Node>,
+    seeds: BTreeSet<MachineId>,
+}
+
+/// What an apiserver is for one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Condition {
+    Healthy,
+    /// It serves its clients well, but is not ready or takes no new ones.
+    Leaving,
+    /// It has crashed, hangs or cannot be reached.
+    Dead,
+    Starved,
+    WithoutEtcd,
+    /// It is slow, or its path loses packets. Clients may or may not gain by leaving it.
+    Impaired,
+}
+
+impl Condition {
+    pub(super) fn of(state: &State, node: MachineId, apiserver: MachineId) -> Condition {
+        let path = state.round_trip(node, apiserver, Traffic::Api);
+        match state.server(apiserver).mode {
+            _ if !path.open => Condition::Dead,
+            Mode::Refusing | Mode::Hung | Mode::Dropping => Condition::Dead,
+            Mode::WrongCertificate | Mode::NotTls => Condition::Dead,
+            _ if path.loss > 0.0 || path.delay > MAX_ROUND_TRIP => Condition::Impaired,
+            Mode::Ready => Condition::Healthy,
+            Mode::NotReady | Mode::Overloaded | Mode::Closed | Mode::QueueFull => {
+                Condition::Leaving
+            }
+            Mode::Starved => Condition::Starved,
+            Mode::EtcdFrozen => Condition::WithoutEtcd,
+            Mode::Slow(_) | Mode::Capacity(_) => Condition::Impaired,
+        }
+    }
+}
+
+/// Whether the agents of both machines run, and gossip passes between them without loss.
+pub(super) fn gossips(state: &State, one: MachineId, other: MachineId) -> bool {
+    let path = state.round_trip(one, other, Traffic::Gossip);
+    path.open && path.loss == 0.0 && has_agent(state, one) && has_agent(state, other)
+}
+
+pub(super) fn has_agent(state: &State, node: MachineId) -> bool {
+    state.machines[node].up && state.machines[node].agent == ProcessState::Running
+}
+
+impl Record<'_> {
+    pub(crate) fn new(plan: &Plan, history: History, log: Log) -> Result<Record<'_>> {
+        Ok(Record {
+            plan,
+            history,
+            log,
+            apiservers: plan.cluster.control_planes(),
+            nodes: plan.cluster.expand(),
+            seeds: plan.cluster.seed_machines()?,
+        })
+    }
+
+    pub(crate) fn name(&self, machine: MachineId) -> &str {
+        &self.nodes[machine].name
+    }
+
+    pub(crate) fn client(&self, connection: &Connection) -> &Client {
+        &self.log.clients[connection.client]
+    }
+
+    /// When a connection ended, or else the run.
+    pub(super) fn end_of(&self, connection: &Connection) -> Ms {
+        connection.ended.map_or(self.plan.lasts, |(at, _)| at)
+    }
+
+    pub(super) fn has_agent(&self, node: MachineId, from: Ms, to: Ms) -> bool {
+        self.history
+            .throughout(from, to, |state| has_agent(state, node))
+    }
+
+    /// The apiservers that a node can know at `from`, and that are healthy for it until `to`.
+    pub(super) fn healthy(&self, node: MachineId, from: Ms, to: Ms) -> Vec<MachineId> {
+        let is_healthy = |apiserver: &MachineId| {
+            let holds =
+                |state: &State| Condition::of(state, node, *apiserver) == Condition::Healthy;
+            self.history.throughout(from, to, holds) && self.can_know(node, *apiserver, from)
+        };
+        self.apiservers.iter().copied().filter(is_healthy).collect()
+    }
+
+    /// Whether a node could find this apiserver at that time without its memory and other nodes.
+    pub(super) fn is_told(&self, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
+        let is_live_seed =
+            self.seeds.contains(&apiserver) && gossips(self.history.at(at), node, apiserver);
+        self.is_configured(node, apiserver) || is_live_seed
+    }
+
+    pub(super) fn is_configured(&self, node: MachineId, apiserver: MachineId) -> bool {
+        node == apiserver || self.plan.cluster.is_listed()
+    }
+
+    fn can_know(&self, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
+        if self.is_configured(node, apiserver) {
+            return true;
+        }
+        let can_learn = |state: &State| {
+            let leads_there =
+                |seed: &MachineId| gossips(state, node, *seed) && gossips(state, *seed, apiserver);
+            gossips(state, node, apiserver) && self.seeds.iter().any(leads_there)
+        };
+        let mut since = None;
+        self.history.spans(0, at).any(|(begin, end, state)| {
+            since = can_learn(state).then(|| since.unwrap_or(begin));
+            since.is_some_and(|since| end - since >= DISCOVERY_TIME)
+        })
+    }
+}

@@ -1,0 +1,65 @@
+//! The part of the root service that steers and resets a node's pod. The model leaves out the CNI,
+//! and root's checks of the agent's orders.
+
+use std::time::Duration;
+
+use prismesh::internal::engine::Endpoint;
+use prismesh::internal::engine::event::{PodConnections, PodOrders, PodUsage};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::sim::model::world::host::Host;
+
+/// The time in which the root service visits 250 pods.
+const VISIT_TIME: Duration = Duration::from_millis(300);
+const VISIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Carries out the orders of one agent, until that agent ends.
+pub(crate) async fn serve(
+    host: Host,
+    mut orders: watch::Receiver<PodOrders>,
+    answer: impl Fn(PodConnections),
+) {
+    while orders
+        .wait_for(|orders| !orders.watched.is_empty())
+        .await
+        .is_ok()
+    {
+        loop {
+            let current = orders.borrow_and_update().clone();
+            sleep(VISIT_TIME).await;
+            answer(visit(&host, &current));
+            if current.watched.is_empty() {
+                break;
+            }
+            if let Ok(Err(_)) = timeout(VISIT_INTERVAL - VISIT_TIME, orders.changed()).await {
+                visit(&host, &PodOrders::default());
+                return;
+            }
+        }
+    }
+}
+
+fn visit(host: &Host, orders: &PodOrders) -> PodConnections {
+    let mut core = host.sim.core();
+    let now = core.now;
+    let pod = core.pods.entry(host.machine).or_default();
+    let quiet_for = Duration::from_millis(now - pod.last_received);
+    pod.targets = orders.targets.iter().map(|one| one.addr()).collect();
+    let apiserver = pod.apiserver.map(Endpoint::from);
+    let Some(apiserver) = apiserver.filter(|one| orders.watched.contains(one)) else {
+        return PodConnections::new();
+    };
+    if orders
+        .emptied
+        .get(&apiserver)
+        .is_some_and(|time| quiet_for >= *time)
+    {
+        pod.reset.notify_waiters();
+    }
+    let usage = PodUsage {
+        connections: 1,
+        is_active: true,
+    };
+    [(apiserver, usage)].into()
+}

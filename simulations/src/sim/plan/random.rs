@@ -1,0 +1,109 @@
+//! Small clusters with random faults, which find the combinations that nobody wrote down.
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::{Cluster, Fault, Names, NodeGroup, Plan, Step};
+use crate::sim::model::state::{Mode, Traffic};
+
+/// The plan with this number. It does not depend on the seed of a run.
+pub(crate) fn plan(number: u64) -> Plan {
+    let rng = &mut StdRng::seed_from_u64(number);
+    let far = *[2, 2, 10, 40].choose(rng).expect("a choice");
+    let group = |count, control_plane, zone| NodeGroup {
+        name: None,
+        count,
+        control_plane,
+        zone,
+    };
+    let cluster = Cluster {
+        zones: vec![vec![2, far], vec![far, 2]],
+        nodes: vec![
+            group(2, true, 0),
+            group(1, true, 1),
+            group(2, false, 0),
+            group(1, false, 1),
+        ],
+        balancer: Some(0),
+        listed: rng.random(),
+        leaders: 12,
+        pods: if rng.random_bool(0.3) { 3 } else { 0 },
+        execs: 3,
+        downloads: 1,
+        // New connections can tell an agent about a fault, so some clusters have few.
+        request_every: *[1_000, 30_000].choose(rng).expect("a choice"),
+        ..Cluster::default()
+    };
+    let mut steps: Vec<Step> = (0..rng.random_range(1..=5)).map(|_| step(rng)).collect();
+    steps.sort_by_key(|step| step.at);
+    Plan {
+        cluster,
+        steps,
+        lasts: 120_000,
+    }
+}
+
+fn step(rng: &mut StdRng) -> Step {
+    let mut pick = |names: &[&str]| Names::One((*names.choose(rng).expect("a name")).to_owned());
+    let cp = pick(&["cp-1", "cp-2", "cp-3"]);
+    let node = pick(&["cp-1", "cp-2", "cp-3", "worker-1", "worker-3", "worker-*"]);
+    let apiserver = |mode| Fault::Apiserver {
+        of: cp.clone(),
+        mode,
+    };
+    let partition = |of: &Names, only| Fault::Partition {
+        of: of.clone(),
+        from: None,
+        only,
+    };
+    let faults = [
+        apiserver(Mode::Refusing),
+        apiserver(Mode::Hung),
+        apiserver(Mode::Dropping),
+        apiserver(Mode::Starved),
+        apiserver(Mode::EtcdFrozen),
+        apiserver(Mode::NotReady),
+        apiserver(Mode::Overloaded),
+        apiserver(Mode::QueueFull),
+        apiserver(Mode::WrongCertificate),
+        apiserver(Mode::Slow(rng.random_range(50..3_000))),
+        Fault::Apiserver {
+            of: Names::One("cp-*".into()),
+            mode: Mode::EtcdFrozen,
+        },
+        Fault::Shutdown {
+            of: cp.clone(),
+            delay: rng.random_range(0..2) * 5_000,
+        },
+        Fault::Balancer {
+            mode: Mode::Refusing,
+        },
+        Fault::Balancer { mode: Mode::Hung },
+        Fault::PowerOff { of: node.clone() },
+        Fault::AgentKilled { of: node.clone() },
+        Fault::AgentRestart { of: node.clone() },
+        partition(&node, None),
+        partition(&node, Some(Traffic::Gossip)),
+        partition(&node, Some(Traffic::Api)),
+        Fault::Loss {
+            of: node.clone(),
+            share: f64::from(rng.random_range(1..=30)) / 100.0,
+        },
+        Fault::Latency {
+            of: node.clone(),
+            ms: rng.random_range(5..100),
+        },
+    ];
+    // Short faults must cut nothing, and long ones need a failover.
+    let durations = if rng.random_bool(0.3) {
+        100..3_000
+    } else {
+        3_000..40_000
+    };
+    Step {
+        at: rng.random_range(10_000..90_000),
+        lasts: Some(rng.random_range(durations)),
+        fault: faults.choose(rng).expect("a fault").clone(),
+    }
+}

@@ -1,0 +1,153 @@
+//! A node's agent, started and stopped as an init system would.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use prismesh::internal::agent::{Agent, CaStatus, Handover, Sockets};
+use prismesh::internal::config::{Config, Sources};
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::world::{Clock, Datagram, Net, World};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use crate::sim::model::mutator::Mutator;
+use crate::sim::model::programs::prober::SimProber;
+use crate::sim::model::programs::root_service;
+use crate::sim::model::state::{PROXY, ProcessState, RunId};
+use crate::sim::model::world::Gate;
+use crate::sim::model::world::host::Host;
+
+const CONFIG: &str = "/etc/prismesh/config.yaml";
+const MAX_CONNECTIONS: usize = 20_000;
+/// How long no process serves the connections that an agent hands over.
+const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Command {
+    /// Does nothing if the agent runs, or the machine has no power.
+    Start,
+    Kill,
+    HandOver,
+}
+
+pub(super) struct Service {
+    /// The machine, with the disk that all its agents share.
+    pub(super) host: Host,
+    pub(super) config: String,
+    pub(super) keyring: Keyring,
+}
+
+impl Service {
+    /// Carries out commands in order. Fails if prismesh rejects the configuration.
+    pub(super) async fn run(self, mut commands: mpsc::UnboundedReceiver<Command>) -> Result<()> {
+        let (sim, machine) = (&self.host.sim, self.host.machine);
+        let mut running: Option<(RunId, Agent)> = None;
+        while let Some(command) = commands.recv().await {
+            let has_power = sim.core().state.machines[machine].up;
+            running = match (command, running) {
+                (Command::Start, None) if has_power => {
+                    let run = sim.core().new_run(machine);
+                    Some((run, self.start(run, None).await?))
+                }
+                (Command::Kill, Some((run, agent))) => {
+                    self.end(run);
+                    drop(agent);
+                    self.set_state(ProcessState::Off);
+                    None
+                }
+                (Command::HandOver, Some((run, agent))) => self.hand_over(run, agent).await?,
+                (_, running) => running,
+            };
+        }
+        Ok(())
+    }
+
+    async fn start(&self, run: RunId, handover: Option<Handover>) -> Result<Agent> {
+        let mut host = self.host.clone();
+        host.run = Some(run);
+        self.set_state(ProcessState::Running);
+        let mutator = host.sim.core().mutator;
+        if mutator == Some(Mutator::Forgets) {
+            host.disk.wipe();
+        }
+        host.disk.write(Path::new(CONFIG), self.config.as_bytes());
+        let sources = Sources {
+            file: Some(PathBuf::from(CONFIG)),
+            ..Sources::default()
+        };
+        let loaded = Config::load(&sources, &host).await;
+        let config = loaded
+            .context("prismesh rejects the cluster's `config`")?
+            .config;
+        let mut sockets = Sockets {
+            proxy: vec![Net::listen(&host, PROXY).await?],
+            admin: None,
+            gossip: None,
+        };
+        if let Some(gossip) = &config.gossip {
+            sockets.gossip = Some((host.bind(gossip.listen.addr).await?, self.keyring.clone()));
+        }
+        let phase = Duration::from_millis(rand::random_range(0..1024));
+        let clock = Clock::start().with_beat(Instant::now() + phase);
+        let shared = Arc::new(host.clone());
+        let world = World {
+            datagram: shared.clone(),
+            net: shared.clone(),
+            prober: Arc::new(SimProber::new(host.clone(), clock)),
+            resolver: shared.clone(),
+            store: shared.clone(),
+            wall: shared,
+            clock,
+        };
+        let max_connections = match mutator {
+            Some(Mutator::OneConnection) => 1,
+            _ => config.max_connections.unwrap_or(MAX_CONNECTIONS),
+        };
+        let agent = Agent::start(config, &world, sockets, max_connections, |engine| {
+            Box::new(engine)
+        })?;
+        if let Some(handover) = handover {
+            agent.take_over(handover).await;
+        }
+        let ca = CaStatus {
+            in_force: true,
+            problem: None,
+        };
+        agent.trust_changed(ca, None).await;
+        if agent.config().steer_pods.is_some() {
+            let (orders, answer) = agent.pods();
+            tokio::spawn(root_service::serve(host, orders, answer));
+        }
+        Ok(agent)
+    }
+
+    async fn hand_over(&self, run: RunId, agent: Agent) -> Result<Option<(RunId, Agent)>> {
+        let (sim, machine) = (&self.host.sim, self.host.machine);
+        sim.core().keep_listener(machine, PROXY.port());
+        let handover = agent.hand_over().await;
+        sleep(HANDOVER_PAUSE).await;
+        if matches!(sim.core().gate(run), Gate::Dead) {
+            // The machine has lost power meanwhile.
+            self.set_state(ProcessState::Off);
+            return Ok(None);
+        }
+        let next = sim.core().new_run(machine);
+        sim.core().pass_sockets(run, next);
+        self.end(run);
+        Ok(Some((next, self.start(next, Some(handover)).await?)))
+    }
+
+    fn end(&self, run: RunId) {
+        self.host.sim.core().end_run(run);
+        self.host.sim.wake_pump();
+    }
+
+    fn set_state(&self, agent: ProcessState) {
+        let machine = self.host.machine;
+        self.host
+            .sim
+            .change(|state| state.machines[machine].agent = agent);
+    }
+}

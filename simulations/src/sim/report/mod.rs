@@ -1,0 +1,70 @@
+//! The result of a plan with and without prismesh, as text.
+
+use std::fmt;
+
+use crate::sim::judge::{Figures, PROMISES, Verdict};
+
+pub(crate) mod page;
+
+/// The sum of the runs of one plan.
+#[derive(Debug, Default)]
+pub(crate) struct Report {
+    pub(crate) with: Figures,
+    pub(crate) without: Figures,
+    pub(crate) verdict: Verdict,
+    /// The numbers of the promises that this plan is known to break.
+    pub(crate) known_failures: Vec<usize>,
+}
+
+impl Report {
+    /// The broken promises that are no known failures, each with an example.
+    pub(crate) fn new_failures(&self) -> impl Iterator<Item = (usize, &str)> {
+        let broken = self.verdict.broken();
+        broken.filter(|(promise, _)| !self.known_failures.contains(promise))
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(
+            f,
+            "{:26}  {:>16}  {:>16}",
+            "", "with prismesh", "without prismesh"
+        )?;
+        let mut row = |name: &str, cell: fn(&Figures) -> String| {
+            writeln!(
+                f,
+                "{name:26}  {:>16}  {:>16}",
+                cell(&self.with),
+                cell(&self.without)
+            )
+        };
+        row("failed connections", |run| {
+            format!("{} of {}", run.failed, run.connections)
+        })?;
+        row("lost leases", |run| run.lost_leases.to_string())?;
+        row("cut watches", |run| run.cut_watches.to_string())?;
+        row("longest silence of a watch", |run| {
+            format!("{:.1} s", run.longest_silence as f64 / 1e3)
+        })?;
+        writeln!(f)?;
+        for (number, promise) in (1..).zip(PROMISES) {
+            let finding = self.verdict.0.get(&number).cloned().unwrap_or_default();
+            let state = match finding.violations {
+                _ if finding.checks == 0 => "untested",
+                0 => "kept",
+                _ if self.known_failures.contains(&number) => "known bug",
+                _ => "BROKEN",
+            };
+            writeln!(f, "{state:9} {number}. {promise}")?;
+            if let Some(example) = finding.example {
+                writeln!(
+                    f,
+                    "{:13}in {} of {} cases; {example}",
+                    "", finding.violations, finding.checks
+                )?;
+            }
+        }
+        Ok(())
+    }
+}

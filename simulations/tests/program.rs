@@ -1,0 +1,101 @@
+//! The simulator as a program. These tests also check the promised times, in virtual time.
+
+use std::process::Command;
+
+const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
+
+/// Runs the simulator in the folder of the scenarios, and returns its exit code and its output.
+fn simulate(arguments: &str) -> (i32, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_simulations"))
+        .current_dir(SCENARIOS)
+        .args(arguments.split_whitespace())
+        .output()
+        .expect("it starts");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code().expect("an exit code"), printed)
+}
+
+#[track_caller]
+fn expect(arguments: &str, code: i32, parts: &[&str]) -> String {
+    let (found, printed) = simulate(arguments);
+    assert_eq!(found, code, "{arguments}: {printed}");
+    for part in parts {
+        assert!(printed.contains(part), "no {part:?} in: {printed}");
+    }
+    printed
+}
+
+#[test]
+fn all_scenarios_keep_the_promises_but_for_known_failures() {
+    let folder = std::fs::read_dir(SCENARIOS).expect("a folder");
+    let names = folder.flatten().map(|entry| entry.file_name());
+    let mut files: Vec<_> = names.filter_map(|name| name.into_string().ok()).collect();
+    files.retain(|name| name.ends_with(".yaml"));
+    files.sort();
+    expect(&format!("sweep {}", files.join(" ")), 0, &[": 0 new"]);
+}
+
+#[test]
+fn each_promise_is_broken_by_its_mutator() {
+    for (promise, mutator, scenario) in [
+        (1, "one-connection", "apiserver-loses-etcd"),
+        (2, "never-resets", "apiserver-loses-etcd"),
+        (3, "resets-early", "apiserver-loses-etcd"),
+        (4, "fails-closed", "agents-fail"),
+        (5, "loses-bytes", "calm"),
+        (6, "balancer-only", "agents-restart"),
+        (7, "forgets", "reboot-in-an-outage"),
+        (8, "probes-often", "calm-without-gossip"),
+    ] {
+        let run = format!("run --cluster {scenario}.yaml");
+        let (_, printed) = simulate(&run);
+        assert!(
+            printed.contains(&format!("kept      {promise}.")),
+            "{printed}"
+        );
+        expect(
+            &format!("{run} --mutator {mutator}"),
+            1,
+            &[&format!("BROKEN    {promise}.")],
+        );
+    }
+}
+
+#[test]
+fn the_page_shows_a_run_that_depends_only_on_its_seed() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let [plan, page] = ["plan.yaml", "page.html"].map(|name| folder.path().join(name));
+    let text = "
+cluster: {nodes: [{control-plane: true, count: 2, name: 'a<b>&'}, {count: 8}], leaders: 10}
+steps: [{at: 6s, apiserver: {of: 'a<b>&-1', mode: hung}}]
+lasts: 14s";
+    std::fs::write(&plan, text).expect("written");
+    let [first, again, other] = [1, 1, 2].map(|seed| {
+        let (plan, file) = (plan.display(), page.display());
+        simulate(&format!("run --cluster {plan} --seed {seed} --html {file}"));
+        let page = std::fs::read_to_string(&page).expect("a page");
+        page.replace(&format!("seed {seed}"), "")
+    });
+    assert_eq!(first, again);
+    assert_ne!(first, other);
+    assert!(
+        first.contains("new connections to a&lt;b&gt;&amp;-1"),
+        "{first}"
+    );
+    for forbidden in ["<b>", "://", "<script"] {
+        assert!(!first.contains(forbidden), "the page has {forbidden}");
+    }
+}
+
+#[test]
+fn shrink_removes_the_faults_that_a_failure_does_not_need() {
+    let shrink = "shrink --cluster apiserver-loses-etcd.yaml --mutator resets-early --promise 3";
+    let smallest = expect(shrink, 0, &["# Breaks promise 3", "hung"]);
+    assert!(!smallest.contains("etcd-frozen"), "{smallest}");
+}
+
+#[test]
+fn a_missing_file_and_a_run_that_does_not_end_are_errors() {
+    expect("run --cluster no-such.yaml", 2, &["no-such.yaml"]);
+    expect("run --random 1 --timeout 0", 2, &["not finished"]);
+}
