@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::exemption::{Exemption, Outage, OutageKind, exemption, exit_after};
 use super::last_answer::READING_TIME;
-use super::node_history::{Failure, LAPSE_BOUND, NodeHistory};
+use super::node_history::{Failure, NodeHistory};
 use super::pair::{ClientResult, PairResult};
 use super::virtual_address::HOLDER;
 
@@ -114,8 +114,13 @@ fn compare_with(
     // handshake that was about to fail over, so the other apiservers do not matter for a handshake.
     let mut relevant = outages.to_vec();
     relevant.retain(|outage| proxied.local.is_some() || outage.apiserver == apiserver);
-    let mut times = [proxied.at, node.before_stalls(proxied.at)].into_iter();
-    match times.find_map(|at| exemption(&relevant, pair.pair.kind, apiserver, pair.connected, at)) {
+    match exemption(
+        &relevant,
+        pair.pair.kind,
+        apiserver,
+        pair.connected,
+        proxied.at,
+    ) {
         None => difference(),
         Some(Exemption::Dead) if direct.result.is_err() => Comparison::BothFailed,
         Some(Exemption::Dead) => {
@@ -135,18 +140,15 @@ fn compare_with(
 fn failure(pair: &PairResult, outages: &[Outage]) -> Failure {
     let has_server_failed = outages.iter().any(|outage| {
         outage.apiserver == HOLDER
-            && !matches!(
-                outage.kind,
-                OutageKind::WithoutEtcd | OutageKind::SlowReadyz
-            )
-            && (pair.connected..=pair.connected + LAPSE_BOUND).contains(&outage.from)
+            && outage.kind != OutageKind::WithoutEtcd
+            && outage.from <= pair.proxied.at
+            && outage.to.is_none_or(|to| to >= pair.connected)
     });
     let mut waits_from = pair.connected;
     if pair.pair.kind.is_last_answer() && pair.proxied.local.is_some() {
         waits_from += pair.pair.duration.saturating_sub(READING_TIME);
     }
     Failure {
-        port: pair.port,
         was_redirected: pair.was_redirected,
         has_missed_server: pair.proxied.local.is_none()
             && (pair.found_port_closed || has_server_failed),

@@ -1,38 +1,18 @@
-//! Resets that clients want: of connections to an apiserver that was unreachable, suspended or
-//! without etcd for longer than prismesh promises to tolerate, while another apiserver answered.
-//! An exemption depends only on when the faults really began and ended, and on when the client was
-//! reset.
+//! Resets that clients want: of connections to an apiserver that has failed for longer than
+//! prismesh promises to tolerate. An exemption depends only on when the faults really began and
+//! ended, and on when the client was reset.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::trial::{APISERVERS, ClientKind};
 
-/// prismesh must not reset a connection that was unreachable for at most this time.
-const TOLERATED_SILENCE: Duration = Duration::from_secs(3);
-/// The same while no other apiserver answers. prismesh resets 45 s after the last ack, which can be
-/// some seconds older than the loss.
-const TOLERATED_GAP: Duration = Duration::from_secs(40);
-/// The same for HTTP/2: 6.5 s after the last ack.
-const TOLERATED_HTTP2_GAP: Duration = Duration::from_millis(4_400);
-/// prismesh must not reset connections to a process that was suspended for at most this time.
-const TOLERATED_SUSPENSION: Duration = Duration::from_secs(3);
-/// The same for an apiserver without etcd. Two losses that are closer together count as one loss,
-/// because the apiserver repeats the result of its last check.
-const TOLERATED_WITHOUT_ETCD: Duration = Duration::from_secs(3);
-/// A client may see a reset this much later than the end of the fault that caused it.
-pub(crate) const RESET_DELAY: Duration = Duration::from_secs(2);
-/// Linux's `TCP_RTO_MIN`. Data is sent again after 0.2, 0.6, 1.4 and 3 s.
-const FIRST_RETRANSMISSION: Duration = Duration::from_millis(200);
-/// A process that runs for less than this time between two suspensions may not have answered any
-/// client.
-const MIN_RUNNING_TIME: Duration = Duration::from_secs(1);
-/// For HTTP/2, two faults of any kind count as one unless a probe can pass between them. That probe
-/// is sent 1 s after the last symptom, which a lost dial shows a quarter of a second late.
-const MIN_HEALTHY_TIME: Duration = Duration::from_millis(1_600);
-/// The same time while `/readyz` is late, so that each probe takes a second.
-const MIN_HEALTHY_TIME_WHILE_LATE: Duration = Duration::from_millis(3_600);
+/// Promised: a fault of this length cuts nothing.
+const HARMLESS_FAULT: Duration = Duration::from_secs(3);
+/// Promised: a reset comes within this time. An older fault therefore justifies none.
+pub(crate) const FAILOVER_TIME: Duration = Duration::from_secs(8);
 /// The exit of a process may be recorded this much later than its last bytes arrive.
 const EXIT_RECORDING_DELAY: Duration = Duration::from_millis(100);
 
@@ -53,8 +33,6 @@ pub(crate) enum OutageKind {
     PacketLoss,
     Suspended,
     WithoutEtcd,
-    /// By itself, this justifies no reset.
-    SlowReadyz,
     /// The process has exited, and all its connections are gone.
     Exited,
 }
@@ -63,38 +41,32 @@ pub(crate) enum OutageKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Exemption {
-    /// Packets were lost for longer than tolerated.
+    /// The apiserver did not answer, and another one did.
     Silent,
-    /// The process was suspended for longer than tolerated.
-    Hung,
-    /// The client uses HTTP/2, and the apiserver was without etcd for longer than tolerated.
+    /// The client uses HTTP/2. Its apiserver was without etcd, and another one was healthy.
     Etcd,
-    /// The client uses HTTP/2, and faults followed each other for longer than one is tolerated.
-    Sick,
+    /// The client uses HTTP/2, and its packets were lost while no apiserver answered.
+    CutOff,
     /// The process had exited.
     Dead,
-    /// The root service has logged its reset of this client, which had gone past the agent.
+    /// The client had gone past the agent. The root service resets such connections.
     Bypass,
-    /// The root service has logged its reset of this client, which had lost the agent.
+    /// A flush or a firewall rule on the node has separated the client from the agent.
     Lost,
-    /// The ruleset was flushed, and the root service has logged its repair.
-    Flushed,
     /// The agent was killed while it had this connection.
     Killed,
-    /// A firewall held the dial up until the root service released it. Meanwhile the server had failed.
+    /// The client dialled during a fault of the node, and the holder of the address failed too.
     Delayed,
 }
 
 impl Exemption {
-    pub(crate) const ALL: [Exemption; 10] = [
+    pub(crate) const ALL: [Exemption; 8] = [
         Exemption::Silent,
-        Exemption::Hung,
         Exemption::Etcd,
-        Exemption::Sick,
+        Exemption::CutOff,
         Exemption::Dead,
         Exemption::Bypass,
         Exemption::Lost,
-        Exemption::Flushed,
         Exemption::Killed,
         Exemption::Delayed,
     ];
@@ -109,92 +81,71 @@ pub(crate) fn exemption(
     connected: Duration,
     reset: Duration,
 ) -> Option<Exemption> {
-    let (slow_readyz, outages): (Vec<Outage>, Vec<Outage>) =
-        (outages.iter()).partition(|outage| outage.kind == OutageKind::SlowReadyz);
-    let outages = &outages[..];
-    let of = |kind| {
-        outages
-            .iter()
-            .filter(move |outage| outage.apiserver == apiserver && outage.kind == kind)
-    };
+    use OutageKind::{Exited, PacketLoss, Suspended, WithoutEtcd};
     if exit_after(outages, apiserver, connected)
         .is_some_and(|exit| reset + EXIT_RECORDING_DELAY >= exit)
     {
         return Some(Exemption::Dead);
     }
-    // A kernel retransmits after delays that double, so the next attempt may come as long after a
-    // silence as the silence was, plus the first delay. A shorter gap between two silences may have
-    // passed without a packet.
-    let silences = merge(of(OutageKind::PacketLoss), |silence, gap| {
-        gap < silence + FIRST_RETRANSMISSION
-    });
-    // An apiserver without etcd still answers, but only a ready one can replace another for etcd.
-    let mut unanswered = outages.to_vec();
-    unanswered.retain(|outage| outage.kind != OutageKind::WithoutEtcd);
-    let has_alternative =
-        |span: &Span| another_answered(&unanswered, apiserver, span.from, span.end_by(reset));
-    if silences.iter().any(|span| {
-        let tolerated = if has_alternative(span) {
-            TOLERATED_SILENCE
-        } else if client == ClientKind::Http2Pings {
-            TOLERATED_HTTP2_GAP
-        } else {
-            TOLERATED_GAP
-        };
-        span.justifies_reset(reset, tolerated)
-    }) {
+    let of_kinds = |kinds: &[OutageKind]| {
+        let mut outages = outages.to_vec();
+        outages.retain(|outage| kinds.contains(&outage.kind));
+        outages
+    };
+    // An apiserver without etcd still answers, so it can replace a silent one.
+    if let Some(fault) = long_fault(&of_kinds(&[PacketLoss, Suspended]), apiserver, reset)
+        && another_answered(
+            &of_kinds(&[PacketLoss, Suspended, Exited]),
+            apiserver,
+            &fault,
+        )
+    {
         return Some(Exemption::Silent);
     }
-    let losses = merge(of(OutageKind::WithoutEtcd), |_, gap| {
-        gap < TOLERATED_WITHOUT_ETCD
-    });
-    if client == ClientKind::Http2Pings
-        && losses.iter().any(|span| {
-            span.justifies_reset(reset, TOLERATED_WITHOUT_ETCD)
-                && another_answered(outages, apiserver, span.from, span.end_by(reset))
-        })
+    // Only a leader gains from the other resets, and leaders use HTTP/2.
+    if client != ClientKind::Http2Pings {
+        return None;
+    }
+    if let Some(fault) = long_fault(
+        &of_kinds(&[PacketLoss, Suspended, WithoutEtcd]),
+        apiserver,
+        reset,
+    ) && another_answered(outages, apiserver, &fault)
     {
         return Some(Exemption::Etcd);
     }
-    let suspensions = merge(of(OutageKind::Suspended), |_, gap| gap < MIN_RUNNING_TIME);
-    if (suspensions.iter())
-        .any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION) && has_alternative(span))
-    {
-        return Some(Exemption::Hung);
-    }
-    let is_late = slow_readyz.iter().any(|late| {
-        late.apiserver == apiserver && late.from < reset && late.to.is_none_or(|to| to > connected)
-    });
-    let min_gap = if is_late {
-        MIN_HEALTHY_TIME_WHILE_LATE
-    } else {
-        MIN_HEALTHY_TIME
-    };
-    let kinds = [
-        OutageKind::PacketLoss,
-        OutageKind::Suspended,
-        OutageKind::WithoutEtcd,
-    ];
-    let is_sick = merge(kinds.into_iter().flat_map(of), |_, gap| gap < min_gap)
-        .iter()
-        .any(|span| {
-            span.justifies_reset(reset, TOLERATED_SUSPENSION)
-                && another_answered(outages, apiserver, span.from, span.end_by(reset))
-        });
-    (client == ClientKind::Http2Pings && is_sick).then_some(Exemption::Sick)
+    // After a gap, TCP's back-off can keep the old connection silent until the lease is lost.
+    long_fault(&of_kinds(&[PacketLoss]), apiserver, reset).map(|_| Exemption::CutOff)
 }
 
-/// Whether an apiserver other than `failing` had no outage at some moment from `from` to just before
-/// `to`.
-fn another_answered(outages: &[Outage], failing: usize, from: Duration, to: Duration) -> bool {
-    (0..APISERVERS)
-        .filter(|other| *other != failing)
-        .any(|other| {
-            let own = outages.iter().filter(|outage| outage.apiserver == other);
-            !merge(own, |_, _| false)
-                .iter()
-                .any(|span| span.from <= from && span.end_by(to) == to)
-        })
+/// The time from the first to the last of an apiserver's outages shortly before a reset, unless it
+/// is harmless. Outages in such close succession count as one fault.
+fn long_fault(outages: &[Outage], apiserver: usize, reset: Duration) -> Option<Range<Duration>> {
+    let recent = outages.iter().filter(|outage| {
+        outage.apiserver == apiserver
+            && outage.from < reset
+            && outage.to.is_none_or(|to| reset <= to + FAILOVER_TIME)
+    });
+    let from = recent.clone().map(|outage| outage.from).min()?;
+    let to = recent.map(|outage| outage.to.unwrap_or(reset)).max()?;
+    let fault = from..to.min(reset);
+    (fault.end > fault.start + HARMLESS_FAULT).then_some(fault)
+}
+
+/// Whether an apiserver other than `failing` had no outage at some moment of this period.
+fn another_answered(outages: &[Outage], failing: usize, period: &Range<Duration>) -> bool {
+    let ends = outages.iter().filter_map(|outage| outage.to);
+    let mut moments = ends.chain([period.start]).filter(|at| period.contains(at));
+    moments.any(|at| {
+        let has_outage = |apiserver| {
+            outages.iter().any(|outage| {
+                outage.apiserver == apiserver
+                    && outage.from <= at
+                    && outage.to.is_none_or(|to| at < to)
+            })
+        };
+        (0..APISERVERS).any(|other| other != failing && !has_outage(other))
+    })
 }
 
 /// When the process exited that accepted a connection at the time `connected`.
@@ -210,52 +161,6 @@ pub(crate) fn exit_after(
         .map(|outage| outage.from)
         .filter(|from| *from + EXIT_RECORDING_DELAY >= connected)
         .min()
-}
-
-struct Span {
-    from: Duration,
-    to: Option<Duration>,
-}
-
-impl Span {
-    /// The end of the span, or `now` if that is earlier.
-    fn end_by(&self, now: Duration) -> Duration {
-        self.to.map_or(now, |to| to.min(now))
-    }
-
-    /// Whether it had lasted longer than tolerated at the time of the reset, or by its end shortly
-    /// before.
-    fn justifies_reset(&self, reset: Duration, tolerated: Duration) -> bool {
-        let duration = self.end_by(reset).saturating_sub(self.from);
-        duration > tolerated && self.to.is_none_or(|to| reset <= to + RESET_DELAY)
-    }
-}
-
-/// Joins outages that overlap, and those for which `ignore_gap(previous duration, gap)` is true.
-fn merge<'o>(
-    outages: impl Iterator<Item = &'o Outage>,
-    ignore_gap: impl Fn(Duration, Duration) -> bool,
-) -> Vec<Span> {
-    let mut spans: Vec<Span> = outages
-        .map(|outage| Span {
-            from: outage.from,
-            to: outage.to,
-        })
-        .collect();
-    spans.sort_by_key(|span| span.from);
-    let mut merged: Vec<Span> = Vec::new();
-    for next in spans {
-        if let Some(last) = merged.last_mut()
-            && last
-                .to
-                .is_none_or(|to| next.from <= to || ignore_gap(to - last.from, next.from - to))
-        {
-            last.to = last.to.zip(next.to).map(|(one, other)| one.max(other));
-        } else {
-            merged.push(next);
-        }
-    }
-    merged
 }
 
 #[cfg(test)]
@@ -298,17 +203,13 @@ mod tests {
         let at = |apiserver, seconds| exemption(&outages, apiserver, secs(0.0), secs(seconds));
         assert_eq!(at(1, 12.9), None, "the loss had lasted less than 3 s");
         assert_eq!(at(1, 13.1), Some(Exemption::Silent));
-        assert_eq!(
-            at(1, 17.9),
-            Some(Exemption::Silent),
-            "decided before the end of the loss"
-        );
-        assert_eq!(at(1, 18.1), None);
+        assert_eq!(at(1, 23.9), Some(Exemption::Silent));
+        assert_eq!(at(1, 24.1), None, "the loss had ended more than 8 s ago");
         assert_eq!(at(0, 15.0), None);
     }
 
     #[test]
-    fn nothing_is_exempt_for_40_s_while_no_other_apiserver_answers() {
+    fn only_http2_is_exempt_while_no_other_apiserver_answers() {
         let at = |own: Outage, others_end: f64, reset: f64| {
             let other = |apiserver| Outage {
                 apiserver,
@@ -321,7 +222,14 @@ mod tests {
         assert_eq!(at(suspension(12.0, 30.0), 40.0, 20.0), None);
         assert_eq!(at(loss(10.0, 40.0), 15.0, 20.0), Some(Exemption::Silent));
         assert_eq!(at(loss(8.0, 40.0), 40.0, 14.0), Some(Exemption::Silent));
-        assert_eq!(at(loss(10.0, 60.0), 60.0, 55.0), Some(Exemption::Silent));
+
+        let gap = [0, 1, 2].map(|apiserver| Outage {
+            apiserver,
+            ..loss(10.0, 40.0)
+        });
+        let at = |reset| super::exemption(&gap, ClientKind::Http2Pings, 1, secs(0.0), secs(reset));
+        assert_eq!(at(12.9), None);
+        assert_eq!(at(13.1), Some(Exemption::CutOff));
     }
 
     #[test]
@@ -332,7 +240,7 @@ mod tests {
         );
         assert_eq!(
             exemption(&[suspension(5.0, 8.2)], 1, secs(0.0), secs(8.5)),
-            Some(Exemption::Hung)
+            Some(Exemption::Silent)
         );
     }
 
@@ -352,42 +260,14 @@ mod tests {
     }
 
     #[test]
-    fn short_faults_of_different_kinds_add_up_only_for_http2() {
-        let of = |next, client| {
+    fn short_faults_count_as_one_only_in_close_succession() {
+        let at = |next| {
             let outages = [suspension(1.0, 3.0), loss(next, next + 2.0)];
-            super::exemption(&outages, client, 1, secs(0.0), secs(next + 1.0))
+            exemption(&outages, 1, secs(0.0), secs(next + 1.0))
         };
-        assert_eq!(of(4.0, ClientKind::Http2Pings), Some(Exemption::Sick));
-        assert_eq!(of(5.0, ClientKind::Http2Pings), None);
-        assert_eq!(of(4.0, ClientKind::Exec), None);
-    }
-
-    #[test]
-    fn gaps_in_which_no_packet_can_arrive_are_ignored() {
-        // After a loss of 2 s the kernel may retransmit only 2.2 s later.
-        assert_eq!(
-            exemption(&[loss(1.0, 3.0), loss(4.5, 6.0)], 1, secs(0.0), secs(5.0)),
-            Some(Exemption::Silent)
-        );
-        assert_eq!(
-            exemption(&[loss(1.0, 3.0), loss(5.3, 7.0)], 1, secs(0.0), secs(7.0)),
-            None
-        );
-        let suspensions = [suspension(1.0, 3.0), suspension(3.5, 5.5)];
-        assert_eq!(
-            exemption(&suspensions, 1, secs(0.0), secs(5.0)),
-            Some(Exemption::Hung)
-        );
-        let suspensions = [suspension(1.0, 3.0), suspension(4.5, 6.5)];
-        assert_eq!(exemption(&suspensions, 1, secs(0.0), secs(6.0)), None);
-    }
-
-    #[test]
-    fn overlapping_losses_in_both_directions_count_as_one() {
-        assert_eq!(
-            exemption(&[loss(1.0, 3.0), loss(2.5, 4.5)], 1, secs(0.0), secs(4.2)),
-            Some(Exemption::Silent)
-        );
+        assert_eq!(at(2.5), None, "both together had lasted 2.5 s");
+        assert_eq!(at(4.0), Some(Exemption::Silent));
+        assert_eq!(at(10.5), None);
     }
 
     #[test]

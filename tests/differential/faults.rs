@@ -215,7 +215,6 @@ fn outage_kind(fault: Fault) -> Option<OutageKind> {
         Fault::Suspended => Some(OutageKind::Suspended),
         Fault::Killed => Some(OutageKind::Exited),
         Fault::EtcdLost => Some(OutageKind::WithoutEtcd),
-        Fault::SlowReadyz(_) => Some(OutageKind::SlowReadyz),
         _ => None,
     }
 }

@@ -9,7 +9,7 @@
 //! survived, or if it failed later; one pair that differs fails the run. Resets that clients want
 //! are exempt: see [`exemption`]. So are some errors after a fault of the node: see [`node_history`].
 //!
-//! The test assumes nothing about the agent's policy except the limits that prismesh promises.
+//! The comparison knows only the faults, what the clients saw, and two promised times.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -167,7 +167,7 @@ impl Results {
         for event in &node.events {
             let _ = writeln!(text, "  actual fault: {event:.3?}");
         }
-        for line in node.root_log.lines() {
+        for line in result.root_log.lines() {
             let _ = writeln!(text, "  root: {line}");
         }
         let _ = writeln!(text, "  longest stall of this machine: {longest_stall:?}");
@@ -176,7 +176,7 @@ impl Results {
             "  state after the failure: {}",
             pair.diagnostics.as_deref().unwrap_or("not recorded")
         );
-        let lines: Vec<&str> = node.agent_log.lines().collect();
+        let lines: Vec<&str> = result.agent_log.lines().collect();
         for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
             let _ = writeln!(text, "  log: {line}");
         }

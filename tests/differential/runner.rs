@@ -9,7 +9,7 @@ use lab::fault::Target;
 use lab::machine::Machine;
 use lab::time::START_TIMEOUT;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use super::comparison::{Comparison, compare};
@@ -23,8 +23,6 @@ use super::virtual_address::VirtualAddress;
 
 /// Time for retransmissions after the last fault, beyond the duration of the longest exchange.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for the root service to notice and to log what has ended the last client.
-const ROOT_LOG_DELAY: Duration = Duration::from_secs(3);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The results of a trial.
@@ -35,6 +33,9 @@ pub(crate) struct TrialResult {
     /// An exit or a panic of the agent, or an exit of the root service.
     pub(crate) agent_error: Option<String>,
     pub(crate) node: NodeHistory,
+    /// The logs are only shown with a difference. No comparison reads them.
+    pub(crate) root_log: String,
+    pub(crate) agent_log: String,
     /// The longest time for which this process was not scheduled.
     pub(crate) longest_stall: Duration,
 }
@@ -65,14 +66,9 @@ pub(crate) async fn run(trial: Trial, cluster: &mut Cluster) -> Result<TrialResu
         pairs
     )
     .with_context(|| format!("trial {}", trial.number))?;
-    sleep(ROOT_LOG_DELAY).await;
 
     let outages = context.outages.outages();
-    let node = NodeHistory {
-        events,
-        root_log: machine.root_service.stderr(),
-        agent_log: agent.log(),
-    };
+    let node = NodeHistory { events };
     pairs.sort_by_key(|result| (result.pair.kind, result.pair.start));
     let pairs = pairs
         .iter()
@@ -90,6 +86,8 @@ pub(crate) async fn run(trial: Trial, cluster: &mut Cluster) -> Result<TrialResu
         outages,
         agent_error,
         node,
+        root_log: machine.root_service.stderr(),
+        agent_log: agent.log(),
         longest_stall: longest_stall.await?,
         trial,
     })
