@@ -14,7 +14,7 @@ concurrency:
   group: ci-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
-  # A change gets the default tier. A tag also gets the slow steps, and a night or a run by hand the soaks too.
+  # A change gets the default tier. A tag also gets the slow steps, and a night or a run by hand the nightly ones too.
   list:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
@@ -26,7 +26,7 @@ jobs:
         run: |
           case $GITHUB_EVENT_NAME:$GITHUB_REF_TYPE in
             *:tag) steps=$(.ci/run list) ;;
-            schedule:* | workflow_dispatch:*) steps=$(.ci/run list soaks) ;;
+            schedule:* | workflow_dispatch:*) steps=$(.ci/run list nightly) ;;
             *) steps=workflows ;;
           esac
           echo "steps=$(jq -Rnc '["default", inputs]' <<<"$steps")" >>"$GITHUB_OUTPUT"
@@ -48,9 +48,9 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/setup
         with:
-          # The slow steps share one optimised build, which the step `bench` saves.
+          # The slow steps share one optimised build, which the step `lab` saves.
           cache: ${{ matrix.step != 'workflows' && (matrix.step == 'default' && 'default' || 'slow') || '' }}
-          save: ${{ matrix.step == 'default' || matrix.step == 'bench' }}
+          save: ${{ matrix.step == 'default' || matrix.step == 'lab' }}
       - run: .ci/run "$STEP"
         env:
           STEP: ${{ matrix.step }}

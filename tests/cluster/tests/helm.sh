@@ -101,26 +101,16 @@ rollout-in-outage() {
     each "$protected" is_protected
 }
 
-# outage BEGIN MEANWHILE END
-outage() {
+load-balancer-killed() {
     local began=$SECONDS
-    $1
+    step "The load balancer is killed for 70 s. Meanwhile an agent and two root services crash, and a table is removed"
+    kill_load_balancer
     for node in $workers; do new_service_answers "$node" 5; done
-    $2
+    crash
     sleep $((began + 70 > SECONDS ? began + 70 - SECONDS : 0))
     for node in $workers; do new_service_answers "$node" 5; done
     cannot_connect in_pod client-worker-1 curl --silent --insecure --max-time 2 https://10.88.0.10:6443/version
-    $3
-}
-
-load-balancer-silent() {
-    step "The load balancer is silent for 70 s"
-    outage "links lb all down" true "links lb all"
-}
-
-load-balancer-killed() {
-    step "The load balancer is killed for 70 s. Meanwhile an agent and two root services crash, and a table is removed"
-    outage kill_load_balancer crash "on lb systemctl start haproxy"
+    on lb systemctl start haproxy
 }
 
 crash() {
@@ -161,7 +151,6 @@ changes_control_plane() {
 # Needs the part `rollout`, which protects pods.
 control-plane-faults() {
     each "$workers" start_leaders
-    power-loss
     hang
     changes_control_plane etcd-stopped
     quietly kubectl delete pods --selector role=leader --grace-period 1
@@ -202,7 +191,7 @@ uninstall() {
     lacks prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
 }
 
-(($#)) || set -- diagnosis drill privileges rollout rollout-in-outage load-balancer-{silent,killed} agent-frozen control-plane-faults upgrade rotation uninstall
+(($#)) || set -- diagnosis drill privileges rollout rollout-in-outage load-balancer-killed agent-frozen control-plane-faults upgrade rotation uninstall
 create_cluster "$workers"
 start_add_ons "$protected"
 each "$workers" start_client

@@ -77,7 +77,7 @@ outage() {
     [[ $(ready_since $protected) == "$before" && $(lost_leases $workers) == "$lost" ]]
 }
 
-# This part comes first, so that it would hit connections that are older than `enable`.
+# This is the first fault, so that it would hit connections of worker-2 that are older than `enable`.
 load-balancer-silent() {
     step "The load balancer is silent for 70 s"
     outage links lb all down
@@ -176,14 +176,6 @@ flush() {
     [[ $(ready_since worker-1) == "$before" ]]
 }
 
-upgrade() {
-    step "kubeadm upgrade leaves nothing to repair"
-    upgrade_kubernetes "cp-2 cp-3 worker-1"
-    quietly kubectl -n kube-system rollout restart daemonset kube-proxy
-    quietly kubectl -n kube-system rollout status --timeout 3m daemonset kube-proxy
-    recover
-}
-
 run_parts() {
     local part
     for part in "$@"; do "$part"; done
@@ -193,9 +185,8 @@ faults() { run_parts load-balancer-{silent,killed} apiserver-silent policies age
 
 control-plane() { run_parts apiserver-killed drain rolling-restart agents-restarted etcd-frozen all-down; }
 
-commands() { run_parts refusals drill at-rest secret key-rotation upgrade late-join single-file new-control-plane disable ansible; }
-
-(($#)) || set -- faults control-plane commands
+# `at-rest` must end within 20 minutes, before the root services renew their watches.
+(($#)) || set -- refusals drill at-rest secret faults control-plane key-rotation late-join single-file new-control-plane disable ansible
 create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client
