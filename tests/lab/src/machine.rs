@@ -2,7 +2,7 @@
 //! under its own user from root's file, and clients dial the load balancer's address.
 //!
 //! Each machine has its own network, `/etc` and `/var/lib`. The namespace of the test has the servers,
-//! and routes between the machines. This needs root, and a [routed](crate::subnet::Subnet::routed)
+//! and routes between the machines. This needs several users, and a [routed](crate::subnet::Subnet::routed)
 //! subnet.
 
 use std::fs::{self, Permissions};

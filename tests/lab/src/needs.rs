@@ -1,16 +1,23 @@
 //! What a test needs from the machine, and what happens if the machine lacks it.
 //!
 //! The test harness cannot ignore a test that has started. Such a test therefore prints `SKIPPED`
-//! with the reason, and passes. With `LAB_FORBID_SKIPS=1`, which `.ci/run` sets, it fails.
+//! with the reason, and passes; the executable's last line counts these tests. With
+//! `LAB_FORBID_SKIPS=1`, which `.ci/run` sets, such a test fails.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result};
 
+use crate::netns::{Users, unshare};
 use crate::process::output;
 
 const FORBID_SKIPS: &str = "LAB_FORBID_SKIPS";
+
+/// The names of the tests that this process has skipped.
+static SKIPPED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 #[derive(Clone, Copy, Debug)]
 pub enum Need {
@@ -20,8 +27,8 @@ pub enum Need {
     Namespaces,
     /// TUN devices in such a namespace.
     Tun,
-    /// Network and mount namespaces that keep the users of the machine.
-    RootNamespaces,
+    /// Namespaces in which root can start processes of other users.
+    SeveralUsers,
     Nftables,
     Conntrack,
     Fuse,
@@ -30,36 +37,45 @@ pub enum Need {
 impl Need {
     /// Tries what is needed. Changes nothing outside a namespace that ends at once.
     pub fn check(self) -> Result<()> {
-        let (name, script) = match self {
-            Need::Root => ("root", "test $(id -u) = 0"),
-            Need::Ipv6 => ("IPv6", "test -e /proc/net/if_inet6"),
+        let inside = |users| unshare(users, "sh");
+        let (name, mut shell, script) = match self {
+            Need::Root => ("root", Command::new("sh"), "test $(id -u) = 0"),
+            Need::Ipv6 => ("IPv6", Command::new("sh"), "test -e /proc/net/if_inet6"),
             Need::Namespaces => (
                 "network namespaces, ip and tc",
-                "unshare --map-root-user --net --mount sh -ec '\
-                 ip link add name one type veth peer name two; \
+                inside(Users::One),
+                "ip link add name one type veth peer name two; \
                  tc qdisc add dev lo clsact; \
                  tc filter add dev lo egress protocol ip u32 match ip dst 127.0.0.2/32 \
-                 action mirred egress redirect dev one'",
+                 action mirred egress redirect dev one",
             ),
             Need::Tun => (
-                "network namespaces and TUN devices",
-                "unshare --map-root-user --net ip tuntap add dev one mode tun",
+                "network namespaces, and access to /dev/net/tun",
+                inside(Users::One),
+                "ip tuntap add dev one mode tun",
             ),
-            Need::RootNamespaces => (
-                "root, network namespaces and tc",
-                "unshare --net --mount tc qdisc add dev lo clsact",
+            Need::SeveralUsers => (
+                "tc, and root or newuidmap with a range in /etc/subuid",
+                inside(Users::Several),
+                "tc qdisc add dev lo clsact",
             ),
             Need::Nftables => (
-                "root, IPv6 and nft",
-                "test -e /proc/net/if_inet6 && unshare --net nft add table ip one",
+                "nft, IPv6, and root or newuidmap with a range in /etc/subuid",
+                inside(Users::Several),
+                "test -e /proc/net/if_inet6; nft add table ip one",
             ),
             Need::Conntrack => (
-                "root, nft and conntrack",
-                "unshare --net sh -ec 'nft add table ip one; conntrack -F'",
+                "nft, conntrack, and root or newuidmap with a range in /etc/subuid",
+                inside(Users::Several),
+                "nft add table ip one; conntrack -F",
             ),
-            Need::Fuse => ("root and FUSE", "unshare --mount true </dev/fuse"),
+            Need::Fuse => (
+                "root and FUSE",
+                Command::new("sh"),
+                "unshare --mount true </dev/fuse",
+            ),
         };
-        output(Command::new("sh").args(["-c", script]))
+        output(shell.args(["-ec", script]))
             .map(drop)
             .with_context(|| format!("needs {name}"))
     }
@@ -79,7 +95,28 @@ pub fn skip(reason: &anyhow::Error) {
         "{FORBID_SKIPS} is set, and this test cannot run: {reason:#}"
     );
     let thread = std::thread::current();
-    let line = format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("a test"));
-    // The harness would capture `eprintln!`, and hide the line because the test passes.
-    let _ = std::io::stderr().write_all(line.as_bytes());
+    let test = thread.name().unwrap_or("a test");
+    print_uncaptured(&format!("SKIPPED {test}: {reason}\n"));
+
+    let mut skipped = SKIPPED.lock().unwrap_or_else(PoisonError::into_inner);
+    if skipped.is_empty() {
+        #[expect(unsafe_code, reason = "the harness has no hook after its last test")]
+        // SAFETY: the function takes no arguments, and does not unwind.
+        unsafe {
+            libc::atexit(print_count);
+        }
+    }
+    skipped.insert(test.to_owned());
+}
+
+extern "C" fn print_count() {
+    let count = SKIPPED.lock().unwrap_or_else(PoisonError::into_inner).len();
+    print_uncaptured(&format!(
+        "SKIPPED {count} of the tests that are counted as passed. The reasons are above.\n\n"
+    ));
+}
+
+/// The harness would capture `eprintln!`, and hide the text because the test passes.
+fn print_uncaptured(text: &str) {
+    let _ = std::io::stderr().write_all(text.as_bytes());
 }

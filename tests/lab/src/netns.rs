@@ -2,16 +2,21 @@
 //!
 //! Such a program runs itself again under `unshare --user --map-root-user --net --mount`, with the
 //! whole lab inside. No rule is ever set outside, and only the lab sees what it mounts over /etc.
+//!
+//! The root service needs a second user for the agent. Root keeps the machine's users for that.
+//! Any other user maps the subordinate IDs of /etc/subuid, as rootless containers do.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::path::PathBuf;
+use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::mount::{MountFlags, mount, mount_bind_recursive};
+use rustix::process::{Signal, geteuid, pivot_root, set_parent_process_death_signal};
 use rustix::thread::move_into_link_name_space;
 
 use crate::needs::Need;
@@ -23,27 +28,40 @@ use crate::process::{command, output};
 /// when it starts.
 const INSIDE: &str = "PRISMESH_INSIDE_NETNS";
 
+/// The users that exist in a namespace.
+#[derive(Clone, Copy)]
+pub(crate) enum Users {
+    /// Only root.
+    One,
+    Several,
+}
+
+impl Users {
+    fn need(self) -> Need {
+        match self {
+            Users::One => Need::Namespaces,
+            Users::Several => Need::SeveralUsers,
+        }
+    }
+}
+
 /// Runs this program again with these arguments in a namespace, and returns its exit code. Returns
 /// [`None`] inside.
 pub fn run_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<ExitCode>> {
-    run_program(Need::Namespaces, unshare, args)
+    run_program(Users::One, args)
 }
 
-/// As [`run_inside`], for a program that needs several users. Only root can run it.
+/// As [`run_inside`], for a program that needs several users.
 pub fn run_root_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<ExitCode>> {
-    run_program(Need::RootNamespaces, keeping_users, args)
+    run_program(Users::Several, args)
 }
 
-fn run_program(
-    need: Need,
-    unshare: fn(PathBuf) -> Command,
-    args: impl IntoIterator<Item = OsString>,
-) -> Result<Option<ExitCode>> {
+fn run_program(users: Users, args: impl IntoIterator<Item = OsString>) -> Result<Option<ExitCode>> {
     if is_inside() {
-        return prepare().map(|()| None);
+        return prepare(users).map(|()| None);
     }
-    need.check()?;
-    let status = unshare(std::env::current_exe()?)
+    users.need().check()?;
+    let status = unshare(users, std::env::current_exe()?)
         .args(args)
         .env(INSIDE, "")
         .status()?;
@@ -59,56 +77,83 @@ fn run_program(
 /// Runs the current test again in a namespace. Calls `body` there, and fails outside if it fails.
 /// Skips the test on a machine without namespaces.
 pub fn run_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    run_test(Need::Namespaces, unshare, Stdio::piped, body)
+    run_test(Users::One, Stdio::piped, body)
 }
 
-/// As [`run_test_inside`], for a test that needs several users. Only root can run it.
+/// As [`run_test_inside`], for a test that needs several users.
 pub fn run_root_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    run_test(Need::RootNamespaces, keeping_users, Stdio::piped, body)
+    run_test(Users::Several, Stdio::piped, body)
 }
 
 /// As [`run_root_test_inside`], for a test whose output is shown while it runs.
 pub fn run_long_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    run_test(Need::RootNamespaces, keeping_users, Stdio::inherit, body)
+    run_test(Users::Several, Stdio::inherit, body)
 }
 
-fn run_test(
-    need: Need,
-    unshare: fn(PathBuf) -> Command,
-    output: fn() -> Stdio,
-    body: impl FnOnce() -> Result<()>,
-) -> Result<()> {
-    if !is_inside() && need.is_missing() {
+fn run_test(users: Users, output: fn() -> Stdio, body: impl FnOnce() -> Result<()>) -> Result<()> {
+    if !is_inside() && users.need().is_missing() {
         return Ok(());
     }
-    own_process::run_test(INSIDE, unshare, output, || {
-        prepare()?;
-        body()
-    })
+    own_process::run_test(
+        INSIDE,
+        |test| unshare(users, test),
+        output,
+        || {
+            prepare(users)?;
+            body()
+        },
+    )
 }
 
 pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-fn unshare(program: impl AsRef<OsStr>) -> Command {
+/// A command that runs as root in a new network and mount namespace.
+pub(crate) fn unshare(users: Users, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("unshare");
+    match users {
+        Users::One => command.arg("--map-root-user"),
+        Users::Several if geteuid().is_root() => &mut command,
+        Users::Several => command.args(["--map-root-user", "--map-auto"]),
+    };
+    // On Debian, only root's path has `tc` and `nft`.
+    let mut path = std::env::var_os("PATH").unwrap_or_default();
+    path.push(":/usr/sbin:/sbin");
     command
-        .args(["--user", "--map-root-user", "--net", "--mount", "--"])
-        .arg(program);
+        .args(["--net", "--mount", "--"])
+        .arg(program)
+        .env("PATH", path);
     command
 }
 
-fn keeping_users(program: PathBuf) -> Command {
-    let mut command = Command::new("unshare");
-    command.args(["--net", "--mount", "--"]).arg(program);
-    command
-}
-
-fn prepare() -> Result<()> {
+fn prepare(users: Users) -> Result<()> {
     // If the process outside is killed, this one ends too.
     set_parent_process_death_signal(Some(Signal::TERM))?;
+    if matches!(users, Users::Several) && fs::metadata("/")?.uid() != 0 {
+        replace_root_directory().context("cannot replace the root directory")?;
+    }
     PREPARE.into_iter().try_for_each(run)
+}
+
+/// In a user namespace, `/` belongs to an unknown user, so the root service would trust no file.
+/// Replaces it with a directory of our own that has the same subdirectories.
+fn replace_root_directory() -> Result<()> {
+    // Any directory would do. `pivot_root` moves the new mount away from there.
+    mount("none", "/tmp", "tmpfs", MountFlags::empty(), c"mode=755")?;
+    fs::create_dir("/tmp/old-root")?;
+    pivot_root("/tmp", "/tmp/old-root")?;
+    for entry in fs::read_dir("/old-root")? {
+        let entry = entry?;
+        let (old, new) = (entry.path(), Path::new("/").join(entry.file_name()));
+        if let Ok(target) = old.read_link() {
+            symlink(target, new)?;
+        } else if old.is_dir() {
+            fs::create_dir(&new)?;
+            mount_bind_recursive(old, new)?;
+        }
+    }
+    Ok(())
 }
 
 /// Runs a command whose words contain no spaces.

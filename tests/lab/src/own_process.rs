@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 )]
 pub(crate) fn run_test(
     marker: &str,
-    command: fn(PathBuf) -> Command,
+    command: impl FnOnce(PathBuf) -> Command,
     output: fn() -> Stdio,
     body: impl FnOnce() -> Result<()>,
 ) -> Result<()> {

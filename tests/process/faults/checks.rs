@@ -66,7 +66,7 @@ async fn wait_for_turn() -> (SemaphorePermit<'static>, MachineLock) {
     }
 }
 
-/// As [`check_guarantee`], for a cluster with the redirect. Only root can run it.
+/// As [`check_guarantee`], for a cluster with the redirect.
 pub(crate) fn check_guarantee_as_root(test: impl AsyncFnOnce(&mut Checks) -> Result<()>) {
     if Need::Nftables.is_missing() {
         return;

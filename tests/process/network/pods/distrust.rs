@@ -122,9 +122,11 @@ fn a_pod_that_fights_its_steering_delays_no_other_pod() -> Result<()> {
         };
         wait_until("the pods are found", START_TIMEOUT, has_visited).await?;
         // One pod has a table of our name with other content, and one has endless chains and no answers.
+        // In a user namespace, one message to the kernel cannot hold all the chains.
         shell(
             "ip netns exec cni-a nft 'table ip prismesh-pods { set steered { type mark; }; }'
-            (echo 'table ip many {'; seq -f 'chain c%g {}' 5000; echo '}') | sed 's/{}/{\\n}/' | ip netns exec cni-b nft -f -
+            ip netns exec cni-b nft add table ip many
+            seq -f 'add chain ip many c%g;' 5000 | xargs -L 1000 ip netns exec cni-b nft
             ip netns exec cni-b nft 'table ip mute { chain input { type filter hook input priority 0; policy drop; }; }'",
         )?;
         let watcher = start_watch(&node.client(Some("cni-c"))?).await?;

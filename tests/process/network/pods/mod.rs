@@ -65,6 +65,10 @@ fn a_pod_behind_a_bridge_leaves_an_apiserver_without_etcd() -> Result<()> {
 
 #[test]
 fn a_pod_is_reset_although_conntrack_does_not_translate() -> Result<()> {
+    // In a user namespace, the kernel refuses rules that rewrite packets.
+    if Need::Root.is_missing() {
+        return Ok(());
+    }
     in_namespace_as_root(check_fault(Network::Untracked, |node| {
         node.apiservers[0].suspend()
     }))
