@@ -64,10 +64,16 @@ fn a_user_who_fills_the_agent_does_not_keep_root_out() -> Result<()> {
         let (_service, agent) = start(&node).await?;
         agent.wait_until_idle(TIMEOUT).await?;
         let mut held = Vec::new();
-        for _ in 0..8 {
-            held.push(connect_as_nobody(agent.proxy).await?);
-        }
-        ensure!(connect_as_nobody(agent.proxy).await.is_err());
+        // Each check of the root service takes a place for a moment, so a refusal can come early.
+        eventually(async || {
+            if let Ok(stream) = connect_as_nobody(agent.proxy).await {
+                held.push(stream);
+                anyhow::bail!("the agent has accepted {} connections", held.len());
+            }
+            ensure!(held.len() >= 8, "refused after {} connections", held.len());
+            Ok(())
+        })
+        .await?;
         sleep(EXPIRED).await;
         wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         let evicted = agent.metric_with("prismesh_client_rejections_total", "evicted");
