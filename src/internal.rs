@@ -15,10 +15,6 @@ pub mod agent {
     }
 }
 
-pub mod cli {
-    pub use crate::report::explain::explanation;
-}
-
 pub mod config {
     pub use crate::config::{
         Config, ConfigError, Listen, Loaded, LogFormat, Setting, Settings, Snapshot, Sources,
@@ -36,7 +32,7 @@ pub mod engine {
             AgentState, ApiserverState, Configured, Effect, Event, HealthState, LocalHealth,
             MemberRecord, Notice, Observation, PodConnections, PodOrders, PodUsage, ProbeLimits,
             ProbeOutcome, ProbeRequest, ProbeResult, ResetCondition, ResetOrder, ResetReason,
-            ResetResult, ResetScope, Reverification, Role, UnverifiedReason, UpstreamEvent,
+            ResetResult, ResetScope, Reverification, Role, UpstreamEvent,
         };
     }
 
@@ -48,7 +44,7 @@ pub mod engine {
         pub use crate::engine::policy::{
             CLIENT_KEEPALIVE_IDLE, CLIENT_WAIT_TIMEOUT, COUNTED_NODES_PER_ADDRESS,
             MAX_DIALS_PER_PROBE, MAX_KEPT_PROBE_INTERVAL, MAX_NODES_PER_ADDRESS,
-            PROBE_CONNECTION_LIFETIME, PROBE_JITTER, REJECTED_CERTIFICATE_GRACE, SLOW_START,
+            PROBE_CONNECTION_LIFETIME, PROBE_JITTER, REJECTED_CERTIFICATE_GRACE,
             UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
         };
     }
@@ -73,8 +69,8 @@ pub mod gossip {
 
     pub mod wire {
         pub use crate::gossip::wire::{
-            AgentInfo, Cookie, CoreMessage, Drain, EncodedObservation, FORMAT, Item, ItemError,
-            MAX_SAMPLE, Record, Removal, Report, SignedItem, UNSET, Update, View, decode_item,
+            AgentInfo, Cookie, CoreMessage, EncodedObservation, FORMAT, Item, ItemError,
+            MAX_SAMPLE, Record, Report, SignedItem, UNSET, Update, View, decode_item,
         };
     }
 }

@@ -29,12 +29,6 @@ pub(crate) trait Backend: Send + Sync {
     /// The answer to `/metrics`.
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>>;
 
-    /// Takes a signed removal. Returns what was done, as a sentence.
-    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, PostError>>;
-
-    /// Takes a signed drain. Returns what was done, as a sentence.
-    fn drain(&self, drain: &[u8]) -> Result<String, PostError>;
-
     fn node_name(&self) -> String;
 
     /// Whether this machine has the address now.
@@ -62,13 +56,4 @@ pub enum Unavailable {
     /// With the names of the core members.
     #[error("a worker does not know all nodes; ask a control-plane node [{}]", .0.join(", "))]
     NotCore(Vec<String>),
-}
-
-/// Why an item was not accepted. The text is the answer to the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PostError {
-    /// The item is invalid, for example because its signature does not verify.
-    Rejected(String),
-    /// Gossip cannot take the item now. The client may try again.
-    Unavailable(String),
 }

@@ -23,16 +23,14 @@ pub(crate) struct Rejections {
     pub(super) evicted: AtomicU64,
     pub(super) limited: AtomicU64,
     pub(super) wrong_host: AtomicU64,
-    pub(super) signed_item: AtomicU64,
 }
 
 impl Rejections {
-    pub(crate) fn counts(&self) -> [(&'static str, u64); 4] {
+    pub(crate) fn counts(&self) -> [(&'static str, u64); 3] {
         [
             ("evicted", &self.evicted),
             ("limited", &self.limited),
             ("wrong_host", &self.wrong_host),
-            ("signed_item", &self.signed_item),
         ]
         .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
     }

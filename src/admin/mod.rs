@@ -8,7 +8,8 @@
 //! | `/status` | JSON, for the command line |
 //! | `/cluster.json` | the [`cluster::ClusterView`], on a core member |
 //! | `/cluster` | a page that shows the same. Its files are in `src/admin/page` |
-//! | `POST /forget`, `POST /drain` | take the signed removal or drain of a node. No other request changes anything |
+//!
+//! No request changes anything.
 //!
 //! The port shares a thread with the data path, so its costs are bounded: the number of
 //! connections, their lifetime, the time for a request's head and the size of a request. A
@@ -51,13 +52,12 @@ mod connections;
 mod host;
 mod quota;
 mod server;
-mod signed_item;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
 use crate::support::metrics::{self, Metrics};
-pub(crate) use backend::{Backend, PostError, Unavailable};
+pub(crate) use backend::{Backend, Unavailable};
 pub(crate) use connections::Rejections;
 use connections::{Connections, Permit};
 use quota::Quota;
@@ -188,7 +188,7 @@ async fn serve_request(
 }
 
 const HELP: &str = "prismesh: /healthz (the agent works), /readyz (it serves clients), /metrics (Prometheus), \
-    /status (JSON), /cluster (a page), /cluster.json; POST /forget and /drain take signed items\n";
+    /status (JSON), /cluster (a page), /cluster.json\n";
 
 /// The path, the content type and the content.
 type PageFile = (&'static str, &'static str, &'static str);
@@ -211,9 +211,6 @@ const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'sel
 async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     let backend = &*server.backend;
     let path = request.uri().path();
-    if matches!(path, "/forget" | "/drain") {
-        return signed_item::answer(request, server).await;
-    }
     let has_data = matches!(path, "/metrics" | "/status" | "/cluster.json");
     let file = PAGE.iter().find(|(name, ..)| *name == path);
     if !has_data && file.is_none() && !matches!(path, "/" | "/healthz" | "/readyz") {

@@ -41,9 +41,6 @@ pub(crate) struct Status {
     pub upstreams: Vec<UpstreamStatus>,
     /// The other nodes. Only a core member lists workers.
     pub peers: Vec<PeerStatus>,
-    /// The last drain of each node, ended or not.
-    #[serde(default)]
-    pub drains: Vec<DrainStatus>,
     /// The addresses whose clients the configuration leads to this agent.
     #[serde(default)]
     pub redirects: Vec<RedirectStatus>,
@@ -75,7 +72,7 @@ impl Status {
 pub(crate) struct UpstreamStatus {
     pub endpoint: Endpoint,
     pub state: HealthState,
-    /// The main evidence for that state.
+    /// The main evidence for that state, or why the endpoint gets no new connections.
     pub reason: String,
     /// Whether this node's kernel has no route to the endpoint, or forbids connections to it.
     pub unreachable: bool,
@@ -85,22 +82,15 @@ pub(crate) struct UpstreamStatus {
     pub rtt_ms: Option<f64>,
     /// The median round trip that peers report, in milliseconds; [`None`] without a report.
     pub peer_rtt_ms: Option<f64>,
-    /// The established connections of all nodes to this endpoint; [`None`] when gossip is off.
-    pub cluster_connections: Option<u32>,
     /// This node's own established connections to this endpoint.
     pub connections: u32,
     /// Whether new connections go to this endpoint first. Several endpoints can be equally good.
     pub best: bool,
     /// Whether the endpoint may receive connections at all.
     pub eligible: bool,
-    /// Whether an administrator has drained the endpoint's node.
-    #[serde(default)]
-    pub drained: bool,
     /// Whether the last probe was answered with 401 or 403, as by an apiserver that is starting.
     #[serde(default)]
     pub readiness_unknown: bool,
-    /// The evidence for state and rank, a sentence each.
-    pub reasons: Vec<String>,
 }
 
 impl UpstreamStatus {
@@ -113,18 +103,6 @@ impl UpstreamStatus {
     pub(crate) fn can_serve(&self) -> bool {
         self.eligible && !self.unreachable && self.state != HealthState::Down
     }
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct DrainStatus {
-    /// The name of the drained node.
-    pub name: String,
-    /// 0 if the drain has ended.
-    pub seconds_left: u32,
-    /// The connections of all nodes to the node's apiserver, as the nodes report them.
-    pub connections: u32,
-    /// The signed drain in base64, which a command can verify.
-    pub item: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -142,7 +120,7 @@ impl RedirectStatus {
             RedirectState::Starting | RedirectState::Stopping | RedirectState::HeldDown => {
                 "if this lasts, read the agent's log"
             }
-            RedirectState::NoApiserver => "run `prismesh explain`",
+            RedirectState::NoApiserver => "check the apiservers and the network",
             RedirectState::NoHeartbeat => {
                 "check the root service and the route, and allow TCP to port 7445 on the loopback interface"
             }
@@ -224,8 +202,6 @@ pub(crate) struct PeerStatus {
     pub last_heard_s: Option<f64>,
     /// The start counter of the node's gossip.
     pub generation: u64,
-    /// The signed record of a core member in base64, which a command can verify.
-    pub record: Option<String>,
     /// The addresses at which the node's apiserver is reached, as the node reports them.
     pub endpoints: Vec<Endpoint>,
     /// The agent's version, if known.

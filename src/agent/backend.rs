@@ -7,8 +7,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -21,13 +19,13 @@ use super::retrying_store::RetryingStore;
 use super::root_problems::RootReport;
 use super::timeline::Timeline;
 use crate::admin::cluster::ClusterView;
-use crate::admin::status::{DrainStatus, PeerStatus, RedirectStatus, Status, UpstreamStatus};
-use crate::admin::{self, PostError, Unavailable};
+use crate::admin::status::{PeerStatus, RedirectStatus, Status, UpstreamStatus};
+use crate::admin::{self, Unavailable};
 use crate::config::{Config, Listen, is_roots_file};
 use crate::engine::event::{HealthState, Role};
 use crate::engine::verdict::{Finding, Level};
 use crate::engine::{Explanation, Moment, Routing};
-use crate::gossip::{AcceptedRemoval, Gossip, KnownDrain, MemberStatus, SubmitError};
+use crate::gossip::{Gossip, MemberStatus};
 use crate::names::Unresolved;
 use crate::proxy::Proxy;
 use crate::support::metrics::{Metrics, label_values};
@@ -290,13 +288,6 @@ impl admin::Backend for AdminBackend {
                     .flat_map(Gossip::members)
                     .map(peer_status)
                     .collect(),
-                drains: self
-                    .gossip
-                    .get()
-                    .into_iter()
-                    .flat_map(Gossip::drains)
-                    .map(drain_status)
-                    .collect(),
                 redirects: self.conditions.lock().redirects.clone(),
                 pods,
                 verdict,
@@ -340,43 +331,12 @@ impl admin::Backend for AdminBackend {
         })
     }
 
-    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, PostError>> {
-        Box::pin(async move {
-            let gossip = self.gossip.get().ok_or(SubmitError::NotRunning)?;
-            Ok(match gossip.forget(&removal)? {
-                AcceptedRemoval {
-                    name,
-                    generation,
-                    is_new: true,
-                } => format!("{name} is removed up to generation {generation}"),
-                AcceptedRemoval { name, .. } => format!("{name} was removed already"),
-            })
-        })
-    }
-
-    fn drain(&self, drain: &[u8]) -> Result<String, PostError> {
-        self.gossip
-            .get()
-            .ok_or(SubmitError::NotRunning)?
-            .drain(drain)?;
-        Ok("accepted".to_owned())
-    }
-
     fn node_name(&self) -> String {
         self.config.load().node.clone()
     }
 
     fn has_address(&self, ip: IpAddr) -> bool {
         self.world.datagram.is_own_address(ip)
-    }
-}
-
-impl From<SubmitError> for PostError {
-    fn from(error: SubmitError) -> PostError {
-        match error {
-            SubmitError::NotRunning => PostError::Unavailable(error.to_string()),
-            _ => PostError::Rejected(error.to_string()),
-        }
     }
 }
 
@@ -388,20 +348,10 @@ pub(super) fn role(config: &Config) -> Role {
     }
 }
 
-fn drain_status(drain: KnownDrain) -> DrainStatus {
-    DrainStatus {
-        name: drain.name,
-        seconds_left: drain.seconds_left,
-        connections: drain.connections,
-        item: STANDARD.encode(drain.item),
-    }
-}
-
 fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamStatus {
     if upstream.state == HealthState::NotReady
         && let Some(problem) = prober.validity_problem(upstream.endpoint)
     {
-        upstream.reasons.push(problem.clone());
         upstream.reason = problem;
     }
     UpstreamStatus {
@@ -412,13 +362,10 @@ fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamSt
         sources: upstream.sources,
         rtt_ms: upstream.own_rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
         peer_rtt_ms: upstream.peer_rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
-        cluster_connections: upstream.cluster_connections,
         connections: upstream.connections,
         best: upstream.best,
         eligible: upstream.eligible,
-        drained: upstream.drained,
         readiness_unknown: upstream.readiness_unknown,
-        reasons: upstream.reasons,
     }
 }
 
@@ -435,7 +382,6 @@ fn peer_status(member: MemberStatus) -> PeerStatus {
         rtt_ms: member.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
         last_heard_s: member.last_heard_s,
         generation: member.generation,
-        record: member.record.map(|record| STANDARD.encode(record)),
         endpoints: member.endpoints,
         version: member.info.as_ref().map(|info| info.version.clone()),
         keys: member

@@ -591,7 +591,7 @@ mod tests {
             assert_eq!(
                 (gossip.cluster_size, gossip.items.len()),
                 (3, 2),
-                "a record and a removal"
+                "two records"
             );
         }
     }

@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::engine::event::{ProbeOutcome, UnverifiedReason};
+use crate::engine::event::ProbeOutcome;
 use crate::engine::{Endpoint, Explanation};
 use crate::support::mutex::Mutex;
 
 /// All values of [`probe_outcome`].
-const PROBE_OUTCOMES: [&str; 18] = [
+const PROBE_OUTCOMES: [&str; 17] = [
     "ready",
     "readiness_unknown",
     "not_ready",
     "other_status",
-    "unsupported_algorithm",
     "unverified",
     "not_http",
     "refused",
@@ -87,14 +86,7 @@ fn probe_outcome(outcome: &ProbeOutcome) -> &'static str {
             ..
         } => "not_ready",
         ProbeOutcome::Status { .. } => "other_status",
-        ProbeOutcome::Unverified {
-            reason: UnverifiedReason::Algorithm(_),
-            ..
-        } => "unsupported_algorithm",
-        ProbeOutcome::Unverified {
-            reason: UnverifiedReason::Ca(_),
-            ..
-        } => "unverified",
+        ProbeOutcome::Unverified { .. } => "unverified",
         ProbeOutcome::NotHttp => "not_http",
         ProbeOutcome::Refused => "refused",
         ProbeOutcome::DialTimedOut => "dial_timed_out",

@@ -18,7 +18,7 @@ use super::timeline::Timeline;
 use crate::config::Config;
 use crate::engine::event::{
     Configured, HealthState, LocalHealth, Notice, PodOrders, ProbeOutcome, ProbeRequest,
-    ProbeResult, Reverification,
+    ProbeResult, ResetReason, Reverification,
 };
 use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -96,9 +96,6 @@ impl Driver {
         if !self.config.allow_cidrs.is_empty() {
             self.dispatch(Event::AllowedNetworks(self.config.allow_cidrs.clone()));
         }
-        if self.config.rebalance {
-            self.dispatch(Event::Rebalance(true));
-        }
         if self.config.redirect.is_some() {
             self.dispatch(Event::Redirect(true));
         }
@@ -142,7 +139,7 @@ impl Driver {
     fn handle(&mut self, command: Command) {
         match command {
             Command::Explain(reply) => {
-                let endpoints = self.engine.inner().explain(self.world.clock.now());
+                let endpoints = self.engine.inner().explain();
                 self.counters.retain(&endpoints);
                 // The caller may have stopped waiting.
                 let _ = reply.send(EngineStatus {
@@ -159,9 +156,6 @@ impl Driver {
             Command::Configure(config, keyring) => {
                 if config.allow_cidrs != self.config.allow_cidrs {
                     self.dispatch(Event::AllowedNetworks(config.allow_cidrs.clone()));
-                }
-                if config.rebalance != self.config.rebalance {
-                    self.dispatch(Event::Rebalance(config.rebalance));
                 }
                 if config.redirect.is_some() != self.config.redirect.is_some() {
                     self.dispatch(Event::Redirect(config.redirect.is_some()));
@@ -277,7 +271,7 @@ impl Driver {
     /// Checks again which endpoints lead to this agent: the machine may have gained or lost an
     /// address since.
     fn refresh_own_listeners(&mut self) {
-        let known = self.engine.inner().explain(self.world.clock.now());
+        let known = self.engine.inner().explain();
         let known = known.into_iter().map(|known| known.endpoint);
         if let Some(own) = self.own_listeners.update(known, &*self.world.datagram) {
             self.step(Event::OwnListeners(own));
@@ -420,7 +414,7 @@ fn log(notice: &Notice, prober: &dyn Prober) {
         }
         Notice::ConnectionsReset(result) => {
             let (endpoint, reason) = (result.endpoint, result.reason.as_str());
-            if result.reason.is_move() {
+            if result.reason == ResetReason::Moved {
                 info!(%endpoint, reason, left = result.spared, "connection moved");
             } else if result.reset > 0 {
                 warn!(%endpoint, reason, reset = result.reset, spared = result.spared, "connections reset");
@@ -462,18 +456,6 @@ fn log(notice: &Notice, prober: &dyn Prober) {
         Notice::CertificateExpired(endpoint) => {
             let reason = prober.validity_problem(*endpoint);
             warn!(%endpoint, reason, "the certificate is outside its validity period: the endpoint is used only if no other answers");
-        }
-        Notice::UnsupportedAlgorithm {
-            endpoint,
-            algorithm,
-            eligible,
-        } => {
-            let consequence = if *eligible {
-                "the endpoint receives connections nevertheless, because it is configured"
-            } else {
-                "the endpoint receives no connections"
-            };
-            warn!(%endpoint, algorithm, "this build cannot check the algorithm of the endpoint's certificate: {consequence}");
         }
     }
 }

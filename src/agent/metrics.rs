@@ -210,17 +210,6 @@ fn add_upstream_gauges(
         ["endpoint", "source", "state"],
         states,
     );
-    let drained = upstreams
-        .iter()
-        .map(|upstream| (labels(upstream), upstream.drained));
-    let help = "1 while an administrator has drained the endpoint's node";
-    metrics.add(
-        Kind::Gauge,
-        "prismesh_upstream_drained",
-        help,
-        LABELS,
-        drained,
-    );
     let open = upstreams
         .iter()
         .map(|upstream| (labels(upstream), u64::from(counts(upstream).open)));

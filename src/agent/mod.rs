@@ -254,23 +254,6 @@ impl Agent {
         }
     }
 
-    /// Takes a removal that an administrator has signed, as `POST /forget` does. Returns what was
-    /// done, as a sentence.
-    ///
-    /// # Errors
-    /// The removal is invalid, or gossip does not run.
-    pub async fn forget(&self, removal: Vec<u8>) -> Result<String, admin::PostError> {
-        self.backend.forget(removal).await
-    }
-
-    /// Takes a drain that an administrator has signed, as `POST /drain` does.
-    ///
-    /// # Errors
-    /// The drain is invalid or outdated, or gossip does not run.
-    pub fn drain(&self, drain: &[u8]) -> Result<String, admin::PostError> {
-        self.backend.drain(drain)
-    }
-
     /// The engine's orders for the root service, and where that service's answers go.
     pub fn pods(&self) -> (watch::Receiver<PodOrders>, impl Fn(PodConnections) + use<>) {
         let events = self.events.clone();

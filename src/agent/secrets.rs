@@ -40,15 +40,10 @@ impl Secrets {
             ..
         } = loaded;
         let lacks = |setting| missing.iter().any(|one| one.setting == setting);
-        let credentials = ["probe-cert", "probe-key", "probe-token-file"];
-        let probe_credentials = config
-            .probe_credentials
-            .clone()
-            .filter(|_| !credentials.into_iter().any(lacks));
-        let trusting = Config {
-            probe_credentials,
-            ..config.clone()
-        };
+        let mut trusting = config.clone();
+        if lacks("probe-token-file") {
+            trusting.probe_token_file = None;
+        }
         let trust = Trust::load(store.clone(), wall, &trusting, previous_ca).await?;
         let Some(gossip) = config.gossip.as_ref().filter(|_| !lacks("keyring")) else {
             return Ok(Secrets {

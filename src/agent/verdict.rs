@@ -90,7 +90,7 @@ impl AdminBackend {
     }
 
     fn findings_of_parts(&self, engine: &EngineStatus) -> Vec<Finding> {
-        let mut all = self.gossip.get().map(Gossip::findings).unwrap_or_default();
+        let mut all = Vec::from_iter(self.gossip.get().and_then(Gossip::name_conflict));
         for reason in self.missing_addresses() {
             all.push(Finding::degraded(
                 reason,

@@ -15,9 +15,9 @@ mod man;
 use crate::agent::start;
 use crate::config::ConfigOptions;
 use crate::report::output::{self, Failure};
-use crate::report::{explain, peers, status};
+use crate::report::{peers, status};
 use crate::root::enrolment::{disable, enable};
-use crate::root::{bundle, config_check, doctor, drain, drill, forget, keys, service};
+use crate::root::{bundle, config_check, doctor, drill, keys, service};
 
 /// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.
 #[derive(Debug, Parser)]
@@ -51,15 +51,14 @@ enum CliCommand {
     ///
     /// `*` marks the endpoints that get new connections first. RTT is the round trip that this
     /// node measures, and PEER RTT the median that other nodes report. CONNS counts this node's
-    /// connections. Exits with 1 if the node is unprotected.
+    /// connections. REASON says what is wrong with an endpoint. Exits with 1 if the node is
+    /// unprotected.
     Status(status::Status),
     /// Show the other nodes.
     ///
     /// The agent of a control-plane node knows all nodes. That of a worker knows the control-plane
     /// nodes only.
     Peers(peers::Peers),
-    /// Show why each endpoint has its state and rank.
-    Explain(explain::Explain),
     /// Check this node's configuration, network, certificates and clients.
     ///
     /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check
@@ -73,17 +72,6 @@ enum CliCommand {
     Drill(drill::Drill),
     /// Collect what a bug report needs in one file, without secrets.
     Bundle(Box<bundle::Bundle>),
-    /// Move the connections of all nodes off an apiserver, for example before an upgrade.
-    ///
-    /// All nodes stop choosing the apiserver of NODE, and reset their HTTP/2 connections to it, each
-    /// when its client waits for no answer or after 30 s. A node that finds no other apiserver ready
-    /// keeps using the drained apiserver. Needs the full keyring. Exits with 0 when no connection is
-    /// left, and also after --timeout.
-    Drain(drain::Drain),
-    /// End the drain of an apiserver.
-    Undrain(drain::Target),
-    /// Make all nodes forget a control-plane node that is gone for good.
-    Forget(forget::Forget),
     /// Make, show and rotate the keys of gossip.
     #[command(subcommand)]
     Key(keys::Key),
@@ -138,14 +126,10 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
             .map_err(|logged| Failure::Reported(Failure::from(logged).exit_code())),
         CliCommand::Status(status) => status.execute(),
         CliCommand::Peers(peers) => peers.execute(),
-        CliCommand::Explain(explain) => explain.execute(),
         CliCommand::Doctor(doctor) => doctor.execute(),
         CliCommand::Drill(drill) => drill.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),
         CliCommand::Man { directory } => Ok(man::write(Cli::command(), &directory)?),
-        CliCommand::Drain(drain) => drain.execute(),
-        CliCommand::Undrain(target) => target.undrain(),
-        CliCommand::Forget(forget) => forget.execute(),
         CliCommand::Key(key) => key.execute(),
         CliCommand::Config(ConfigCommand::Check(check)) => config_check::check(*check),
         CliCommand::Completions(completions) => completions.execute(Cli::command()),

@@ -10,7 +10,7 @@ use super::access;
 use super::bundle::holds_a_certificate;
 use super::error::ConfigError;
 use super::settings::Settings;
-use super::types::{Config, ProbeCredentials};
+use super::types::Config;
 use crate::world::Store;
 
 /// Where kubeadm stores the cluster's CA. This file is used if it exists and no CA is configured.
@@ -117,13 +117,8 @@ pub(super) async fn check(
     if let Some(ca) = &config.ca {
         files.check_ca(ca).await?;
     }
-    match &config.probe_credentials {
-        Some(ProbeCredentials::Certificate { cert, key }) => {
-            files.read("probe-cert", cert).await?;
-            files.read("probe-key", key).await?;
-        }
-        Some(ProbeCredentials::Token(token)) => files.read("probe-token-file", token).await?,
-        None => {}
+    if let Some(token) = &config.probe_token_file {
+        files.read("probe-token-file", token).await?;
     }
     Ok(files.missing)
 }

@@ -35,7 +35,7 @@ pub use snapshot::Snapshot;
 pub use sources::Sources;
 pub(crate) use sources::{AGENT_FILE, ConfigOptions, OPERATOR_FILE};
 pub use types::{Config, Listen, LogFormat};
-pub(crate) use types::{ConfiguredEndpoint, Host, HostPort, ProbeCredentials};
+pub(crate) use types::{ConfiguredEndpoint, Host, HostPort};
 
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use sha2::{Digest, Sha256};
 
 use super::files::{DEFAULT_CA, default_ca_exists, is_roots_file, read_ca};
-use super::types::{Config, GossipConfig, ProbeCredentials};
+use super::types::{Config, GossipConfig};
 use crate::world::Store;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,13 +43,12 @@ impl Config {
             load_balancers: new.load_balancers,
             static_endpoints: new.static_endpoints,
             service_endpoints: new.service_endpoints,
-            rebalance: new.rebalance,
             redirect: new.redirect,
             steer_pods: new.steer_pods,
             hosts_fallback: new.hosts_fallback,
             ca: new.ca.or_else(|| self.ca.clone()),
             server_name: new.server_name,
-            probe_credentials: new.probe_credentials,
+            probe_token_file: new.probe_token_file,
             allow_cidrs: new.allow_cidrs,
             file: new.file,
             ..self.clone()
@@ -93,13 +92,7 @@ impl Config {
         let mut files: Vec<PathBuf> = self.file.iter().cloned().collect();
         files.extend(self.gossip.as_ref().map(|gossip| gossip.keyring.clone()));
         files.push(self.ca.clone().unwrap_or_else(|| DEFAULT_CA.into()));
-        match &self.probe_credentials {
-            Some(ProbeCredentials::Certificate { cert, key }) => {
-                files.extend([cert.clone(), key.clone()]);
-            }
-            Some(ProbeCredentials::Token(token)) => files.push(token.clone()),
-            None => {}
-        }
+        files.extend(self.probe_token_file.clone());
         files
     }
 

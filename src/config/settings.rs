@@ -101,10 +101,6 @@ pub struct Settings {
         help_heading = "API servers"
     )]
     pub service_endpoints: Option<Vec<String>>,
-    /// Move established HTTP/2 connections when an apiserver returns. A write that is under way can
-    /// fail once.
-    #[arg(long, value_name = "true|false", help_heading = "API servers")]
-    pub rebalance: Option<String>,
 
     /// The cluster's endpoint, as kubeconfigs name it. Connections to it from this node's network
     /// go to the agent while the agent works. Also the default of load-balancers and server-name.
@@ -126,14 +122,7 @@ pub struct Settings {
     /// The name that the certificates of apiservers must cover.
     #[arg(long, value_name = "NAME", help_heading = "TLS and probes")]
     pub server_name: Option<String>,
-    /// A client certificate for probes, PEM, where anonymous access to /readyz is off. Needs
-    /// --probe-key.
-    #[arg(long, value_name = "FILE", help_heading = "TLS and probes")]
-    pub probe_cert: Option<String>,
-    /// The private key of --probe-cert, PEM.
-    #[arg(long, value_name = "FILE", help_heading = "TLS and probes")]
-    pub probe_key: Option<String>,
-    /// A file with a bearer token for probes, instead of --probe-cert. Needs a CA.
+    /// A file with a bearer token for probes, where anonymous access to /readyz is off. Needs a CA.
     #[arg(long, value_name = "FILE", help_heading = "TLS and probes")]
     pub probe_token_file: Option<String>,
 
@@ -159,14 +148,11 @@ const RELOADABLE: &[&str] = &[
     "load-balancers",
     "static-endpoints",
     "service-endpoints",
-    "rebalance",
     "redirect",
     "steer-pods",
     "hosts-fallback",
     "ca",
     "server-name",
-    "probe-cert",
-    "probe-key",
     "probe-token-file",
 ];
 
@@ -178,7 +164,6 @@ impl Settings {
             admin: Some("127.0.0.1:7446".into()),
             state_dir: Some("/var/lib/prismesh".into()),
             gossip_listen: Some("[::]:7447".into()),
-            rebalance: Some("false".into()),
             hosts_fallback: Some("true".into()),
             server_name: Some("kubernetes".into()),
             log_format: Some("human".into()),

@@ -28,8 +28,6 @@ pub struct Config {
     pub static_endpoints: Vec<ConfiguredEndpoint>,
     /// The addresses that the Service `kubernetes` lists. Empty: the list is unknown.
     pub service_endpoints: Vec<SocketAddr>,
-    /// Whether established HTTP/2 connections are moved to the best endpoints.
-    pub rebalance: bool,
     /// The load balancer whose clients on this node are redirected to the agent.
     pub redirect: Option<HostPort>,
     /// The ClusterIP whose clients on this node are redirected to the agent.
@@ -40,8 +38,8 @@ pub struct Config {
     pub ca: Option<PathBuf>,
     /// The name that apiserver certificates must cover.
     pub server_name: String,
-    /// How probes authenticate.
-    pub probe_credentials: Option<ProbeCredentials>,
+    /// A bearer token for probes, which is read again for each connection.
+    pub probe_token_file: Option<PathBuf>,
     /// Networks that discovered and listed endpoints must be in. Empty: any.
     pub allow_cidrs: Vec<IpNet>,
     /// Maximum number of client connections. [`None`]: derived from the limit of descriptors.
@@ -151,19 +149,6 @@ impl fmt::Display for ConfiguredEndpoint {
             None => Ok(()),
         }
     }
-}
-
-/// How probes authenticate.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProbeCredentials {
-    Certificate {
-        /// The certificate chain, PEM.
-        cert: PathBuf,
-        /// The private key, PEM.
-        key: PathBuf,
-    },
-    /// With a bearer token, which is read from this file again for each connection.
-    Token(PathBuf),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,8 +9,7 @@ use super::parse;
 use super::redirect::{HEARTBEAT_PORT, SETTLED_PORT};
 use super::settings::{Setting, Settings};
 use super::types::{
-    Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, ProbeCredentials,
-    is_placeholder,
+    Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, is_placeholder,
 };
 use crate::engine::policy;
 use crate::world::address::covers;
@@ -39,11 +38,10 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
         load_balancers: given.list("load-balancers", endpoint)?,
         static_endpoints: given.list("static-endpoints", endpoint)?,
         service_endpoints: service_endpoints(given)?,
-        rebalance: given.required("rebalance", parse::boolean)?,
         hosts_fallback: given.required("hosts-fallback", parse::boolean)?,
         ca: given.optional("ca", parse::path)?,
         server_name: given.required("server-name", parse::server_name)?,
-        probe_credentials: probe_credentials(given)?,
+        probe_token_file: given.optional("probe-token-file", parse::path)?,
         allow_cidrs: given.list("allow-cidrs", parse::network)?,
         max_connections: given.optional("max-connections", parse::max_connections)?,
         state_dir: given.required("state-dir", parse::path)?,
@@ -375,32 +373,4 @@ fn check_not_heartbeat_port(port: u16) -> Result<(), InvalidValue> {
         format!("port {port} is needed for heartbeats"),
         "write the address of the load balancer or the Service; clients of the agent's own address need no redirect",
     ))
-}
-
-fn probe_credentials(given: &Settings) -> Result<Option<ProbeCredentials>, ConfigError> {
-    let cert = given.optional("probe-cert", parse::path)?;
-    let key = given.optional("probe-key", parse::path)?;
-    let token = given.optional("probe-token-file", parse::path)?;
-    let (setting, problem, fix) = match (cert, key, token) {
-        (None, None, token) => return Ok(token.map(ProbeCredentials::Token)),
-        (Some(cert), Some(key), None) => {
-            return Ok(Some(ProbeCredentials::Certificate { cert, key }));
-        }
-        (Some(_), None, _) => (
-            "probe-cert",
-            "given without probe-key",
-            "give its private key with --probe-key FILE",
-        ),
-        (None, Some(_), _) => (
-            "probe-key",
-            "given without probe-cert",
-            "give its certificate with --probe-cert FILE",
-        ),
-        (Some(_), Some(_), Some(_)) => (
-            "probe-token-file",
-            "given together with probe-cert",
-            "give one of them: a certificate or a token",
-        ),
-    };
-    Err(given.error(setting, problem, fix))
 }

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub use super::endpoint::HealthState;
-pub use super::outcome::{ProbeOutcome, UnverifiedReason, UpstreamEvent};
+pub use super::outcome::{ProbeOutcome, UpstreamEvent};
 pub use super::pods::{PodConnections, PodOrders, PodUsage};
 pub use super::probing::{ProbeLimits, ProbeRequest};
 pub use super::reset::{ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope};
@@ -52,16 +52,12 @@ pub enum Event {
     Record(MemberRecord),
     /// The record of this core member has expired.
     RecordExpired(NodeId),
-    /// This node is gone, or an administrator has removed it. The endpoints that only this node
+    /// This node is gone. The endpoints that only this node
     /// named get no new connections; established connections remain. The last verified endpoint
     /// remains in use.
     NodeRemoved {
         node: NodeId,
     },
-    /// The nodes that an administrator has drained, this node included. Replaces the previous set.
-    Drained(BTreeSet<NodeId>),
-    /// The setting `rebalance`, which is off until this event.
-    Rebalance(bool),
     /// Whether a redirect is configured. None is until this event.
     Redirect(bool),
     /// Whether a redirect is active and past its hold-down, so that no new client takes the load
@@ -82,9 +78,6 @@ pub enum Event {
     /// The median round trips of other nodes. Replaces the previous medians. They are used until
     /// this node has enough samples of its own.
     Priors(BTreeMap<EndpointTag, Duration>),
-    /// Connections of all nodes together, by endpoint. Replaces the previous sums. Never sent if
-    /// gossip is off.
-    ClusterConnections(BTreeMap<EndpointTag, u32>),
     /// This node's own established connections, by endpoint. Replaces the previous numbers.
     Connections(BTreeMap<Endpoint, u32>),
     ProbeFinished(ProbeResult),
@@ -339,14 +332,5 @@ pub enum Notice {
     OwnListenerIgnored {
         endpoint: Endpoint,
         source: Source,
-    },
-    /// An endpoint's certificate cannot be verified, because this build does not support its
-    /// algorithm.
-    UnsupportedAlgorithm {
-        endpoint: Endpoint,
-        algorithm: String,
-        /// Whether the endpoint receives connections nevertheless, because the configuration names
-        /// it.
-        eligible: bool,
     },
 }

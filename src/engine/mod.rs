@@ -86,8 +86,6 @@ pub struct Engine {
     endpoints: BTreeMap<Endpoint, KnownEndpoint>,
     left_out: LeftOut,
     own_listeners: OwnListeners,
-    /// Connections of all nodes by endpoint; [`None`] if gossip is off.
-    cluster_connections: Option<BTreeMap<EndpointTag, u32>>,
     /// Networks in which discovered and listed endpoints must be; empty allows all.
     allowed_networks: Vec<IpNet>,
     /// Own probes find no listed or configured endpoint ready, so unlisted endpoints may be used.
@@ -110,7 +108,6 @@ pub struct Engine {
     outage_began: Option<Moment>,
     last_probe_id: u64,
     routing: Routing,
-    ranked_at: Moment,
     published: Published,
     moves: Moves,
     turn: Option<Turn>,
@@ -128,7 +125,6 @@ impl Engine {
             endpoints: BTreeMap::new(),
             left_out: LeftOut::default(),
             own_listeners: OwnListeners::default(),
-            cluster_connections: None,
             allowed_networks: Vec::new(),
             needs_unlisted: false,
             is_redirect_settled: false,
@@ -141,7 +137,6 @@ impl Engine {
             outage_began: None,
             last_probe_id: 0,
             routing: Routing::default(),
-            ranked_at: Moment::START,
             published: Published::default(),
             moves: Moves::default(),
             turn: None,
@@ -183,8 +178,6 @@ impl Engine {
             Event::Record(record) => self.handle_record(record),
             Event::RecordExpired(node) => self.expire_record(node),
             Event::NodeRemoved { node } => self.remove_node(node),
-            Event::Drained(nodes) => self.moves.drained = nodes,
-            Event::Rebalance(is_on) => self.moves.is_rebalancing = is_on,
             Event::Redirect(is_on) => self.moves.has_redirect = is_on,
             Event::RedirectSettled(is_settled) => self.is_redirect_settled = is_settled,
             Event::SteerPods(is_on) => {
@@ -195,7 +188,6 @@ impl Engine {
             Event::AbsentMembers(nodes) => self.set_absent_members(nodes),
             Event::FailingElsewhere { failing } => self.set_failing_elsewhere(failing),
             Event::Priors(priors) => self.set_priors(priors),
-            Event::ClusterConnections(connections) => self.cluster_connections = Some(connections),
             Event::Connections(open) => {
                 for known in self.endpoints.values_mut() {
                     known.connections = open.get(&known.endpoint).copied().unwrap_or(0);
@@ -239,7 +231,6 @@ impl Engine {
         });
         per_endpoint
             .chain([
-                self.slow_start_step_due(),
                 self.published.next_due,
                 self.moves.next_deadline(),
                 self.next_pod_step(),
@@ -282,16 +273,6 @@ impl Engine {
         self.effects.push(Effect::Notice(notice));
     }
 
-    /// The connections of the whole cluster to an endpoint if gossip knows them, else this node's
-    /// own.
-    fn known_connections(&self, known: &KnownEndpoint) -> u32 {
-        let sum = self
-            .cluster_connections
-            .as_ref()
-            .and_then(|sums| sums.get(&self.public_tag(known)));
-        sum.copied().unwrap_or(known.connections)
-    }
-
     /// The tag by which other nodes know an endpoint. They reach this node's own apiserver at an
     /// advertised address, and not at the address that this node uses.
     fn public_tag(&self, known: &KnownEndpoint) -> EndpointTag {
@@ -303,16 +284,7 @@ impl Engine {
 
     fn candidates(&self) -> Vec<selection::Candidate> {
         let eligible = self.endpoints.values().filter(|known| known.is_eligible());
-        let candidate = |known| {
-            // Reported loads lag behind the moves, and would send too many of them to one endpoint.
-            let connections = if self.moves.is_rebalancing {
-                self.moves.staying(known)
-            } else {
-                self.known_connections(known)
-            };
-            known.candidate(self.now, connections, self.obeys_drain(known))
-        };
-        eligible.map(candidate).collect()
+        eligible.map(KnownEndpoint::candidate).collect()
     }
 
     fn assert_invariants(&self) {

@@ -14,8 +14,9 @@ pub enum ProbeOutcome {
         /// The certificate's chain is valid, but its validity period has ended or not begun.
         expired: bool,
     },
-    /// An HTTP answer from a server whose certificate this node could neither verify nor reject.
-    Unverified { code: u16, reason: UnverifiedReason },
+    /// An HTTP answer from a server whose certificate this node could neither verify nor reject,
+    /// because the CA cannot be read.
+    Unverified { code: u16, reason: String },
     /// The TLS handshake succeeded, but the answer was not HTTP.
     NotHttp,
     /// The server refused, reset or closed the connection before an answer.
@@ -45,15 +46,6 @@ pub enum ProbeOutcome {
     /// This node lacked the resources for a probe (file descriptors, ports, memory). This is no
     /// evidence against the endpoint.
     LocalError(String),
-}
-
-/// Why a certificate could be neither verified nor rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UnverifiedReason {
-    /// This build does not support the signature algorithm of this name.
-    Algorithm(String),
-    /// The configured CA cannot be read; the text gives the error.
-    Ca(String),
 }
 
 /// What the proxy observed about an upstream.

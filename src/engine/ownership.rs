@@ -175,7 +175,6 @@ mod tests {
             state,
             answers_probes: state == HealthState::Ready,
             group: 0,
-            weight: 1,
             rtt: None,
             attempt_delay: Duration::ZERO,
             dial_timeout: Duration::ZERO,

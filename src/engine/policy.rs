@@ -324,7 +324,7 @@ pub(crate) const RESET_SPREAD: Duration = Duration::from_millis(200);
 /// than a probe's.
 pub(crate) const TRAFFIC_SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
 
-// Moves: resets of connections that work, for a drain or to rebalance.
+// Moves: resets of connections that work, to take them off the load balancer or a last resort.
 
 /// Minimum time between two moves off one endpoint, and how often the proxy looks for a client that
 /// waits for no answer.
@@ -338,16 +338,10 @@ pub(crate) const MOVE_UPSTREAM_PAUSE_DIVISOR: u32 = 10;
 pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a move has found no more connections, although some without HTTP/2 may remain.
 pub(crate) const MOVE_REPEAT_DELAY: Duration = Duration::from_secs(2);
-/// Nodes that begin to obey a drain within one second. Larger clusters take longer.
-pub(crate) const DRAINING_NODES_PER_SECOND: u32 = 100;
-/// A shorter change of the best group, as after a lost probe or a pause of 3 s, causes no
-/// rebalancing.
-pub(crate) const MIN_GROUP_CHANGE: Duration = Duration::from_secs(5);
-/// Rebalancing begins when the best group has been stable for this long: after [`SLOW_START`], and
-/// usually not between the steps of a rolling restart.
-pub(crate) const REBALANCE_DELAY: Duration = Duration::from_secs(60);
-/// Period over which rebalancing spreads its moves.
-pub(crate) const REBALANCE_SPREAD: Duration = Duration::from_secs(240);
+/// Moves begin when an apiserver has been ready for this long, so that it has proved itself.
+pub(crate) const MOVE_DELAY: Duration = Duration::from_secs(60);
+/// Period over which the moves off one endpoint are spread.
+pub(crate) const MOVE_SPREAD: Duration = Duration::from_secs(240);
 
 // Known endpoints.
 
@@ -402,19 +396,6 @@ pub(crate) const MAX_BAND_LEAVE_SLACK: Duration = Duration::from_millis(9);
 /// apiservers at 100 ms with 20% jitter replaced each other as the best upstream 7 times in two
 /// minutes.
 pub(crate) const BAND_LEAVE_SHARE: f64 = 0.2;
-/// The weight of an upstream that has many more connections than the others in its group.
-pub(crate) const MIN_WEIGHT: f64 = 0.7;
-/// The weight of an upstream that has far fewer connections than the others in its group.
-pub(crate) const MAX_WEIGHT: f64 = 1.4;
-/// Maximum share of new connections for one upstream of a group, in fair shares (1 / size of the
-/// group).
-pub(crate) const MAX_SHARE: f64 = 1.6;
-/// Share of its weight with which an endpoint begins slow start.
-pub(crate) const SLOW_START_MIN_WEIGHT: f64 = 0.1;
-/// Duration of slow start, over which the weight grows linearly.
-pub const SLOW_START: Duration = Duration::from_secs(30);
-/// Time between two updates of the routing during a slow start.
-pub(crate) const SLOW_START_STEP: Duration = Duration::from_secs(1);
 /// Maximum round trip. Longer samples and priors are capped, because no timeout is longer and other
 /// nodes may send any value.
 pub(crate) const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);

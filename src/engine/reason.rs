@@ -4,7 +4,7 @@
 //! sentences. A `String` in them is the error text of the kernel or the TLS library, which the
 //! engine never reads.
 
-use super::outcome::{ProbeOutcome, UnverifiedReason, UpstreamEvent};
+use super::outcome::{ProbeOutcome, UpstreamEvent};
 
 /// The main evidence for the health state of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub enum HealthReason {
     Probe(ProbeOutcome),
     Traffic(UpstreamEvent),
     /// The certificate of a discovered endpoint could be neither verified nor rejected.
-    Unverifiable(UnverifiedReason),
+    Unverifiable(String),
     /// The endpoint is `down`, and has answered the first of the two probes that end this state.
     Recovering,
     /// The endpoint answers that it is ready, but has not done so for long enough since it failed.

@@ -25,11 +25,8 @@ pub enum ResetScope {
     All,
     /// Connections whose ClientHello offered `h2`.
     Http2,
-    /// Of the HTTP/2 connections that were established by this moment, the first for which the
-    /// condition holds. The others count as spared.
-    OneHttp2 {
-        older_than: Moment,
-    },
+    /// The first HTTP/2 connection for which the condition holds. The others count as spared.
+    OneHttp2,
 }
 
 /// What must still be true when the turn of a connection comes.
@@ -83,30 +80,21 @@ pub enum ResetReason {
     EtcdLost,
     /// The configuration no longer trusts the endpoint.
     TrustWithdrawn,
-    /// An administrator has drained the apiserver.
-    Drain,
-    /// The connection moves to the best group: because of the setting `rebalance`, or off the load
-    /// balancer on a node with a redirect.
-    Rebalance,
+    /// The connection works, but uses the load balancer or a last resort while an apiserver is ready.
+    Moved,
 }
 
 impl ResetReason {
     /// All variants, for metrics.
-    pub const ALL: [ResetReason; 8] = [
+    pub const ALL: [ResetReason; 7] = [
         ResetReason::Silent,
         ResetReason::Hung,
         ResetReason::Slow,
         ResetReason::PacketLoss,
         ResetReason::EtcdLost,
         ResetReason::TrustWithdrawn,
-        ResetReason::Drain,
-        ResetReason::Rebalance,
+        ResetReason::Moved,
     ];
-
-    /// Whether the connection works, and is reset only so that its client uses another apiserver.
-    pub fn is_move(self) -> bool {
-        matches!(self, ResetReason::Drain | ResetReason::Rebalance)
-    }
 
     /// The name in logs and metrics.
     pub fn as_str(self) -> &'static str {
@@ -117,8 +105,7 @@ impl ResetReason {
             ResetReason::PacketLoss => "packet_loss",
             ResetReason::EtcdLost => "etcd_lost",
             ResetReason::TrustWithdrawn => "trust_withdrawn",
-            ResetReason::Drain => "drain",
-            ResetReason::Rebalance => "rebalance",
+            ResetReason::Moved => "moved",
         }
     }
 }

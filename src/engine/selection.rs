@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::endpoint::{Endpoint, HealthState, NodeId, Source};
+use super::endpoint::{Endpoint, HealthState, Source};
 use super::policy;
 
 /// The ranked upstreams. The proxy reads this for each new connection.
@@ -27,8 +27,6 @@ pub struct Upstream {
     pub answers_probes: bool,
     /// The number of the upstream's group, 0 for the best. Upstreams of one group are equally good.
     pub group: u32,
-    /// Weight for the random choice within its group, in thousandths; at least 1.
-    pub weight: u32,
     /// The estimated round trip.
     pub rtt: Option<Duration>,
     /// If a dial has not connected after this time, the proxy dials the next upstream as well.
@@ -42,8 +40,8 @@ pub struct Upstream {
 }
 
 impl Routing {
-    /// The order in which one new connection tries the upstreams: group by group, and at random by
-    /// weight within a group.
+    /// The order in which one new connection tries the upstreams: group by group, and at random
+    /// within a group.
     ///
     /// `random_below(n)` returns a random number in `0..n`. It is called only while a group has
     /// several upstreams left.
@@ -52,14 +50,8 @@ impl Routing {
         for group in self.upstreams.chunk_by(|one, next| one.group == next.group) {
             let mut left: Vec<&Upstream> = group.iter().collect();
             while left.len() > 1 {
-                let total = left.iter().map(|upstream| u64::from(upstream.weight)).sum();
-                let mut drawn = random_below(total);
-                let position = left.iter().position(|upstream| {
-                    let is_drawn = drawn < u64::from(upstream.weight);
-                    drawn = drawn.saturating_sub(u64::from(upstream.weight));
-                    is_drawn
-                });
-                order.push(left.remove(position.unwrap_or(0)));
+                let drawn = random_below(left.len() as u64);
+                order.push(left.remove(usize::try_from(drawn).unwrap_or(0)));
             }
             order.append(&mut left);
         }
@@ -126,8 +118,7 @@ impl Upstream {
 
     fn differs_from(&self, other: &Upstream) -> bool {
         let is_apart = |one: Duration, two: Duration| one.max(two) > one.min(two).mul_f64(1.25);
-        (self.endpoint, self.state, self.group, self.weight)
-            != (other.endpoint, other.state, other.group, other.weight)
+        (self.endpoint, self.state, self.group) != (other.endpoint, other.state, other.group)
             || self.answers_probes != other.answers_probes
             || self.sources != other.sources
             || is_apart(self.attempt_delay, other.attempt_delay)
@@ -144,7 +135,6 @@ impl Upstream {
 /// |---|---|---|
 /// | `state` | endpoints that answer | A client gets no answer from the others. |
 /// | `is_readiness_unknown` | 200 to 401 and 403 | An apiserver that starts answers 403 until it has loaded RBAC, and forbids clients too. |
-/// | `is_drained` | endpoints that are not drained | An administrator is about to stop the others. |
 /// | `failure_mode` | refusal to silence | A refusal costs the client nothing, silence costs it a timeout. |
 /// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
 /// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
@@ -153,7 +143,6 @@ impl Upstream {
 pub struct Score {
     pub(super) state: HealthState,
     pub(super) is_readiness_unknown: bool,
-    pub(super) is_drained: bool,
     pub(super) failure_mode: FailureMode,
     pub(super) locality: Locality,
     pub(super) path: Path,
@@ -219,24 +208,16 @@ pub(crate) enum Distance {
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) endpoint: Endpoint,
-    /// The node that runs the apiserver, if a record or the cache names it.
-    pub(super) node: Option<NodeId>,
     pub(super) state: HealthState,
     pub(super) answers_probes: bool,
     /// The endpoint is `ready`, but answers probes with 401 or 403.
     pub(super) is_readiness_unknown: bool,
-    /// The endpoint is drained, and this node has another apiserver that is ready.
-    pub(super) is_drained: bool,
     pub(super) failure_mode: FailureMode,
     pub(super) sources: Vec<Source>,
     pub(super) rtt: Option<Duration>,
     /// The round trip from this node's own samples alone. Only this one sets the timeouts of
     /// clients, because other nodes may report any value.
     pub(super) own_rtt: Option<Duration>,
-    /// The connections of the whole cluster if gossip knows them, else this node's own.
-    pub(super) connections: u32,
-    /// Time since slow start began; [`None`] if the endpoint has never answered.
-    pub(super) slow_start_elapsed: Option<Duration>,
     /// The last ranking had a measured round trip for the endpoint, and the same state.
     pub(super) was_ranked: bool,
     /// The last ranking also placed the endpoint in the latency band.
@@ -266,11 +247,6 @@ impl Candidate {
             Path::of(&self.sources),
         )
     }
-
-    /// Whether both are addresses of one apiserver, as far as this node knows.
-    fn is_same_apiserver(&self, other: &Candidate) -> bool {
-        self.endpoint == other.endpoint || self.node.is_some() && self.node == other.node
-    }
 }
 
 /// Ranks the candidates. Returns the routing, and the score of each of its upstreams in the same
@@ -283,9 +259,8 @@ pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
     scored.sort_by_key(|(score, candidate)| (*score, candidate.endpoint));
     let mut routing = Routing::default();
     for (group, members) in (0..).zip(scored.chunk_by(|(one, _), (next, _)| one == next)) {
-        let members: Vec<&Candidate> = members.iter().map(|(_, member)| *member).collect();
-        for (member, weight) in members.iter().zip(weights(&members, candidates)) {
-            routing.upstreams.push(upstream(member, group, weight));
+        for (_, member) in members {
+            routing.upstreams.push(upstream(member, group));
         }
     }
     (
@@ -295,9 +270,9 @@ pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
 }
 
 fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
-    let same_class = all.iter().filter(|other| {
-        (other.class(), other.is_drained) == (candidate.class(), candidate.is_drained)
-    });
+    let same_class = all
+        .iter()
+        .filter(|other| other.class() == candidate.class());
     let measured = same_class.filter_map(|other| Some((other.rtt?, other.was_ranked)));
     let lowest = measured.min_by_key(|(rtt, was_ranked)| (*rtt, !was_ranked));
     let distance = match (candidate.rtt, lowest) {
@@ -315,7 +290,6 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     Score {
         state,
         is_readiness_unknown,
-        is_drained: candidate.is_drained,
         failure_mode,
         locality,
         path,
@@ -375,13 +349,12 @@ fn attempt_delay(rtt: Option<Duration>) -> Duration {
         .clamp(policy::MIN_ATTEMPT_DELAY, max)
 }
 
-fn upstream(candidate: &Candidate, group: u32, weight: u32) -> Upstream {
+fn upstream(candidate: &Candidate, group: u32) -> Upstream {
     Upstream {
         endpoint: candidate.endpoint,
         state: candidate.state,
         answers_probes: candidate.answers_probes,
         group,
-        weight,
         rtt: candidate.rtt,
         attempt_delay: attempt_delay(candidate.own_rtt),
         dial_timeout: policy::DIAL_TIMEOUT.max(
@@ -397,79 +370,6 @@ fn upstream(candidate: &Candidate, group: u32, weight: u32) -> Upstream {
     }
 }
 
-/// The weights of the members of a group. Each apiserver has one weight, which its addresses share.
-fn weights(members: &[&Candidate], all: &[Candidate]) -> Vec<u32> {
-    let connections = |member: &Candidate| -> f64 {
-        let addresses = all.iter().filter(|other| other.is_same_apiserver(member));
-        addresses.map(|other| f64::from(other.connections)).sum()
-    };
-    // The first address of an apiserver stands for all of them.
-    let mut apiservers: Vec<&Candidate> = Vec::new();
-    for member in members {
-        if !apiservers.iter().any(|one| one.is_same_apiserver(member)) {
-            apiservers.push(member);
-        }
-    }
-    let mean = apiservers.iter().map(|one| connections(one)).sum::<f64>() / apiservers.len() as f64;
-    let whole = |member: &Candidate| weight(member, connections(member), mean);
-    let cap = weight_cap(apiservers.iter().map(|one| whole(one)).collect());
-    let shared = |member: &&Candidate| {
-        let addresses = members
-            .iter()
-            .map(|other| u32::from(other.is_same_apiserver(member)));
-        (whole(member).min(cap) / addresses.sum::<u32>()).max(1)
-    };
-    members.iter().map(shared).collect()
-}
-
-/// The weight by number of connections, times the share that slow start allows. The counts are
-/// seconds old, and the same on all nodes. If the counts alone decided, all nodes would choose the
-/// same upstream at once, so the weight is bounded.
-fn weight(candidate: &Candidate, connections: f64, mean_connections: f64) -> u32 {
-    let by_connections = (mean_connections + 1.0) / (connections + 1.0);
-    let weight = by_connections.clamp(policy::MIN_WEIGHT, policy::MAX_WEIGHT)
-        * slow_start_share(candidate.slow_start_elapsed);
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "at most 1000 times MAX_WEIGHT"
-    )]
-    let thousandths = (weight * 1000.0).round() as u32;
-    thousandths
-}
-
-fn slow_start_share(elapsed: Option<Duration>) -> f64 {
-    let Some(elapsed) = elapsed else { return 1.0 };
-    let progress = (elapsed.as_secs_f64() / policy::SLOW_START.as_secs_f64()).min(1.0);
-    policy::SLOW_START_MIN_WEIGHT + (1.0 - policy::SLOW_START_MIN_WEIGHT) * progress
-}
-
-/// The largest weight in a group with which no apiserver gets more than [`policy::MAX_SHARE`] fair
-/// shares. Otherwise, if most of a group is in slow start, as during a rolling upgrade, the rest
-/// would get nearly all connections. A group of two is not capped.
-fn weight_cap(mut weights: Vec<u32>) -> u32 {
-    if weights.len() < 3 {
-        return u32::MAX;
-    }
-    let max_share = policy::MAX_SHARE / weights.len() as f64;
-    weights.sort_unstable_by(|one, other| other.cmp(one));
-    let mut rest: f64 = weights.iter().map(|weight| f64::from(*weight)).sum();
-    for (capped, weight) in weights.iter().enumerate() {
-        // The cap c if the `capped` heaviest upstreams get it: c = max_share * (rest + capped * c).
-        let cap = max_share * rest / (1.0 - max_share * capped as f64);
-        if f64::from(*weight) <= cap {
-            #[expect(
-                clippy::cast_possible_truncation,
-                clippy::cast_sign_loss,
-                reason = "at most the sum of the weights"
-            )]
-            return cap.floor() as u32;
-        }
-        rest -= f64::from(*weight);
-    }
-    u32::MAX
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -477,17 +377,13 @@ mod tests {
     fn candidate(last: u8, rtt_ms: Option<f64>) -> Candidate {
         Candidate {
             endpoint: std::net::SocketAddr::from(([10, 0, 0, last], 6443)).into(),
-            node: None,
             state: HealthState::Ready,
             answers_probes: true,
             is_readiness_unknown: false,
-            is_drained: false,
             failure_mode: FailureMode::Responds,
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),
             own_rtt: None,
-            connections: 0,
-            slow_start_elapsed: None,
             was_ranked: true,
             was_near: false,
         }
@@ -633,56 +529,11 @@ mod tests {
     }
 
     #[test]
-    fn many_connections_lower_the_share_of_an_upstream_to_a_bounded_degree() {
-        let mut loaded = candidate(1, Some(1.0));
-        loaded.connections = 1000;
-        let (routing, _) = rank(&[loaded.clone(), candidate(2, Some(1.0))]);
-        let firsts = (0..2100)
-            .filter(|n| routing.order(|total| n % total)[0].endpoint == loaded.endpoint)
-            .count();
-        assert_eq!(firsts, 700, "0.7 of 2.1");
-    }
-
-    #[test]
-    fn slow_start_begins_with_a_tenth_of_the_weight() {
-        let mut returning = candidate(1, Some(1.0));
-        returning.slow_start_elapsed = Some(Duration::ZERO);
-        let (routing, _) = rank(&[returning, candidate(2, Some(1.0))]);
-        assert_eq!(
-            routing
-                .upstreams
-                .iter()
-                .map(|upstream| upstream.weight)
-                .collect::<Vec<_>>(),
-            [100, 1000]
-        );
-    }
-
-    #[test]
-    fn the_share_of_an_upstream_is_capped_while_others_are_in_slow_start() {
-        for (all, returning) in [(3, 2), (5, 4), (5, 3), (9, 8)] {
-            let mut candidates: Vec<Candidate> =
-                (1..=all).map(|last| candidate(last, Some(1.0))).collect();
-            candidates
-                .iter_mut()
-                .take(returning)
-                .for_each(|candidate| candidate.slow_start_elapsed = Some(Duration::ZERO));
-            let (routing, _) = rank(&candidates);
-            let weights: Vec<f64> = routing
-                .upstreams
-                .iter()
-                .map(|upstream| f64::from(upstream.weight))
-                .collect();
-            let share = weights.iter().copied().fold(0.0, f64::max) / weights.iter().sum::<f64>()
-                * f64::from(all);
-            assert!(
-                (share - policy::MAX_SHARE).abs() <= 0.03,
-                "{returning} of {all} return: {share} fair shares, {weights:?}"
-            );
-            assert!(
-                weights.iter().all(|weight| *weight >= 100.0),
-                "the cap does not lower the weights of slow start: {weights:?}"
-            );
+    fn each_member_of_a_group_is_first_equally_often() {
+        let all: Vec<_> = (1..=3).map(|last| candidate(last, Some(1.0))).collect();
+        let (routing, _) = rank(&all);
+        for (draw, member) in (0..).zip(&all) {
+            assert_eq!(routing.order(|n| draw % n)[0].endpoint, member.endpoint);
         }
     }
 

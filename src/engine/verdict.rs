@@ -268,8 +268,7 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
 /// A failed load balancer or apiserver is no finding while an apiserver is ready: the protection
 /// is then at work.
 fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
-    const REMEDY: &str =
-        "check the apiservers and the network; `prismesh explain` has the evidence";
+    const REMEDY: &str = "check the apiservers and the network; `prismesh status` has the reasons";
     let mut apiservers: Vec<&Explanation> = endpoints.iter().collect();
     apiservers.retain(|one| !is_load_balancer(&one.sources));
     let Some(best) = apiservers.first() else {

@@ -83,7 +83,7 @@ pub fn cache(plaintext: &[u8]) -> bool {
     codec::decode::<SavedState>(plaintext).is_some()
 }
 
-/// Decodes the body of a signed item, as one of the four kinds.
+/// Decodes the body of a signed item, as one of the two kinds.
 pub fn item(kind: u8, body: &[u8]) -> Option<Item> {
-    decode_item(kind % 4 + 1, body)
+    decode_item(kind % 2 + 1, body)
 }

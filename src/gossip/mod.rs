@@ -51,8 +51,8 @@ pub(crate) use self::metrics::add_metrics;
 use self::state::{GossipState, TaskSignal};
 pub use self::stats::DropReason;
 pub(crate) use self::stats::Stats;
-pub(crate) use self::types::{AcceptedRemoval, KnownDrain, MemberStatus, SavedWorker, SubmitError};
 pub use self::types::{DEAD_MEMBER_GRACE, INTERVAL, LocalState, SavedState, Seeds, Settings};
+pub(crate) use self::types::{MemberStatus, SavedWorker};
 use crate::engine::Event;
 use crate::engine::event::LocalHealth;
 use crate::engine::verdict::{Finding, Level};
@@ -141,31 +141,6 @@ impl Gossip {
         }
     }
 
-    /// Takes a removal that an administrator has signed, and spreads it.
-    pub fn forget(&self, item: &[u8]) -> Result<AcceptedRemoval, SubmitError> {
-        if self.signals.is_closed() {
-            return Err(SubmitError::NotRunning);
-        }
-        self.state
-            .exchange()
-            .forget(Instant::now(), item)
-            .inspect(|_| self.signal(TaskSignal::Changed))
-    }
-
-    /// Takes a drain that an administrator has signed, and spreads it.
-    pub fn drain(&self, item: &[u8]) -> Result<(), SubmitError> {
-        if self.signals.is_closed() {
-            return Err(SubmitError::NotRunning);
-        }
-        self.state.exchange().drain(Instant::now(), item)?;
-        self.signal(TaskSignal::Changed);
-        Ok(())
-    }
-
-    pub fn drains(&self) -> Vec<KnownDrain> {
-        self.state.exchange().drains(Instant::now())
-    }
-
     /// Publishes that this agent leaves, waits two intervals so that the other nodes hear it, and
     /// ends gossip.
     pub async fn leave(&self) {
@@ -181,9 +156,9 @@ impl Gossip {
     }
 
     /// Lends what all nodes say of themselves. `read` must not call this handle.
-    pub(crate) fn survey<T>(&self, read: impl FnOnce(&Survey<'_>) -> T) -> T {
+    pub(crate) fn survey<T>(&self, read: impl FnOnce(Survey<'_>) -> T) -> T {
         let exchange = self.state.exchange();
-        read(&Survey::new(&exchange, &exchange.info(), Instant::now()))
+        read(Survey::new(&exchange, &exchange.info(), Instant::now()))
     }
 
     /// The ids of this node's keys, the primary key first.
@@ -200,14 +175,13 @@ impl Gossip {
         self.state.isolated.lock().as_ref().map(ToString::to_string)
     }
 
-    /// A name conflict, and this node's removal.
-    pub(crate) fn findings(&self) -> Vec<Finding> {
-        self.state.exchange().findings().collect()
+    pub(crate) fn name_conflict(&self) -> Option<Finding> {
+        self.state.exchange().name_conflict()
     }
 
     #[cfg(test)]
     fn notes(&self) -> Vec<String> {
-        let findings = self.findings().into_iter().map(|one| one.to_string());
+        let findings = self.name_conflict().map(|one| one.to_string());
         self.isolation().into_iter().chain(findings).collect()
     }
 

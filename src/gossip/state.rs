@@ -17,8 +17,6 @@ pub(super) enum TaskSignal {
     Leave,
     #[cfg(test)]
     StopChitchat,
-    #[cfg(test)]
-    Panic,
 }
 
 /// What the handles and the task share. It outlives a restart of the task.

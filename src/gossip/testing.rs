@@ -16,7 +16,7 @@ use crate::engine::Event;
 use crate::engine::endpoint::{EndpointTag, NodeId};
 use crate::engine::event::{AgentState, LocalHealth, MemberRecord, Role};
 use crate::gossip::crypto::Keyring;
-use crate::gossip::wire::View;
+use crate::gossip::wire::{Item, Record, TOMBSTONE_VERSION, View};
 use crate::support::mutex::Mutex;
 use crate::world::testing::{Disk, Unused, Wall};
 use crate::world::*;
@@ -176,11 +176,6 @@ impl Machine {
         }
     }
 
-    pub(super) fn lose_disk(&self) {
-        self.disk.files.lock().unwrap().clear();
-        self.saved.send_replace(Some(SavedState::default()));
-    }
-
     pub(super) fn ip(&self) -> IpAddr {
         self.ip.lock().unwrap()
     }
@@ -265,7 +260,6 @@ pub(super) struct Node {
     pub(super) cluster_size: u32,
     pub(super) failing: BTreeSet<EndpointTag>,
     pub(super) priors: BTreeMap<EndpointTag, Duration>,
-    pub(super) connections: BTreeMap<EndpointTag, u32>,
 }
 
 impl Node {
@@ -280,7 +274,6 @@ impl Node {
             cluster_size: 0,
             failing: BTreeSet::new(),
             priors: BTreeMap::new(),
-            connections: BTreeMap::new(),
         }
     }
 
@@ -295,7 +288,6 @@ impl Node {
             }
             Event::FailingElsewhere { failing } => self.failing.clone_from(failing),
             Event::Priors(priors) => self.priors.clone_from(priors),
-            Event::ClusterConnections(connections) => self.connections.clone_from(connections),
             _ => {}
         }
         self.all.push(event);
@@ -366,18 +358,31 @@ impl Node {
     }
 }
 
+/// The signed tombstone of this generation of a node.
+pub(super) fn tombstone(keyring: &Keyring, cluster: &str, name: &str, generation: u64) -> Vec<u8> {
+    let record = Record {
+        name: name.to_owned(),
+        generation,
+        version: TOMBSTONE_VERSION,
+        role: Role::ControlPlane,
+        agent: AgentState::Running,
+        apiserver: None,
+        endpoints: Vec::new(),
+        gossip: Vec::new(),
+    };
+    Item::Record(record).sign(keyring, cluster).unwrap().bytes
+}
+
 impl View {
     /// A view without content.
     pub(crate) fn new(author: NodeId, generation: u64, number: u64) -> View {
-        let (live, connections, failing, round_trips) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (live, failing, round_trips) = (Vec::new(), Vec::new(), Vec::new());
         View {
             author,
             generation,
             number,
             live,
             cluster_size: 0,
-            connections,
             failing,
             round_trips,
         }

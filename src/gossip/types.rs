@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::crypto::Keyring;
-use super::wire::{AgentInfo, Cookie, ItemError};
+use super::wire::{AgentInfo, Cookie};
 use crate::engine::endpoint::{Endpoint, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, LocalHealth, Role};
 use crate::world::DatagramSocket;
@@ -116,59 +116,8 @@ pub struct MemberStatus {
     /// Seconds since the node was last heard; [`None`] if only other nodes have heard it.
     pub last_heard_s: Option<f64>,
     pub generation: u64,
-    /// The signed record of a core member.
-    pub record: Option<Vec<u8>>,
     /// Known on core members only.
     pub info: Option<AgentInfo>,
     /// The node's connections to all endpoints, if it is live. Known on core members only.
     pub connections: Option<u32>,
-}
-
-/// A removal that this node holds now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AcceptedRemoval {
-    /// The name of the removed node.
-    pub name: String,
-    /// The node's records up to this generation are void.
-    pub generation: u64,
-    /// The removal was not held before.
-    pub is_new: bool,
-}
-
-/// The last drain of a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KnownDrain {
-    pub name: String,
-    /// 0 if the drain has ended.
-    pub seconds_left: u32,
-    /// The connections of all nodes to the endpoints in the node's record.
-    pub connections: u32,
-    /// The signed drain.
-    pub item: Vec<u8>,
-}
-
-/// Why a removal or a drain is rejected. Nothing has changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SubmitError {
-    /// The item is not signed with the full keyring of this cluster.
-    #[error("{0}")]
-    Item(#[from] ItemError),
-    #[error("the signed item is of another kind")]
-    WrongKind,
-    #[error(
-        "this is the node that would be removed; stop its agent instead, and ask another node's agent"
-    )]
-    OwnNode,
-    #[error(
-        "the node has started again, or another machine has its name; stop that agent and try again"
-    )]
-    Outdated,
-    #[error("the agent holds a later drain of this node, or its end")]
-    OutdatedDrain,
-    #[error(
-        "the maximum number of later removals or of drains is reached; rotate the key, which drops those that the old key has signed"
-    )]
-    Full,
-    #[error("gossip does not run on this node now")]
-    NotRunning,
 }

@@ -16,8 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use x509_parser::prelude::GeneralName;
 
 use super::Trust;
-use super::algorithms::parse;
-use super::verify::{Chain, ChainStatus};
+use super::verify::{Chain, ChainStatus, parse};
 use crate::engine::event::ProbeOutcome;
 use crate::engine::ownership::DIRECT_PROTOCOL;
 use crate::world::Net;
@@ -104,7 +103,10 @@ impl Trust {
             Ok(ChainStatus::Trusted { expired }) => {
                 (None, self.validity_problem(&chain).filter(|_| expired))
             }
-            Ok(ChainStatus::Unverified(reason)) => (Some(reason.to_string()), None),
+            Ok(ChainStatus::Unverified(reason)) => (
+                Some(format!("its certificate cannot be verified: {reason}")),
+                None,
+            ),
             Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => {
                 (Some(reason), None)
             }

@@ -35,7 +35,6 @@ use crate::engine::policy;
 use crate::support::mutex::Mutex;
 use crate::world::{BoxFuture, Clock, Net, Prober};
 
-mod algorithms;
 mod connection;
 mod http;
 mod inspection;

@@ -53,9 +53,9 @@ fn of_certificate(error: &CertificateError) -> ProbeOutcome {
             ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned())
         }
         // A cluster that was set up anew has a new CA with the same name.
-        CertificateError::BadSignature => ProbeOutcome::Untrusted(
-            "not signed by the cluster's CA but by one of its name".to_owned(),
-        ),
+        CertificateError::BadSignature => ProbeOutcome::Untrusted(format!(
+            "{error}, as if another CA with the same name had signed it"
+        )),
         _ => ProbeOutcome::Untrusted(bounded(error)),
     }
 }

@@ -22,7 +22,7 @@ use super::verify::{
     CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity,
     not_after, verify_chain,
 };
-use crate::config::{Bundle, Config, MAX_FILE_BYTES, ProbeCredentials, read_ca};
+use crate::config::{Bundle, Config, read_ca};
 use crate::engine::event::ProbeOutcome;
 use crate::support::mutex::Mutex;
 use crate::world::{Store, WallClock};
@@ -33,8 +33,7 @@ const MAX_TOKEN_BYTES: usize = 16 << 10;
 /// previous token is used.
 const TOKEN_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Which servers a probe trusts (CA and server name), and its own credentials (client certificate
-/// or token).
+/// Which servers a probe trusts (CA and server name), and its own token.
 #[derive(Clone)]
 pub struct Trust {
     client_config: ClientConfig,
@@ -105,24 +104,16 @@ impl Trust {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let (ca, problem) = load_ca(&*store, config, &provider, previous).await?;
         let server_name = server_name(&config.server_name)?;
-        let builder = config_builder(&ca, &provider, &wall)?;
-        let mut client_config = match &config.probe_credentials {
-            Some(ProbeCredentials::Certificate { cert, key }) => {
-                let (certificates, private) = read_identity(&*store, cert, key).await?;
-                with_identity(builder, certificates, private)
-                    .map_err(|error| malformed(CERTIFICATE, cert, &error))?
-            }
-            _ => builder.with_no_client_auth(),
-        };
+        let mut client_config = config_builder(&ca, &provider, &wall)?.with_no_client_auth();
         client_config.alpn_protocols = ALPN.map(<[u8]>::to_vec).to_vec();
         // The server presents no certificate when a session is resumed.
         client_config.resumption = Resumption::disabled();
-        let token = match &config.probe_credentials {
-            Some(ProbeCredentials::Token(_)) if matches!(ca, CaState::NeverConfigured) => {
+        let token = match &config.probe_token_file {
+            Some(_) if matches!(ca, CaState::NeverConfigured) => {
                 return Err(TrustError::TokenWithoutCa);
             }
-            Some(ProbeCredentials::Token(path)) => Some(Arc::new(Token::load(store, path).await?)),
-            _ => None,
+            Some(path) => Some(Arc::new(Token::load(store, path).await?)),
+            None => None,
         };
         Ok(Trust {
             client_config,
@@ -355,8 +346,6 @@ impl fmt::Debug for Trust {
 }
 
 const CA: &str = "the CA file";
-const CERTIFICATE: &str = "the probe certificate";
-const KEY: &str = "the probe key";
 const TOKEN: &str = "the probe token file";
 
 fn config_builder(
@@ -492,34 +481,6 @@ pub(crate) fn with_identity(
         Err(error @ (InconsistentKeys(_) | NoCertificatesPresented)) => Err(error),
         _ => Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))),
     }
-}
-
-async fn read_identity(
-    store: &dyn Store,
-    cert: &Path,
-    key: &Path,
-) -> Result<(Chain, PrivateKeyDer<'static>), TrustError> {
-    let pem = read(store, CERTIFICATE, cert, MAX_FILE_BYTES).await?;
-    let chain: Chain = CertificateDer::pem_slice_iter(&pem)
-        .collect::<Result<_, _>>()
-        .map_err(|error| {
-            malformed(
-                CERTIFICATE,
-                cert,
-                &format!("{error}; PEM certificates are expected"),
-            )
-        })?;
-    if chain.is_empty() {
-        return Err(malformed(
-            CERTIFICATE,
-            cert,
-            "there is no certificate in it; at least one in PEM is expected",
-        ));
-    }
-    let pem = read(store, KEY, key, MAX_FILE_BYTES).await?;
-    let private = PrivateKeyDer::from_pem_slice(&pem)
-        .map_err(|error| malformed(KEY, key, &format!("{error}; a PEM private key is expected")))?;
-    Ok((chain, private))
 }
 
 /// A bearer token in a file, which its issuer replaces from time to time.

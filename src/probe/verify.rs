@@ -16,10 +16,8 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use x509_parser::prelude::ASN1Time;
+use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
-use super::algorithms::{self, parse};
-use crate::engine::event::UnverifiedReason;
 use crate::support::mutex::Mutex;
 
 /// Maximum number of intermediate certificates whose validity is considered. Cluster PKIs have none
@@ -90,8 +88,8 @@ pub(super) struct ObservedCertificate {
     pub(super) chain: Chain,
     /// The chain is outside its validity period.
     pub(super) is_expired: bool,
-    /// [`None`] if the chain was verified.
-    pub(super) unverified_reason: Option<UnverifiedReason>,
+    /// Why the CA cannot judge the chain; [`None`] if the chain was verified.
+    pub(super) unverified_reason: Option<String>,
 }
 
 /// When the server's own certificate expires, in seconds since 1970.
@@ -106,34 +104,6 @@ pub(super) struct Verifier {
     pub(super) provider: Arc<CryptoProvider>,
     /// Filled during the handshake.
     pub(super) observed: Arc<Mutex<ObservedCertificate>>,
-}
-
-impl Verifier {
-    /// Accepts a handshake whose signature this build does not support, and marks the connection as
-    /// unverified.
-    fn accept_unsupported(
-        &self,
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-        verified: Result<HandshakeSignatureValid, Error>,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let unsupported = match &verified {
-            Ok(_) => None,
-            // An unsupported signature scheme is accepted only together with an unsupported key.
-            Err(_) if algorithms::UNSUPPORTED_SCHEMES.contains(&dss.scheme) => {
-                algorithms::unsupported_key_in_certificate(cert)
-            }
-            Err(error) => algorithms::unsupported(error, std::iter::once(cert), &[]),
-        };
-        let Some(name) = unsupported else {
-            return verified;
-        };
-        self.observed
-            .lock()
-            .unverified_reason
-            .get_or_insert(UnverifiedReason::Algorithm(name));
-        Ok(HandshakeSignatureValid::assertion())
-    }
 }
 
 impl ServerCertVerifier for Verifier {
@@ -169,11 +139,7 @@ impl ServerCertVerifier for Verifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        self.accept_unsupported(
-            cert,
-            dss,
-            verify_tls12_signature(message, cert, dss, algorithms),
-        )
+        verify_tls12_signature(message, cert, dss, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -183,22 +149,13 @@ impl ServerCertVerifier for Verifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        self.accept_unsupported(
-            cert,
-            dss,
-            verify_tls13_signature(message, cert, dss, algorithms),
-        )
+        verify_tls13_signature(message, cert, dss, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let verified = self
-            .provider
+        self.provider
             .signature_verification_algorithms
-            .supported_schemes();
-        verified
-            .into_iter()
-            .chain(algorithms::UNSUPPORTED_SCHEMES)
-            .collect()
+            .supported_schemes()
     }
 }
 
@@ -209,8 +166,8 @@ pub(super) enum ChainStatus {
         /// The chain is outside its validity.
         expired: bool,
     },
-    /// The chain could not be verified, and nothing wrong was found.
-    Unverified(UnverifiedReason),
+    /// The CA is not available; the text says why.
+    Unverified(String),
 }
 
 /// Verifies a chain without I/O.
@@ -231,9 +188,7 @@ pub(super) fn verify_chain(
             });
         }
         CaState::Unavailable(reason) => {
-            return Ok(ChainStatus::Unverified(UnverifiedReason::Ca(
-                reason.clone(),
-            )));
+            return Ok(ChainStatus::Unverified(reason.clone()));
         }
         CaState::Loaded(bundle) => bundle,
     };
@@ -253,20 +208,10 @@ pub(super) fn verify_chain(
                 now,
             ),
     };
-    verify_ignoring_validity(verify_at, now, end_entity, intermediates)
-        .map(trusted)
-        .or_else(|error| {
-            let presented = std::iter::once(end_entity).chain(intermediates);
-            algorithms::unsupported(&error, presented, &bundle.certificates)
-                .map(UnverifiedReason::Algorithm)
-                .or_else(|| {
-                    bundle
-                        .is_copy
-                        .then(|| UnverifiedReason::Ca(COPY_FAILS.to_owned()))
-                })
-                .map(ChainStatus::Unverified)
-                .ok_or(error)
-        })
+    match verify_ignoring_validity(verify_at, now, end_entity, intermediates) {
+        Err(_) if bundle.is_copy => Ok(ChainStatus::Unverified(COPY_FAILS.to_owned())),
+        verified => verified.map(trusted),
+    }
 }
 
 /// Verifies a server certificate that is itself in the CA file, such as a self-signed one. The TLS
@@ -391,4 +336,8 @@ fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
         not_before: validity.not_before.timestamp(),
         not_after: validity.not_after.timestamp(),
     })
+}
+
+pub(super) fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Option<X509Certificate<'c>> {
+    Some(X509Certificate::from_der(certificate).ok()?.1)
 }

@@ -26,10 +26,7 @@ pub(super) fn start(shared: &Arc<ProxyState>, order: ResetOrder) {
         connection.reset_reason().is_none()
             && match order.scope {
                 ResetScope::All => true,
-                ResetScope::Http2 => connection.is_http2,
-                ResetScope::OneHttp2 { older_than } => {
-                    connection.is_http2 && connection.established <= older_than
-                }
+                ResetScope::Http2 | ResetScope::OneHttp2 => connection.is_http2,
             }
     });
     // A client that has just sent something may be a leader whose lease is running out.
@@ -84,7 +81,7 @@ async fn run(shared: Arc<ProxyState>, order: ResetOrder, connections: Vec<Arc<Co
         if holds {
             connection.request_reset(Some(order.reason));
             reset += 1;
-            if matches!(order.scope, ResetScope::OneHttp2 { .. }) {
+            if order.scope == ResetScope::OneHttp2 {
                 break;
             }
         }

@@ -117,7 +117,6 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
         state: *state,
         answers_probes: *state <= HealthState::NotReady,
         group,
-        weight: 1000,
         rtt: None,
         attempt_delay: ATTEMPT_DELAY,
         dial_timeout: policy::DIAL_TIMEOUT,

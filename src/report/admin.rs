@@ -2,7 +2,7 @@
 //!
 //! Any user can bind that port while the agent restarts. So the client sends a request only after the
 //! kernel has shown who has accepted this very connection. Even then, the agent is less trusted than
-//! root: an answer may make a command refuse, but is never written or signed unchecked.
+//! root: an answer may make a command refuse, but is never written unchecked.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Bytes;
-use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::header::HOST;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
@@ -144,7 +144,7 @@ impl AdminClient {
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<ParsedResponse<T>, Failure> {
         let request = Request::get(path)
-            .body(Full::default())
+            .body(Empty::new())
             .context("cannot build the request")?;
         let (admin, body) = self.send(request, "did not return its status").await?;
         Ok(parse(&body).with_context(|| {
@@ -154,28 +154,17 @@ impl AdminClient {
 
     pub(crate) async fn metrics(&self) -> Result<String, Failure> {
         let request = Request::get("/metrics")
-            .body(Full::default())
+            .body(Empty::new())
             .context("cannot build the request")?;
         let (_, body) = self.send(request, "did not return its metrics").await?;
         Ok(String::from_utf8_lossy(&body).into_owned())
-    }
-
-    /// Hands the agent a signed item. `command` is `forget` or `drain`.
-    pub(crate) async fn post(&self, command: &str, item: &[u8]) -> Result<(), Failure> {
-        let request =
-            Request::post(format!("/{command}")).header(CONTENT_TYPE, "application/octet-stream");
-        let request = request
-            .body(Full::from(item.to_vec()))
-            .context("cannot build the request")?;
-        self.send(request, "rejected the request").await?;
-        Ok(())
     }
 
     /// As [`send_to`]. An agent keeps running after a mistake in its configuration file, so the
     /// address without that file is tried too.
     async fn send(
         &self,
-        request: Request<Full<Bytes>>,
+        request: Request<Empty<Bytes>>,
         failed: &str,
     ) -> Result<(SocketAddr, Bytes), Failure> {
         static WARNING: Once = Once::new();
@@ -213,7 +202,7 @@ impl AdminClient {
 async fn send_to(
     admin: SocketAddr,
     users: Option<[u32; 3]>,
-    request: Request<Full<Bytes>>,
+    request: Request<Empty<Bytes>>,
     failed: &str,
 ) -> Result<(SocketAddr, Bytes), Failure> {
     let (code, body) = match tokio::time::timeout(ANSWER_TIMEOUT, exchange(admin, users, request))
@@ -232,7 +221,7 @@ async fn send_to(
 async fn exchange(
     admin: SocketAddr,
     users: Option<[u32; 3]>,
-    mut request: Request<Full<Bytes>>,
+    mut request: Request<Empty<Bytes>>,
 ) -> anyhow::Result<(StatusCode, Bytes)> {
     let stream = TcpStream::connect(admin).await.map_err(NoAgent)?;
     if let Some(users) = users {
@@ -274,10 +263,8 @@ async fn owner_of_peer(stream: &TcpStream) -> anyhow::Result<u32> {
 
 #[cfg(test)]
 pub(crate) mod testing {
-    use crate::admin::status::UpstreamStatus;
     use crate::admin::{PeerStatus, Status};
-    use crate::engine::Endpoint;
-    use crate::engine::event::{AgentState, HealthState, Role};
+    use crate::engine::event::{AgentState, Role};
 
     /// A live node without further details.
     pub(crate) fn peer(name: &str, role: Role) -> PeerStatus {
@@ -293,33 +280,12 @@ pub(crate) mod testing {
             rtt_ms: None,
             last_heard_s: None,
             generation: 7,
-            record: None,
             endpoints: Vec::new(),
             version: None,
             keys: Vec::new(),
             full_keyring: None,
             connections: None,
             away_s: None,
-        }
-    }
-
-    /// An eligible endpoint without further details.
-    pub(crate) fn upstream(endpoint: Endpoint, state: HealthState) -> UpstreamStatus {
-        UpstreamStatus {
-            endpoint,
-            state,
-            sources: Vec::new(),
-            rtt_ms: None,
-            peer_rtt_ms: None,
-            cluster_connections: None,
-            connections: 0,
-            best: false,
-            eligible: true,
-            drained: false,
-            readiness_unknown: false,
-            reason: String::new(),
-            unreachable: false,
-            reasons: Vec::new(),
         }
     }
 
@@ -342,7 +308,6 @@ pub(crate) mod testing {
             started_s_ago: 1.0,
             upstreams: Vec::new(),
             peers,
-            drains: Vec::new(),
             redirects: Vec::new(),
             pods: None,
             verdict: crate::engine::verdict::Verdict::default(),

@@ -2,7 +2,6 @@
 
 pub(crate) mod admin;
 pub(crate) mod cluster;
-pub(crate) mod explain;
 pub(crate) mod output;
 pub(crate) mod peers;
 pub(crate) mod status;

@@ -12,7 +12,7 @@ use crate::engine::event::HealthState;
 use crate::engine::verdict::Level;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
-use crate::report::table::{duration, milliseconds, optional, state, table};
+use crate::report::table::{milliseconds, optional, state, table};
 use crate::support::text::list;
 use crate::support::text::takes_escapes;
 
@@ -107,14 +107,6 @@ fn text(status: &admin::Status) -> Text {
     if let Some(pods) = status.pods {
         field("pods".into(), pods.to_string());
     }
-    for drain in status.drains.iter().filter(|drain| drain.seconds_left > 0) {
-        let (name, left) = (&drain.name, drain.connections);
-        let time = duration(drain.seconds_left.into());
-        field(
-            Tone::Warning.paint("drained"),
-            format!("{name}, for another {time}; connections left in the cluster: {left}"),
-        );
-    }
     let tone = match status.verdict.level {
         Level::Protected => Tone::Good,
         Level::Degraded => Tone::Warning,
@@ -127,9 +119,11 @@ fn text(status: &admin::Status) -> Text {
     text.paragraph("");
     let row = |upstream: &UpstreamStatus| -> [Span; 7] {
         let (mark, endpoint) = (if upstream.best { '*' } else { ' ' }, upstream.endpoint);
-        let reason = (upstream.state != HealthState::Ready || upstream.unreachable)
-            .then_some(&*upstream.reason)
-            .or(upstream.drained.then_some("drained by an administrator"));
+        let is_fine = upstream.state == HealthState::Ready
+            && upstream.eligible
+            && !upstream.unreachable
+            && !upstream.readiness_unknown;
+        let reason = (!is_fine).then_some(&upstream.reason);
         [
             format!("{mark} {endpoint}").into(),
             node_of(status, endpoint.addr())
@@ -158,7 +152,7 @@ fn text(status: &admin::Status) -> Text {
     text
 }
 
-pub(crate) fn sources(upstream: &UpstreamStatus) -> String {
+fn sources(upstream: &UpstreamStatus) -> String {
     list(upstream.sources.iter().map(|source| source.as_str()))
 }
 
@@ -184,7 +178,7 @@ pub(crate) fn named(status: Option<&admin::Status>, addr: SocketAddr) -> String 
 }
 
 /// What is printed instead of endpoints if none is known.
-pub(crate) fn no_endpoint(status: &admin::Status) -> &'static str {
+fn no_endpoint(status: &admin::Status) -> &'static str {
     if status.seeds.is_empty() {
         "No endpoint is known: give --seed, --load-balancer or --static-endpoint.\n"
     } else {

@@ -1,8 +1,6 @@
 //! Aligned columns that fit the width of a terminal, and the formats of their cells.
 
 use crate::engine::event::HealthState;
-use crate::engine::explain;
-pub(crate) use crate::engine::explain::duration;
 use crate::report::output::{Span, Text, Tone, WIDTH};
 
 /// A cell without a value.
@@ -81,7 +79,20 @@ pub(crate) fn optional(value: Option<impl ToString>) -> String {
 }
 
 pub(crate) fn milliseconds(time: Option<f64>) -> String {
-    optional(time.map(explain::milliseconds))
+    optional(time.map(|time| format!("{time:.*} ms", if time < 10.0 { 2 } else { 0 })))
+}
+
+/// A duration in its largest suitable unit.
+pub(crate) fn duration(seconds: f64) -> String {
+    const UNITS: [(f64, f64, &str); 3] = [
+        (120.0, 1.0, "s"),
+        (7_200.0, 60.0, "min"),
+        (172_800.0, 3_600.0, "h"),
+    ];
+    match UNITS.iter().find(|(limit, ..)| seconds < *limit) {
+        Some((_, length, unit)) => format!("{:.0} {unit}", seconds / length),
+        None => format!("{:.0} d", seconds / 86_400.0),
+    }
 }
 
 /// Parses a duration of whole seconds, such as `90s` or `1h30m`.

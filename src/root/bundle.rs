@@ -62,7 +62,7 @@ async fn collect(sources: Sources) -> String {
             Ok(format!("prismesh {}\n{machine}", env!("CARGO_PKG_VERSION"))),
         ),
         // JSON has each message on one line, so that `redacted` removes all of a secret.
-        ("doctor", to_json(&doctor::examine(&sources, false).await)),
+        ("doctor", to_json(&doctor::examine(&sources).await)),
         (
             "configuration",
             sources
@@ -132,11 +132,7 @@ async fn secrets(sources: &Sources) -> Vec<String> {
         "eyJ",
     ];
     let (settings, _) = sources.merge(&real::Files).await.unwrap_or_default();
-    let values = [
-        &settings.keyring,
-        &settings.probe_key,
-        &settings.probe_token_file,
-    ];
+    let values = [&settings.keyring, &settings.probe_token_file];
     let misplaced = values
         .into_iter()
         .flatten()

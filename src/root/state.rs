@@ -160,9 +160,6 @@ pub(crate) struct Enrolment {
     pub(super) access: Access,
     #[serde(default)]
     pub(super) choices: Choices,
-    /// The agent ran with the operator's settings alone before `enable`, and does so again after
-    /// `disable`.
-    pub(super) was_configured_by_hand: bool,
 }
 
 /// The flags of `enable` with these names.

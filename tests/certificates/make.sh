@@ -41,11 +41,8 @@ kind() {
 kind p256-sha512 "$p256" "$p256" sha512
 kind p384-sha512 "-algorithm EC -pkeyopt ec_paramgen_curve:P-384" "$p256" sha512
 kind p521-sha512 "-algorithm EC -pkeyopt ec_paramgen_curve:P-521" "-algorithm EC -pkeyopt ec_paramgen_curve:P-521" sha512
-kind pss-ca "-algorithm RSA-PSS -pkeyopt rsa_keygen_bits:2048" "$p256" sha256
 kind pss-leaf "$p256" "-algorithm RSA-PSS -pkeyopt rsa_keygen_bits:2048" sha256
 kind ed448-ca "-algorithm ED448" "$p256" default
 kind ed448-leaf "$p256" "-algorithm ED448" sha256
-kind brainpool-ca "-algorithm EC -pkeyopt ec_paramgen_curve:brainpoolP256r1" "$p256" sha256
-kind rsa1024-ca "-algorithm RSA -pkeyopt rsa_keygen_bits:1024" "$p256" sha256
 # A client certificate without extensions, which OpenSSL 3.0 gives the version 1.
 openssl req -new -key leaf.key -subj /CN=admin | openssl x509 -req -signkey leaf.key -days 10000 | cat - leaf.key > "$out/version-1-client.pem"

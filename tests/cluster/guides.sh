@@ -88,22 +88,13 @@ is_healthy() { within 120 prints 'Errors: 0. Warnings: 0.' output_of "$1" new-cl
 
 clients_use_prismesh() { within 60 uses_prismesh "$1" kubelet && within 90 uses_prismesh "$1" kube-proxy; }
 
-# while_drained NODE COMMAND...: runs a command while the node's apiserver is drained, if the node has one of several apiservers.
-while_drained() {
-    [[ $1 == cp-* && $control_planes != "$1" ]] || { "${@:2}"; return; }
-    wait_for_apiservers "$1"
-    # The connections of pods stay.
-    local end='No connection of prismesh is left'
-    if quietly covers_all_pods "$1" 2>/dev/null; then end+='|Stopped waiting'; fi
-    prints "$end" output_of "$1" maintenance#drain-the-apiserver
-    "${@:2}"
-    prints 'no longer drained' output_of "$1" maintenance#end-the-drain
-}
-
 confirm_upgrade() { follow cp-1 new-cluster#upgrade-kubernetes <<<y; }
 
 # upgrade_kubernetes "NODE...": cp-1, and then these nodes.
 upgrade_kubernetes() {
-    while_drained cp-1 confirm_upgrade
-    for node in $1; do while_drained "$node" quietly on "$node" kubeadm upgrade node --etcd-upgrade=false; done
+    confirm_upgrade
+    for node in $1; do
+        if [[ $node == cp-* ]]; then wait_for_apiservers "$node"; fi
+        quietly on "$node" kubeadm upgrade node --etcd-upgrade=false
+    done
 }

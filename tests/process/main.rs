@@ -34,13 +34,12 @@ mod network {
 }
 
 mod gossip {
-    mod drain;
     mod floods;
     mod forgeries;
-    mod forget;
     mod intruders;
     mod loops;
     mod many_addresses;
+    mod peers;
     mod restarts;
     mod stolen_keyring;
 }

@@ -134,7 +134,6 @@ async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
         "GET /metrics HTTP/1.0\r\n\r\n",
         "GET /status HTTP/1.0\r\n\r\n",
         "GET /cluster.json HTTP/1.0\r\n\r\n",
-        "POST /drain HTTP/1.0\r\nContent-Type: application/octet-stream\r\nContent-Length: 1\r\n\r\nx",
     ] {
         let (clients, begun) = (served(FakeBackend { cost, ..HEALTHY }), Instant::now());
         let mut flood = JoinSet::new();

@@ -19,7 +19,6 @@ use crate::world::BoxFuture;
 use crate::world::testing::{Plain, compute_for};
 
 mod clients;
-mod forget;
 
 /// A listener that accepts the streams of a queue. [`None`] makes an accept fail. All clients
 /// have the given address.
@@ -50,7 +49,7 @@ struct FakeBackend {
     /// [`None`]: no answer.
     healthy: Option<Result<(), Unavailable>>,
     ready: Result<(), Unavailable>,
-    /// The time that a status, the metrics or a drain take.
+    /// The time that a status or the metrics take.
     cost: Duration,
 }
 
@@ -80,22 +79,6 @@ impl Backend for FakeBackend {
         Box::pin(async { Ok(some_metrics()) })
     }
 
-    fn drain(&self, _: &[u8]) -> Result<String, PostError> {
-        compute_for(self.cost);
-        Err(PostError::Rejected("not signed".to_owned()))
-    }
-
-    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, PostError>> {
-        Box::pin(async move {
-            match removal.as_slice() {
-                b"signed" => Ok("cp-3 is removed up to generation 7".to_owned()),
-                b"" => Err(PostError::Unavailable("gossip does not run".to_owned())),
-                _ => Err(PostError::Rejected(
-                    "the signature does not verify".to_owned(),
-                )),
-            }
-        })
-    }
     fn node_name(&self) -> String {
         "worker-1".to_owned()
     }
@@ -143,17 +126,13 @@ fn a_status() -> Status {
             sources: vec![Source::Gossip],
             rtt_ms: Some(0.4),
             peer_rtt_ms: None,
-            cluster_connections: None,
             connections: 2,
             best: true,
             eligible: true,
-            drained: false,
             readiness_unknown: false,
             reason: String::new(),
             unreachable: false,
-            reasons: vec!["answers its probes".to_owned()],
         }],
-        drains: Vec::new(),
         redirects: Vec::new(),
         pods: None,
         peers: vec![PeerStatus {
@@ -168,7 +147,6 @@ fn a_status() -> Status {
             rtt_ms: None,
             last_heard_s: Some(0.2),
             generation: 7,
-            record: None,
             endpoints: vec![endpoint()],
             version: None,
             keys: Vec::new(),
@@ -320,8 +298,8 @@ async fn the_status_is_json_with_the_documented_fields() {
         *upstream,
         serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4, "peer_rtt_ms": null,
             "reason": "", "unreachable": false,
-            "cluster_connections": null, "connections": 2, "best": true, "eligible": true, "drained": false,
-            "readiness_unknown": false, "reasons": ["answers its probes"]})
+            "connections": 2, "best": true, "eligible": true,
+            "readiness_unknown": false})
     );
     let mut fields: Vec<&str> = value
         .as_object()
@@ -335,7 +313,6 @@ async fn the_status_is_json_with_the_documented_fields() {
         "cluster",
         "cluster_size",
         "core",
-        "drains",
         "gossip",
         "isolated",
         "keys",

@@ -148,7 +148,6 @@ impl<'a> Findings<'a> {
             Some(best) if state != HealthState::Ready => {
                 (true, sentence(name, state, &best.reason))
             }
-            Some(best) if best.drained => (false, format!("{name} is drained by an administrator")),
             Some(_) => return None,
         };
         Some(Finding {
@@ -179,11 +178,7 @@ impl<'a> Findings<'a> {
                     count(others)
                 )
             }
-            Trait::CoreAway => {
-                format!(
-                    "No gossip from {nodes} of the control plane; start the agent, or use `prismesh forget` for a deleted node"
-                )
-            }
+            Trait::CoreAway => format!("No gossip from {nodes} of the control plane"),
             Trait::WorkerAway => {
                 format!("No gossip from {nodes}: isolated or stopped. If intended, give --nodes N")
             }

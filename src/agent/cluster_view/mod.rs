@@ -24,11 +24,13 @@ use crate::gossip::{Survey, SurveyedNode};
 const MAX_OPINIONS: usize = 12;
 
 pub(super) fn build(
-    survey: &Survey<'_>,
+    mut survey: Survey<'_>,
     known: &[Explanation],
     timeline: &Timeline,
     now: Moment,
 ) -> ClusterView {
+    remove_departed(&mut survey, known);
+    let survey = &survey;
     let columns = columns(survey, known);
     let places: BTreeMap<EndpointTag, usize> = (columns.iter().enumerate())
         .flat_map(|(place, column)| column.endpoints.iter().map(move |one| (one.tag(), place)))
@@ -78,6 +80,29 @@ pub(super) fn build(
         ..ClusterView::default()
     };
     view.judged()
+}
+
+/// Removes the silent control-plane nodes that the Service does not list. Without a list, nothing
+/// shows that a node has left the cluster.
+fn remove_departed(survey: &mut Survey<'_>, known: &[Explanation]) {
+    let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
+    if !known.iter().any(is_listed) {
+        return;
+    }
+    // A new node may have the address of the node that it replaces.
+    let live = survey.nodes.iter().filter(|node| node.away.is_none());
+    let taken: Vec<Endpoint> = live.flat_map(|node| node.endpoints.clone()).collect();
+    let present: Vec<Endpoint> = known
+        .iter()
+        .filter(|one| is_listed(one) || one.state <= HealthState::NotReady)
+        .map(|one| one.endpoint)
+        .filter(|endpoint| !taken.contains(endpoint))
+        .collect();
+    survey.nodes.retain(|node| {
+        !node.is_core
+            || node.away.is_none()
+            || node.endpoints.iter().any(|one| present.contains(one))
+    });
 }
 
 /// Each address is in one column.

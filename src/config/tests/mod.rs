@@ -169,7 +169,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
             .map(|(name, value)| (OsString::from(name), OsString::from(value)))
             .to_vec(),
         flags: flags("--log-level debug --seed x:9"),
-        found: flags("--cluster found --rebalance true"),
+        found: flags("--cluster found --hosts-fallback false"),
         hostname: None,
     };
     let loaded = block_on(Config::load(&sources, &files)).unwrap();
@@ -189,8 +189,8 @@ fn flags_override_the_environment_which_overrides_the_file() {
         ),
         ("debug", "flag --log-level")
     );
-    assert!(loaded.config.rebalance);
-    assert_eq!(origin("rebalance"), "found by the root service");
+    assert!(!loaded.config.hosts_fallback);
+    assert_eq!(origin("hosts-fallback"), "found by the root service");
     assert_eq!(origin("state-dir"), "default");
     let seeds: Vec<String> = loaded
         .config
@@ -518,26 +518,19 @@ fn a_probe_token_implies_the_default_ca_even_if_it_is_missing() {
         .ca;
     assert_eq!(expects, Some(DEFAULT_CA.into()));
     assert_eq!(
-        good("--probe-token-file /token").probe_credentials,
-        Some(ProbeCredentials::Token("/token".into()))
+        good("--probe-token-file /token").probe_token_file,
+        Some("/token".into())
     );
 }
 
 #[test]
-fn probe_credentials_are_a_certificate_with_its_key_or_a_token() {
-    assert!(rejected("--probe-cert /cert").contains("without probe-key"));
-    assert!(rejected("--probe-key /key").contains("without probe-cert"));
-    assert!(
-        rejected("--probe-cert /cert --probe-key /key --probe-token-file /token")
-            .contains("one of them")
-    );
+fn a_ca_file_may_be_missing_but_not_wrong() {
     assert!(rejected("--ca /k").contains("/k holds no certificate in PEM"));
     assert_eq!(
         good("--ca /none").ca,
         Some("/none".into()),
         "it may appear later"
     );
-    good("--probe-cert /cert --probe-key /key");
 }
 
 #[test]
@@ -618,14 +611,11 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--load-balancer x:1",
         "--static-endpoint x:1",
         "--service-endpoint 10.0.0.1:1",
-        "--rebalance true",
         "--redirect x:1",
         "--steer-pods 10.96.0.1:443",
         "--hosts-fallback false",
         "--ca /cert",
         "--server-name x",
-        "--probe-cert /cert --probe-key /key",
-        "--probe-cert /cert --probe-key /key2",
         "--probe-token-file /token",
         "--log-format json",
         "--log-level warn",
@@ -656,23 +646,14 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
 
 #[test]
 fn a_change_of_any_watched_file_changes_the_fingerprint() {
-    let config = good("--probe-cert /cert --probe-key /key");
-    let before = block_on(
-        config.fingerprint(
-            &files()
-                .with("/ca", 0o644, "x")
-                .with("/cert", 0o644, "x")
-                .with("/key", 0o600, "x"),
-        ),
-    );
+    let config = good("--probe-token-file /key");
+    let before =
+        block_on(config.fingerprint(&files().with("/ca", 0o644, "x").with("/key", 0o600, "x")));
     let after = |path: &str| {
-        let same = files()
-            .with("/ca", 0o644, "x")
-            .with("/cert", 0o644, "x")
-            .with("/key", 0o600, "x");
+        let same = files().with("/ca", 0o644, "x").with("/key", 0o600, "x");
         block_on(config.fingerprint(&same.with(path, 0o600, "changed")))
     };
-    for path in ["/k", "/ca", "/cert", "/key"] {
+    for path in ["/k", "/ca", "/key"] {
         assert_ne!(after(path), before, "{path}");
     }
     assert_eq!(after("/token"), before, "not named by this configuration");
@@ -743,15 +724,13 @@ fn the_fingerprint_covers_the_bytes_that_were_loaded() {
 
 #[test]
 fn a_file_that_may_appear_later_is_missing_and_not_an_error() {
-    let loaded =
-        load("--cluster prod --keyring /none --ca /ca --probe-cert /cert --probe-key /none")
-            .unwrap();
+    let loaded = load("--cluster prod --keyring /none --ca /ca --probe-token-file /none").unwrap();
     let missing: Vec<&str> = loaded
         .missing
         .iter()
         .map(|missing| missing.setting)
         .collect();
-    assert_eq!(missing, ["keyring", "probe-key"]);
+    assert_eq!(missing, ["keyring", "probe-token-file"]);
     let unreadable = files().with_unreadable("/k");
     let loaded = block_on(Config::load(&sources(GOOD), &unreadable)).unwrap();
     assert_eq!(loaded.missing[0].setting, "keyring");

@@ -76,11 +76,6 @@ impl Latency {
         self.prior.filter(|_| !self.is_settled())
     }
 
-    /// The number of own samples, up to [`SETTLED_SAMPLES`].
-    pub(crate) fn samples(&self) -> u32 {
-        self.samples
-    }
-
     /// Whether there are enough own samples to ignore the prior.
     pub(crate) fn is_settled(&self) -> bool {
         self.samples >= SETTLED_SAMPLES
@@ -111,24 +106,6 @@ mod tests {
 
     fn millis(ms: u64) -> Duration {
         Duration::from_millis(ms)
-    }
-
-    #[test]
-    fn explain_names_the_source_of_the_estimate() {
-        let mut latency = Latency::default();
-        assert_eq!(latency.to_string(), "round trip not measured yet");
-        latency.set_prior(Some(millis(30)));
-        assert_eq!(
-            latency.to_string(),
-            "round trip 30 ms, as other nodes report"
-        );
-        latency.add_sample(millis(10));
-        assert_eq!(
-            latency.to_string(),
-            "round trip 10 ms from 1 own samples; other nodes report 30 ms"
-        );
-        (0..SETTLED_SAMPLES).for_each(|_| latency.add_sample(millis(10)));
-        assert_eq!(latency.to_string(), "round trip 10 ms from own samples");
     }
 
     #[test]

@@ -67,8 +67,6 @@ pub(super) struct KnownEndpoint {
     pub(super) had_slow_handshake: bool,
     /// Consecutive dials that a later dial overtook.
     pub(super) overtaken_dials: u32,
-    /// The algorithm that this build lacks to verify the endpoint's certificate.
-    pub(super) unsupported_algorithm: Option<String>,
 
     /// The process hangs; or the address answers no dials, and a connection gets no acks.
     pub(super) outage: Option<Fault>,
@@ -86,9 +84,6 @@ pub(super) struct KnownEndpoint {
     pub(super) logged_state: HealthState,
     pub(super) logged_expired: bool,
 
-    /// The endpoint has not been `ready` since it became known or failed.
-    needs_slow_start: bool,
-    pub(super) slow_start_began: Option<Moment>,
     /// The score in the last ranking; [`None`] if the endpoint was not eligible.
     pub(super) last_score: Option<Score>,
 }
@@ -147,7 +142,7 @@ pub(super) enum Dropped {
     Unconfigured(Vec<Configured>),
     /// The endpoint's node names other addresses now.
     Moved,
-    /// The endpoint's node is gone, or an administrator has removed it.
+    /// The endpoint's node is gone.
     NodeRemoved,
 }
 
@@ -181,7 +176,6 @@ impl KnownEndpoint {
             has_unverified_connections: false,
             had_slow_handshake: false,
             overtaken_dials: 0,
-            unsupported_algorithm: None,
             outage: None,
             sickness: Sickness::default(),
             unreachable: None,
@@ -191,8 +185,6 @@ impl KnownEndpoint {
             last_answer: None,
             logged_state: HealthState::Unverified,
             logged_expired: false,
-            needs_slow_start: true,
-            slow_start_began: None,
             last_score: None,
         }
     }
@@ -559,23 +551,6 @@ impl KnownEndpoint {
         }
     }
 
-    /// Records the new health state. An endpoint that becomes `ready` enters slow start.
-    pub(super) fn set_logged_state(&mut self, now: Moment, state: HealthState) {
-        self.logged_state = state;
-        match state {
-            HealthState::NotReady | HealthState::Unverified | HealthState::Down => {
-                self.needs_slow_start = true;
-            }
-            // A probe failed. The endpoint may have lost its connections, even if it recovers
-            // before it is `down`.
-            HealthState::Suspect if self.health.failures() > 0 => self.needs_slow_start = true,
-            HealthState::Ready if std::mem::take(&mut self.needs_slow_start) => {
-                self.slow_start_began = Some(now);
-            }
-            _ => {}
-        }
-    }
-
     /// Time since the endpoint was last verified, by this run or an earlier run.
     pub(super) fn verification_age(&self, now: Moment) -> Option<Duration> {
         match self.health.last_answer() {
@@ -610,7 +585,7 @@ impl KnownEndpoint {
         }
     }
 
-    pub(super) fn candidate(&self, now: Moment, connections: u32, is_drained: bool) -> Candidate {
+    pub(super) fn candidate(&self) -> Candidate {
         // The band has no hysteresis across a change of state, nor while the prior influences the
         // round trip.
         let state = self.health.state();
@@ -622,17 +597,13 @@ impl KnownEndpoint {
         });
         Candidate {
             endpoint: self.endpoint,
-            node: self.members.first().copied().or(self.node),
             state,
             answers_probes: self.health.is_answering() && self.health.is_verified(),
             is_readiness_unknown,
-            is_drained,
             failure_mode: self.health.failure_mode(),
             sources: self.sources(),
             rtt: self.latency.estimate(),
             own_rtt: self.latency.own_estimate(),
-            connections,
-            slow_start_elapsed: self.slow_start_began.map(|began| now.since(began)),
             was_ranked: last.is_some_and(|last| last.distance != Distance::Unmeasured),
             was_near: last.is_some_and(|last| last.distance == Distance::Near),
         }

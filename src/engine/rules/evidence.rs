@@ -13,11 +13,9 @@
 
 use std::time::Duration;
 
-use crate::engine::event::{
-    Notice, ProbeOutcome, ProbeResult, ResetReason, UnverifiedReason, UpstreamEvent,
-};
+use crate::engine::event::{ProbeOutcome, ProbeResult, ResetReason, UpstreamEvent};
 use crate::engine::jitter::{hash, share};
-use crate::engine::known_endpoint::{DialError, Failure, LastAnswer, ProbeAssessment, Readiness};
+use crate::engine::known_endpoint::{DialError, Failure, LastAnswer, ProbeAssessment};
 use crate::engine::policy::{
     CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_NEEDED_PROBE_DELAY,
     MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS, MIN_PROBE_INTERVAL,
@@ -68,7 +66,9 @@ impl Engine {
         {
             assessment = ProbeAssessment::Failed(Failure::Silent);
         }
-        self.record_certificate(probe);
+        if matches!(probe.outcome, ProbeOutcome::Unverified { .. }) {
+            self.known(probe.endpoint).health.lose_verification();
+        }
         self.check_inherited(probe);
         self.apply_assessment(probe, assessment);
         let known = self.known(endpoint);
@@ -76,34 +76,6 @@ impl Engine {
             known.record_outage(ResetReason::Hung, None);
         } else if assessment == ProbeAssessment::Failed(Failure::Hung) {
             known.record_outage(ResetReason::Hung, Some(probe.sent..now));
-        }
-    }
-
-    /// Records a certificate that could be neither verified nor rejected, and logs once if the
-    /// cause is its algorithm.
-    fn record_certificate(&mut self, probe: &ProbeResult) {
-        let known = self.known(probe.endpoint);
-        let algorithm = match &probe.outcome {
-            ProbeOutcome::Unverified { reason, .. } => {
-                known.health.lose_verification();
-                if let UnverifiedReason::Algorithm(name) = reason {
-                    Some(name.clone())
-                } else {
-                    None
-                }
-            }
-            ProbeOutcome::Status { .. } | ProbeOutcome::Untrusted(_) => None,
-            _ => return,
-        };
-        if std::mem::replace(&mut known.unsupported_algorithm, algorithm.clone()) != algorithm
-            && let Some(algorithm) = algorithm
-        {
-            let eligible = known.is_eligible();
-            self.log(Notice::UnsupportedAlgorithm {
-                endpoint: probe.endpoint,
-                algorithm,
-                eligible,
-            });
         }
     }
 
@@ -132,10 +104,6 @@ impl Engine {
                 let is_slow = known.is_slow(probe.first_reaction());
                 if !known.is_very_quick(probe) {
                     known.schedule.pause(now);
-                }
-                // An apiserver that starts goes from 403 to 200 without a change of its state.
-                if known.health.is_readiness_unknown() && answer.readiness == Readiness::Ready {
-                    known.slow_start_began = Some(now);
                 }
                 known
                     .health

@@ -22,7 +22,7 @@ impl Engine {
     }
 
     pub(crate) fn inherit(&mut self, endpoints: BTreeSet<Endpoint>, configured: &[Configured]) {
-        for &endpoint in &endpoints {
+        for endpoint in endpoints {
             if !self.endpoints.contains_key(&endpoint) {
                 // Its source may still be to come: the cache, a record, or an answer of DNS.
                 let mut former = configured.to_vec();
@@ -42,7 +42,6 @@ impl Engine {
                 known.sickness.probe_from(self.now + FAULT_PROBE_INTERVAL);
             }
         }
-        self.moves.spare(endpoints);
     }
 
     /// The CA or the server name may have changed with the restart. The first certificate that is

@@ -8,7 +8,7 @@
 //! core members miss its agent after about 2 s.
 //!
 //! The root service sees no ClientHello, so all connections of pods count as HTTP/2. Only a fault
-//! resets them: a drain and `rebalance` must not end an `exec`.
+//! resets them, because a move must not end an `exec`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -147,9 +147,9 @@ impl Engine {
         };
         match known.health.state() {
             HealthState::Ready if known.health.is_readiness_unknown() => {
-                self.is_drained(known) || self.endpoints.values().any(answers_200)
+                self.endpoints.values().any(answers_200)
             }
-            HealthState::Ready => self.is_drained(known) || !known.is_eligible(),
+            HealthState::Ready => !known.is_eligible(),
             // Before its first probe, nothing speaks against an apiserver.
             HealthState::Unverified => known.health.failures() > 0,
             HealthState::NotReady | HealthState::Suspect | HealthState::Down => true,

@@ -4,7 +4,6 @@
 //! |---|---|---|
 //! | the state of this node's own apiserver | [`MIN_APISERVER_CHANGE_INTERVAL`] after the last such change | each change is a signed record, which is pushed to all nodes |
 //! | the health state of an endpoint | at once | gossip limits the rate of Reports and pushes |
-//! | the number of connections to a drained endpoint | at once | an administrator waits for it to become 0 |
 //! | a number of connections; a round trip, considerably | [`PUBLISH_INTERVAL`] after the last publication | these numbers change all the time |
 
 use std::collections::BTreeSet;
@@ -24,31 +23,15 @@ const CHANGE_FACTOR: f64 = 1.5;
 impl Engine {
     pub(super) fn publish_health(&mut self) {
         let health = self.local_health();
-        let is_drain_progress = self
-            .endpoints
-            .values()
-            .filter(|known| self.is_drained(known))
-            .any(|known| {
-                let (tag, mut last) = (
-                    self.public_tag(known),
-                    self.published.health.observations.iter(),
-                );
-                let mut new = health.observations.iter();
-                let connections =
-                    |seen: &Observation| (seen.endpoint == tag).then_some(seen.connections);
-                last.find_map(connections) != new.find_map(connections)
-            });
         let published = &mut self.published;
         let is_new_apiserver_state = published.health.apiserver != health.apiserver;
         published.next_due = if is_new_apiserver_state {
             Some(published.apiserver_due)
-        } else if is_drain_progress
-            || has_state_change(
-                &published.health,
-                &health,
-                self.endpoints.len() <= MAX_OBSERVATIONS,
-            )
-        {
+        } else if has_state_change(
+            &published.health,
+            &health,
+            self.endpoints.len() <= MAX_OBSERVATIONS,
+        ) {
             Some(self.now)
         } else {
             has_considerable_change(&published.health, &health).then_some(published.numbers_due)
@@ -83,8 +66,7 @@ impl Engine {
                 // other node.
                 rtt: known.latency.own_estimate().filter(|_| !known.is_local()),
                 state: known.health.state(),
-                // A drain reports what remains.
-                connections: known.connections.saturating_add(known.pods.connections),
+                connections: known.connections,
             });
         let local = self.endpoints.values().find(|known| known.is_local());
         LocalHealth {
@@ -163,7 +145,7 @@ fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
                 .iter()
                 .find(|previous| previous.endpoint == observation.endpoint)
                 .is_none_or(|previous| {
-                    // Most nodes have only a few connections, so each one counts for the sums.
+                    // Most nodes have only a few connections, so each one counts for the cluster view.
                     observation.connections != previous.connections
                         || differs(seconds(observation), seconds(previous))
                 })

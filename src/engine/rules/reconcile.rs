@@ -9,7 +9,7 @@ use crate::engine::known_endpoint::{KnownEndpoint, Life};
 use crate::engine::policy::{
     CLIENT_WAIT_TIMEOUT, CONFIRM_DELAY, LOAD_BALANCER_START_DELAY, MAX_KEPT_PROBE_INTERVAL,
     MAX_NEEDED_PROBE_DELAY, MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL_WHILE_WAITING,
-    PROBING_NODES_PER_SECOND_WHILE_WAITING, SLOW_START, SLOW_START_STEP,
+    PROBING_NODES_PER_SECOND_WHILE_WAITING,
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::selection::rank;
@@ -164,7 +164,7 @@ impl Engine {
             known.health.expire_suspicion(self.now);
             let (from, to) = (known.logged_state, known.health.state());
             if from != to {
-                known.set_logged_state(self.now, to);
+                known.logged_state = to;
                 let reason = known.health.reason();
                 self.effects.push(Effect::Notice(Notice::HealthChanged {
                     endpoint: known.endpoint,
@@ -230,16 +230,13 @@ impl Engine {
         }
     }
 
-    /// Whether a step of slow start is due, or the last ranking had other eligible endpoints or
-    /// other states.
+    /// Whether the last ranking had other eligible endpoints or other states.
     fn is_ranking_outdated(&self) -> bool {
         let is_outdated = |known: &KnownEndpoint| {
             known.last_score.map(|score| score.state)
                 != known.is_eligible().then(|| known.health.state())
         };
-        self.slow_start_step_due()
-            .is_some_and(|due| due <= self.now)
-            || self.endpoints.values().any(is_outdated)
+        self.endpoints.values().any(is_outdated)
             || self
                 .routing
                 .upstreams
@@ -249,7 +246,6 @@ impl Engine {
 
     /// Ranks the endpoints, and publishes the routing if the difference matters to the proxy.
     fn update_routing(&mut self) {
-        self.ranked_at = self.now;
         let (routing, scores) = rank(&self.candidates());
         for known in self.endpoints.values_mut() {
             let position = routing
@@ -278,16 +274,6 @@ impl Engine {
         }
         self.routing = routing.clone();
         self.effects.push(Effect::UpdateRouting(routing));
-    }
-
-    /// When the weights must next be updated because an endpoint is in slow start.
-    pub(crate) fn slow_start_step_due(&self) -> Option<Moment> {
-        let is_growing = |began: Moment| self.ranked_at.since(began) < SLOW_START;
-        let some_endpoint_grows = self
-            .endpoints
-            .values()
-            .any(|known| known.slow_start_began.is_some_and(is_growing));
-        some_endpoint_grows.then(|| self.ranked_at + SLOW_START_STEP)
     }
 }
 

@@ -3,7 +3,7 @@
 //! A holder of the full keyring can announce a relay to a real apiserver. The relay passes every
 //! probe, and can then stall clients. So where the list is known, an *unlisted* endpoint, which only
 //! gossip or the cache names, is on *standby*: it is probed, but is not in the routing. A lower rank
-//! would not suffice, because forged claims and drains lower the other endpoints, and because the
+//! would not suffice, because forged claims lower the other endpoints, and because the
 //! proxy falls back on every upstream.
 //!
 //! The standby ends only while this node's own probes find no other endpoint ready. The list cannot

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::engine::event::{Configured, LocalHealth, ResetReason};
-use crate::engine::known_endpoint::KnownEndpoint;
+use crate::engine::event::{Configured, LocalHealth};
 use crate::engine::{Endpoint, Moment, NodeId, Source};
 
 /// Endpoints that are not known although a record names them, each with the node of that record.
@@ -40,40 +39,22 @@ pub(super) enum Apiserver {
 
 #[derive(Debug, Default)]
 pub(crate) struct Moves {
-    /// The nodes that an administrator has drained.
-    pub(crate) drained: BTreeSet<NodeId>,
-    /// The setting `rebalance`.
-    pub(crate) is_rebalancing: bool,
     /// The operator has chosen to take clients off the load balancer, at the price of one reset.
     pub(crate) has_redirect: bool,
-    pub(super) group: BestGroup,
+    /// Since when the best upstreams are ready apiservers.
+    pub(super) possible_since: Option<Moment>,
     pub(super) running: BTreeMap<Endpoint, Move>,
 }
 
 impl Moves {
-    /// Keeps connections to these endpoints in place while the first group forms. Its members are
-    /// new only to this agent, and not to the clients that the previous agent has handed over.
-    pub(super) fn spare(&mut self, endpoints: BTreeSet<Endpoint>) {
-        self.group.spared = endpoints;
-    }
-
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.running.values().map(|one| one.next_order).min()
-    }
-
-    /// This node's connections to an endpoint that have no move ahead.
-    pub(in crate::engine) fn staying(&self, known: &KnownEndpoint) -> u32 {
-        let leaving = self.running.get(&known.endpoint).map_or(0, |one| one.left);
-        known.connections.saturating_sub(leaving)
     }
 }
 
 /// The move of the connections to one endpoint.
 #[derive(Debug)]
 pub(super) struct Move {
-    pub(super) reason: ResetReason,
-    /// Connections that were established later stay.
-    pub(super) older_than: Moment,
     /// The connections that still have to move, as far as the engine knows.
     pub(super) left: u32,
     /// When the next connection is due. Its `MOVE_TIMEOUT` begins then.
@@ -81,24 +62,6 @@ pub(super) struct Move {
     /// The time between two turns.
     pub(super) gap: Duration,
     pub(super) next_order: Moment,
-}
-
-/// The best group without its brief changes.
-#[derive(Debug, Default)]
-pub(super) struct BestGroup {
-    /// The group in the routing, and since when it is that.
-    pub(super) current: Vec<Endpoint>,
-    pub(super) current_since: Moment,
-    /// When `current` was last empty.
-    pub(super) filled: Moment,
-    pub(super) members: Vec<Endpoint>,
-    pub(super) changed: Moment,
-    /// When the newest member joined.
-    pub(super) gained: Moment,
-    /// The members that have no connection from before `gained` any more.
-    pub(super) rebalanced: BTreeSet<Endpoint>,
-    /// These endpoints count as `rebalanced` after changes in the first `REBALANCE_DELAY`.
-    pub(super) spared: BTreeSet<Endpoint>,
 }
 
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@
 //! Each node keeps its own turns. Claims make them agree: a node without connections to the first
 //! apiserver waits too. Nodes may disagree about the order of faults that begin within about 2 s.
 //!
-//! An apiserver that starts, is drained or is unlisted has few clients to move. Its sickness delays no
+//! An apiserver that starts or is unlisted has few clients to move. Its sickness delays no
 //! other reset, unless this node has connections to it.
 
 use super::state::{Apiserver, Turn};
@@ -90,8 +90,7 @@ impl Engine {
 
     /// Whether this node has no connections to the apiserver, and other nodes probably have none either.
     fn is_vacant(&self, known: &KnownEndpoint) -> bool {
-        !known.has_clients()
-            && (known.sickness.is_starting || known.is_standby || self.is_drained(known))
+        !known.has_clients() && (known.sickness.is_starting || known.is_standby)
     }
 
     fn apiserver_of(&self, known: &KnownEndpoint) -> Apiserver {

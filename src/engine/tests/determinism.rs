@@ -1,7 +1,6 @@
 //! The same events give the same effects, so a seed repeats a simulation.
 
 use super::*;
-use crate::engine::event::ResetResult;
 
 /// Some of every kind of event.
 fn scenario(seed: u64) -> Harness {
@@ -30,9 +29,6 @@ fn scenario(seed: u64) -> Harness {
     harness.handle(Event::Priors([(apiserver(2).tag(), ms(4))].into()));
     harness.run_for(secs(10));
     harness.set_connections(apiserver(2), 30);
-    harness.handle(Event::ClusterConnections(
-        [(apiserver(2).tag(), 90), (apiserver(3).tag(), 20)].into(),
-    ));
     harness.owner_claims(3, ApiserverState::NotReady);
     harness.observe(
         apiserver(5),
@@ -62,13 +58,12 @@ fn scenario(seed: u64) -> Harness {
     harness
 }
 
-/// Four more apiservers with connections fall silent, lose etcd, hang, and are drained.
+/// Of four more apiservers with connections, one falls silent, one loses etcd, and one hangs.
 fn provoke_resets(harness: &mut Harness) {
     for n in 6..=9 {
         harness.set_server(apiserver(n), Server::Status(200));
         harness.record(n, &[apiserver(n)]);
     }
-    harness.handle(Event::Rebalance(true));
     harness.run_for(secs(10));
     for n in 6..=9 {
         harness.set_connections(apiserver(n), 2);
@@ -78,7 +73,6 @@ fn provoke_resets(harness: &mut Harness) {
     harness.owner_claims(7, ApiserverState::WithoutEtcd);
     harness.observe(apiserver(7), UpstreamEvent::ClientWaits);
     harness.set_server(apiserver(8), Server::Hung);
-    harness.handle(Event::Drained([control_plane(9)].into()));
     let began = harness.now;
     for _ in 0..24 {
         harness.run_for(ms(500));
@@ -91,13 +85,6 @@ fn provoke_resets(harness: &mut Harness) {
         };
         harness.observe(apiserver(6), UpstreamEvent::FellSilent(silence));
     }
-    harness.handle(Event::ResetFinished(ResetResult {
-        last_received: None,
-        endpoint: apiserver(9),
-        reason: ResetReason::Drain,
-        reset: 1,
-        spared: 1,
-    }));
     harness.run_for(secs(2));
 }
 
@@ -116,7 +103,6 @@ fn the_same_events_give_the_same_effects() {
         ResetReason::Silent,
         ResetReason::Hung,
         ResetReason::EtcdLost,
-        ResetReason::Drain,
     ];
     assert!(reasons.collect::<BTreeSet<_>>().is_superset(&all.into()));
     assert_eq!(scenario(7).effects, harness.effects);

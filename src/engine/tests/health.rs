@@ -51,12 +51,8 @@ fn an_endpoint_that_answers_401_is_ready_with_unknown_readiness() {
     harness.run_for(secs(3));
     let explanation = harness.explain(apiserver(1)).unwrap();
     assert!(
-        explanation
-            .reasons
-            .iter()
-            .any(|reason| reason.contains("readiness unknown")),
-        "{:?}",
-        explanation.reasons
+        explanation.reason.contains("readiness unknown"),
+        "{explanation:?}"
     );
 }
 

@@ -11,8 +11,7 @@ use super::endpoint::{Endpoint, NodeId, Source};
 use super::event::{
     AgentState, ApiserverState, CachedEndpoint, Configured, Effect, Event, HealthState,
     LocalHealth, MemberRecord, Notice, ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult,
-    ResetCondition, ResetOrder, ResetReason, ResetScope, Reverification, Role, UnverifiedReason,
-    UpstreamEvent,
+    ResetCondition, ResetOrder, ResetReason, ResetScope, Reverification, Role, UpstreamEvent,
 };
 use super::liveness::Silence;
 use super::{Beat, Engine, EngineSettings, Explanation, Moment, policy};
@@ -222,8 +221,7 @@ impl Harness {
         }
     }
 
-    /// A worker that has known `count` ready apiservers from gossip for 40 s, longer than their
-    /// slow start.
+    /// A worker that has known `count` ready apiservers from gossip for 40 s.
     fn with_apiservers(count: u8, seed: u64) -> Harness {
         let mut harness = Harness::worker(seed);
         for n in 1..=count {
@@ -547,7 +545,7 @@ impl Harness {
     }
 
     fn explain_all(&self) -> Vec<Explanation> {
-        self.engine.explain(self.now)
+        self.engine.explain()
     }
 
     fn explain(&self, endpoint: Endpoint) -> Option<Explanation> {
@@ -594,15 +592,6 @@ impl Harness {
             .filter(|upstream| upstream.group == 0)
             .map(|upstream| upstream.endpoint)
             .collect()
-    }
-
-    fn weight(&self, endpoint: Endpoint) -> u32 {
-        self.engine
-            .routing()
-            .upstreams
-            .iter()
-            .find(|upstream| upstream.endpoint == endpoint)
-            .map_or(0, |upstream| upstream.weight)
     }
 
     /// What `pick` selects from the effects since this moment.

@@ -147,18 +147,6 @@ fn without_a_ready_apiserver_pods_are_only_watched() {
 }
 
 #[test]
-fn a_drain_steers_pods_and_reports_their_connections() {
-    let mut harness = with_pods(5, 1);
-    let began = harness.now;
-    harness.handle(Event::Drained([control_plane(1)].into()));
-    assert_eq!(run_with_root(&mut harness, secs(60)), None);
-    assert_eq!(harness.engine.pod_orders.avoided, [apiserver(1)].into());
-    let (_, health) = harness.published(began).pop().unwrap();
-    let counts = health.observations.iter().map(|seen| seen.connections);
-    assert_eq!(counts.sum::<u32>(), 1);
-}
-
-#[test]
 fn an_absent_agent_causes_one_look_and_one_probe() {
     let mut harness = with_pods(5_000, 1);
     let began = harness.now;

@@ -84,7 +84,7 @@ fn an_outcome() -> impl Strategy<Value = ProbeOutcome> {
             ProbeOutcome::HandshakeTimedOut { hung: true },
         ]),
         1 => Just(ProbeOutcome::Untrusted("another CA".into())),
-        1 => any::<u16>().prop_map(|code| ProbeOutcome::Unverified { code, reason: UnverifiedReason::Algorithm("RSASSA-PSS".into()) }),
+        1 => any::<u16>().prop_map(|code| ProbeOutcome::Unverified { code, reason: "no CA".into() }),
         1 => Just(ProbeOutcome::LocalError("no descriptors".into())),
         1 => Just(ProbeOutcome::Unreachable("EPERM".into())),
     ]
@@ -160,8 +160,6 @@ fn gossip(max_size: u32) -> impl Strategy<Value = Event> {
         6 => a_hostile_record(),
         1 => (0..max_size).prop_map(Event::ClusterSize),
         1 => a_node().prop_map(Event::RecordExpired),
-        1 => vec(a_node(), 0..3).prop_map(|nodes| Event::Drained(nodes.into_iter().collect())),
-        1 => any::<bool>().prop_map(Event::Rebalance),
         1 => any::<bool>().prop_map(Event::Redirect),
         1 => any::<bool>().prop_map(Event::RedirectSettled),
         1 => any::<bool>().prop_map(Event::SteerPods),
@@ -170,8 +168,6 @@ fn gossip(max_size: u32) -> impl Strategy<Value = Event> {
             .prop_map(|failing| Event::FailingElsewhere { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() }),
         1 => vec((an_endpoint(), a_duration()), 0..6)
             .prop_map(|priors| Event::Priors(priors.into_iter().map(|(endpoint, rtt)| (endpoint.tag(), rtt)).collect())),
-        1 => vec((an_endpoint(), any::<u32>()), 0..6)
-            .prop_map(|all| Event::ClusterConnections(all.into_iter().map(|(endpoint, open)| (endpoint.tag(), open)).collect())),
         1 => (vec(cached, 0..9), 0..max_size).prop_map(|(endpoints, cluster_size)| Event::Cached { endpoints, cluster_size }),
     ]
 }
@@ -327,7 +323,7 @@ impl Checker {
     fn check_order(&self, order: ResetOrder, rejected: &BTreeSet<Endpoint>) {
         let endpoint = order.endpoint;
         match (order.reason, order.condition) {
-            (ResetReason::Drain | ResetReason::Rebalance, _) => {
+            (ResetReason::Moved, _) => {
                 assert!(
                     self.engine.routing().upstreams.iter().any(
                         |other| other.endpoint != endpoint && other.state == HealthState::Ready
@@ -391,7 +387,6 @@ impl Checker {
                 "{} is eligible, and neither verified nor configured",
                 upstream.endpoint
             );
-            assert!(upstream.weight >= 1 && upstream.weight <= 1400);
         }
         // The routing may only become empty if none of its endpoints is verified.
         let is_emptied = !before.is_empty() && self.engine.routing().upstreams.is_empty();

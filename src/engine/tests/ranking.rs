@@ -1,23 +1,7 @@
-//! The ranking as a whole: health, round trips, connections and slow start. The tests of the
+//! The ranking as a whole: health and round trips. The tests of the
 //! arithmetic are in `selection.rs`.
 
 use super::*;
-
-/// The share of new connections that an endpoint gets.
-fn share_of(harness: &Harness, endpoint: Endpoint) -> f64 {
-    let routing = harness.engine.routing();
-    let total: u64 = routing
-        .upstreams
-        .iter()
-        .filter(|upstream| upstream.group == 0)
-        .map(|upstream| u64::from(upstream.weight))
-        .sum();
-    if harness.best().contains(&endpoint) {
-        f64::from(harness.weight(endpoint)) / total as f64
-    } else {
-        0.0
-    }
-}
 
 #[test]
 fn the_routing_is_sorted_by_health_state() {
@@ -138,140 +122,6 @@ fn a_prior_counts_for_an_endpoint_that_becomes_known_later() {
 }
 
 #[test]
-fn connections_lower_the_share_of_an_upstream_to_a_bounded_degree() {
-    let mut harness = Harness::with_apiservers(3, 1);
-    for n in 1..=3 {
-        assert!((share_of(&harness, apiserver(n)) - 1.0 / 3.0).abs() < 0.01);
-    }
-    harness.handle(Event::ClusterConnections(
-        [
-            (apiserver(1).tag(), 3000),
-            (apiserver(2).tag(), 100),
-            (apiserver(3).tag(), 100),
-        ]
-        .into(),
-    ));
-    let share = share_of(&harness, apiserver(1));
-    assert!((share - 0.7 / 3.5).abs() < 0.01, "{share}");
-}
-
-#[test]
-fn without_gossip_the_own_connections_decide() {
-    let mut harness = Harness::with_apiservers(2, 1);
-    harness.set_connections(apiserver(1), 100);
-    assert!(share_of(&harness, apiserver(1)) < 0.4);
-    harness.handle(Event::ClusterConnections(
-        [(apiserver(1).tag(), 5), (apiserver(2).tag(), 5)].into(),
-    ));
-    assert!(
-        (share_of(&harness, apiserver(1)) - 0.5).abs() < 0.01,
-        "the connections of the whole cluster decide"
-    );
-}
-
-#[test]
-fn a_recovered_endpoint_gets_its_full_share_after_30_s() {
-    for others_have_connections in [false, true] {
-        let mut harness = Harness::with_apiservers(3, 1);
-        if others_have_connections {
-            harness.handle(Event::ClusterConnections(
-                (1..=3)
-                    .map(|n| (apiserver(n).tag(), if n == 1 { 0 } else { 500 }))
-                    .collect(),
-            ));
-        }
-        harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
-        harness.run_for(secs(10));
-        harness.set_server(apiserver(1), Server::Status(200));
-        harness.run_until(secs(3), |harness| {
-            harness.state(apiserver(1)) == HealthState::Ready
-        });
-        let mut shares = Vec::new();
-        for _ in 0..40 {
-            shares.push(share_of(&harness, apiserver(1)));
-            harness.run_for(secs(1));
-        }
-        let early = shares[..10].iter().sum::<f64>() / 10.0;
-        assert!(
-            (0.02..=1.0 / 3.0).contains(&early),
-            "share in the first 10 s: {early}"
-        );
-        assert!(
-            shares.windows(2).all(|pair| pair[0] <= pair[1]),
-            "it never shrinks: {shares:?}"
-        );
-        let full = if others_have_connections {
-            1.4 / 2.8
-        } else {
-            1.0 / 3.0
-        };
-        assert!((shares[35] - full).abs() < 0.01, "{}", shares[35]);
-    }
-}
-
-#[test]
-fn slow_start_has_deadlines_of_its_own() {
-    let mut harness = Harness::with_apiservers(2, 1);
-    harness.handle(Event::ClusterSize(20_000));
-    harness.set_server(apiserver(3), Server::Status(200));
-    harness.record(3, &[apiserver(3)]);
-    harness.run_for(RTT);
-    let since = harness.now;
-    harness.run_for(secs(31));
-    let steps = harness
-        .effects_since(since, |effect| {
-            matches!(effect, Effect::UpdateRouting(_)).then_some(())
-        })
-        .len();
-    assert!((28..=34).contains(&steps), "{steps} steps in 30 s");
-}
-
-#[test]
-fn only_a_ready_endpoint_is_explained_as_in_slow_start() {
-    let mut harness = Harness::with_apiservers(2, 1);
-    let refuses = || Server::Ends(ProbeOutcome::Refused);
-    for (server, is_starting) in [
-        (refuses(), false),
-        (Server::Status(200), true),
-        (refuses(), false),
-    ] {
-        harness.set_server(apiserver(1), server);
-        harness.run_for(secs(5));
-        let text = format!("{:?}", harness.explain_all());
-        assert_eq!(text.contains("slow start"), is_starting, "{text}");
-    }
-}
-
-#[test]
-fn a_refuted_suspicion_causes_no_slow_start() {
-    let mut harness = Harness::with_apiservers(3, 1);
-    harness.observe(apiserver(1), UpstreamEvent::Refused);
-    harness.run_for(secs(2));
-    assert!((share_of(&harness, apiserver(1)) - 1.0 / 3.0).abs() < 0.01);
-}
-
-#[test]
-fn an_endpoint_that_recovers_to_suspect_enters_slow_start_later() {
-    let mut harness = Harness::with_apiservers(2, 1);
-    harness.set_round_trip(apiserver(1), ms(100));
-    harness.set_round_trip(apiserver(2), ms(100));
-    harness.run_for(secs(10));
-    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
-    harness.run_for(secs(10));
-    harness.set_server(apiserver(1), Server::Status(200));
-    let since = harness.now;
-    harness.run_until(secs(3), |harness| {
-        harness.probes(apiserver(1), since).len() == 2
-    });
-    harness.owner_claims(1, ApiserverState::Down);
-    harness.run_for(ms(110));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
-    harness.run_for(secs(2));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
-    assert!(share_of(&harness, apiserver(1)) < 0.2);
-}
-
-#[test]
 fn a_suspect_endpoint_does_not_enter_the_band_of_the_ready_ones() {
     let mut harness = Harness::worker(1);
     for (n, rtt) in [(1, ms(10)), (2, ms(18))] {
@@ -314,47 +164,6 @@ fn the_timeouts_of_an_upstream_follow_its_round_trip() {
             "{rtt:?}"
         );
     }
-}
-
-#[test]
-fn explain_gives_reasons_for_each_endpoint() {
-    let mut harness = Harness::with_apiservers(2, 1);
-    harness.record(3, &[apiserver(3)]);
-    harness.run_for(secs(5));
-    let all = harness.explain_all();
-    assert_eq!(
-        all.iter().map(|one| one.best).collect::<Vec<_>>(),
-        [true, true, false]
-    );
-    for one in &all {
-        assert!(one.reasons.len() >= 3, "{one:?}");
-    }
-    assert!(
-        all[2]
-            .reasons
-            .iter()
-            .any(|reason| reason.contains("until it is verified")),
-        "{:?}",
-        all[2].reasons
-    );
-}
-
-#[test]
-fn ages_in_explain_are_relative_to_the_time_of_the_question() {
-    let harness = Harness::with_apiservers(1, 1);
-    let age = |at: Moment| {
-        let reasons = harness.engine.explain(at).remove(0).reasons;
-        let sent = reasons
-            .iter()
-            .find_map(|reason| {
-                reason
-                    .strip_prefix("last probe sent ")?
-                    .strip_suffix(" s ago")
-            })
-            .expect("the last probe");
-        sent.parse::<f64>().expect("seconds")
-    };
-    assert!((age(harness.now + secs(30)) - age(harness.now) - 30.0).abs() < 0.11);
 }
 
 #[test]
@@ -440,56 +249,6 @@ fn if_none_answers_200_an_answer_of_401_changes_no_rank() {
     }
     harness.run_for(secs(60));
     assert_eq!(*harness.engine.routing(), before);
-}
-
-#[test]
-fn slow_start_begins_when_an_apiserver_is_known_to_be_ready() {
-    for code in [500, 403] {
-        let mut harness = Harness::with_apiservers(2, 1);
-        for (server, duration) in [
-            (Server::Ends(ProbeOutcome::Refused), secs(5)),
-            (Server::Status(code), secs(32)),
-        ] {
-            harness.set_server(apiserver(1), server);
-            harness.run_for(duration);
-        }
-        harness.set_server(apiserver(1), Server::Status(200));
-        harness.run_until(secs(5), |harness| harness.best().len() == 2);
-        assert_eq!(harness.weight(apiserver(1)), 100, "after {code}");
-    }
-}
-
-#[test]
-fn the_addresses_of_a_node_share_one_weight() {
-    let mut harness = Harness::with_apiservers(3, 1);
-    let second = address([10, 1, 0, 1]);
-    harness.set_server(second, Server::Status(200));
-    harness.record(1, &[apiserver(1), second]);
-    harness.run_for(secs(40));
-    let weights = |harness: &Harness| {
-        [apiserver(1), second, apiserver(2), apiserver(3)].map(|one| harness.weight(one))
-    };
-    assert_eq!(weights(&harness), [500, 500, 1000, 1000]);
-    for (endpoint, open) in [
-        (apiserver(1), 50),
-        (second, 50),
-        (apiserver(2), 100),
-        (apiserver(3), 100),
-    ] {
-        harness.set_connections(endpoint, open);
-    }
-    assert_eq!(
-        weights(&harness),
-        [500, 500, 1000, 1000],
-        "their connections are added"
-    );
-    harness.set_server(second, Server::Silent);
-    harness.run_for(secs(5));
-    assert_eq!(
-        harness.weight(apiserver(1)),
-        1000,
-        "the address that is left"
-    );
 }
 
 #[test]

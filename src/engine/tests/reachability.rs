@@ -19,9 +19,8 @@ fn an_unreachable_endpoint_is_down_while_others_answer() {
         harness
             .explain(apiserver(1))
             .unwrap()
-            .reasons
-            .iter()
-            .any(|reason| reason.contains("EPERM"))
+            .reason
+            .contains("EPERM")
     );
     assert_eq!(harness.best(), [apiserver(2), apiserver(3)]);
     harness.set_server(apiserver(1), Server::Status(200));
@@ -35,9 +34,8 @@ fn an_unreachable_endpoint_is_down_while_others_answer() {
         !harness
             .explain(apiserver(1))
             .unwrap()
-            .reasons
-            .iter()
-            .any(|reason| reason.contains("EPERM"))
+            .reason
+            .contains("EPERM")
     );
 }
 
@@ -52,7 +50,13 @@ fn an_endpoint_that_was_never_reachable_is_down() {
     ]);
     harness.run_for(secs(6));
     assert_eq!(harness.state(apiserver(1)), HealthState::Down);
-    assert!(harness.explain(apiserver(1)).unwrap().reasons[1].contains("EPERM"));
+    assert!(
+        harness
+            .explain(apiserver(1))
+            .unwrap()
+            .reason
+            .contains("EPERM")
+    );
 }
 
 #[test]
@@ -73,9 +77,8 @@ fn if_all_endpoints_are_unreachable_none_has_failed() {
             harness
                 .explain(apiserver(n))
                 .unwrap()
-                .reasons
-                .iter()
-                .any(|reason| reason.contains("EPERM")),
+                .reason
+                .contains("EPERM"),
             "{n}"
         );
     }
@@ -100,14 +103,13 @@ fn an_unreachable_upstream_is_suspect_once_another_one_connects() {
         harness
             .explain(apiserver(1))
             .unwrap()
-            .reasons
-            .iter()
-            .any(|reason| reason.contains("EACCES"))
+            .reason
+            .contains("EACCES")
     );
 }
 
 #[test]
-fn explain_shows_a_lack_of_local_resources() {
+fn the_reason_shows_a_lack_of_local_resources() {
     let mut harness = Harness::with_connections(2, 1);
     let since = harness.now;
     harness.set_server(
@@ -122,9 +124,8 @@ fn explain_shows_a_lack_of_local_resources() {
         harness
             .explain(apiserver(1))
             .unwrap()
-            .reasons
-            .iter()
-            .any(|reason| reason.contains("EMFILE"))
+            .reason
+            .contains("EMFILE")
     );
 }
 

@@ -101,8 +101,6 @@ fn the_claim_of_an_unlisted_endpoint_delays_no_reset() {
 fn no_forgery_routes_to_a_relay_or_evicts_a_listed_endpoint() {
     let mut harness = with_relay();
     harness.set_connections(apiserver(1), 3);
-    harness.handle(Event::Rebalance(true));
-    harness.handle(Event::Drained([1, 2, 9].map(control_plane).into()));
     harness.run_for(secs(5));
     harness.handle(Event::ClusterSize(16_000));
     harness.failing_elsewhere(&[1, 2, 9].map(apiserver));
@@ -175,20 +173,9 @@ fn an_unlisted_endpoint_serves_only_while_no_other_one_is_ready() {
         harness.set_server(apiserver(2), Server::Status(200));
         harness.run_until(secs(11), |it| !it.is_eligible(relay()));
         let recovered = harness.now;
-        harness.run_for(policy::REBALANCE_DELAY + policy::REBALANCE_SPREAD);
+        harness.run_for(policy::MOVE_DELAY + policy::MOVE_SPREAD);
         assert_ne!(harness.resets(relay(), recovered), [], "{fault:?}");
     }
-}
-
-#[test]
-fn a_drain_moves_no_client_to_the_last_resort() {
-    let mut harness = with_relay();
-    harness.set_connections(apiserver(1), 3);
-    set_all(&mut harness, &Server::Status(500));
-    harness.run_until(secs(5), |it| it.best() == [relay()]);
-    harness.handle(Event::Drained([control_plane(1)].into()));
-    harness.run_for(secs(5));
-    assert_eq!(harness.resets(apiserver(1), Moment::START), []);
 }
 
 #[test]

@@ -247,7 +247,7 @@ fn of_two_sick_apiservers_the_second_waits_for_its_turn() {
 }
 
 #[test]
-fn the_wait_for_a_turn_is_logged_once_and_explained() {
+fn the_wait_for_a_turn_is_logged_once() {
     let mut harness = Harness::with_connections(3, 1);
     harness.overload(1);
     let fault = harness.now;
@@ -258,10 +258,6 @@ fn the_wait_for_a_turn_is_logged_once_and_explained() {
         _ => None,
     });
     assert!(matches!(logged[..], [(_, endpoint)] if endpoint == apiserver(2)));
-    for explained in harness.engine.explain(harness.now) {
-        let waits = (explained.reasons.iter()).any(|reason| reason.contains("fell sick before"));
-        assert_eq!(waits, explained.endpoint == apiserver(2));
-    }
 }
 
 /// A real apiserver opens its port seconds before it answers a handshake, and longer if its etcd starts
@@ -304,21 +300,6 @@ fn an_apiserver_that_has_started_or_only_looked_down_takes_the_turn() {
         harness.run_for(secs(6));
         harness.recover(1);
         assert!(!harness.is_left_in_time_without_etcd(2), "{claims:?}");
-    }
-}
-
-/// As in an upgrade, which drains an apiserver and then stops its etcd.
-#[test]
-fn a_drained_apiserver_holds_no_other_back_once_it_is_empty() {
-    for (connections, is_left) in [(0, true), (1, false)] {
-        let mut harness = Harness::in_cluster_of(5, 1);
-        harness.set_connections(apiserver(1), connections);
-        harness.handle(Event::Drained([control_plane(1)].into()));
-        harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
-        harness.owner_claims(1, ApiserverState::WithoutEtcd);
-        harness.run_for(secs(10));
-        harness.recover(1);
-        assert_eq!(harness.is_left_in_time_without_etcd(2), is_left);
     }
 }
 

@@ -114,7 +114,7 @@ fn without_a_ca_established_connections_remain() {
     harness.configure(&[(apiserver(2), Source::Static)]);
     harness.run_for(secs(2));
     let since = harness.now;
-    let reason = UnverifiedReason::Ca("the CA file cannot be read".into());
+    let reason = "the CA file cannot be read".to_owned();
     for n in [1, 2] {
         harness.set_server(
             apiserver(n),
@@ -147,11 +147,11 @@ fn without_a_ca_established_connections_remain() {
 }
 
 #[test]
-fn with_an_unsupported_algorithm_only_configured_endpoints_are_used() {
+fn without_a_ca_only_configured_endpoints_are_used() {
     let mut harness = Harness::worker(1);
     let server = Server::Ends(ProbeOutcome::Unverified {
         code: 200,
-        reason: UnverifiedReason::Algorithm("RSASSA-PSS".into()),
+        reason: "the CA file cannot be read".to_owned(),
     });
     harness.set_server(apiserver(1), server.clone());
     harness.set_server(apiserver(2), server);
@@ -167,29 +167,8 @@ fn with_an_unsupported_algorithm_only_configured_endpoints_are_used() {
         [HealthState::Unverified; 2]
     );
     for n in [1, 2] {
-        let notices = harness.effects_since(Moment::START, |effect| match effect {
-            Effect::Notice(Notice::UnsupportedAlgorithm {
-                endpoint,
-                algorithm,
-                ..
-            }) if *endpoint == apiserver(n) => Some(algorithm.clone()),
-            _ => None,
-        });
-        assert_eq!(
-            notices
-                .into_iter()
-                .map(|(_, name)| name)
-                .collect::<Vec<_>>(),
-            ["RSASSA-PSS"]
-        );
-        assert!(
-            harness
-                .explain(apiserver(n))
-                .unwrap()
-                .reasons
-                .iter()
-                .any(|reason| reason.contains("RSASSA-PSS"))
-        );
+        let reason = harness.explain(apiserver(n)).unwrap().reason;
+        assert!(reason.contains("cannot be verified"), "{reason}");
     }
     let probes = harness.probes(apiserver(2), Moment::START).len();
     assert!(probes < 8, "there is a backoff: {probes}");
@@ -205,7 +184,7 @@ fn with_an_unsupported_algorithm_only_configured_endpoints_are_used() {
 #[test]
 fn unverifiable_endpoints_are_replaced_if_too_many_are_known() {
     let mut harness = Harness::worker(1);
-    let reason = UnverifiedReason::Algorithm("RSASSA-PSS".into());
+    let reason = "the CA file cannot be read".to_owned();
     let all: Vec<Endpoint> = (0..64).map(|host| address([10, 1, 0, host])).collect();
     for (n, eight) in (100..).zip(all.chunks(8)) {
         for endpoint in eight {

@@ -1,8 +1,8 @@
 //! Gossip between core members: one run of chitchat, and what core members publish by it.
 //!
 //! chitchat gets only messages that were sealed with the core key. A core member publishes its
-//! signed record, its observations of endpoints, its agent's version and keys, its
-//! verdict, and the removals that it holds. Which core members are live, only chitchat tells.
+//! signed record, its observations of endpoints, its agent's version and keys, and its
+//! verdict. Which core members are live, only chitchat tells.
 
 mod fragment;
 mod message;
@@ -31,14 +31,13 @@ use super::wire::{AgentInfo, Code, CoreMessage, EncodedObservation};
 use super::{GossipState, INTERVAL, Settings, codec};
 use crate::engine::{Beat, NodeId};
 
-/// The keys in chitchat's key-value state. The key of a signed item continues with its node and its
-/// generation.
+/// The keys in chitchat's key-value state.
 const OBSERVATIONS: &str = "o";
 const INFO: &str = "i";
 const VERDICT: &str = "r";
 /// Present, and empty, while another machine uses the member's name.
 const NAMESAKE: &str = "n";
-const ITEM: &str = "s";
+const RECORD: &str = "s";
 /// A member is dead when the time since its last heartbeat is this many times the mean interval.
 /// With one exchange in 256 ms a crash is detected after about 2 s, and with 30% loss a live
 /// member hardly ever counts as dead.
@@ -59,7 +58,7 @@ const RECENT_EXCHANGE: Duration = INTERVAL.checked_div(4).expect("not zero").sat
 const OLD_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of addresses whose last message is remembered.
 const MAX_SENDERS: usize = 256;
-/// Maximum size of chitchat's state in MiB. 32 members with all removals and drains need 4 MiB.
+/// Maximum size of chitchat's state in MiB.
 const MAX_STATE_MIB: usize = 16;
 /// The memory that chitchat needs for a member and for a key, beside their text.
 const MEMBER_BYTES: usize = 4_096;
@@ -101,9 +100,8 @@ pub(crate) enum Output {
 pub(crate) struct Published {
     pub(crate) node: NodeId,
     pub(crate) member: CoreMember,
-    /// The member's record and the removals and drains that it holds: the node, the generation, and
-    /// the signed item.
-    pub(crate) items: Vec<(NodeId, u64, Vec<u8>)>,
+    /// The member's signed record.
+    pub(crate) record: Option<Vec<u8>>,
 }
 
 impl ChitchatInstance {
@@ -251,8 +249,8 @@ impl Drop for ChitchatInstance {
     }
 }
 
-/// What this core member publishes: its observations, what it tells about its agent, its record,
-/// and the removals and drains that it holds.
+/// What this core member publishes: its observations, what it tells about its agent, and its
+/// record.
 pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String> {
     let observations: Vec<EncodedObservation> = exchange
         .me()
@@ -267,14 +265,10 @@ pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String>
         (INFO.to_owned(), encode(&exchange.info())),
     ];
     let verdict = exchange.me().verdict;
-    let items = exchange.catalog().items_to_publish();
-    items
-        .map(|(node, generation, item)| {
-            (
-                format!("{ITEM}{node}.{generation}"),
-                URL_SAFE_NO_PAD.encode(item),
-            )
-        })
+    let record = exchange.catalog().own();
+    record
+        .map(|record| (RECORD.to_owned(), URL_SAFE_NO_PAD.encode(record)))
+        .into_iter()
         .chain(own)
         .chain(
             exchange
@@ -290,14 +284,6 @@ fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published
         .get(OBSERVATIONS)
         .and_then(decode::<Vec<EncodedObservation>>)
         .unwrap_or_default();
-    let items = state.iter_prefix(ITEM).filter_map(|(key, value)| {
-        let (node, generation) = key.strip_prefix(ITEM)?.split_once('.')?;
-        Some((
-            node.parse().ok()?,
-            generation.parse().ok()?,
-            URL_SAFE_NO_PAD.decode(&value.value).ok()?,
-        ))
-    });
     Some(Published {
         node: id.node_id.parse().ok()?,
         member: CoreMember {
@@ -318,7 +304,9 @@ fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published
                 .and_then(Code::from_code),
             has_namesake: state.get(NAMESAKE).is_some(),
         },
-        items: items.collect(),
+        record: state
+            .get(RECORD)
+            .and_then(|text| URL_SAFE_NO_PAD.decode(text).ok()),
     })
 }
 

@@ -14,6 +14,5 @@ pub(crate) use self::datagram::OVERHEAD;
 pub(crate) use self::datagram::OpenedDatagram;
 pub use self::datagram::{DatagramCipher, DatagramKind, MAX_DATAGRAM, MAX_PLAINTEXT};
 pub use self::file::{open_file, seal_file};
-pub(crate) use self::keyring::{EditError, Edited};
 pub use self::keyring::{KeyId, Keyring};
 pub(crate) use self::sealing::OpenError;

@@ -1,7 +1,7 @@
-//! The signed items that this node holds: records, views, removals and drains. All items are merged
+//! The signed items that this node holds: records, tombstones and views. All items are merged
 //! here, whether chitchat, a Report, an Update, a push or the peer cache delivered them.
 //!
-//! Of each node one record or removal is held, the newest. A removal is newer than the records up
+//! Of each node one record or tombstone is held, the newest. A tombstone is newer than the records up
 //! to its generation, and older than those after it.
 //!
 //! | received | result |
@@ -13,25 +13,23 @@
 //!
 //! A [tombstone](super::gone) is a record with a very high version, so the same rules apply to it.
 //!
-//! [`Drains`] has the order of drains. An item is dropped when the key that signed it leaves the keyring.
+//! An item is dropped when the key that signed it leaves the keyring.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::discriminant;
 use std::net::SocketAddr;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Duration, Instant};
 
-use super::drains::Drains;
 use super::merged::Merged;
 use crate::engine::endpoint::NodeId;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::gossip::wire::{
-    Drain, Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, TOMBSTONE_VERSION, View,
+    Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, TOMBSTONE_VERSION, View,
 };
 
-/// Maximum number of records, of removals, of drains and of views. Only holders of the full keyring
+/// Maximum number of records and of views. Only holders of the full keyring
 /// can make any.
 pub(super) const MAX_ITEMS_OF_KIND: usize = 256;
 /// Maximum number of tombstones. With the records of a usual core they fit the tags of one Report.
@@ -52,12 +50,11 @@ pub(crate) struct Catalog {
     own: NodeId,
     cluster: String,
     keyring: Keyring,
-    /// The record or the removal of each node.
+    /// The record or the tombstone of each node.
     items: BTreeMap<NodeId, SignedItem>,
     /// By author.
     views: BTreeMap<NodeId, StoredView>,
     view_lifetime: Duration,
-    pub(crate) drains: Drains,
 }
 
 /// The order of the items about one node.
@@ -65,21 +62,15 @@ fn revision(item: &Item) -> (u64, u64) {
     match item {
         Item::Record(record) => (record.generation, record.version),
         Item::View(view) => (view.generation, view.number),
-        Item::Removal(removal) => (removal.generation, u64::MAX),
-        // A drain applies to all generations of its node.
-        Item::Drain(_) => (u64::MAX, 0),
     }
 }
 
 /// The order of the items of one kind about different nodes. It is the same on all nodes, so all
 /// keep the same items if there are too many.
 fn recency(item: &Item) -> (u64, NodeId) {
-    let number = match item {
-        Item::Drain(drain) => drain.number,
-        _ => item
-            .as_tombstone()
-            .map_or(revision(item).0, |tombstone| tombstone.version),
-    };
+    let number = item
+        .as_tombstone()
+        .map_or(revision(item).0, |tombstone| tombstone.version);
     (number, item.node())
 }
 
@@ -92,7 +83,6 @@ impl Catalog {
             items: BTreeMap::new(),
             views: BTreeMap::new(),
             view_lifetime: MIN_VIEW_LIFETIME,
-            drains: Drains::default(),
         }
     }
 
@@ -100,18 +90,11 @@ impl Catalog {
     /// signature need not be checked then. A sender can also get the held item by asking for it.
     pub(super) fn reject_old(&self, claimed: &Item) -> Option<Merged> {
         let node = claimed.node();
-        let held = match claimed {
-            Item::View(view) => return (!self.is_new(view)).then_some(Merged::Unchanged),
-            Item::Drain(new) => {
-                let order = |drain: &Drain| (drain.number, Reverse(drain.seconds));
-                let held = self.drains.get(node);
-                &held.filter(|held| order(new) < order(&held.drain))?.signed
-            }
-            _ => {
-                let held = self.items.get(&node);
-                held.filter(|held| revision(claimed) < revision(&held.item))?
-            }
-        };
+        if let Item::View(view) = claimed {
+            return (!self.is_new(view)).then_some(Merged::Unchanged);
+        }
+        let held = self.items.get(&node);
+        let held = held.filter(|held| revision(claimed) < revision(&held.item))?;
         match claimed.as_record().zip(held.item.as_record()) {
             // With another address, the record may be that of another machine with this name.
             Some((old, own)) if node == self.own => {
@@ -137,29 +120,25 @@ impl Catalog {
     }
 
     pub(super) fn insert(&mut self, now: Instant, new: SignedItem) -> Merged {
+        let is_own_record = new.item.as_record().is_some() && new.item.node() == self.own;
         match new.item {
             Item::View(view) => self.merge_view(StoredView {
                 view,
                 key: new.key,
                 received: now,
             }),
-            Item::Drain(_) if self.rivals(&new).is_some() => Merged::Full,
-            Item::Drain(ref drain) => self.drains.merge(now, drain.clone(), new),
-            _ if new.item.node() == self.own && new.item.as_tombstone().is_none() => {
-                self.merge_own(new)
-            }
-            _ => self.merge_item(new),
+            Item::Record(record) if is_own_record => self.merge_own(record),
+            Item::Record(_) => self.merge_item(new),
         }
     }
 
     /// If there is no room for this item: the nodes whose items of that kind may give way to it,
-    /// the oldest first. A drain that has not ended never gives way.
+    /// the oldest first.
     pub(super) fn displaceable_by(&self, new: &SignedItem) -> Vec<NodeId> {
         let rivals = self.rivals(new).filter(|_| self.newer_than(new).is_none());
         let older: BTreeSet<_> = rivals
             .into_iter()
             .flatten()
-            .filter(|held| !matches!(&held.item, Item::Drain(drain) if drain.seconds > 0))
             .map(|held| recency(&held.item))
             .filter(|held| *held < recency(&new.item))
             .collect();
@@ -168,18 +147,14 @@ impl Catalog {
 
     /// Drops the item of a node that gives way to `new`. Returns whether it was a record.
     pub(super) fn displace(&mut self, node: NodeId, new: &Item) -> bool {
-        if let Item::Drain(_) = new {
-            self.drains.remove(node);
-        } else {
-            self.views.remove(&node);
-            self.items.remove(&node);
-        }
+        self.views.remove(&node);
+        self.items.remove(&node);
         new.as_record().is_some()
     }
 
     /// The items of the same kind about other nodes, if their number is at its limit.
     fn rivals(&self, new: &SignedItem) -> Option<Vec<&SignedItem>> {
-        let kind = |item: &Item| (discriminant(item), item.as_tombstone().is_some());
+        let kind = |item: &Item| item.as_tombstone().is_some();
         let mut rivals: Vec<_> = self
             .held()
             .filter(|held| kind(&held.item) == kind(&new.item))
@@ -208,7 +183,7 @@ impl Catalog {
         self.items.insert(self.own, record);
     }
 
-    /// Merges a tombstone, or the record or the removal of another node.
+    /// Merges a tombstone, or the record of another node.
     fn merge_item(&mut self, new: SignedItem) -> Merged {
         if let Some(held) = self.newer_than(&new) {
             return Merged::Outdated(held.bytes.clone());
@@ -224,7 +199,7 @@ impl Catalog {
         } else {
             self.views
                 .retain(|author, held| *author != node || held.view.generation > generation);
-            Merged::Removal {
+            Merged::Tombstone {
                 node,
                 dropped: self.record(node).map(|record| record.name.clone()),
             }
@@ -233,29 +208,19 @@ impl Catalog {
         merged
     }
 
-    /// Merges the record or the removal of this node.
-    fn merge_own(&mut self, new: SignedItem) -> Merged {
-        let newer = self
-            .items
-            .get(&self.own)
-            .filter(|held| revision(&new.item) < revision(&held.item));
-        match (&new.item, newer) {
-            // An older record may be that of another machine with this name, unless a removal has
-            // made it void.
-            (Item::Record(record), _)
-                if newer.is_none_or(|held| held.item.as_record().is_some()) =>
-            {
-                Merged::OwnRecord {
-                    record: record.clone(),
-                    is_ahead: newer.is_none(),
-                }
+    /// Judges a record with this node's name. An older record may be that of another machine with
+    /// this name, unless a tombstone has made it void.
+    fn merge_own(&self, record: Record) -> Merged {
+        let newer = (self.items.get(&self.own))
+            .filter(|held| (record.generation, record.version) < revision(&held.item));
+        match newer {
+            Some(held) if held.item.as_tombstone().is_some() => {
+                Merged::Outdated(held.bytes.clone())
             }
-            (_, Some(held)) => Merged::Outdated(held.bytes.clone()),
-            (removal, None) => {
-                let merged = Merged::OwnRemoval(revision(removal).0);
-                self.items.insert(self.own, new);
-                merged
-            }
+            _ => Merged::OwnRecord {
+                record,
+                is_ahead: newer.is_none(),
+            },
         }
     }
 
@@ -329,17 +294,7 @@ impl Catalog {
         self.gossip_addresses().any(|named| named == addr)
     }
 
-    /// The items that this core member publishes by chitchat, each with its node and its
-    /// generation. Tombstones are not among them, because chitchat would keep them with the state of
-    /// each dead member.
-    pub(crate) fn items_to_publish(&self) -> impl Iterator<Item = (NodeId, u64, &Vec<u8>)> {
-        self.held()
-            .filter(|held| held.item.as_tombstone().is_none())
-            .filter(|held| held.item.as_record().is_none() || held.item.node() == self.own)
-            .map(|held| (held.item.node(), revision(&held.item).0, &held.bytes))
-    }
-
-    /// Whether this generation of a node was removed or is gone, or a higher generation has a record.
+    /// Whether this generation of a node is gone, or a higher generation has a record.
     pub(crate) fn is_obsolete(&self, node: NodeId, generation: u64) -> bool {
         self.items
             .get(&node)
@@ -351,15 +306,9 @@ impl Catalog {
         self.record(self.own).and_then(|_| self.signed(self.own))
     }
 
-    /// The record or the removal of a node, as it is sent.
+    /// The record or the tombstone of a node, as it is sent.
     pub(super) fn signed(&self, node: NodeId) -> Option<&Vec<u8>> {
         self.items.get(&node).map(|held| &held.bytes)
-    }
-
-    /// The record or the removal of a node and its drain, as they are sent.
-    pub(super) fn items_about(&self, node: NodeId) -> impl Iterator<Item = &Vec<u8>> {
-        let drain = self.drains.get(node).map(|held| &held.signed.bytes);
-        self.signed(node).into_iter().chain(drain)
     }
 
     /// All items but the views, as they are sent.
@@ -372,19 +321,13 @@ impl Catalog {
     pub(super) fn by_urgency(&self) -> impl Iterator<Item = &SignedItem> {
         let mut held: Vec<_> = self.held().collect();
         held.sort_by_cached_key(|SignedItem { item, .. }| {
-            (
-                item.as_record().is_none(),
-                item.as_tombstone().is_some(),
-                Reverse(recency(item)),
-            )
+            (item.as_tombstone().is_some(), Reverse(recency(item)))
         });
         held.into_iter()
     }
 
     fn held(&self) -> impl Iterator<Item = &SignedItem> {
-        self.items
-            .values()
-            .chain(self.drains.iter().map(|held| &held.signed))
+        self.items.values()
     }
 
     /// The tags of all items but the views, in order. If there are too many for a Report, its
@@ -456,7 +399,6 @@ impl Catalog {
         let ids = keyring.key_ids();
         self.keyring = keyring;
         self.views.retain(|_, held| ids.contains(&held.key));
-        self.drains.retain_keys(&ids);
         let before: Vec<NodeId> = self.other_records().map(|(node, _)| node).collect();
         // This node signs its own record again.
         let own = self.own;
@@ -480,7 +422,6 @@ mod tests {
 
     use super::*;
     use crate::engine::event::{AgentState, Role};
-    use crate::gossip::wire::Removal;
 
     fn addr(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 7447))
@@ -643,23 +584,20 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_covers_records_up_to_its_generation_and_never_expires() {
+    fn a_tombstone_covers_records_up_to_its_generation_and_never_expires() {
         let mut fixture = Fixture::new();
         fixture.merge_record(record("cp", 5, 1, 1));
-        let removal = Removal {
-            name: "cp".to_owned(),
-            generation: 5,
-        };
+        let tombstone = record("cp", 5, TOMBSTONE_VERSION, 1);
         assert_eq!(
-            fixture.merge(Item::Removal(removal.clone())),
-            Merged::Removal {
+            fixture.merge(Item::Record(tombstone.clone())),
+            Merged::Tombstone {
                 node: NodeId::of("cp"),
                 dropped: Some("cp".to_owned())
             }
         );
         assert_eq!(fixture.held("cp"), None);
         fixture.now += Duration::from_secs(30 * 24 * 3_600);
-        let held = fixture.signed(Item::Removal(removal.clone())).bytes;
+        let held = fixture.signed(Item::Record(tombstone.clone())).bytes;
         assert_eq!(
             fixture.merge_record(record("cp", 5, 99, 1)),
             Merged::Outdated(held)
@@ -669,12 +607,12 @@ mod tests {
             Merged::Record(NodeId::of("cp")),
             "it was started again"
         );
-        let older = Removal {
+        let older = Record {
             generation: 4,
-            ..removal
+            ..tombstone
         };
         assert!(matches!(
-            fixture.merge(Item::Removal(older)),
+            fixture.merge(Item::Record(older)),
             Merged::Outdated(_)
         ));
         assert_eq!(fixture.held("cp"), Some((6, 1)));
@@ -702,11 +640,11 @@ mod tests {
             }
         );
         assert_eq!(fixture.held("me"), Some((5, 3)));
-        let removal = Removal {
-            name: "me".to_owned(),
-            generation: 5,
-        };
-        assert_eq!(fixture.merge(Item::Removal(removal)), Merged::OwnRemoval(5));
+        let tombstone = record("me", 5, TOMBSTONE_VERSION, 1);
+        assert_eq!(
+            fixture.merge(Item::Record(tombstone)),
+            Merged::OwnTombstone(5)
+        );
     }
 
     #[test]
@@ -714,10 +652,7 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.merge_record(record("cp", 5, 1, 1));
         fixture.hear_view(1, &[("cp", 5)]);
-        fixture.merge(Item::Removal(Removal {
-            name: "gone".to_owned(),
-            generation: 1,
-        }));
+        fixture.merge(Item::Record(record("gone", 1, TOMBSTONE_VERSION, 1)));
         let next = Keyring::random();
         let both =
             Keyring::parse(format!("{}{}", next.to_text(), fixture.keyring.to_text()).as_bytes())

@@ -18,7 +18,7 @@
 //! - A tombstone has a higher version than all that its signer holds, and the oldest give way. A
 //!   record that returns after that is silent again, and gets a new tombstone.
 //!
-//! Unlike a removal, a tombstone is a guess: only its signer may have lost the path to the member.
+//! A tombstone is a guess: only its signer may have lost the path to the member.
 //! A member that returns therefore needs no administrator.
 
 use std::cmp::Reverse;

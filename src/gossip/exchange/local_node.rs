@@ -26,12 +26,9 @@ pub(crate) struct LocalNode {
     pub(crate) verdict: Option<Level>,
     /// 0 while this node does not announce itself.
     pub(crate) generation: u64,
-    /// Other nodes know this node by this generation, or have removed it up to this generation. The
+    /// Other nodes know this node by this generation, or have taken it for gone. The
     /// next generation must be higher.
     pub(crate) generation_floor: u64,
-    /// An administrator has removed this node while it ran. It stays away until its process is
-    /// restarted.
-    pub(crate) is_removed: bool,
     /// The advertised gossip address.
     pub(crate) addr: Option<SocketAddr>,
     /// A gossip address of the other family, for workers that have only that family.

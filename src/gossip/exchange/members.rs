@@ -79,7 +79,6 @@ fn core_status(
         rtt: rtt.or_else(|| reported_rtt(exchange, observations?)),
         last_heard_s,
         generation: record.generation,
-        record: exchange.catalog.signed(node).cloned(),
         info: member.and_then(|member| member.info.clone()),
         connections: observations.map(connections),
     })
@@ -106,7 +105,6 @@ fn worker_status(exchange: &Exchange, now: Instant, worker: &Worker, alive: bool
         rtt: reported_rtt(exchange, &worker.observations),
         last_heard_s: Some((now - worker.heard).as_secs_f64().floor()),
         generation: worker.version.0,
-        record: None,
         info: worker.info.clone(),
         connections: alive.then(|| connections(&worker.observations)),
     }

@@ -1,4 +1,4 @@
-//! What the catalog and the table of drains make of a signed item.
+//! What the catalog makes of a signed item.
 
 use crate::engine::NodeId;
 use crate::gossip::wire::{Record, View};
@@ -13,16 +13,11 @@ pub(crate) enum Merged {
         author: NodeId,
         before: Option<View>,
     },
-    /// The removal or the tombstone of this node is new. `dropped` is the name in the record that it
+    /// The tombstone of this node is new. `dropped` is the name in the record that it
     /// has ended, if one was held.
-    Removal {
+    Tombstone {
         node: NodeId,
         dropped: Option<String>,
-    },
-    /// The drain of this node is new. `is_countdown`: only its seconds are fewer, and not 0.
-    Drain {
-        node: NodeId,
-        is_countdown: bool,
     },
     Unchanged,
     /// The held item is newer: it is returned, for the sender.
@@ -33,8 +28,6 @@ pub(crate) enum Merged {
         record: Record,
         is_ahead: bool,
     },
-    /// The removal of this node itself, up to this generation.
-    OwnRemoval(u64),
     /// The tombstone of this generation of this node itself.
     OwnTombstone(u64),
     /// The maximum number of items is held.

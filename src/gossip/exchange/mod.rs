@@ -20,7 +20,6 @@
 
 mod catalog;
 mod core_table;
-mod drains;
 mod gone;
 mod limiter;
 mod local_node;
@@ -67,7 +66,7 @@ use super::wire::{
     AgentInfo, Code, Item, ItemError, MAX_PRIORS, Record, Report, RoundTrip, SignedItem, UNSET,
     Update, View, low_bits,
 };
-use super::{AcceptedRemoval, DropReason, KnownDrain, LocalState, SavedState, Stats, SubmitError};
+use super::{DropReason, LocalState, SavedState, Stats};
 use crate::engine::event::{AgentState, HealthState, LocalHealth};
 use crate::engine::verdict::{Finding, Level};
 use crate::engine::{Endpoint, Event, NodeId, policy};
@@ -127,7 +126,6 @@ impl Exchange {
                 verdict: None,
                 generation: 0,
                 generation_floor: 0,
-                is_removed: false,
                 addr: None,
                 second_addr: None,
             },
@@ -195,11 +193,7 @@ impl Exchange {
                 .collect()
         };
         let before = &self.me.state.health;
-        // During a drain, an administrator waits for the numbers of connections.
-        if before.apiserver != health.apiserver
-            || states(before) != states(&health)
-            || !self.catalog.drains.drained().is_empty()
-        {
+        if before.apiserver != health.apiserver || states(before) != states(&health) {
             self.reporter.report_change(now);
         }
         self.me.state.health = health;
@@ -249,7 +243,6 @@ impl Exchange {
         for node in self.catalog.set_keyring(keyring) {
             self.outbox.put(Event::RecordExpired(node));
         }
-        self.update_drained(now);
         self.reporter.reintroduce(now);
         self.catalog_changed(now);
         self.update_record(now, true);
@@ -264,9 +257,6 @@ impl Exchange {
         members: BTreeMap<NodeId, CoreMember>,
         is_settling: bool,
     ) {
-        if self.me.is_removed {
-            return;
-        }
         let before = self.core.update(now, members, is_settling, &self.catalog);
         let (live_before, live) = (before.live_generations(), self.core.live_generations());
         self.reporter.search_if(now, live.is_empty());
@@ -283,80 +273,6 @@ impl Exchange {
         if !is_settling {
             self.sign_tombstones(now);
         }
-    }
-
-    /// Takes a removal that an administrator has signed, and spreads it.
-    pub(crate) fn forget(
-        &mut self,
-        now: Instant,
-        bytes: &[u8],
-    ) -> Result<AcceptedRemoval, SubmitError> {
-        if self.me.is_removed {
-            return Err(SubmitError::NotRunning);
-        }
-        let signed = SignedItem::verify(bytes, self.catalog.keyring(), &self.me.config.cluster)?;
-        let Item::Removal(removal) = signed.item else {
-            return Err(SubmitError::WrongKind);
-        };
-        let node = NodeId::of(&removal.name);
-        if node == self.me.node {
-            return Err(SubmitError::OwnNode);
-        }
-        if self
-            .catalog
-            .record(node)
-            .is_some_and(|record| record.generation > removal.generation)
-        {
-            return Err(SubmitError::Outdated);
-        }
-        let is_new = match self.merge(now, bytes)? {
-            Merged::Full => return Err(SubmitError::Full),
-            merged => matches!(merged, Merged::Removal { .. }),
-        };
-        if is_new {
-            self.spread(now, node, bytes);
-        }
-        Ok(AcceptedRemoval {
-            name: removal.name,
-            generation: removal.generation,
-            is_new,
-        })
-    }
-
-    /// Takes a drain that an administrator has signed, and spreads it.
-    pub(crate) fn drain(&mut self, now: Instant, bytes: &[u8]) -> Result<(), SubmitError> {
-        if self.me.is_removed {
-            return Err(SubmitError::NotRunning);
-        }
-        let signed = SignedItem::verify(bytes, self.catalog.keyring(), &self.me.config.cluster)?;
-        if !matches!(signed.item, Item::Drain(_)) {
-            return Err(SubmitError::WrongKind);
-        }
-        match self.merge(now, bytes)? {
-            Merged::Full => return Err(SubmitError::Full),
-            Merged::Outdated(_) => return Err(SubmitError::OutdatedDrain),
-            Merged::Drain { node, .. } => self.spread(now, node, bytes),
-            _ => {}
-        }
-        Ok(())
-    }
-
-    /// The last drain of each node, ended or not.
-    pub(crate) fn drains(&self, now: Instant) -> Vec<KnownDrain> {
-        let sums = &self.summarizer.summary().connections;
-        let drains = self.catalog.drains.iter().map(|held| {
-            let record = self.catalog.record(held.signed.item.node());
-            let endpoints = record.into_iter().flat_map(|record| &record.endpoints);
-            KnownDrain {
-                name: held.drain.name.clone(),
-                seconds_left: held.seconds_left(now),
-                connections: endpoints
-                    .filter_map(|endpoint| sums.get(&endpoint.tag()).copied())
-                    .fold(0, u32::saturating_add),
-                item: held.signed.bytes.clone(),
-            }
-        });
-        drains.collect()
     }
 
     /// Handles a Report or an Update. Returns the answer for the sender, if there is one.
@@ -381,16 +297,6 @@ impl Exchange {
         if self.summarizer.due().is_some_and(|due| now >= due) {
             self.summarize(now);
         }
-        for (drain, key) in self.catalog.drains.take_countdowns(now) {
-            let ExchangeConfig { core, cluster, .. } = &self.me.config;
-            if *core
-                && let Some(signed) =
-                    Item::Drain(drain).sign_with(key, self.catalog.keyring(), cluster)
-            {
-                let _ = self.merge(now, &signed.bytes);
-            }
-        }
-        self.update_drained(now);
         let mut transmits = self.due_pushes(now);
         if self.next_report().is_some_and(|next| now >= next) {
             let mut reports = self.reporter.due(now, &self.known_addresses());
@@ -412,7 +318,6 @@ impl Exchange {
             self.pushes.next(),
             self.summarizer.due(),
             self.workers.next_expiry(),
-            self.catalog.drains.next(),
         ]
         .into_iter()
         .flatten()
@@ -465,7 +370,6 @@ impl Exchange {
         let Some(new) = verified.filter(|new| !self.rejects_tombstone(now, new)) else {
             return Ok(Merged::Unchanged);
         };
-        let is_tombstone = new.item.as_tombstone().is_some();
         self.make_room(now, &new);
         let merged = self.catalog.insert(now, new);
         match &merged {
@@ -485,21 +389,12 @@ impl Exchange {
                     self.pushes.begin(now, *node, Audience::Unreached);
                 }
             }
-            Merged::Removal { node, dropped } => {
+            Merged::Tombstone { node, dropped } => {
                 if let Some(name) = dropped {
-                    let cause = if is_tombstone {
-                        "is gone, because neither its agent nor its apiserver answers"
-                    } else {
-                        "was removed from the cluster by an administrator"
-                    };
-                    info!(node = %name, "a node {cause}: its endpoints go, unless another node advertises them");
+                    info!(node = %name, "a node is gone, because neither its agent nor its apiserver answers: its endpoints go, unless another node advertises them");
                 }
                 self.outbox.put(Event::NodeRemoved { node: *node });
                 self.catalog_changed(now);
-            }
-            Merged::Drain { .. } => {
-                self.update_drained(now);
-                self.save_due = now;
             }
             // The record has this node's name and another address. Either another machine has
             // signed it, or this machine did before it moved. Only a Report to that address can
@@ -520,15 +415,6 @@ impl Exchange {
             } => self.raise_floor(record.generation),
             Merged::OwnRecord { .. } => {}
             Merged::OwnTombstone(generation) => self.raise_floor(*generation),
-            Merged::OwnRemoval(generation) => {
-                self.raise_floor(*generation);
-                // The removal of a higher generation was meant for another machine with this name.
-                if self.me.generation > 0 && *generation == self.me.generation {
-                    error!("{}", removed());
-                    (self.me.is_removed, self.me.generation) = (true, 0);
-                    (self.core, self.save_due) = (CoreTable::default(), now);
-                }
-            }
         }
         Ok(merged)
     }
@@ -620,13 +506,6 @@ impl Exchange {
         self.names.conflict().is_some()
     }
 
-    /// A name conflict, and this node's removal.
-    pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> + use<> {
-        self.name_conflict()
-            .into_iter()
-            .chain(self.me.is_removed.then(removed))
-    }
-
     /// Whether a core member has a record, and its agent or its apiserver answers. On a core member,
     /// the observations of the other live members count too. An endpoint that a live member names too
     /// does not count: a new node may have got the address.
@@ -693,9 +572,9 @@ impl Exchange {
             let signed =
                 Item::Record(tombstone).sign(self.catalog.keyring(), &self.me.config.cluster);
             if let Some(signed) = signed
-                && let Ok(Merged::Removal { node, .. }) = self.merge(now, &signed.bytes)
+                && let Ok(Merged::Tombstone { node, .. }) = self.merge(now, &signed.bytes)
             {
-                self.spread(now, node, &signed.bytes);
+                self.pushes.begin(now, node, Audience::Everyone);
             }
         }
     }
@@ -793,8 +672,7 @@ impl Exchange {
                 update.sample = self.responder.sample(now, from, &self.workers);
             }
         }
-        // A node that was removed gives no proof, so that its namesake stops naming its endpoints.
-        let own_addr = self.me.addr.filter(|_| has_own_name && !self.me.is_removed);
+        let own_addr = self.me.addr.filter(|_| has_own_name);
         update.proof = own_addr.and_then(|addr| {
             name_watch::proof(
                 self.catalog.keyring(),
@@ -826,18 +704,14 @@ impl Exchange {
     fn take_items(&mut self, now: Instant, items: &[Vec<u8>]) {
         for item in items {
             match self.merge(now, item) {
-                // This may be the only core member that the worker tells of a removal. If no record
-                // was dropped, the removal is probably known everywhere else.
-                Ok(
-                    Merged::Removal {
-                        node,
-                        dropped: Some(_),
-                    }
-                    | Merged::Drain {
-                        node,
-                        is_countdown: false,
-                    },
-                ) => self.spread(now, node, item),
+                // This may be the only core member that the worker tells of a tombstone. If no
+                // record was dropped, the tombstone is probably known everywhere else.
+                Ok(Merged::Tombstone {
+                    node,
+                    dropped: Some(_),
+                }) if self.me.config.core => {
+                    self.pushes.begin(now, node, Audience::Everyone);
+                }
                 Err(ItemError::Forged) => return,
                 _ => {}
             }
@@ -928,7 +802,7 @@ impl Exchange {
         let (mut newer, mut has_news) = (Vec::new(), false);
         for item in update.items.iter().chain(view) {
             match self.merge(now, item) {
-                Ok(Merged::Record(_) | Merged::Removal { .. } | Merged::Drain { .. }) => {
+                Ok(Merged::Record(_) | Merged::Tombstone { .. }) => {
                     has_news = true;
                 }
                 Ok(Merged::Outdated(held)) => newer.push(held),
@@ -1160,29 +1034,7 @@ impl Exchange {
         self.pushes.begin(now, self.me.node, Audience::Everyone);
     }
 
-    /// A core member pushes a new removal or drain to all nodes. A worker delivers it to one core
-    /// member. Nodes that miss it learn of it later: core members by chitchat, workers by the digest in
-    /// their next Report.
-    fn spread(&mut self, now: Instant, node: NodeId, item: &[u8]) {
-        if self.me.config.core {
-            self.pushes.begin(now, node, Audience::Everyone);
-        } else {
-            self.reporter.deliver(now, item);
-        }
-    }
-
-    /// Tells the engine and the log if other nodes are drained now than before.
-    fn update_drained(&mut self, now: Instant) {
-        let drains = &mut self.catalog.drains;
-        if drains.update(now) {
-            let running = drains.iter().filter(|held| held.seconds_left(now) > 0);
-            let names: Vec<&str> = running.map(|held| &*held.drain.name).collect();
-            info!(drained = ?names, "the drained nodes have changed");
-            self.outbox.put(Event::Drained(drains.drained().clone()));
-        }
-    }
-
-    /// The records or removals of other nodes have changed.
+    /// The records or tombstones of other nodes have changed.
     fn catalog_changed(&mut self, now: Instant) {
         self.save_due = now;
         self.update_links(now);
@@ -1273,7 +1125,7 @@ impl Exchange {
                 has_restarted,
             } => {
                 // Records below this node's generation may be replays of its former selves. A worker
-                // signs no record, so the rival's record stays until it is removed.
+                // signs no record, so the rival's record stays until it gets a tombstone.
                 if has_restarted && generation >= self.me.generation || !self.me.config.core {
                     self.name_is_used_at(now, addr);
                 }
@@ -1305,18 +1157,11 @@ impl Exchange {
         }
     }
 
-    fn name_conflict(&self) -> Option<Finding> {
+    pub(crate) fn name_conflict(&self) -> Option<Finding> {
         let (name, ours, theirs) = (&self.me.config.name, self.me.addr?, self.names.conflict()?);
         Some(Finding::degraded(
             format!("two machines have the name {name}: this one at {ours}, the other at {theirs}"),
-            format!("rename one, or run `prismesh forget {name}` if the other is gone"),
+            "rename one of them",
         ))
     }
-}
-
-fn removed() -> Finding {
-    Finding::degraded(
-        "this node was removed from the cluster by an administrator: it no longer announces itself",
-        "start it again to return",
-    )
 }

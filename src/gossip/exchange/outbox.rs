@@ -68,7 +68,6 @@ impl Outbox {
     pub(super) fn put_summary(&mut self, before: &ClusterSummary, summary: ClusterSummary) {
         let ClusterSummary {
             cluster_size,
-            connections,
             failing,
             absent,
             priors,
@@ -85,10 +84,6 @@ impl Outbox {
             ),
             (before.absent != absent, Event::AbsentMembers(absent)),
             (before.priors != priors, Event::Priors(priors)),
-            (
-                before.connections != connections,
-                Event::ClusterConnections(connections),
-            ),
         ];
         for (_, event) in parts.into_iter().filter(|(has_changed, _)| *has_changed) {
             self.put(event);

@@ -1,5 +1,5 @@
-//! Pushes: Updates that a core member sends unasked, because its record is new, a removal or a
-//! drain is new, another core member went or came, or an endpoint begins to fail. It also pushes the record of a
+//! Pushes: Updates that a core member sends unasked, because its record is new, a tombstone
+//! is new, another core member went or came, or an endpoint begins to fail. It also pushes the record of a
 //! core member to workers that do not reach that member.
 //!
 //! A push is repeated until a Report shows that it has arrived: nine times 200 ms apart, then after
@@ -188,7 +188,7 @@ impl Pushes {
         let items = round
             .nodes
             .iter()
-            .flat_map(|node| catalog.items_about(*node).cloned())
+            .filter_map(|node| catalog.signed(*node).cloned())
             .collect();
         round.next = now + BATCH_INTERVAL;
         if round.pending.is_empty() {

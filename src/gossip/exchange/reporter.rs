@@ -451,27 +451,6 @@ impl Reporter {
         (link.due, link.digest) = (now, Some(digest));
     }
 
-    /// Brings an item to the nearest core member that answers, or to all members if none does.
-    pub(super) fn deliver(&mut self, now: Instant, item: &[u8]) {
-        let answering = self.links.iter().filter(|(_, link)| link.answers());
-        let nearest = answering.min_by_key(|(_, link)| {
-            (
-                link.reported_gone.is_some(),
-                link.last_answer.map(|(_, rtt)| rtt),
-            )
-        });
-        let nearest = nearest.map(|(node, _)| *node);
-        for (_, link) in self
-            .links
-            .iter_mut()
-            .filter(|(node, _)| nearest.is_none_or(|nearest| nearest == **node))
-        {
-            link.items.insert(item.to_vec());
-            link.reset_retries();
-            link.due = now;
-        }
-    }
-
     /// Adds an item to the next Report to this core member.
     pub(super) fn enclose(&mut self, node: NodeId, item: &[u8]) {
         if let Some(link) = self.links.get_mut(&node) {

@@ -32,8 +32,6 @@ const MAX_NODES_PER_PRIOR: usize = 5;
 pub(super) struct ClusterSummary {
     /// The number of nodes, this node included.
     pub(super) cluster_size: u32,
-    /// Connections of all nodes by endpoint.
-    pub(super) connections: BTreeMap<EndpointTag, u32>,
     /// Endpoints that several other nodes report as failing.
     pub(super) failing: BTreeSet<EndpointTag>,
     /// The same, but this core member's own observations count too. Empty on a worker.
@@ -123,14 +121,6 @@ impl Summarizer {
             summary
                 .failing
                 .extend(view.failing.iter().copied().map(endpoint_tag));
-            // All core members count the same workers, so the numbers are not added.
-            for (endpoint, connections) in &view.connections {
-                let largest = summary
-                    .connections
-                    .entry(endpoint_tag(*endpoint))
-                    .or_default();
-                *largest = (*largest).max(*connections);
-            }
             for (endpoint, rtt) in view
                 .round_trips
                 .iter()
@@ -183,12 +173,6 @@ impl Summarizer {
                 .chain(core.live_generations())
                 .collect(),
             cluster_size: self.summary.cluster_size,
-            connections: self
-                .summary
-                .connections
-                .iter()
-                .map(|(tag, sum)| (tag_bytes(*tag), *sum))
-                .collect(),
             failing: self
                 .summary
                 .failing_in_view
@@ -240,7 +224,6 @@ pub(super) fn of_reports(tables: &Tables<'_>) -> ClusterSummary {
     let nodes = 1 + core.live_addresses().count() + workers.count(me.config.names_per_address);
     ClusterSummary {
         cluster_size: u32::try_from(nodes).unwrap_or(u32::MAX),
-        connections: connections(all(), filter()),
         failing: find_failing(others(), filter()),
         failing_in_view: find_failing(all(), filter()),
         absent: (tables.catalog.other_records())
@@ -308,21 +291,6 @@ impl<'a> EndpointFilter<'a> {
         let is_in = self.known.contains(&endpoint) || self.others.contains(&endpoint);
         is_in || (self.known.len() + self.others.len() < self.limit && self.others.insert(endpoint))
     }
-}
-
-/// All connections by endpoint.
-pub(super) fn connections<'a>(
-    observed: impl Iterator<Item = Observed<'a>>,
-    mut filter: EndpointFilter<'_>,
-) -> BTreeMap<EndpointTag, u32> {
-    let mut sums: BTreeMap<EndpointTag, u32> = BTreeMap::new();
-    for (_, observation) in observed {
-        if observation.connections > 0 && filter.admits(observation.endpoint) {
-            let sum = sums.entry(observation.endpoint).or_default();
-            *sum = sum.saturating_add(observation.connections);
-        }
-    }
-    sums
 }
 
 /// Endpoints that several addresses report as failing.

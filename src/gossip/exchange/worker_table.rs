@@ -422,7 +422,7 @@ impl WorkerTable {
 
 #[cfg(test)]
 mod tests {
-    use super::super::summary::{EndpointFilter, connections, find_failing, priors};
+    use super::super::summary::{EndpointFilter, find_failing, priors};
     use super::*;
     use crate::engine::endpoint::EndpointTag;
     use crate::engine::event::HealthState;
@@ -768,8 +768,6 @@ mod tests {
             );
         }
         let filter = || EndpointFilter::new(&known, 32);
-        let sums = connections(workers.observations(), filter());
-        assert_eq!((sums.len(), sums[&EndpointTag(u32::MAX)]), (32, 400));
         assert!(find_failing(workers.observations(), filter()).contains(&EndpointTag(u32::MAX)));
         let priors = priors(
             workers.observations(),

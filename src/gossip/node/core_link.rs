@@ -142,20 +142,20 @@ impl CoreLink {
         for Published {
             node,
             member,
-            items,
+            record,
         } in others
         {
             // chitchat hands dead members on to new ones. Their records may be forgotten already.
             if !member.live && state.exchange().catalog().record(node).is_none() {
                 continue;
             }
-            for (subject, generation, item) in items {
+            if let Some(record) = record {
                 state.budget.pause().await;
                 let mut exchange = state.exchange();
                 // chitchat keeps dead generations for a while. Their signatures need not be checked
                 // in each round.
-                if !exchange.catalog().is_obsolete(subject, generation) {
-                    let _ = exchange.merge(Instant::now(), &item);
+                if !exchange.catalog().is_obsolete(node, member.generation) {
+                    let _ = exchange.merge(Instant::now(), &record);
                 }
             }
             // chitchat shows each generation of a node. A node that has never published a signed

@@ -172,8 +172,6 @@ impl Node<'_> {
             }
             #[cfg(test)]
             TaskSignal::StopChitchat => self.chitchat_failed(&anyhow::anyhow!("a test ends it")),
-            #[cfg(test)]
-            TaskSignal::Panic => panic!("a test wants it"),
         }
         self.core.publish(self.state).await;
     }
@@ -285,12 +283,9 @@ impl Node<'_> {
             .reserve_buffers(self.state, &*self.settings.socket);
     }
 
-    /// Starts a generation, unless this node was removed or has no address yet.
+    /// Starts a generation, unless this node has no address yet.
     async fn start_generation(&mut self, now: Instant, seeds: &[SocketAddr]) {
-        let Some((addr, second)) = self
-            .find_address(seeds)
-            .filter(|_| !self.state.exchange().me().is_removed)
-        else {
+        let Some((addr, second)) = self.find_address(seeds) else {
             return;
         };
         let (floor, is_restart) = (
@@ -311,18 +306,15 @@ impl Node<'_> {
         }
     }
 
-    /// Ends the generation if other nodes know a later state of this node, or if this node was
-    /// removed.
+    /// Ends the generation if other nodes know a later state of this node.
     fn check_generation(&mut self) {
         let exchange = self.state.exchange();
         let me = exchange.me();
         if self.generations.is_running() && me.generation <= me.generation_floor {
             self.end_generation(false);
-            if !me.is_removed {
-                info!(
-                    "restarting gossip: other nodes hold a newer state of this node than it has sent, as after a restored snapshot, or have taken it for gone"
-                );
-            }
+            info!(
+                "restarting gossip: other nodes hold a newer state of this node than it has sent, as after a restored snapshot, or have taken it for gone"
+            );
         }
     }
 
@@ -367,7 +359,7 @@ impl Node<'_> {
 
     fn check_isolation(&mut self, now: Instant) {
         let exchange = self.state.exchange();
-        if self.leaving.is_some() || exchange.me().is_removed {
+        if self.leaving.is_some() {
             return;
         }
         let (answered, worker) = exchange.answered(now, ISOLATION_DELAY);

@@ -312,39 +312,6 @@ async fn the_median_round_trip_of_other_nodes_is_reported() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn connections_are_summed_over_live_members_and_this_node() {
-    let (lan, keyring) = (Lan::default(), Keyring::random());
-    let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines
-        .iter()
-        .map(|machine| machine.start(&keyring, &[at(1)]))
-        .collect();
-    all_know(&mut nodes, &machines.each_ref()).await;
-    for (node, connections) in nodes.iter().zip([1, 10, 100]) {
-        let mut state = machines[0].state();
-        let seen = Observation {
-            endpoint: EndpointTag(7),
-            rtt: None,
-            state: HealthState::Ready,
-            connections,
-        };
-        state.health.observations = vec![seen];
-        node.gossip.publish(state.health);
-    }
-    nodes[0]
-        .until(20 * SECOND, "the sum of three nodes", |node| {
-            node.connections.get(&EndpointTag(7)) == Some(&111)
-        })
-        .await;
-    drop(nodes.remove(2));
-    nodes[0]
-        .until(20 * SECOND, "the sum without the dead node", |node| {
-            node.connections.get(&EndpointTag(7)) == Some(&11)
-        })
-        .await;
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
 async fn a_crash_is_detected_within_10_rounds_and_the_record_stays() {
     const ROUND: Duration = Duration::from_millis(256);
     let mut nodes = Vec::new();

@@ -5,7 +5,6 @@ mod floods;
 mod identity;
 mod isolation;
 mod real_sockets;
-mod removal;
 mod replay;
 mod rotation;
 mod samples;

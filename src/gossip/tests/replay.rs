@@ -9,7 +9,6 @@ use crate::engine::event::Role;
 use crate::gossip::crypto::Keyring;
 use crate::gossip::crypto::{DatagramCipher, DatagramKind};
 use crate::gossip::stats::DropReason;
-use crate::gossip::wire::{Item, Removal};
 use crate::world::DatagramSocket;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -64,24 +63,17 @@ async fn a_replayed_core_message_is_answered_at_the_signed_address_only() {
         "of ten at the same time one is answered: {limited}"
     );
     drop(third);
-    let removal = Item::Removal(Removal {
-        name: "node-2".to_owned(),
-        generation: u64::MAX / 2,
-    })
-    .sign(&keyring, CLUSTER)
-    .unwrap();
-    asked
-        .gossip
-        .state
-        .exchange()
-        .merge(Instant::now(), &removal.bytes)
-        .unwrap();
+    // A tombstone counts only once the member is no longer live.
+    asked.idle(20 * SECOND).await;
+    let gone = super::super::testing::tombstone(&keyring, CLUSTER, "node-2", u64::MAX / 2);
+    let merged = asked.gossip.state.exchange().merge(Instant::now(), &gone);
+    merged.unwrap();
     let before = asked.gossip.stats().dropped(DropReason::UnknownAddress);
     lan.inject(at(66), at(1), &recorded);
     asked.idle(SECOND).await;
     assert!(
         asked.gossip.stats().dropped(DropReason::UnknownAddress) > before,
-        "a removed member gets no answer"
+        "a member that is gone gets no answer"
     );
 }
 

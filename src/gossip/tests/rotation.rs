@@ -28,14 +28,8 @@ async fn a_key_rotation_node_by_node_loses_no_member() {
     let lan = Lan::default();
     let machines = [1, 2, 3].map(|host| Machine::new(&lan, host, Role::ControlPlane));
     let first = Keyring::random();
-    let added = Keyring::append(first.to_text().as_bytes()).unwrap().text;
-    let promoted = Keyring::promote(added.as_bytes(), None).unwrap().text;
-    let retired = Keyring::remove(promoted.as_bytes(), first.key_ids()[0])
-        .unwrap()
-        .text;
     let mut nodes = together(&machines, &first).await;
-    for text in [added, promoted, retired] {
-        let keyring = Keyring::parse(text.as_bytes()).unwrap();
+    for keyring in first.rotation() {
         for place in 0..3 {
             nodes[place].gossip.set_keyring(keyring.clone());
             for node in &mut nodes {

@@ -39,7 +39,6 @@ fn released_datagrams_have_the_same_meaning() {
             "update for 10.0.0.21:7447",
             "record of cp-1: control-plane at 10.0.0.11:6443 and 10.0.0.11:7447",
             "view of 3 nodes",
-            "removal of cp-2",
             "core message of 10.0.0.12:7447",
         ] {
             assert!(
@@ -98,8 +97,6 @@ fn describe(datagram: &[u8], keyring: &Keyring) -> Vec<String> {
             )
         }
         Item::View(view) => format!("view of {} nodes", view.cluster_size),
-        Item::Removal(removal) => format!("removal of {}", removal.name),
-        Item::Drain(drain) => format!("drain of {}", drain.name),
     };
     items
         .iter()

@@ -14,9 +14,7 @@ pub(crate) use self::codes::{Code, endpoint_tag, low_bits, tag_bytes};
 pub use self::core_message::CoreMessage;
 pub use self::message::{AgentInfo, MAX_SAMPLE, Report, Update};
 pub(crate) use self::message::{Echo, MAX_PRIORS, MAX_TAGS};
-pub use self::signed_item::{
-    Drain, FORMAT, Item, ItemError, Record, Removal, SignedItem, View, decode_item,
-};
+pub use self::signed_item::{FORMAT, Item, ItemError, Record, SignedItem, View, decode_item};
 pub(crate) use self::signed_item::{
     ItemTag, MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, TOMBSTONE_VERSION, is_name,
 };

@@ -1,4 +1,4 @@
-//! What holders of the full keyring sign: records, views, removals and drains.
+//! What holders of the full keyring sign: records and views.
 //!
 //! An item is forwarded and stored as the bytes that its author made, and those bytes are verified,
 //! never a new encoding of them.
@@ -82,30 +82,10 @@ pub struct View {
     pub live: Vec<(NodeId, u64)>,
     /// Number of nodes, counted by address.
     pub cluster_size: u32,
-    /// Connections of all nodes, by endpoint.
-    pub connections: Vec<(TagBytes, u32)>,
     /// Endpoints that several nodes report as failing.
     pub failing: Vec<TagBytes>,
     /// The author's own round trips.
     pub round_trips: Vec<RoundTrip>,
-}
-
-/// An administrator's statement that a node has left the cluster for good.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Removal {
-    pub name: String,
-    /// Records of that name up to this generation are void.
-    pub generation: u64,
-}
-
-/// An administrator's order to move all connections off the apiserver of a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drain {
-    pub name: String,
-    /// Higher than the number of each earlier drain of that name.
-    pub number: u64,
-    /// The time that was left when this item was signed; 0 if the drain has ended.
-    pub seconds: u32,
 }
 
 /// What can be signed.
@@ -115,10 +95,6 @@ pub enum Item {
     Record(Record),
     /// Of a core member about the cluster.
     View(View),
-    /// Of an administrator about a node.
-    Removal(Removal),
-    /// Of an administrator about a node, and signed again by core members as its time passes.
-    Drain(Drain),
 }
 
 /// Identifies a signed item and its content.
@@ -170,8 +146,8 @@ impl ItemError {
     }
 }
 
-/// The names of the kinds, which have the codes 1 to 4.
-const KINDS: [&str; 4] = ["record", "view", "removal", "drain"];
+/// The names of the kinds, which have the codes 1 and 2.
+const KINDS: [&str; 2] = ["record", "view"];
 
 impl Item {
     /// What these bytes claim to be. The signature is not checked.
@@ -187,37 +163,21 @@ impl Item {
         match self {
             Item::Record(_) => 1,
             Item::View(_) => 2,
-            Item::Removal(_) => 3,
-            Item::Drain(_) => 4,
         }
     }
 
-    /// The node that the item is about: its author, except for a removal and a drain.
+    /// The node that the item is about: its author, except for a tombstone.
     pub fn node(&self) -> NodeId {
         match self {
             Item::Record(record) => NodeId::of(&record.name),
             Item::View(view) => view.author,
-            Item::Removal(Removal { name, .. }) | Item::Drain(Drain { name, .. }) => {
-                NodeId::of(name)
-            }
         }
     }
 
     /// Signs with the primary key. Lists are cut to what receivers accept, and a view is cut until
     /// it fits. [`None`] with a reader keyring, and if receivers would reject the item.
-    pub fn sign(self, keyring: &Keyring, cluster: &str) -> Option<SignedItem> {
-        self.sign_with(keyring.primary().id(), keyring, cluster)
-    }
-
-    /// As [`Item::sign`], with any key of the keyring. All items of one drain have the same key, so
-    /// that neither the drain nor its end outlives that key.
-    pub(crate) fn sign_with(
-        mut self,
-        key: KeyId,
-        keyring: &Keyring,
-        cluster: &str,
-    ) -> Option<SignedItem> {
-        let key = keyring.keys().iter().find(|held| held.id() == key)?;
+    pub fn sign(mut self, keyring: &Keyring, cluster: &str) -> Option<SignedItem> {
+        let key = keyring.primary();
         let body = match &mut self {
             Item::Record(record) => {
                 record.endpoints.truncate(policy::MAX_ENDPOINTS_PER_MEMBER);
@@ -227,20 +187,15 @@ impl Item {
             Item::View(view) => {
                 view.live.truncate(MAX_LIVE);
                 view.cluster_size = view.cluster_size.min(view.max_cluster_size());
-                view.connections.truncate(MAX_VIEW_ENDPOINTS);
                 view.failing.truncate(MAX_VIEW_ENDPOINTS);
                 view.round_trips.truncate(MAX_VIEW_ENDPOINTS);
-                // Live members and failing endpoints always fit. Round trips go first, because
+                // Live members and failing endpoints always fit. Round trips may go, because
                 // workers also measure their own.
                 while HEADER + codec::encode(view)?.len() > MAX_ITEM {
-                    if view.round_trips.pop().is_none() {
-                        view.connections.pop()?;
-                    }
+                    view.round_trips.pop()?;
                 }
                 codec::encode(view)
             }
-            Item::Removal(removal) => codec::encode(removal),
-            Item::Drain(drain) => codec::encode(drain),
         }?;
         let signature = key
             .signing()?
@@ -283,16 +238,11 @@ impl Item {
                     && gossip.len() <= MAX_GOSSIP_ADDRESSES
             }
             Item::View(view) => {
-                let lists = [
-                    view.connections.len(),
-                    view.failing.len(),
-                    view.round_trips.len(),
-                ];
+                let lists = [view.failing.len(), view.round_trips.len()];
                 view.live.len() <= MAX_LIVE
                     && lists.iter().all(|len| *len <= MAX_VIEW_ENDPOINTS)
                     && view.cluster_size <= view.max_cluster_size()
             }
-            Item::Removal(Removal { name, .. }) | Item::Drain(Drain { name, .. }) => is_name(name),
         }
     }
 }
@@ -313,7 +263,7 @@ impl View {
 impl SignedItem {
     fn new(item: Item, key: KeyId, bytes: Vec<u8>) -> SignedItem {
         let front = |hash: Sha256| hash.finalize().first_chunk().copied().unwrap_or_default();
-        // In tags the kinds have the codes 0 to 3.
+        // In tags the kinds have the codes 0 and 1.
         let subject = Sha256::new()
             .chain_update([item.kind() - 1])
             .chain_update(item.node().as_str());
@@ -388,8 +338,6 @@ pub fn decode_item(kind: u8, body: &[u8]) -> Option<Item> {
     let item = match kind {
         1 => Item::Record(codec::decode(body)?),
         2 => Item::View(codec::decode(body)?),
-        3 => Item::Removal(codec::decode(body)?),
-        4 => Item::Drain(codec::decode(body)?),
         _ => return None,
     };
     Some(item).filter(Item::is_valid)
@@ -438,10 +386,6 @@ mod tests {
                 .map(|n| (NodeId::of(&format!("cp-{n}")), u64::MAX - n))
                 .collect(),
             cluster_size: 10_000,
-            connections: numbers
-                .clone()
-                .map(|n| (tag_bytes(tag(n)), 60_000))
-                .collect(),
             failing: (0..16).map(tag).map(tag_bytes).collect(),
             round_trips: numbers
                 .map(|n| RoundTrip::new(tag(n), Duration::from_millis(3)))
@@ -449,22 +393,11 @@ mod tests {
         }
     }
 
-    fn removal() -> Removal {
-        Removal {
-            name: "cp-9".to_owned(),
-            generation: 9,
-        }
-    }
-
     #[test]
     fn a_reader_keyring_verifies_what_a_full_keyring_signed() {
         let keyring = Keyring::random();
         let reader = Keyring::parse(keyring.reader_text().as_bytes()).unwrap();
-        for item in [
-            Item::Record(record()),
-            Item::View(full_view()),
-            Item::Removal(removal()),
-        ] {
+        for item in [Item::Record(record()), Item::View(full_view())] {
             let signed = item.clone().sign(&keyring, "c").unwrap();
             assert_eq!(SignedItem::verify(&signed.bytes, &reader, "c"), Ok(signed));
             assert_eq!(item.sign(&reader, "c"), None, "a reader signs nothing");
@@ -502,7 +435,7 @@ mod tests {
             (view.live, view.failing, view.cluster_size),
             (live, failing, 10_000)
         );
-        assert!(view.round_trips.is_empty() && !view.connections.is_empty());
+        assert!(view.round_trips.len() < MAX_VIEW_ENDPOINTS);
     }
 
     #[test]
@@ -597,7 +530,7 @@ mod tests {
         #![proptest_config(crate::proptest_config())]
 
         #[test]
-        fn decoding_arbitrary_items_does_not_panic(kind in 1..=4_u8, body in proptest::collection::vec(any::<u8>(), 0..1000)) {
+        fn decoding_arbitrary_items_does_not_panic(kind in 1..=2_u8, body in proptest::collection::vec(any::<u8>(), 0..1000)) {
             let _ = decode_item(kind, &body);
         }
     }

@@ -79,10 +79,10 @@ prop_compose! {
         number in any::<u64>(),
         gossip in list(address()),
         live in list((node(), any::<u64>())),
-        connections in list(any::<([u8; 4], u32)>()),
+        failing in list(any::<[u8; 4]>()),
         round_trips in round_trips(),
         cluster_size in any::<u32>(),
-    ) -> [Item; 4] {
+    ) -> [Item; 2] {
         [
             Item::Record(Record {
                 name: name.clone(),
@@ -97,13 +97,10 @@ prop_compose! {
             Item::View(View {
                 live,
                 cluster_size,
-                failing: connections.iter().map(|(tag, _)| *tag).collect(),
-                connections,
+                failing,
                 round_trips,
                 ..View::new(NodeId::of("cp"), number, number)
             }),
-            Item::Removal(Removal { name: name.clone(), generation: number }),
-            Item::Drain(Drain { name, number, seconds: cluster_size }),
         ]
     }
 }

@@ -10,8 +10,10 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 
 use super::fixture::*;
-use crate::engine::event::{ProbeOutcome, UnverifiedReason};
+use crate::engine::event::ProbeOutcome;
+use crate::probe::Trust;
 use crate::world::Prober as _;
+use crate::world::real::{RealNet, SystemClock};
 
 /// The certificates that `tests/certificates/make.sh` created for one algorithm: the CA, and a
 /// server's certificate and key.
@@ -76,48 +78,31 @@ async fn the_client_hello_is_as_large_as_that_of_client_go() {
 }
 
 #[tokio::test]
-async fn unsupported_certificates_are_unverified_and_name_the_algorithm() {
-    let named = [
-        ("pss-ca", "RSASSA-PSS"),
-        ("ed448-ca", "Ed448"),
-        ("brainpool-ca", "ECDSA on brainpoolP256r1"),
-        ("rsa1024-ca", "RSA, 1024 bits"),
-    ];
-    for (name, algorithm) in named {
-        let Certificates { ca, chain, key } = certificates(name);
-        let tls = builder()
-            .with_no_client_auth()
-            .with_single_cert(chain, key)
-            .unwrap();
-        let server = Server::tls(tls, Behaviour::ChecksToken(401, 200)).await;
-        let mut fixture = Fixture::without_ca().with_token("secret");
-        fixture.config.ca = Some(fixture.file("ca.crt", ca));
-        let expected = ProbeOutcome::Unverified {
-            code: 401,
-            reason: UnverifiedReason::Algorithm(algorithm.to_owned()),
-        };
-        assert_eq!(fixture.outcome(server.endpoint).await, expected, "{name}");
-        assert!(!server.has_received_token(), "{name}: no token");
-        // A server of another CA is still rejected.
-        let outcome = Fixture::with_ca(&TestCa::named("another"))
-            .outcome(server.endpoint)
-            .await;
-        assert!(
-            matches!(outcome, ProbeOutcome::Untrusted(_)),
-            "{name}: {outcome:?}"
-        );
-    }
+async fn an_unsupported_algorithm_is_rejected_with_the_librarys_error() {
+    let Certificates { ca, chain, key } = certificates("ed448-ca");
+    let tls = builder()
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .unwrap();
+    let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
+    let mut fixture = Fixture::without_ca();
+    fixture.config.ca = Some(fixture.file("ca.crt", ca));
+    let outcome = fixture.outcome(server.endpoint).await;
+    assert!(
+        matches!(&outcome, ProbeOutcome::Untrusted(why) if why.contains("UnsupportedSignatureAlgorithm")),
+        "{outcome:?}"
+    );
 }
 
-/// Signs handshakes with a scheme that no client can verify, so that any bytes will do.
+/// Sends arbitrary bytes as a signature of this scheme.
 #[derive(Debug)]
-struct Uncheckable(SignatureScheme);
+struct Keyless(SignatureScheme);
 
-impl SigningKey for Uncheckable {
+impl SigningKey for Keyless {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         offered
             .contains(&self.0)
-            .then(|| Box::new(Uncheckable(self.0)) as Box<dyn Signer>)
+            .then(|| Box::new(Keyless(self.0)) as Box<dyn Signer>)
     }
 
     fn algorithm(&self) -> rustls::SignatureAlgorithm {
@@ -125,7 +110,7 @@ impl SigningKey for Uncheckable {
     }
 }
 
-impl Signer for Uncheckable {
+impl Signer for Keyless {
     fn sign(&self, _: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         Ok(vec![7; 256])
     }
@@ -135,42 +120,24 @@ impl Signer for Uncheckable {
     }
 }
 
+/// The certificate is genuine, and anyone can copy it from an apiserver.
 #[tokio::test]
-async fn a_supported_key_is_verified_whatever_scheme_the_signature_has() {
-    let Certificates { ca, chain, .. } = certificates("p256-sha512");
-    let key = rustls::sign::CertifiedKey::new(chain, Arc::new(Uncheckable(SignatureScheme::ED448)));
-    let tls = builder()
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
-    let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
-    let mut fixture = Fixture::without_ca();
-    fixture.config.ca = Some(fixture.file("ca.crt", ca));
-    assert_eq!(
-        fixture.outcome(server.endpoint).await,
-        ProbeOutcome::Refused
-    );
-    assert_eq!(server.requests(), [""; 0]);
-}
-
-#[tokio::test]
-async fn an_unsupported_handshake_signature_names_the_algorithm() {
-    let signed = [
-        ("pss-leaf", SignatureScheme::Unknown(0x0809), "RSASSA-PSS"),
-        ("ed448-leaf", SignatureScheme::ED448, "Ed448"),
-    ];
-    for (name, scheme, algorithm) in signed {
+async fn a_server_without_the_certificates_key_does_not_pass_roots_check() {
+    for (name, scheme) in [
+        ("p256-sha512", SignatureScheme::ECDSA_NISTP256_SHA256),
+        ("pss-leaf", SignatureScheme::Unknown(0x0809)),
+        ("ed448-leaf", SignatureScheme::ED448),
+    ] {
         let Certificates { ca, chain, .. } = certificates(name);
-        let key = rustls::sign::CertifiedKey::new(chain, Arc::new(Uncheckable(scheme)));
+        let key = rustls::sign::CertifiedKey::new(chain, Arc::new(Keyless(scheme)));
         let tls = builder()
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
-        let mut fixture = Fixture::without_ca();
-        fixture.config.ca = Some(fixture.file("ca.crt", ca));
-        let expected = ProbeOutcome::Unverified {
-            code: 200,
-            reason: UnverifiedReason::Algorithm(algorithm.to_owned()),
-        };
-        assert_eq!(fixture.outcome(server.endpoint).await, expected, "{name}");
+        let (wall, path) = (Arc::new(SystemClock), "ca.crt".as_ref());
+        let trust = Trust::of_client(wall, path, ca.as_bytes(), None, "kubernetes").unwrap();
+        let found = trust.inspect(&RealNet, server.endpoint.addr(), None).await;
+        let error = found.expect_err(name);
+        assert_eq!(error.to_string(), "the TLS handshake failed", "{name}");
     }
 }

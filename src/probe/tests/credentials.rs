@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::fixture::*;
-use crate::config::ProbeCredentials;
-use crate::engine::event::{ProbeOutcome, ProbeRequest, UnverifiedReason};
+use crate::engine::event::{ProbeOutcome, ProbeRequest};
 use crate::probe::PreviousCa;
 use crate::world::Prober as _;
 use crate::world::testing::Disk;
@@ -70,7 +69,7 @@ async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
     disk.put("token", "first\n".into());
     fixture.store = disk.clone();
     fixture.config.ca = Some("/state/ca.crt".into());
-    fixture.config.probe_credentials = Some(ProbeCredentials::Token("/state/token".into()));
+    fixture.config.probe_token_file = Some("/state/token".into());
     let prober = fixture.prober().await;
     let fresh = ProbeRequest {
         fresh: true,
@@ -122,25 +121,6 @@ async fn a_token_is_never_sent_to_an_untrusted_server() {
     assert_eq!(server.requests(), [""; 0]);
 }
 
-#[tokio::test]
-async fn a_client_certificate_is_presented_on_request() {
-    let ca = TestCa::new();
-    let tls = ca.server(&["kubernetes"], VALID).tls_asking(&ca);
-    let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
-    let mut fixture = Fixture::with_ca(&ca);
-    assert_eq!(
-        fixture.outcome(server.endpoint).await,
-        ProbeOutcome::Refused,
-        "anonymous"
-    );
-    let (cert, key) = ca.client();
-    fixture.config.probe_credentials = Some(ProbeCredentials::Certificate {
-        cert: fixture.file("client.crt", cert),
-        key: fixture.file("client.key", key),
-    });
-    assert_eq!(fixture.outcome(server.endpoint).await, answered(200));
-}
-
 async fn problem(fixture: &Fixture) -> String {
     fixture.trust().await.unwrap_err().to_string()
 }
@@ -154,7 +134,10 @@ async fn the_error_for_an_invalid_ca_file_names_the_file_and_the_reason() {
     for (content, text) in [
         (String::new(), "no certificate"),
         ("hello".to_owned(), "no certificate"),
-        (ca.client().1, "no certificate"),
+        (
+            ca.server(&["kubernetes"], VALID).key.serialize_pem(),
+            "no certificate",
+        ),
         (broken.to_owned(), "certificate 1 of 1 cannot be used"),
         (cut_off, "it has no end"),
         ("x".repeat(2 << 20), "more than"),
@@ -187,7 +170,7 @@ async fn with_a_missing_ca_nothing_is_verified_and_no_token_is_sent() {
     );
     let outcome = fixture.outcome(server.endpoint).await;
     assert!(
-        matches!(&outcome, ProbeOutcome::Unverified { code: 401, reason: UnverifiedReason::Ca(why) } if why.contains("/nowhere")),
+        matches!(&outcome, ProbeOutcome::Unverified { code: 401, reason: why } if why.contains("/nowhere")),
         "{outcome:?}"
     );
     assert!(
@@ -218,7 +201,7 @@ async fn with_a_missing_ca_nothing_is_verified_and_no_token_is_sent() {
         kept.has_ca() && kept.problem().is_some(),
         "the loaded CA stays in use"
     );
-    (fixture.config.ca, fixture.config.probe_credentials) = (None, None);
+    (fixture.config.ca, fixture.config.probe_token_file) = (None, None);
     assert!(
         fixture
             .trust_after(PreviousCa::Never)
@@ -278,34 +261,11 @@ async fn every_ca_in_the_ca_file_is_trusted() {
 #[tokio::test]
 async fn invalid_credentials_are_reported() {
     let ca = TestCa::new();
-    let mut fixture = Fixture::with_ca(&ca).with_token("two words");
+    let fixture = Fixture::with_ca(&ca).with_token("two words");
     assert!(
         problem(&fixture)
             .await
             .contains("one line of printable ASCII")
-    );
-    let (cert, _) = ca.client();
-    let (_, another) = ca.client();
-    let (cert, key) = (
-        fixture.file("client.crt", cert),
-        fixture.file("client.key", another),
-    );
-    fixture.config.probe_credentials = Some(ProbeCredentials::Certificate {
-        cert: cert.clone(),
-        key,
-    });
-    assert!(
-        problem(&fixture).await.contains("client.crt"),
-        "the key belongs to another certificate"
-    );
-    fixture.config.probe_credentials = Some(ProbeCredentials::Certificate {
-        cert: cert.clone(),
-        key: cert,
-    });
-    assert!(
-        problem(&fixture)
-            .await
-            .contains("a PEM private key is expected")
     );
     let without = Fixture::without_ca().with_token("secret");
     assert!(problem(&without).await.contains("needs a CA"));

@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::{Config, Listen, LogFormat, ProbeCredentials};
+use crate::config::{Config, Listen, LogFormat};
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult};
 use crate::probe::{PreviousCa, TlsProber, Trust, TrustError};
@@ -117,25 +117,6 @@ impl TestCa {
         }
     }
 
-    /// A server certificate with changed parameters.
-    pub(super) fn server_with(&self, set: impl FnOnce(&mut CertificateParams)) -> TestIdentity {
-        let mut params = params(&["kubernetes"], VALID);
-        set(&mut params);
-        self.sign(params)
-    }
-
-    pub(super) fn client(&self) -> (String, String) {
-        let mut params = params(&["a-node"], VALID);
-        params
-            .extended_key_usages
-            .push(ExtendedKeyUsagePurpose::ClientAuth);
-        let key = KeyPair::generate().unwrap();
-        (
-            params.signed_by(&key, &self.0).unwrap().pem(),
-            key.serialize_pem(),
-        )
-    }
-
     pub(super) fn root(&self) -> CertificateDer<'static> {
         self.0.der().clone()
     }
@@ -174,21 +155,6 @@ impl TestIdentity {
         builder()
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)))
-    }
-
-    pub(super) fn tls_asking(&self, clients: &TestCa) -> ServerConfig {
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add(clients.root()).unwrap();
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let asks =
-            rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-                .build()
-                .unwrap();
-        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.serialize_der()));
-        builder()
-            .with_client_cert_verifier(asks)
-            .with_single_cert(self.chain.clone(), key)
-            .unwrap()
     }
 }
 
@@ -456,7 +422,6 @@ impl Fixture {
             is_explicit: true,
         };
         let config = Config {
-            rebalance: false,
             redirect: None,
             steer_pods: None,
             hosts_fallback: false,
@@ -472,7 +437,7 @@ impl Fixture {
             service_endpoints: vec![],
             ca: None,
             server_name: "kubernetes".to_owned(),
-            probe_credentials: None,
+            probe_token_file: None,
             allow_cidrs: vec![],
             max_connections: None,
             state_dir: directory.path().to_owned(),
@@ -502,7 +467,7 @@ impl Fixture {
     }
 
     pub(super) fn with_token(mut self, token: &str) -> Fixture {
-        self.config.probe_credentials = Some(ProbeCredentials::Token(self.file("token", token)));
+        self.config.probe_token_file = Some(self.file("token", token));
         self
     }
 

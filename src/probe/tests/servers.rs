@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use lab::time::allowed;
 use rand::{RngExt as _, SeedableRng as _};
-use rcgen::{BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use rustix::io::Errno;
 use tokio::time::{Instant, timeout};
 
 use super::fixture::*;
 use crate::engine::event::ProbeLimits;
-use crate::engine::event::{ProbeOutcome, ProbeRequest, UnverifiedReason};
+use crate::engine::event::{ProbeOutcome, ProbeRequest};
 use crate::engine::policy;
 use crate::world::Prober as _;
 
@@ -144,7 +144,7 @@ async fn a_certificate_of_another_ca_is_untrusted_with_the_reason() {
         (TestCa::named("theirs"), "not signed by the cluster's CA"),
         (
             TestCa::new(),
-            "not signed by the cluster's CA but by one of its name",
+            "BadSignature, as if another CA with the same name had signed it",
         ),
     ];
     for (theirs, reason) in expected {
@@ -185,62 +185,6 @@ async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_ca_file() {
         trusting(&elsewhere).outcome(server.endpoint).await,
         ProbeOutcome::WrongName(_)
     ));
-}
-
-/// Changes the parameters of a certificate.
-type Form = fn(&mut CertificateParams);
-
-/// The TLS library rejects such certificates without verifying them, and other clients accept them.
-/// They are no evidence against the server.
-#[tokio::test]
-async fn unsupported_forms_are_unverified_unless_another_ca_signed_them() {
-    let critical = |params: &mut CertificateParams| {
-        let mut extension =
-            CustomExtension::from_oid_content(&[2, 5, 29, 36], vec![0x30, 0x03, 0x80, 0x01, 0x00]);
-        extension.set_criticality(true);
-        params.custom_extensions.push(extension);
-    };
-    let signs =
-        |params: &mut CertificateParams| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let any = |params: &mut CertificateParams| {
-        params
-            .extended_key_usages
-            .push(ExtendedKeyUsagePurpose::Any);
-    };
-    let forms: [(Form, &str); 3] = [
-        (critical, "2.5.29.36"),
-        (signs, "CA:TRUE"),
-        (any, "anyExtendedKeyUsage"),
-    ];
-    let ours = TestCa::new();
-    let fixture = Fixture::with_ca(&ours).with_token("secret");
-    for (set, what) in forms {
-        let server = Server::tls(
-            ours.server_with(set).tls(),
-            Behaviour::ChecksToken(401, 200),
-        )
-        .await;
-        let outcome = fixture.outcome(server.endpoint).await;
-        let ProbeOutcome::Unverified {
-            code: 401,
-            reason: UnverifiedReason::Algorithm(named),
-        } = &outcome
-        else {
-            panic!("{what}: {outcome:?}")
-        };
-        assert!(named.contains(what), "{named}");
-        assert!(!server.has_received_token(), "{what}: no token");
-        let other = Server::tls(
-            TestCa::named("another").server_with(set).tls(),
-            Behaviour::Answers(status(200)),
-        )
-        .await;
-        let outcome = fixture.outcome(other.endpoint).await;
-        assert!(
-            matches!(outcome, ProbeOutcome::Untrusted(_)),
-            "{what}: {outcome:?}"
-        );
-    }
 }
 
 /// The TLS library does not check the validity of the CA's certificates. Other clients do.

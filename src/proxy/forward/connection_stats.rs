@@ -21,7 +21,6 @@ pub struct ConnectionStats {
     /// The client's ClientHello offered `h2`, which every kube-apiserver accepts. `kubectl exec`
     /// and `port-forward` do not offer it.
     pub is_http2: bool,
-    pub(crate) established: Moment,
     to_upstream: AtomicU64,
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
@@ -48,7 +47,6 @@ impl ConnectionStats {
         ConnectionStats {
             clock,
             is_http2: false,
-            established: clock.now(),
             to_upstream: AtomicU64::new(0),
             to_client: AtomicU64::new(0),
             last_from_upstream: AtomicU64::new(clock.now().as_nanos()),

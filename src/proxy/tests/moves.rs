@@ -5,8 +5,8 @@ use tokio::time::sleep;
 
 use super::Behaviour::{Answers, AnswersOnce};
 use super::*;
+use crate::engine::Event;
 use crate::engine::event::{ResetCondition, ResetOrder, ResetReason, ResetScope};
-use crate::engine::{Event, Moment};
 use crate::proxy::testing::hello_offering_http2;
 
 async fn http2_client(fixture: &Fixture) -> MemStream {
@@ -27,11 +27,11 @@ fn paused(client: u64, upstream: u64) -> ResetCondition {
 }
 
 /// Gives an order, and returns how many connections it has reset and spared.
-async fn order(fixture: &mut Fixture, older_than: Moment, condition: ResetCondition) -> (u32, u32) {
+async fn order(fixture: &mut Fixture, condition: ResetCondition) -> (u32, u32) {
     fixture.proxy.reset(ResetOrder {
         endpoint: endpoint(1),
-        reason: ResetReason::Drain,
-        scope: ResetScope::OneHttp2 { older_than },
+        reason: ResetReason::Moved,
+        scope: ResetScope::OneHttp2,
         condition,
         spread: ms(0),
     });
@@ -47,23 +47,17 @@ async fn order(fixture: &mut Fixture, older_than: Moment, condition: ResetCondit
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn an_order_moves_one_of_the_older_http2_connections() {
+async fn an_order_moves_one_http2_connection() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
-    let _old = [
+    let _clients = [
         http2_client(&fixture).await,
         http2_client(&fixture).await,
         fixture.served_client().await.0,
     ];
-    let then = fixture.clock.now();
-    sleep(ms(10)).await;
-    let _new = http2_client(&fixture).await;
     for expected in [(1, 1), (1, 0), (0, 0)] {
-        assert_eq!(
-            order(&mut fixture, then, ResetCondition::Always).await,
-            expected
-        );
+        assert_eq!(order(&mut fixture, ResetCondition::Always).await, expected);
     }
-    assert_eq!(fixture.connections(), [(endpoint(1), 2)].into());
+    assert_eq!(fixture.connections(), [(endpoint(1), 1)].into());
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -73,10 +67,9 @@ async fn a_connection_is_moved_only_after_both_sides_have_paused() {
     client.write_all(b"request").await.expect("written");
     client.read_exact(&mut [0; 7]).await.expect("an answer");
     sleep(ms(500)).await;
-    let now = fixture.clock.now();
-    assert_eq!(order(&mut fixture, now, paused(1_000, 0)).await, (0, 1));
-    assert_eq!(order(&mut fixture, now, paused(0, 1_000)).await, (0, 1));
-    assert_eq!(order(&mut fixture, now, paused(500, 500)).await, (1, 0));
+    assert_eq!(order(&mut fixture, paused(1_000, 0)).await, (0, 1));
+    assert_eq!(order(&mut fixture, paused(0, 1_000)).await, (0, 1));
+    assert_eq!(order(&mut fixture, paused(500, 500)).await, (1, 0));
     assert_eq!(read_to_close(&mut client).await, (vec![], StreamEnd::Reset));
 }
 
@@ -87,10 +80,9 @@ async fn a_client_that_waits_for_an_answer_is_passed_over() {
     sleep(ms(10)).await;
     waiting.write_all(b"request").await.expect("written");
     sleep(ms(3_000)).await;
-    let now = fixture.clock.now();
-    assert_eq!(order(&mut fixture, now, paused(1_000, 100)).await, (1, 1));
+    assert_eq!(order(&mut fixture, paused(1_000, 100)).await, (1, 1));
     assert_eq!(read_to_close(&mut idle).await, (vec![], StreamEnd::Reset));
-    assert_eq!(order(&mut fixture, now, paused(1_000, 100)).await, (0, 1));
+    assert_eq!(order(&mut fixture, paused(1_000, 100)).await, (0, 1));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -100,6 +92,5 @@ async fn a_client_that_has_not_read_its_answer_is_passed_over() {
     // The upstream echoes these bytes, and the client's own buffer takes only half of them.
     slow.write_all(&[7; 128 * 1024]).await.expect("written");
     sleep(ms(3_000)).await;
-    let now = fixture.clock.now();
-    assert_eq!(order(&mut fixture, now, paused(1_000, 100)).await, (0, 1));
+    assert_eq!(order(&mut fixture, paused(1_000, 100)).await, (0, 1));
 }

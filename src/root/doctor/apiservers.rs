@@ -32,7 +32,7 @@ pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
         found: &found,
         is_complete: failures.is_empty(),
     };
-    let mut checks = vec![
+    let checks = [
         (
             "reachable",
             "all endpoints answer",
@@ -58,10 +58,8 @@ pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
             "the clock agrees with those of the apiservers",
             inspected.qualify(clock(&found)),
         ),
+        ("ready", "the agent finds all endpoints ready", ready(facts)),
     ];
-    if !facts.is_before_start {
-        checks.push(("ready", "the agent finds all endpoints ready", ready(facts)));
-    }
     Category::new("apiservers", checks)
 }
 
@@ -145,8 +143,7 @@ fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Findi
     if facts.trust.is_none() {
         return Err(skipped("needs the CA file"));
     }
-    // In a new cluster the agents start before the apiservers.
-    let level = if found.is_empty() && !facts.is_before_start {
+    let level = if found.is_empty() {
         Level::Error
     } else {
         Level::Warning

@@ -12,9 +12,7 @@ use zeroize::Zeroizing;
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::agent::ca_copy_path;
-use crate::config::{
-    Config, MAX_FILE_BYTES, OPERATOR_FILE, ProbeCredentials, Sources, access, is_roots_file,
-};
+use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Sources, access, is_roots_file};
 use crate::gossip::Keyring;
 use crate::probe::{PreviousCa, Trust};
 use crate::report::user::NOT_ENABLED;
@@ -209,9 +207,9 @@ fn keyring_kind(facts: &Facts) -> Finding {
 async fn ca_file(facts: &mut Facts) -> Finding {
     let mut config = facts.config()?.clone();
     // The agent does without the root service's token.
-    config.probe_credentials.take_if(
-        |it| matches!(it, ProbeCredentials::Token(path) if is_roots_file(path) && !path.exists()),
-    );
+    config
+        .probe_token_file
+        .take_if(|path| is_roots_file(path) && !path.exists());
     let previous = if ca_copy_path(&config).exists() {
         PreviousCa::EarlierRun(&[])
     } else {
@@ -247,12 +245,10 @@ async fn state_directory(facts: &Facts, user: &str) -> Finding {
     const TMPFS: rustix::fs::FsWord = 0x0102_1994;
     let path = &facts.config()?.state_dir;
     let name = path.display();
-    let found = match real::Files.access(path).await {
-        Err(reason) if facts.is_before_start && reason.kind() == std::io::ErrorKind::NotFound => {
-            return Err(skipped(format!("the first start creates {name}")));
-        }
-        found => found.map_err(|reason| error(format!("{name}: {reason}")))?,
-    };
+    let found = real::Files
+        .access(path)
+        .await
+        .map_err(|reason| error(format!("{name}: {reason}")))?;
     access::state_directory(path, &found, real::Files.user()).map_err(error)?;
     let writable = accessat(CWD, path.join("."), Access::WRITE_OK, AtFlags::EACCESS);
     writable.map_err(|reason| error(format!("{user} cannot write to {name}: {reason}")))?;

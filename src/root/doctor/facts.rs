@@ -12,8 +12,6 @@ use crate::report::user::Setup;
 /// What the checks have found out so far.
 #[derive(Default)]
 pub(super) struct Facts {
-    /// The agent is not expected to run.
-    pub(super) is_before_start: bool,
     pub(super) setup: Setup,
     /// The users whose sockets may be those of the agent.
     pub(super) agent_users: [u32; 3],

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use futures_util::future::join_all;
 
 use super::Facts;
-use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
+use super::diagnosis::{Category, Finding, Level, none_of, skipped, warning};
 use crate::admin::PeerStatus;
 use crate::config::{Config, HostPort};
 use crate::engine::Endpoint;
@@ -48,7 +48,7 @@ pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
         _ => (Vec::new(), Vec::new()),
     };
 
-    let mut checks = vec![
+    let checks = [
         (
             "seed-names",
             "the seeds resolve",
@@ -60,26 +60,22 @@ pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
             "the largest datagrams pass",
             mtu(seeds.iter().chain(&core)),
         ),
+        (
+            "udp",
+            "UDP passes to all control-plane nodes and back",
+            udp(facts, &core),
+        ),
+        (
+            "key-ids",
+            "all live nodes have the same keys",
+            key_ids(facts),
+        ),
+        (
+            "versions",
+            "all live nodes run the same version",
+            versions(facts),
+        ),
     ];
-    if !facts.is_before_start {
-        checks.extend([
-            (
-                "udp",
-                "UDP passes to all control-plane nodes and back",
-                udp(facts, &core),
-            ),
-            (
-                "key-ids",
-                "all live nodes have the same keys",
-                key_ids(facts),
-            ),
-            (
-                "versions",
-                "all live nodes run the same version",
-                versions(facts),
-            ),
-        ]);
-    }
     let announced = seeds
         .into_iter()
         .filter_map(|answers| answers.large)
@@ -144,12 +140,11 @@ fn seeds_answer(facts: &Facts, seeds: &[Answers]) -> Finding {
         "no answer from {}: no agent there, blocked UDP, or another keyring or `cluster`",
         list(&silent)
     );
-    // One control-plane node has to be the first. For a running agent, the verdict says what silence costs.
-    let needs_seed = facts.is_before_start && !facts.config()?.is_core();
-    match silent.len() {
-        0 => Ok(String::new()),
-        count if count == seeds.len() && needs_seed => Err(error(problem)),
-        _ => Err(warning(problem)),
+    // The verdict says what the silence costs.
+    if silent.is_empty() {
+        Ok(String::new())
+    } else {
+        Err(warning(problem))
     }
 }
 

@@ -29,10 +29,6 @@ mod service;
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
-    /// Check what must be right before the agent starts for the first time
-    #[arg(long)]
-    pre: bool,
-
     /// Also show the checks that were skipped, and why
     #[arg(long)]
     all: bool,
@@ -47,7 +43,7 @@ pub(crate) struct Doctor {
 
 impl Doctor {
     pub(crate) fn execute(self) -> Result<(), Failure> {
-        let diagnosis = runtime()?.block_on(examine(&self.settings.sources(), self.pre));
+        let diagnosis = runtime()?.block_on(examine(&self.settings.sources()));
         let printed = if self.json {
             print_json(&diagnosis)
         } else {
@@ -61,10 +57,9 @@ impl Doctor {
     }
 }
 
-pub(crate) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnosis {
+pub(crate) async fn examine(sources: &Sources) -> Diagnosis {
     let setup = Setup::of(sources).await;
     let mut facts = Facts {
-        is_before_start,
         setup,
         agent_users: agent_users(sources, setup).await,
         ..Facts::default()
@@ -81,10 +76,8 @@ pub(crate) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnos
     let (gossip, announced) = gossip::check(&facts).await;
     let apiservers = apiservers::check(&facts, announced).await;
     drop(assumed);
-    let mut categories = vec![configuration, service, gossip, apiservers];
-    if !is_before_start {
-        categories.push(clients::check(&facts).await);
-    }
+    let clients = clients::check(&facts).await;
+    let categories = vec![configuration, service, gossip, apiservers, clients];
     let advice = match facts.setup {
         _ if !geteuid().is_root() => Some("Some checks need root on the node."),
         Setup::DaemonSet(_) => {

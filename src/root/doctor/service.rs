@@ -11,19 +11,16 @@ use crate::world::real::socket_table::{Holder, Protocol, holders_of};
 const MIN_DESCRIPTORS: f64 = 4096.0;
 
 pub(super) async fn check(facts: &mut Facts, agent: &AdminClient) -> Category {
-    let mut checks = Vec::new();
-    if !facts.is_before_start {
-        checks.extend([
-            ("agent", "the agent answers", ask(facts, agent).await),
-            ("verdict", "the node is protected", verdict(facts)),
-            (
-                "descriptors",
-                "the agent may open enough files",
-                descriptors(agent).await,
-            ),
-        ]);
-    }
-    checks.push(("ports", "no other program uses the ports", ports(facts)));
+    let checks = [
+        ("agent", "the agent answers", ask(facts, agent).await),
+        ("verdict", "the node is protected", verdict(facts)),
+        (
+            "descriptors",
+            "the agent may open enough files",
+            descriptors(agent).await,
+        ),
+        ("ports", "no other program uses the ports", ports(facts)),
+    ];
     Category::new("service", checks)
 }
 

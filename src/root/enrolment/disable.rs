@@ -1,25 +1,23 @@
 //! `prismesh disable`: undoes `enable` on this node, unless clients would then lose the API.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use super::command;
 use super::install::Installation;
-use super::systemd::{self, AGENT, ROOT_SERVICE, systemctl};
+use super::systemd::{self, AGENT, ROOT_SERVICE};
 use crate::agent::runtime::runtime;
-use crate::config::{Config, MAX_FILE_BYTES, OPERATOR_FILE, Settings};
-use crate::gossip::crypto::Keyring;
+use crate::config::{OPERATOR_FILE, Settings};
 use crate::report::output::{Failure, Text, print, print_error};
 use crate::root::client_file::ClientFile;
 use crate::root::clients::{Process, kube_proxy_file, kubelet_file};
 use crate::root::control_plane;
 use crate::root::service::{hosts, pass};
-use crate::root::state::{self, Enrolment, File, agent_status};
+use crate::root::state::{self, File, agent_status};
 use crate::support::text::list;
-use crate::world::real::Place;
 
 #[derive(Debug, Args)]
 pub(crate) struct Disable {
@@ -54,21 +52,15 @@ impl Disable {
             }
             return print("unchanged: this node is not enabled\n");
         }
-        let by_hand = configuration_by_hand();
         if !self.force {
             check_load_balancer_works().await?;
-            if by_hand.is_none() {
-                check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
-                check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy())
-                    .await?;
-            }
+            check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
+            check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await?;
         }
         let removal = Installation::plan_removal();
         let mut changed =
             Vec::from([state::DIRECTORY, AGENT, ROOT_SERVICE, "the rules"].map(String::from));
-        if by_hand.is_none() {
-            changed.extend(removal.paths());
-        }
+        changed.extend(removal.paths());
         if self.dry_run {
             changed.extend(control_plane::changes(None)?);
             return command::report(&changed, true);
@@ -78,15 +70,10 @@ impl Disable {
         print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
         // The control plane's clients leave the endpoint while its redirect still works.
         changed.extend(self.restore_control_plane()?);
-        if let Some(config) = by_hand {
-            return_to(&config)?;
-            print("The agent goes on with the settings that you have written.\n")?;
-        } else {
-            systemd::set_enabled(false)?;
-            command::turn_off()?;
-            removal.apply()?;
-            fs::remove_dir_all(state::DIRECTORY).context(state::DIRECTORY)?;
-        }
+        systemd::set_enabled(false)?;
+        command::turn_off()?;
+        removal.apply()?;
+        fs::remove_dir_all(state::DIRECTORY).context(state::DIRECTORY)?;
         let removal = "kubectl delete secret,serviceaccount,role,rolebinding -A -l app.kubernetes.io/managed-by=prismesh";
         print(&format!(
             "After the last node, remove the keys and rights:\n{removal}\n"
@@ -119,55 +106,6 @@ impl Disable {
             restored => restored,
         }
     }
-}
-
-/// The operator's configuration, if the agent ran with it before `enable` and can do so again.
-fn configuration_by_hand() -> Option<Config> {
-    if !Enrolment::read().ok()??.was_configured_by_hand {
-        return None;
-    }
-    // The root service falls back on the accepted file too.
-    for path in [OPERATOR_FILE, &File::Accepted.path()] {
-        if let Ok(settings) = pass::read_settings(path)
-            && let Ok(config) = settings.validate(None)
-        {
-            // The service's own keyring goes with the enrolment.
-            let has_keys = config.gossip.iter().all(|gossip| {
-                gossip.keyring.exists() && !gossip.keyring.starts_with(state::DIRECTORY)
-            });
-            return has_keys.then_some(config);
-        }
-    }
-    None
-}
-
-/// Lets the agent go on with the operator's configuration, and keeps its connections.
-fn return_to(config: &Config) -> Result<()> {
-    systemd::stop(ROOT_SERVICE)?;
-    hosts::remove()?;
-    if let Some(gossip) = &config.gossip {
-        let path = &gossip.keyring;
-        update_keyring(path).with_context(|| format!("cannot update {}", path.display()))?;
-    }
-    for file in File::LEARNED.into_iter().chain([File::Enrolment]) {
-        if file.exists() {
-            fs::remove_file(file.path()).context(file.path())?;
-        }
-    }
-    systemctl(&["restart", AGENT])
-}
-
-/// Writes the cluster's keys to the operator's keyring, if they were rotated since `enable`.
-fn update_keyring(path: &Path) -> Result<()> {
-    let Some(current) = File::Keyring.read()? else {
-        return Ok(());
-    };
-    let place = Place::of(path, None)?;
-    let (file, old) = place.read(MAX_FILE_BYTES)?;
-    if Keyring::parse(&old).ok() != Some(Keyring::parse(&current)?) {
-        place.write(&current, Some(&file))?;
-    }
-    Ok(())
 }
 
 /// Fails if clients reach the API only because they are redirected.

@@ -6,15 +6,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use hyper::StatusCode;
 
 use super::options::Options;
-use super::publish::{Publisher, check_keys_are_kept};
-use super::systemd::{self, AGENT};
+use super::publish::Publisher;
 use crate::config::{HostPort, OPERATOR_FILE, Settings};
 use crate::engine::verdict::Level;
-use crate::gossip::crypto::Keyring;
 use crate::root::clients::{Process, kubelet_file};
 use crate::root::cluster::{Cluster, ClusterEndpoint, Inputs};
 use crate::root::keys::secret::Shared;
-use crate::root::keys::{read_keyring, store};
+use crate::root::keys::store;
 use crate::root::kubernetes::objects::{NAMESPACE, Objects};
 use crate::root::kubernetes::{Client, Kubeconfig, cluster_info, is_refused};
 use crate::root::redirect::check_no_other_agent;
@@ -28,8 +26,6 @@ pub(super) type Files = Vec<(File, Option<Vec<u8>>)>;
 pub(super) struct Plan {
     pub(super) node: Enrolment,
     operator: Settings,
-    /// The keyring that the operator has put on this node.
-    by_hand: Option<Keyring>,
     kubeconfig: Kubeconfig,
     /// Has an administrator's credentials, if any were found.
     client: Client,
@@ -42,6 +38,11 @@ impl Plan {
     /// The node would be unprotected, or a redirect would break clients.
     pub(super) async fn new(options: &Options) -> Result<Plan> {
         let operator = pass::read_settings(OPERATOR_FILE)?;
+        ensure!(
+            operator.keyring.is_none(),
+            "{OPERATOR_FILE} names a keyring, but an enabled node takes its keys from the cluster's Secret. \
+             Remove the setting `keyring` to go on"
+        );
         // systemd holds the listeners as root. Without a package the account does not exist yet.
         check_no_other_agent(
             &operator,
@@ -97,16 +98,9 @@ impl Plan {
                 objects: &objects,
             })
             .await;
-        // A cluster that was set up by hand keeps its keys. After the first `enable`, that file is
-        // out of date.
-        let by_hand = match &operator.keyring {
-            Some(path) if !File::Enrolment.exists() => read_keyring(path.as_ref()).ok(),
-            _ => None,
-        };
         let plan = Plan {
             node,
             operator,
-            by_hand,
             kubeconfig,
             client,
             objects,
@@ -145,7 +139,6 @@ impl Plan {
                 .check_no_proxy(&server)
                 .context("kubelet would not be protected")?;
         }
-        check_keys_are_kept(self.by_hand.as_ref(), self.secret().as_ref())?;
         self.changed_files().await.map(drop)
     }
 
@@ -163,7 +156,6 @@ impl Plan {
             client: &self.client,
             node: &self.node,
             cluster: self.operator.cluster.as_deref(),
-            by_hand: self.by_hand.as_ref(),
             is_dry_run: options.dry_run,
         };
         let (secret, has_changed) = publisher.secret().await?;
@@ -256,10 +248,6 @@ fn enrolment(options: &Options) -> (Enrolment, PathBuf) {
     let node = Enrolment {
         access: Access::Machine {
             kubeconfig: kubeconfig.clone(),
-        },
-        was_configured_by_hand: match &previous {
-            Some(previous) => previous.was_configured_by_hand,
-            None => File::Agent.exists() && (systemd::is_enabled() || systemd::is_active(AGENT)),
         },
         choices: options.choices(previous.map(|node| node.choices).unwrap_or_default()),
     };

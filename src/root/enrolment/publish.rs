@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use hyper::StatusCode;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
@@ -41,9 +41,8 @@ const READ: [[&str; 4]; 6] = [
 pub(super) struct Publisher<'a> {
     pub(super) client: &'a Client,
     pub(super) node: &'a Enrolment,
-    /// The setting `cluster` and the keyring of a cluster that was set up by hand.
+    /// The setting `cluster`, which names a cluster that has no keys yet.
     pub(super) cluster: Option<&'a str>,
-    pub(super) by_hand: Option<&'a Keyring>,
     pub(super) is_dry_run: bool,
 }
 
@@ -97,12 +96,10 @@ impl Publisher<'_> {
         let repaired = store::repaired(old, &key).context(
             "check --service-account-key. If no node has the keys any more, delete the Secret kube-system/prismesh",
         )?;
-        let shared = match (repaired, self.by_hand) {
-            (Some(shared), _) => shared,
-            (None, Some(keyring)) if keyring.is_full() => Shared::new(self.cluster, keyring, &key)?,
-            (None, _) => Shared::new(self.cluster, &Keyring::random(), &key)?,
+        let shared = match repaired {
+            Some(shared) => shared,
+            None => Shared::new(self.cluster, &Keyring::random(), &key)?,
         };
-        check_keys_are_kept(self.by_hand, Some(&shared))?;
         Ok(shared.to_secret())
     }
 
@@ -242,21 +239,4 @@ async fn delete(store: &SecretStore, secret: &Secret) -> Result<()> {
         }
         _ => Ok(()),
     }
-}
-
-/// Fails if the Secret's keys would cut this node off from the nodes that use the operator's keyring.
-pub(super) fn check_keys_are_kept(
-    by_hand: Option<&Keyring>,
-    shared: Option<&Shared>,
-) -> Result<()> {
-    let (Some(by_hand), Some(shared)) = (by_hand, shared) else {
-        return Ok(());
-    };
-    let published = shared.keyring(None)?.key_ids();
-    ensure!(
-        by_hand.key_ids().iter().any(|id| published.contains(id)),
-        "the configured keyring has other keys than the Secret, and this node would lose the nodes that use them. \
-         Remove the setting `keyring` to go on"
-    );
-    Ok(())
 }

@@ -6,41 +6,32 @@ use crate::report::output::{print_error, printable};
 /// Maximum number of nodes that a message names.
 const MAX_NAMED_NODES: usize = 5;
 
-pub(super) fn warn_of_absent_nodes(
-    status: &Status,
-    problem: &str,
-    ready: impl Fn(&[String]) -> bool,
-    advice: &str,
-) {
+pub(super) fn warn_of_absent_nodes(status: &Status, keys: &[String]) {
     let away = status
         .peers
         .iter()
-        .filter(|peer| !peer.alive && !ready(&peer.keys));
+        .filter(|peer| !peer.alive && peer.keys != keys);
     let away: Vec<&str> = away.map(|peer| &*peer.name).collect();
     if !away.is_empty() {
         print_error(&format!(
-            "warning: {} nodes that are away {problem}, and may return isolated; {advice}: {}",
+            "warning: {} nodes that are away have not followed, and may return isolated; enabled nodes then fetch the keyring by themselves: {}",
             away.len(),
             away.join(", ")
         ));
     }
 }
 
-/// Describes the live nodes that are not ready, if there are any.
-pub(super) fn not_ready(
-    status: &Status,
-    problem: &str,
-    ready: impl Fn(&[String]) -> bool,
-) -> Option<String> {
+/// Describes the live nodes that do not have these keys in this order, if there are any.
+pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
     if status.isolated {
         return Some(
             "this node is isolated, so it does not know the keys of other nodes".to_owned(),
         );
     }
-    let own = (!status.keys.is_empty() && !ready(&status.keys)).then_some(status.node.as_str());
+    let own = (!status.keys.is_empty() && status.keys != keys).then_some(status.node.as_str());
     // A rotation removes the endpoints of a control-plane node that misses a step.
     let is_behind = |peer: &&PeerStatus| {
-        (peer.alive || status.answering_endpoint(peer).is_some()) && !ready(&peer.keys)
+        (peer.alive || status.answering_endpoint(peer).is_some()) && peer.keys != keys
     };
     // A thief can report under the name of a real node, so the address is shown too.
     let behind: Vec<String> = status
@@ -59,7 +50,7 @@ pub(super) fn not_ready(
     };
     let (count, all) = (behind.len(), 1 + status.peers.len());
     (count > 0).then(|| {
-        format!("{count} of {all} nodes {problem}, or have not reported their keys: {named}{more}")
+        format!("{count} of {all} nodes have not followed, or have not reported their keys: {named}{more}")
     })
 }
 
@@ -79,40 +70,39 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_lack_a_key_or_still_use_it_are_named() {
-        let has = |keys: &[String]| keys.iter().any(|key| key == "new");
+    fn nodes_with_other_keys_are_named() {
+        let has = &["new".to_owned()];
         let all = [
-            ("a", true, &["old", "new"][..]),
+            ("a", true, &["new"][..]),
             ("b", true, &["new"]),
             ("c", false, &["old"]),
         ];
         assert_eq!(
-            not_ready(&status(&all), "lack it", has),
+            not_ready(&status(&all), has),
             None,
             "a node that is away is not asked"
         );
         let some = [
             ("a", true, &["old"][..]),
-            ("b", true, &["old", "new"]),
+            ("b", true, &["new"]),
             ("c", true, &[]),
         ];
-        let reason = not_ready(&status(&some), "lack it", has).unwrap();
+        let reason = not_ready(&status(&some), has).unwrap();
         assert_eq!(
             reason,
-            "2 of 4 nodes lack it, or have not reported their keys: a at 10.0.0.1:7447, c at 10.0.0.1:7447"
+            "2 of 4 nodes have not followed, or have not reported their keys: a at 10.0.0.1:7447, c at 10.0.0.1:7447"
         );
         let own = Status {
             keys: vec!["old".to_owned()],
             ..status(&all)
         };
-        assert!(not_ready(&own, "lack it", has).unwrap().ends_with(": me"));
+        assert!(not_ready(&own, has).unwrap().ends_with(": me"));
         assert!(
             not_ready(
                 &Status {
                     isolated: true,
                     ..status(&[])
                 },
-                "lack it",
                 has
             )
             .unwrap()
@@ -124,7 +114,7 @@ mod tests {
             .map(|(name, alive)| (name.as_str(), *alive, &[][..]))
             .collect();
         assert!(
-            not_ready(&status(&many), "lack it", has)
+            not_ready(&status(&many), has)
                 .unwrap()
                 .ends_with("n4 at 10.0.0.1:7447 and 4 more")
         );

@@ -1,5 +1,8 @@
 //! `prismesh key rotate`: the three steps of a rotation, through the Secret.
 //!
+//! The steps add a key, promote it, and remove the old key. Each is completed on all nodes before the
+//! next, so every node has the new key before any node uses it.
+//!
 //! A run never continues an earlier run, whose key may have been stolen since. It ends with only a key
 //! that it has made itself.
 
@@ -60,7 +63,8 @@ impl Rotate {
             print("An earlier rotation was interrupted. Its key is replaced too.\n")?;
             self.wait_for_nodes(&current.key_ids()).await?;
         }
-        let (new, keyrings) = steps(&current)?;
+        let keyrings = current.rotation();
+        let new = keyrings[2].primary().id();
         let titles = [
             "1 of 3: nodes accept the new",
             "2 of 3: nodes use the",
@@ -85,10 +89,8 @@ impl Rotate {
         let (began, mut shown) = (Instant::now(), None);
         loop {
             let status = agent_status().await?;
-            let problem = "have not followed";
-            let Some(behind) = not_ready(&status, problem, |keys| keys == ids) else {
-                let advice = "enabled nodes then fetch the keyring by themselves";
-                warn_of_absent_nodes(&status, problem, |keys| keys == ids, advice);
+            let Some(behind) = not_ready(&status, &ids) else {
+                warn_of_absent_nodes(&status, &ids);
                 return Ok(());
             };
             if self.force && began.elapsed() > FORCED_WAIT {
@@ -141,29 +143,16 @@ async fn advance(
     }
 }
 
-/// A new key, and the keyring of each step.
-fn steps(current: &Keyring) -> Result<(KeyId, [Keyring; 3])> {
-    let mut text = current.to_text();
-    for unused in current.key_ids().into_iter().skip(1) {
-        text = Keyring::remove(text.as_bytes(), unused)?.text;
-    }
-    let added = Keyring::append(text.as_bytes())?;
-    let promoted = Keyring::promote(added.text.as_bytes(), Some(added.key))?;
-    let alone = Keyring::remove(promoted.text.as_bytes(), current.primary().id())?;
-    let [first, second, third] =
-        [&added, &promoted, &alone].map(|step| Keyring::parse(step.text.as_bytes()));
-    Ok((added.key, [first?, second?, third?]))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_run_ends_with_only_its_own_key_wherever_the_last_run_stopped() {
-        for interrupted in steps(&Keyring::random()).unwrap().1 {
+        for interrupted in Keyring::random().rotation() {
             let old = interrupted.primary().id();
-            let (new, keyrings) = steps(&interrupted).unwrap();
+            let keyrings = interrupted.rotation();
+            let new = keyrings[2].primary().id();
             assert!(!interrupted.key_ids().contains(&new));
             assert_eq!(
                 keyrings.map(|keyring| keyring.key_ids()),

@@ -1,7 +1,7 @@
 //! Carries the requests of `kube`, all over one HTTP/2 connection.
 //!
 //! The library's own transport speaks only HTTP/1.1, and agents move only HTTP/2 connections off an
-//! apiserver that is drained or has lost etcd. That transport also resolves names with
+//! apiserver that is slow or has lost etcd. That transport also resolves names with
 //! `getaddrinfo`, whose NSS modules can crash a statically linked program.
 
 use std::net::SocketAddr;

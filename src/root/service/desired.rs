@@ -225,7 +225,7 @@ pub(crate) fn found_settings(node: &Node, operator: &Settings) -> Settings {
     if member.has_pods && !matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
         found.steer_pods = cluster.cluster_ip.map(|address| address.to_string());
     }
-    if member.has_probe_token && operator.probe_cert.is_none() {
+    if member.has_probe_token {
         found.probe_token_file = Some(File::ProbeToken.path());
     }
     found
@@ -360,7 +360,6 @@ mod tests {
             (Some(worker()), "", "service-endpoints", "10.0.0.1:6443 10.0.0.2:6443"),
             (Some(worker()), "gossip-listen: 0.0.0.0:8000", "seeds", "10.0.0.1:8000 10.0.0.2:8000"),
             (Some(worker()), "", "probe-token-file", "/var/lib/prismesh-root/probe-token"),
-            (Some(worker()), "{probe-cert: /c, probe-key: /k}", "probe-token-file", ""),
             (Some(Membership { secret: None, ..worker() }), "", "redirect", "lb:6443"),
             (Some(control_plane(Ok(Some(b'a')))), "", "apiservers", "10.0.0.1:6443"),
             (Some(control_plane(Ok(Some(b'a')))), "", "seeds", "10.0.0.2:7447"),

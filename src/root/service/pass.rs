@@ -150,13 +150,7 @@ async fn read_operator_file(accepted: Option<&[u8]>, user: u32) -> Result<Vec<u8
 async fn check_new_paths(old: &[u8], new: &[u8], user: u32) -> Result<()> {
     let old = Settings::from_yaml(OPERATOR_FILE.as_ref(), old).unwrap_or_default();
     let new = Settings::from_yaml(OPERATOR_FILE.as_ref(), new)?;
-    for key in [
-        "keyring",
-        "ca",
-        "probe-cert",
-        "probe-key",
-        "probe-token-file",
-    ] {
+    for key in ["keyring", "ca", "probe-token-file"] {
         if let [path] = &new.values(key)[..]
             && !old.values(key).contains(path)
             && let Err(problem) = check_named_file(key, path.as_ref(), user).await

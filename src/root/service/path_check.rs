@@ -229,7 +229,7 @@ async fn handshake(config: &Config, host: &HostPort, address: SocketAddr) -> Res
                 printable(&format!(
                     "a request to {host} through the agent has failed: {error:#}"
                 )),
-                "run `prismesh explain`",
+                "check the apiservers and the network",
             )
         })?;
     match inspection.rejection.or(inspection.validity_problem) {

@@ -71,7 +71,6 @@ impl Options {
                 dedicated_port: self.dedicated_port,
                 ..Choices::default()
             },
-            was_configured_by_hand: false,
         };
         let writer = Writer::lock(agent.group).await?;
         writer.write(File::Enrolment, Some(&node.to_json()?))?;

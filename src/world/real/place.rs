@@ -269,6 +269,57 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_replaced_file_keeps_its_access_and_inherits_no_acl() {
+        if lab::needs::Need::Root.is_missing() {
+            return;
+        }
+        const ACL: &str = "system.posix_acl_access";
+        const LABEL: &str = "security.selinux";
+        // The kernel's format of u::rw, u:USER:r, g::-, m::r, o::-.
+        let acl = |user: u32| -> Vec<u8> {
+            let entries = [
+                (1, 6, !0),
+                (2, 4, user),
+                (4, 0, !0),
+                (16, 4, !0),
+                (32, 0, !0),
+            ];
+            let words = entries.map(|(tag, access, id)| [tag | access << 16, id]);
+            let words = [2].into_iter().chain(words.concat());
+            words.flat_map(u32::to_le_bytes).collect()
+        };
+        let set = |path: &Path, name: &str, value: &[u8]| {
+            rustix::fs::setxattr(path, name, value, XattrFlags::empty()).unwrap();
+        };
+        let access = |path: &Path| {
+            let attributes = [ACL, LABEL].map(|name| {
+                let mut value = [0; 256];
+                let length = rustix::fs::getxattr(path, name, &mut value).ok()?;
+                Some(value[..length].to_vec())
+            });
+            let metadata = fs::metadata(path).unwrap();
+            (metadata.uid(), metadata.gid(), metadata.mode(), attributes)
+        };
+        let directory = tempfile::tempdir().unwrap();
+        let [with, without] = ["with", "without"].map(|name| directory.path().join(name));
+        for path in [&with, &without] {
+            fs::write(path, "old").unwrap();
+        }
+        std::os::unix::fs::chown(&with, Some(64_991), Some(64_992)).unwrap();
+        set(&with, ACL, &acl(64_993));
+        set(&with, LABEL, b"system_u:object_r:etc_t:s0\0");
+        set(directory.path(), "system.posix_acl_default", &acl(64_994));
+
+        for path in [&with, &without] {
+            let (before, place) = (access(path), Place::of(path, None).unwrap());
+            let (file, old) = place.read(3).unwrap();
+            place.replace((&file, &old), b"new").unwrap();
+            assert_eq!(fs::read(path).unwrap(), b"new");
+            assert_eq!(access(path), before);
+        }
+    }
+
+    #[test]
     fn nested_and_chained_links_are_followed_and_loops_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);

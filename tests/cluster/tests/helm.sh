@@ -169,13 +169,8 @@ control-plane-faults() {
 
 upgrade() {
     step "kubeadm upgrade leaves nothing to repair"
-    changes_control_plane upgrade_without_drain
+    changes_control_plane upgrade_kubernetes "cp-2 cp-3 worker-1"
     each "$protected" is_protected pods
-}
-
-upgrade_without_drain() {
-    confirm_upgrade
-    for node in cp-2 cp-3 worker-1; do quietly on "$node" kubeadm upgrade node --etcd-upgrade=false; done
 }
 
 rotation() {

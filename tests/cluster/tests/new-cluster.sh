@@ -26,21 +26,16 @@ within 30 prints 'all cover.*127.0.0.1' finding worker-1 names
 prints 'server: https://127.0.0.1:7445' kubectl -n kube-system get configmap kube-proxy -o yaml
 
 step "Rotate the gossip keys"
-install_keyring() { on "$1" "install -m 0640 -g prismesh $(keyring_of "$1") /etc/prismesh/keyring"; }
-distribute() {
-    follow cp-1 manual#distribute-the-keyrings
-    on cp-1 mv full-keyring reader-keyring /shared
-    each "${nodes#cp-1}" install_keyring
-    within 60 prints '^success: 6 compared' finding cp-1 key-ids
+install_keyring() {
+    on "$1" cp "$(keyring_of "$1")" .
+    follow "$1" manual#rotate-the-keys "KEYRING=$(basename "$(keyring_of "$1")")"
 }
-second_key() { on cp-1 prismesh key list /etc/prismesh/keyring | awk 'NR == 2 { print $1 }'; }
-follow cp-1 manual#add-a-key
-within 30 prints 'worker-1 has [0-9a-f]+; this node has' finding cp-1 key-ids
-distribute
-follow cp-1 manual#use-the-new-key "NEW=$(second_key)"
-distribute
-follow cp-1 manual#remove-the-old-key "OLD=$(second_key)"
-distribute
+has_key() { on cp-1 prismesh peers --json | jq -e --arg key "$1" '[.[] | select(.alive and .keys == [$key])] | length == 5'; }
+make_keyrings
+each "$nodes" install_keyring
+new_key=$(on cp-1 prismesh key list /shared/full-keyring | cut -d' ' -f1)
+within 120 has_key "$new_key"
+within 120 prints '^success: 6 compared' finding cp-1 key-ids
 prints 'gossip keys changed' on worker-1 journalctl -u prismesh
 
 step "Upgrade prismesh and roll back: the agent restarts, kubelet does not, and no connection is refused"
@@ -71,9 +66,8 @@ follow cp-3 control-plane-nodes#remove-a-node
 ip -netns cp-3 address delete 10.88.1.13/32 dev emulated0
 # etcd may need a new leader before it accepts writes again.
 within 60 on cp-1 kubectl annotate --overwrite node cp-3 removed=true
-within 30 follow cp-1 control-plane-nodes#make-the-others-forget-it
-within 60 lacks '\.13:6443' on worker-1 prismesh status
-within 30 ready_apiservers worker-1 2
+within 30 follow cp-1 control-plane-nodes#delete-the-node-object
+within 90 ready_apiservers worker-1 2
 configure_and_start cp-3
 join_by_guide cp-3
 each "$nodes" wait_for_apiservers

@@ -36,12 +36,16 @@ policies() {
     each "worker-3 worker-1" start_pods_with_policies
     each "worker-3 worker-1" check_policies
     step "The same holds while pods are steered"
-    while_drained cp-1 check_policies_while_steered
+    links cp-1 worker-1 down
+    check_policies_while_steered
+    links cp-1 worker-1
+    wait_for_apiservers worker-1
     quietly kubectl delete pods -l 'role in (denied, api-only)'
 }
 
 check_policies_while_steered() {
     within 30 prints prismesh-pods in_pod api-only-worker-1 nft list tables
+    within 30 prints prismesh-pods in_pod client-worker-1 nft list tables
     check_policies worker-1
     lacks prismesh-pods in_pod denied-worker-1 nft list tables
 }
@@ -191,7 +195,7 @@ run_parts() {
 
 faults() { run_parts load-balancer-{silent,killed} apiserver-silent policies agent-fails flush; }
 
-control-plane() { run_parts apiserver-killed drain rolling-restart agents-restarted etcd-frozen all-down; }
+control-plane() { run_parts apiserver-killed rolling-restart agents-restarted etcd-frozen all-down; }
 
 commands() { run_parts refusals drill at-rest secret key-rotation upgrade late-join single-file new-control-plane disable ansible; }
 

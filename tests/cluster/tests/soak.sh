@@ -21,7 +21,6 @@ fault-worker-isolated() { for_a_while "links worker-1 all down" "links worker-1 
 fault-hang() { for_a_while "on $victim pkill -STOP -x kube-apiserver" "on $victim pkill -CONT -x kube-apiserver"; }
 fault-etcd-frozen() { for_a_while "on $victim pkill -STOP -x etcd" "on $victim pkill -CONT -x etcd"; }
 fault-apiserver-killed() { kill_apiserver "$victim" 15; }
-fault-drain() { for_a_while "quietly on $victim prismesh drain --timeout 5s || true" "quietly on $victim prismesh undrain"; }
 fault-conntrack-flushed() { quietly on worker-1 conntrack --flush; }
 fault-rules-deleted() { each "$protected" on nft delete table ip prismesh; }
 fault-pods-replaced() {

@@ -1,4 +1,4 @@
-//! Apiservers that misbehave: the health state that follows, and the reason that `explain` gives.
+//! Apiservers that misbehave: the health state that follows, and the reason that `status` gives.
 
 use lab::apiserver::{ConnectionMode, Options};
 
@@ -14,7 +14,7 @@ type Case<'a> = (
 );
 
 #[tokio::test]
-async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> Result<()> {
+async fn each_misbehaviour_leads_to_its_state_and_status_names_the_reason() -> Result<()> {
     let env = TestEnv::new().await?;
     let foreign = Ca::create(env.dir(), "other")?.server_certificate("foreign", &[])?;
     let expired = env.ca.expired_server_certificate("expired", &[])?;
@@ -56,7 +56,7 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
             "has an expired certificate",
             &|options| options.certificate = expired.clone(),
             "not-ready",
-            "outside its validity",
+            "the certificate expired at",
         ),
         (
             "answers /readyz after 3 s",
@@ -94,34 +94,21 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
                 .ok()
                 .flatten()
                 .unwrap_or_default();
-            let explanation = agent.run_subcommand("explain").unwrap_or_default();
+            let shown = agent.run_subcommand("status").unwrap_or_default();
             upstream["state"] == state
-                && upstream["reasons"].to_string().contains(reason)
-                && unwrapped(section(&explanation, &endpoint.to_string())).contains(reason)
+                && upstream["reason"].to_string().contains(reason)
+                && (name == "is healthy" || unwrapped(&shown).contains(reason))
         };
         // In an ordinary run a late probe may have changed the state for a moment.
         let what = format!("an apiserver that {name} is {state}: {reason}");
         wait_until(&what, Duration::ZERO, is_explained)
             .await
-            .with_context(|| agent.run_subcommand("explain").unwrap_or_default())?;
+            .with_context(|| agent.run_subcommand("status").unwrap_or_default())?;
     }
     agent.check_logged(1, &["WARN", "outside its validity"])?;
     let response = env.client(&agent, "/")?.get(allowed(secs(5))).await?;
     ensure!(response.server.is_some(), "no apiserver has answered");
     agent.check_no_panic().await
-}
-
-/// The section of an endpoint in the output of `explain`. Each section starts with a digit at the
-/// beginning of a line.
-fn section<'e>(explanation: &'e str, endpoint: &str) -> &'e str {
-    let begin = explanation
-        .find(&format!(". {endpoint}"))
-        .unwrap_or(explanation.len());
-    let rest = &explanation[begin..];
-    let end = rest
-        .match_indices('\n')
-        .find(|(at, _)| rest[at + 1..].starts_with(|first: char| first.is_ascii_digit()));
-    &rest[..end.map_or(rest.len(), |(at, _)| at)]
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ fn with_routing_rules(body: impl Future<Output = Result<()>>) -> Result<()> {
 }
 
 #[test]
-fn an_endpoint_without_a_route_is_down_and_explain_names_the_errno() -> Result<()> {
+fn an_endpoint_without_a_route_is_down_and_status_names_the_errno() -> Result<()> {
     with_routing_rules(one_unreachable())
 }
 
@@ -40,10 +40,10 @@ async fn one_unreachable() -> Result<()> {
             .wait_for_state(env.endpoint(11), "down", TIMEOUT)
             .await
             .context(action)?;
-        let explanation = agent.run_subcommand("explain")?;
+        let shown = agent.run_subcommand("status")?;
         ensure!(
-            unwrapped(&explanation).contains(errno),
-            "{action}: explain does not name {errno}:\n{explanation}"
+            unwrapped(&shown).contains(errno),
+            "{action}: status does not name {errno}:\n{shown}"
         );
         for _ in 0..5 {
             let response = env.client(&agent, "/")?.get(TIMEOUT).await?;

@@ -120,7 +120,7 @@ fn a_check_fails_for_a_missing_file_that_a_run_would_wait_for() {
 }
 
 #[test]
-fn a_check_parses_the_ca_and_the_probe_key_as_a_run_does() {
+fn a_check_parses_the_ca_and_the_probe_token_as_a_run_does() {
     let dir = Directory::new();
     dir.write(
         "garbage.pem",
@@ -135,30 +135,9 @@ fn a_check_parses_the_ca_and_the_probe_key_as_a_run_does() {
             "{subcommand}"
         );
     }
-    let another = rcgen::generate_simple_self_signed(["another".to_owned()]).unwrap();
-    dir.write("another.pem", &another.signing_key.serialize_pem());
     for subcommand in [check, run] {
-        for (flags, problem) in [
-            (
-                "--probe-cert another.pem --probe-key another.pem",
-                "no certificate",
-            ),
-            (
-                "--probe-cert ca.pem --probe-key ca.pem",
-                "private key is expected",
-            ),
-            ("--probe-token-file ca.pem", "printable ASCII is expected"),
-        ] {
-            let message = dir.rejected(&format!("{subcommand} ca.pem {flags}"));
-            assert!(message.contains(problem), "{message}");
-        }
-        let message = dir.rejected(&format!(
-            "{subcommand} ca.pem --probe-cert ca.pem --probe-key another.pem"
-        ));
-        assert!(
-            message.contains("the probe certificate ca.pem: "),
-            "{subcommand}: {message}"
-        );
+        let message = dir.rejected(&format!("{subcommand} ca.pem --probe-token-file ca.pem"));
+        assert!(message.contains("printable ASCII is expected"), "{message}");
     }
     let missing = dir.run(&format!("{check} none.pem"));
     assert!(missing.status.success(), "it may appear later");
@@ -342,12 +321,8 @@ fn the_examples_of_the_configuration_page_are_valid() {
         let here = example
             .replace("/etc/prismesh/keyring", keyring)
             .replace("/etc/kubernetes/pki/ca.crt", "ca.pem");
-        dir.write(
-            "c.yaml",
-            &here
-                .replace("/etc/prismesh/probe.crt", "ca.pem")
-                .replace("/etc/prismesh/probe.key", "key.pem"),
-        );
+        dir.write("token", "secret");
+        dir.write("c.yaml", &here.replace("/etc/prismesh/token", "token"));
         let output = dir.run("config check --config c.yaml");
         assert!(
             output.status.success() && output.stderr.is_empty(),

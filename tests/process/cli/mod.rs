@@ -27,7 +27,6 @@ impl Directory {
         let dir = Directory(tempfile::tempdir().unwrap());
         let made = rcgen::generate_simple_self_signed(["kubernetes".to_owned()]).unwrap();
         dir.write("ca.pem", &made.cert.pem());
-        dir.write("key.pem", &made.signing_key.serialize_pem());
         assert!(dir.run("key generate k").status.success());
         dir.write("r", &out(&dir.run("key reader k")));
         fs::set_permissions(dir.path("r"), fs::Permissions::from_mode(0o600)).unwrap();
@@ -85,7 +84,7 @@ fn an_unknown_flag_or_command_exits_2() {
         "",
         "run --cluster a --cluster b",
         "completions tcsh",
-        "key add",
+        "key list",
     ] {
         assert_eq!(dir.run(line).status.code(), Some(2), "{line}");
     }
@@ -137,7 +136,7 @@ fn completions_contain_commands_and_settings() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = out(&dir.run(&format!("completions {shell}")));
         assert!(
-            script.contains("gossip-advertise") && script.contains("promote"),
+            script.contains("gossip-advertise") && script.contains("rotate"),
             "{shell}"
         );
     }

@@ -1,4 +1,4 @@
-//! Commands that ask a running agent: `status`, `peers` and `explain`.
+//! Commands that ask a running agent: `status` and `peers`.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -9,8 +9,8 @@ const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"pro
 "admin":"127.0.0.1:7446","gossip":"[::]:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
 "started_s_ago":3.5,"verdict":{"level":"degraded","reason":"no CA","remedy":"set one","checked_s_ago":null,
 "findings":[{"level":"degraded","reason":"no CA","remedy":"set one"}]},"upstreams":[
-{"endpoint":"10.0.0.11:6443","state":"ready","reason":"","unreachable":false,"sources":["gossip","load_balancer"],"rtt_ms":0.4123,"peer_rtt_ms":0.52,"cluster_connections":12,"connections":3,"best":true,"eligible":true,"reasons":["near: 0.4 ms"]},
-{"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","unreachable":false,"eligible":false,"sources":["cache"],"rtt_ms":null,"cluster_connections":null,"connections":0,"best":false,"reasons":["two probes \u001b[2Jfailed","refused"]}],
+{"endpoint":"10.0.0.11:6443","state":"ready","reason":"","unreachable":false,"sources":["gossip","load_balancer"],"rtt_ms":0.4123,"peer_rtt_ms":0.52,"connections":3,"best":true,"eligible":true},
+{"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","unreachable":false,"eligible":false,"sources":["cache"],"rtt_ms":null,"connections":0,"best":false}],
 "peers":[{"node":"abcdefgh","name":"cp1","core":true,"generation":1,"endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
 {"node":"zzzzzzzz","name":"w2","core":false,"generation":1,"endpoints":[],"keys":[],"role":"worker","agent":"leaving","apiserver":null,"address":"10.0.0.21:7447","alive":false,"rtt_ms":null,"last_heard_s":null}]}"#;
 
@@ -45,21 +45,10 @@ The cluster has about 5 nodes. Run this on a control-plane node to see all.
 }
 
 #[test]
-fn explain_lists_reasons_and_replaces_control_characters() {
-    let shown = out(&Directory::new().run(&format!("explain --admin {}", admin("200 OK", STATUS))));
-    let expected = "\
-1. 10.0.0.11:6443 (cp1)
-   ready, best
-   - near: 0.4 ms
-   - known from gossip, load_balancer
-2. 10.0.0.12:6443
-   down
-   - two probes \u{fffd}[2Jfailed
-   - refused
-   - known from cache
-problem no CA
-";
-    assert_eq!(shown, expected);
+fn status_replaces_control_characters() {
+    let status = STATUS.replace("refused", r"re\u001b[2Jfused").leak();
+    let shown = out(&Directory::new().run(&format!("status --admin {}", admin("200 OK", status))));
+    assert!(shown.contains("re\u{fffd}[2Jfused"), "{shown}");
 }
 
 #[test]
@@ -68,7 +57,7 @@ fn long_names_and_addresses_stay_whole_within_80_columns() {
     let ip = "[2001:db8:1234:5678:9abc:def0:1234:11]";
     let status = STATUS.replace("cp1", name).replace("10.0.0.11", ip);
     let status = status.replace("no CA", &"a long note ".repeat(20)).leak();
-    for command in ["status", "peers", "explain"] {
+    for command in ["status", "peers"] {
         let shown =
             out(&Directory::new().run(&format!("{command} --admin {}", admin("200 OK", status))));
         assert!(shown.contains(name) && shown.contains(ip), "{shown}");
@@ -117,7 +106,6 @@ fn json_output_keeps_unknown_fields() {
     let whole: serde_json::Value = serde_json::from_str(STATUS).unwrap();
     assert_eq!(json("status"), whole);
     assert_eq!(json("peers"), whole["peers"]);
-    assert_eq!(json("explain"), whole["upstreams"]);
 }
 
 #[test]

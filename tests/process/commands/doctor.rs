@@ -24,8 +24,8 @@ fn run(command: &[&str], agent: &AgentBuilder) -> Result<(bool, String)> {
     )
 }
 
-pub(crate) fn checks(flags: &[&str], agent: &AgentBuilder) -> Result<Vec<Value>> {
-    let (succeeded, text) = run(&[&["doctor", "--json"], flags].concat(), agent)?;
+pub(crate) fn checks(agent: &AgentBuilder) -> Result<Vec<Value>> {
+    let (succeeded, text) = run(&["doctor", "--json"], agent)?;
     // Warnings on standard error may follow the JSON.
     let report = serde_json::Deserializer::from_str(&text).into_iter().next();
     let report: Value = report.context("no output")?.context(text)?;
@@ -61,11 +61,13 @@ pub(crate) fn expect(checks: &[Value], id: &str, result: &str, detail: &str) -> 
 #[tokio::test]
 async fn a_healthy_node_passes_and_each_check_is_documented() -> Result<()> {
     let cluster = GossipCluster::start().await?;
-    let of_control_plane = checks(
-        &[],
-        &control_plane_agent(&cluster.env, "first", CONTROL_PLANE, 11),
-    )?;
-    let checks = checks(&[], &gossip_agent(&cluster.env, "worker", WORKER))?;
+    let of_control_plane = checks(&control_plane_agent(
+        &cluster.env,
+        "first",
+        CONTROL_PLANE,
+        11,
+    ))?;
+    let checks = checks(&gossip_agent(&cluster.env, "worker", WORKER))?;
     for id in ["key-ids", "versions"] {
         expect(&of_control_plane, id, "success", "")?;
         expect(&checks, id, "skipped", "run this on a control-plane node")?;
@@ -137,7 +139,7 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
         (
             node().set_flag("--cluster", "other"),
             "seeds",
-            "error",
+            "warning",
             "no answer",
         ),
         (
@@ -167,7 +169,7 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
         (node().endpoint(12), "reachable", "warning", "refused"),
         (node().endpoint(12), "names", "skipped", "others: all cover"),
     ] {
-        expect(&checks(&["--pre"], &agent)?, id, result, detail)?;
+        expect(&checks(&agent)?, id, result, detail)?;
     }
     Ok(())
 }
@@ -204,7 +206,7 @@ async fn an_expired_certificate_is_shown_with_both_times() -> Result<()> {
         .await?;
     ensure!(unwrapped(&agent.run_subcommand("status")?).contains("expired at 20"));
     expect(
-        &checks(&[], &env.agent().endpoint(11))?,
+        &checks(&env.agent().endpoint(11))?,
         "expiry",
         "error",
         "expired at 20",

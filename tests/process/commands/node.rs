@@ -93,12 +93,7 @@ fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
             write(&format!("/var/lib/kubelet/pods/hostile/{file}"), "")?;
         }
         let genuine = agent.proxy.to_string();
-        expect_check(
-            &checks(&[], &env.agent())?,
-            "kube-proxy",
-            "success",
-            &genuine,
-        )
+        expect_check(&checks(&env.agent())?, "kube-proxy", "success", &genuine)
     })
 }
 
@@ -108,14 +103,9 @@ fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
         let (env, _apiservers, agent) = start().await?;
         let path = kubeconfig(&env, agent.proxy, "other.test")?;
         let _kubelet = kubelet(&env, &path, &[]).await?;
-        expect_check(
-            &checks(&[], &env.agent())?,
-            "kubelet",
-            "error",
-            "would reject",
-        )?;
+        expect_check(&checks(&env.agent())?, "kubelet", "error", "would reject")?;
         kubeconfig(&env, agent.proxy, "kubernetes")?;
-        expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
+        expect_check(&checks(&env.agent())?, "kubelet", "success", "")?;
         drop(agent);
         let _agent = env
             .agent()
@@ -123,7 +113,7 @@ fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
             .after_shell(IN_POD)
             .start_ready(&[11])
             .await?;
-        expect_check(&checks(&[], &env.agent())?, "kubelet", "error", "DaemonSet")
+        expect_check(&checks(&env.agent())?, "kubelet", "error", "DaemonSet")
     })
 }
 
@@ -136,7 +126,7 @@ fn another_process_with_the_admin_port_and_its_own_files_is_no_input() -> Result
         let other = env.agent().node("other", 44).endpoint(11);
         let other = other.flag("--listen", format!("[::]:{}", agent.admin.port()));
         let other = other.after_shell(IN_POD).start().await?;
-        expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
+        expect_check(&checks(&env.agent())?, "kubelet", "success", "")?;
         // A path through that process means a file of that process.
         let key = format!("/proc/{}/root/var/log/key", other.process.pid());
         ensure!(run_prismesh(&["key", "generate", &key])?.0);
@@ -158,12 +148,12 @@ fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
         let path = kubeconfig(&env, by_name, "")?;
         let proxy = ("HTTPS_PROXY", "http://proxy:3128");
         let exempt = kubelet(&env, &path, &[proxy, ("no_proxy", "a, .default")]).await?;
-        expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
+        expect_check(&checks(&env.agent())?, "kubelet", "success", "")?;
         drop(exempt);
         let _kubelet = kubelet(&env, &path, &[proxy]).await?;
-        expect_check(&checks(&[], &env.agent())?, "kubelet", "error", "NO_PROXY")?;
+        expect_check(&checks(&env.agent())?, "kubelet", "error", "NO_PROXY")?;
         // An address of loopback never goes to a proxy.
         kubeconfig(&env, agent.proxy, "kubernetes")?;
-        expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")
+        expect_check(&checks(&env.agent())?, "kubelet", "success", "")
     })
 }

@@ -91,7 +91,7 @@ async fn all_views_agree_and_readiness_outlasts_an_outage() -> Result<()> {
                 && text.contains("a \u{fffd}[2Jcause; a cure"),
             "{text}"
         );
-        expect(&checks(&[], &builder)?, "verdict", of_doctor, "a cure")?;
+        expect(&checks(&builder)?, "verdict", of_doctor, "a cure")?;
         ensure!(
             agent
                 .metric(&format!("prismesh_verdict{{level=\"{level}\"}}"))

@@ -213,9 +213,6 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
         datagrams(&member, to_core, messages)
     };
     let get = |path| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").into_bytes();
-    let head = "POST /drain HTTP/1.1\r\nHost: localhost\r\n\
-        Content-Type: application/octet-stream\r\nContent-Length: 71\r\n\r\n";
-    let post = [head.as_bytes(), &genuine.view[..71]].concat();
     let admin = |bytes, is_patient| requests(core.admin, bytes, is_patient);
     let held = |bytes| held_connections(core.admin, bytes);
     let long_head = format!("GET /healthz HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(99)).into_bytes();
@@ -234,7 +231,6 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
             core,
             admin(get("/cluster.json").repeat(20), true),
         ),
-        ("forged drains", core, admin(post.repeat(20), true)),
         ("slow clients", core, admin(b"G".to_vec(), true)),
         ("silent connections", core, admin(Vec::new(), false)),
         ("abandoned checks", core, admin(get("/healthz"), false)),

@@ -3,6 +3,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 
+use prismesh::internal::engine::event::{AgentState, Role};
 use prismesh::internal::engine::{Endpoint, NodeId};
 use prismesh::internal::gossip::Keyring;
 use prismesh::internal::gossip::crypto::DatagramKind;
@@ -11,7 +12,7 @@ use serde_json::Value;
 use tokio::net::UdpSocket;
 use tokio::time::timeout_at;
 
-use crate::support::attacker::{Attacker, CLUSTER, reader_keyring};
+use crate::support::attacker::{Attacker, CLUSTER, read_keyring, reader_keyring};
 use crate::support::gossip_cluster::{
     CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers,
 };
@@ -127,13 +128,11 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
     });
     let good = Endpoint::from(env.endpoint(11)).tag().0.to_be_bytes();
     let views = [1, 1_000_000].map(|cluster_size| {
-        let (connections, failing) = (vec![(good, 1_000_000)], vec![good]);
         Item::View(View {
             number: 1_000,
             live: Vec::new(),
             cluster_size,
-            connections,
-            failing,
+            failing: vec![good],
             ..view.clone()
         })
     });
@@ -195,7 +194,7 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
 }
 
 #[tokio::test]
-async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> {
+async fn no_recorded_datagram_brings_back_a_core_member_that_is_gone() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let env = &cluster.env;
     // As a worker it receives pushes and answers, and as a seed Reports and the first SYNs of a
@@ -226,26 +225,28 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
         wait_until(&format!("a {kind:?} is recorded"), TIMEOUT, is_recorded).await?;
     }
     drop(second);
-    let (admin, file) = (
-        cluster.control_plane.admin.to_string(),
-        env.keyring().display().to_string(),
-    );
-    let (succeeded, text) = run_prismesh(&[
-        "forget",
-        "second",
-        "--force",
-        "--cluster",
-        CLUSTER,
-        "--admin",
-        &admin,
-        "--keyring",
-        &file,
-    ])?;
-    ensure!(succeeded, "{text}");
-    cluster
-        .worker
-        .wait_for_log(&["node=second", "was removed"], TIMEOUT)
-        .await?;
+    let tombstone = Item::Record(Record {
+        name: "second".to_owned(),
+        generation: u64::MAX / 2,
+        version: 1 << 63,
+        role: Role::ControlPlane,
+        agent: AgentState::Running,
+        apiserver: None,
+        endpoints: Vec::new(),
+        gossip: Vec::new(),
+    });
+    let tombstone = tombstone.sign(&read_keyring(&env.keyring())?, CLUSTER);
+    let items = vec![tombstone.context("not signed")?.bytes];
+    // A node rejects the tombstone until it misses the member too.
+    let is_gone = async || {
+        let to = env.gossip_addr(CONTROL_PLANE);
+        let _ = recorder.exchange(to, items.clone()).await;
+        !cluster
+            .worker
+            .log_lines(&["node=second", "is gone"])
+            .is_empty()
+    };
+    wait_until("the worker takes the tombstone", START_TIMEOUT, is_gone).await?;
 
     for has_restarted in [false, true] {
         if has_restarted {

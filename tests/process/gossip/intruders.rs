@@ -260,7 +260,7 @@ async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
         .upstream(env.endpoint(13))
         .await?
         .context("it is unknown")?;
-    let rejected = upstream["reasons"]
+    let rejected = upstream["reason"]
         .to_string()
         .contains("not signed by the cluster's CA")
         && upstream["eligible"] == false;

@@ -399,24 +399,10 @@ async fn records_of_a_removed_key_are_forgotten_and_not_accepted_again() -> Resu
         .items;
     ensure!(records.len() == 2, "{} records", records.len());
     second.process.kill();
-    let file = env.keyring().display().to_string();
-    for step in ["add", "promote", "remove"] {
-        // The second key is the new one before the promotion, and the old one after it.
-        let second_key = read_keyring(&env.keyring())?
-            .key_ids()
-            .get(1)
-            .map(ToString::to_string);
-        let args = second_key.as_ref().map_or_else(
-            || vec!["key", step, &file],
-            |id| vec!["key", step, id, &file, "--force"],
-        );
-        let (succeeded, text) = run_prismesh(&args)?;
-        ensure!(succeeded, "{args:?}: {text}");
-        sleep(secs(2)).await;
-        for agent in [&mut cluster.control_plane, &mut cluster.worker] {
-            agent.reload("configuration reloaded").await?;
-        }
-        sleep(secs(1)).await;
+    // As the guide says for agents that are configured by hand.
+    std::fs::write(env.keyring(), Keyring::generate())?;
+    for agent in [&mut cluster.control_plane, &mut cluster.worker] {
+        agent.reload("configuration reloaded").await?;
     }
     let knows_second = async |agent: &Agent| {
         agent

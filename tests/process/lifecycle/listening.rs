@@ -83,10 +83,10 @@ async fn a_name_that_resolves_to_the_own_listener_is_ignored() -> Result<()> {
         notes.contains(&own.to_string()) && notes.contains("own listener"),
         "{notes}"
     );
-    let explanation = agent.run_subcommand("explain")?;
+    let shown = agent.run_subcommand("status")?;
     assert!(
-        explanation.contains(&own.to_string()) && unwrapped(&explanation).contains("left out"),
-        "{explanation}"
+        shown.contains(&own.to_string()) && unwrapped(&shown).contains("left out"),
+        "{shown}"
     );
     // A reload with the same result does not repeat the warning.
     agent.reload("configuration reloaded").await?;

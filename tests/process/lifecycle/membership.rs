@@ -178,7 +178,7 @@ async fn keyring_and_token_of_the_root_service_may_be_missing() -> Result<()> {
     agent.check_logged(2, &["INFO", "gossip waits for its keyring"])?;
     let mut check = lab::process::command(&env.prismesh);
     lab::process::output(check.args(["config", "check"]).args(builder.settings()))?;
-    let found = checks(&[], &builder)?;
+    let found = checks(&builder)?;
     expect(&found, "keyring-file", "skipped", "no keys")?;
     expect(&found, "ca-file", "success", "")?;
 

@@ -83,7 +83,7 @@ impl Setup {
         check_one_error(agent, text).await?;
         agent.check_note(text).await?;
         ensure!(agent.metric(gauge).await? == 1.0, "{gauge} is not 1");
-        expect(&checks(&[], &self.worker)?, id, "error", "")
+        expect(&checks(&self.worker)?, id, "error", "")
     }
 
     /// Damages a file, and repairs it while the restarted worker runs.
@@ -120,6 +120,11 @@ async fn check_recovers(agent: &Agent) -> Result<()> {
         .await?;
     ensure!(agent.metric(DEGRADED).await? + agent.metric("prismesh_waiting").await? == 0.0);
     agent.check_no_panic().await
+}
+
+fn with_token(env: &TestEnv) -> Result<String> {
+    let token = env.write("token", TOKEN)?;
+    Ok(format!("probe-token-file: {}\n", token.display()))
 }
 
 fn no_settings(_: &TestEnv) -> Result<String> {
@@ -206,36 +211,17 @@ async fn the_cached_endpoints_are_used_without_the_keyring() -> Result<()> {
 #[tokio::test]
 async fn probes_do_without_broken_credentials() -> Result<()> {
     let waiting = "prismesh_waiting{for=\"probe_credentials\"}";
-    let with_certificate = |env: &TestEnv| {
-        let files = env.ca.server_certificate("probe", &[])?;
-        let (cert, key) = (env.path("client.crt"), env.path("client.key"));
-        fs::copy(files.cert, &cert)?;
-        fs::copy(files.key, &key)?;
-        Ok(format!(
-            "probe-cert: {}\nprobe-key: {}\n",
-            cert.display(),
-            key.display()
-        ))
-    };
-    let setup = Setup::start(with_certificate).await?;
-    for (name, damage) in [
-        ("client.crt", EMPTY),
-        ("client.key", GARBLE),
-        ("client.key", DELETE),
-    ] {
-        setup.check_file(name, damage, waiting, "ca-file").await?;
+    let setup = Setup::start(with_token).await?;
+    for damage in [EMPTY, DELETE] {
+        setup
+            .check_file("token", damage, waiting, "ca-file")
+            .await?;
     }
     Ok(())
 }
 
 #[tokio::test]
 async fn the_state_directory_holds_no_secret() -> Result<()> {
-    let with_token = |env: &TestEnv| {
-        Ok(format!(
-            "probe-token-file: {}\n",
-            env.write("token", TOKEN)?.display()
-        ))
-    };
     let setup = Setup::start(with_token).await?;
     setup
         .check_file("token", GARBLE, DEGRADED, "ca-file")
@@ -307,7 +293,7 @@ async fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
         .starts_with("STATUS=the admin port is missing")
     {}
     expect(
-        &checks(&[], &worker)?,
+        &checks(&worker)?,
         "ports",
         "error",
         &worker.admin.to_string(),
@@ -330,7 +316,7 @@ fn an_address_that_the_machine_has_lost_is_waited_for() -> Result<()> {
         let agent = setup.restart(&worker).await?;
         let waiting = "prismesh_waiting{for=\"address\"}";
         ensure!(agent.metric(waiting).await? == 1.0);
-        expect(&checks(&[], &worker)?, "addresses", "error", "10.123.0.9")?;
+        expect(&checks(&worker)?, "addresses", "error", "10.123.0.9")?;
         run("ip addr add 10.123.0.9/32 dev lo")?;
         ensure!(agent.metric(waiting).await? == 0.0);
         Ok(())

@@ -205,7 +205,7 @@ async fn a_listen_address_that_cannot_be_bound_leaves_the_inherited_socket() -> 
             .await?;
         agent.check_note(remedy).await?;
         ensure!(agent.metric("prismesh_waiting{for=\"proxy_port\"}").await? == 1.0);
-        expect(&checks(&[], &builder)?, "verdict", "warning", &listen)?;
+        expect(&checks(&builder)?, "verdict", "warning", &listen)?;
         agent.stop().await?;
     }
     Ok(())

@@ -125,7 +125,7 @@ fn growing_round_trip(growing: &[u8]) -> Result<()> {
                 prefers_second,
                 "{}\n{}",
                 later.summary(),
-                agent.run_subcommand("explain")?
+                agent.run_subcommand("status")?
             );
         }
         check_no_resets(&agent).await
@@ -205,7 +205,7 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()>
         })
         .await;
         let replaced =
-            replaced.with_context(|| agent.run_subcommand("explain").unwrap_or_default())?;
+            replaced.with_context(|| agent.run_subcommand("status").unwrap_or_default())?;
         let later = RequestStats::measure(&client, millis(50), secs(5)).await;
         print_measurement(&format!(
             "from 1 to 30 ms, the other at 20 ms: {replaced:.1?}, then {}",
@@ -216,7 +216,7 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()>
             later.share(SECOND) == 1.0,
             "{}\n{}",
             later.summary(),
-            agent.run_subcommand("explain")?
+            agent.run_subcommand("status")?
         );
         check_no_resets(&agent).await
     })

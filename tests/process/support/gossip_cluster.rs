@@ -1,6 +1,6 @@
 //! Agents that gossip with each other.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use prismesh::internal::engine::{Endpoint, NodeId};
 use prismesh::internal::gossip::crypto::open_file;
@@ -78,24 +78,6 @@ impl GossipCluster {
         ensure!(self.env.serving_apiserver(&self.worker).await? == "api-11");
         Ok(())
     }
-}
-
-/// Runs a command that signs with this keyring, and hands the item to the agent.
-pub(crate) fn run_signing(
-    agent: &Agent,
-    command: &[&str],
-    keyring: &Path,
-) -> Result<(bool, String)> {
-    let (admin, keyring) = (agent.admin.to_string(), keyring.display().to_string());
-    let flags = [
-        "--admin",
-        &admin,
-        "--keyring",
-        &keyring,
-        "--cluster",
-        CLUSTER,
-    ];
-    run_prismesh(&[command, &flags].concat())
 }
 
 /// The names of an agent's live peers.

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use lab::ca::CertificateFiles;
 use serde_json::Value;
-use tokio::io::AsyncReadExt;
 
 use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent};
 use crate::support::*;
@@ -50,13 +49,6 @@ fn authorities(env: &TestEnv, kinds: &[&str]) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// Whether a ClientHello through the agent is answered by a handshake record.
-async fn is_answered(agent: &Agent, limit: Duration) -> Result<bool> {
-    let mut stream = connect_and_send(agent.proxy, &client_hello()?).await?;
-    let mut first = [0];
-    Ok(matches!(timeout(limit, stream.read_exact(&mut first)).await, Ok(Ok(_)) if first == [22]))
-}
-
 async fn upstream(agent: &Agent, env: &TestEnv, host: u8) -> Result<Value> {
     agent
         .upstream(env.endpoint(host))
@@ -81,80 +73,6 @@ async fn certificates_that_go_can_verify_are_verified() -> Result<()> {
         .await?
         .check_all_stayed_ready()
         .await
-}
-
-#[tokio::test]
-async fn configured_endpoints_with_unsupported_algorithms_are_used() -> Result<()> {
-    let algorithms = [
-        ("pss-ca", "RSASSA-PSS"),
-        ("ed448-ca", "Ed448"),
-        ("brainpool-ca", "brainpoolP256r1"),
-        ("rsa1024-ca", "RSA, 1024 bits"),
-    ];
-    for (kind, algorithm) in algorithms {
-        let env = TestEnv::new().await?;
-        let _apiserver = start_with_certificate(&env, kind, 11).await?;
-        let agent = env
-            .agent()
-            .set_flag("--ca", authorities(&env, &[kind])?)
-            .endpoint(11)
-            .start()
-            .await?;
-        agent
-            .wait_for_log(&["WARN", &env.endpoint(11).to_string(), algorithm], TIMEOUT)
-            .await?;
-        sleep(secs(3)).await;
-        let is_used = async || {
-            upstream(&agent, &env, 11).await.is_ok_and(|upstream| {
-                upstream["eligible"] == true && upstream["reasons"].to_string().contains(algorithm)
-            })
-        };
-        agent
-            .wait_until(
-                &format!("it is eligible despite {algorithm}"),
-                Duration::ZERO,
-                is_used,
-            )
-            .await?;
-        agent.check_logged(1, &["WARN", algorithm])?;
-        ensure!(
-            agent.metric("prismesh_upstream_probes_total{").await? > 0.0,
-            "{kind}: no probe is counted"
-        );
-        ensure!(
-            is_answered(&agent, TIMEOUT).await?,
-            "{kind}: a client is not served"
-        );
-        agent.check_no_panic().await?;
-    }
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_gossiped_endpoint_with_an_unsupported_algorithm_is_not_used() -> Result<()> {
-    let env = TestEnv::new().await?;
-    env.create_keyring()?;
-    let apiserver = start_with_certificate(&env, "pss-ca", 11).await?;
-    let ca = authorities(&env, &["pss-ca"])?;
-    let _control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11)
-        .set_flag("--ca", &ca)
-        .start()
-        .await?;
-    let agent = gossip_agent(&env, "worker", WORKER)
-        .set_flag("--ca", &ca)
-        .start()
-        .await?;
-    agent
-        .wait_for_log(
-            &["WARN", &env.endpoint(11).to_string(), "RSASSA-PSS"],
-            START_TIMEOUT,
-        )
-        .await?;
-    env.check_gets_no_client(&apiserver, &agent, secs(3))
-        .await?;
-    let upstream = upstream(&agent, &env, 11).await?;
-    ensure!(upstream["eligible"] == false, "{upstream:#}");
-    agent.check_no_panic().await
 }
 
 #[tokio::test]

@@ -115,64 +115,6 @@ fn access(path: &Path) -> Result<Access> {
 }
 
 #[test]
-fn changing_a_keyring_as_root_keeps_its_owner_and_mode() -> Result<()> {
-    if Need::Root.is_missing() {
-        return Ok(());
-    }
-    let shared = SharedDir::create()?;
-    for (number, expected) in [
-        (USER, USER, 0o600),
-        (USER, USER, 0o400),
-        (ROOT, USER, 0o640),
-        (ROOT, ROOT, 0o600),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let path = shared.create_keyring(&format!("keyring-{number}"), expected)?;
-        let link = shared.path(&format!("link-{number}"));
-        symlink(&path, &link)?;
-        for (step, file) in [("add", &path), ("promote", &link)] {
-            let before = fs::read(&path)?;
-            let added = prismesh::internal::gossip::Keyring::parse(&before)?
-                .key_ids()
-                .get(1)
-                .map(ToString::to_string);
-            let output = shared.run_as(
-                ROOT,
-                &[
-                    &["key", step],
-                    added.as_deref().as_slice(),
-                    &[&file.display().to_string()],
-                ]
-                .concat(),
-            )?;
-            ensure!(output.status.success(), "{output:?}");
-            ensure!(
-                fs::read(&path)? != before,
-                "{step} did not change the keyring"
-            );
-            ensure!(
-                access(&path)? == expected,
-                "{expected:?} became {:?} by {step}",
-                access(&path)?
-            );
-        }
-        ensure!(link.is_symlink(), "the link was replaced by a file");
-    }
-    // A user that cannot keep the owner must not change the file.
-    let dir = shared.path("shared");
-    fs::create_dir(&dir)?;
-    set_access(&dir, (USER, USER, 0o755))?;
-    let path = shared.create_keyring("shared/keyring", (ROOT, USER, 0o640))?;
-    let before = fs::read(&path)?;
-    let output = shared.run_as(USER, &["key", "add", &path.display().to_string()])?;
-    let unchanged = fs::read(&path)? == before && access(&path)? == (ROOT, USER, 0o640);
-    ensure!(!output.status.success() && unchanged, "{output:?}");
-    Ok(())
-}
-
-#[test]
 fn a_keyring_that_others_own_or_can_open_is_rejected() -> Result<()> {
     if Need::Root.is_missing() {
         return Ok(());

@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Clients got errors because no apiserver answered
-          description: "Run `prismesh explain` there."
+          description: "Run `prismesh status` there."
       - alert: PrismeshForgedGossip
         expr: increase(prismesh_gossip_dropped_total{reason="forged"}[5m]) > 0
         labels: {severity: critical}
@@ -40,7 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An endpoint is not ready for at least one node
-          description: "Check the apiserver and the network. If its node is gone for good, the alert ends after a day, or within an hour of `prismesh forget`."
+          description: "Check the apiserver and the network. If its node is gone for good, the alert ends after a day."
       - alert: PrismeshSlowApiserver
         expr: increase(prismesh_client_hello_replays_total[5m]) > 10
         labels: {severity: warning}
@@ -73,7 +73,7 @@ groups:
           summary: The agent has a bug
           description: "Please report it with the file that `prismesh bundle` writes."
       - alert: PrismeshConnectionsReset
-        expr: increase(prismesh_upstream_resets_total{reason!~"drain|rebalance"}[5m]) > 0
+        expr: increase(prismesh_upstream_resets_total{reason!="moved"}[5m]) > 0
         labels: {severity: info}
         annotations:
           summary: Connections to a failing apiserver were reset

@@ -99,7 +99,7 @@ impl Cluster {
             is_isolated: self.is_isolated,
         };
         build(
-            &survey,
+            survey,
             &self.known,
             &self.timeline,
             Moment::START + 10 * MINUTE,
@@ -261,10 +261,10 @@ fn two_workers_with_one_name_are_a_problem() {
 }
 
 #[test]
-fn a_replaced_control_plane_node_is_a_problem_until_it_is_forgotten() {
+fn a_replaced_control_plane_node_leaves_its_address_to_its_successor() {
     let mut cluster = Cluster::new(3, 0);
     (cluster.nodes[1].away, cluster.nodes[1].endpoints) = (Some(60 * MINUTE), vec![endpoint(2)]);
-    let away = "No gossip from 1 node of the control plane; start the agent, or use `prismesh forget` for a deleted node [cp-2]";
+    let away = "No gossip from 1 node of the control plane [cp-2]";
     cluster.check(false, &[away]);
     let names: Vec<_> = cluster
         .view()
@@ -273,6 +273,33 @@ fn a_replaced_control_plane_node_is_a_problem_until_it_is_forgotten() {
         .map(|one| one.name)
         .collect();
     assert_eq!(names, ["cp-1", "cp-3"]);
+
+    cluster.known[2].sources.push(Source::Service);
+    cluster.set_state(1, Down);
+    cluster.check(true, &[]);
+}
+
+#[test]
+fn a_control_plane_node_that_is_silent_and_unlisted_leaves_the_view() {
+    let mut cluster = Cluster::new(3, 1);
+    cluster.nodes[1].away = Some(MINUTE);
+    cluster.set_state(1, Down);
+    let away = "No gossip from 1 node of the control plane [cp-2]";
+    let problems = ["cp-2 is down: the reason []", away];
+    // Without a list, and while the list names the node.
+    cluster.check(false, &problems);
+    for known in &mut cluster.known {
+        known.sources.push(Source::Service);
+    }
+    cluster.check(false, &problems);
+
+    cluster.known[1].sources = vec![Source::Gossip];
+    cluster.check(true, &[]);
+    let summary = cluster.view().summary;
+    assert_eq!(summary, "2 of 2 apiservers ready, 3 of 3 nodes live");
+
+    cluster.set_state(1, Ready);
+    cluster.check(false, &[away]);
 }
 
 #[test]
@@ -318,18 +345,16 @@ fn an_incomplete_view_is_not_all_right() {
 }
 
 #[test]
-fn a_dead_load_balancer_and_a_drain_are_notes() {
+fn a_dead_load_balancer_is_a_note() {
     let mut cluster = Cluster::new(2, 1);
     cluster.known.push(Explanation::example(
         endpoint(9),
         Source::LoadBalancer,
         Down,
     ));
-    cluster.known[1].drained = true;
     cluster.nodes[1].observations.push(seen(endpoint(9), Ready));
     cluster.nodes[2].observations.push(seen(endpoint(9), Down));
-    let drained = "cp-2 is drained by an administrator []";
-    cluster.check(true, &[drained, "load balancer is down: the reason []"]);
+    cluster.check(true, &["load balancer is down: the reason []"]);
 }
 
 #[test]

@@ -19,10 +19,7 @@
 //! cipher's key to a purpose and a cluster. Secrets are zeroised when the last clone of their key
 //! is dropped; the text of a keyring file is not.
 
-mod edit;
-
 use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -33,10 +30,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-pub(crate) use self::edit::{EditError, Edited};
-
-/// Maximum number of keys in a keyring. A rotation needs two; the rest allows for removals that
-/// were forgotten.
+/// Maximum number of keys in a keyring. A rotation needs two.
 pub(crate) const MAX_KEYS: usize = 8;
 
 const SECRET_BYTES: usize = 32;
@@ -61,26 +55,6 @@ impl fmt::Display for KeyId {
 impl fmt::Debug for KeyId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
-    }
-}
-
-/// A text is not a key id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a key id; expected 8 hexadecimal digits")]
-pub struct KeyIdError;
-
-impl FromStr for KeyId {
-    type Err = KeyIdError;
-
-    /// Reads what `Display` writes; upper case is accepted.
-    fn from_str(text: &str) -> Result<KeyId, KeyIdError> {
-        // `from_str_radix` alone would accept a sign.
-        if text.len() != 8 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(KeyIdError);
-        }
-        u32::from_str_radix(text, 16)
-            .map(|number| KeyId(number.to_be_bytes()))
-            .map_err(|_| KeyIdError)
     }
 }
 
@@ -373,6 +347,18 @@ impl Keyring {
         }
     }
 
+    /// The keyrings of the three steps that replace all keys of a full keyring by a new key: it is
+    /// accepted, it is used, and it is the only key.
+    pub(crate) fn rotation(&self) -> [Keyring; 3] {
+        let (old, new) = (self.primary().clone(), Key::random());
+        [
+            vec![old.clone(), new.clone()],
+            vec![new.clone(), old],
+            vec![new],
+        ]
+        .map(|keys| Keyring { keys })
+    }
+
     /// Whether this keyring signs: all of its keys are full keys.
     pub fn is_full(&self) -> bool {
         self.primary().kind() == KeyKind::Full
@@ -468,16 +454,15 @@ pub enum KeyringProblem {
     #[error("the same key as in line {0}; remove one of the two lines")]
     Twice(usize),
     /// More than [`MAX_KEYS`].
-    #[error("more than {MAX_KEYS} keys; remove old ones with `prismesh key remove`")]
+    #[error("more than {MAX_KEYS} keys; remove old ones")]
     TooMany,
     /// No key at all.
     #[error("no key in this file; make a keyring with `prismesh key generate`")]
     Empty,
 }
 
-/// A keyring file line by line, with the index of each key's line.
+/// The keys of a keyring file, each with the index of its line.
 struct Lines {
-    text: Vec<String>,
     keys: Vec<(usize, Key)>,
 }
 
@@ -494,10 +479,7 @@ impl Lines {
                 problem: KeyringProblem::NotText,
             }
         })?;
-        let mut lines = Lines {
-            text: text.lines().map(str::to_owned).collect(),
-            keys: Vec::new(),
-        };
+        let mut lines = Lines { keys: Vec::new() };
         for (index, line) in text.lines().enumerate() {
             let line = line.trim();
             if !line.is_empty() && !line.starts_with('#') {

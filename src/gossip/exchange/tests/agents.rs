@@ -125,7 +125,7 @@ impl Agents {
     /// Whether each running node lists exactly the running apiservers and their nodes.
     pub(super) fn lists_only_what_runs(&self) -> bool {
         self.running().into_iter().all(|host| {
-            let known = self.agents[&host].engine.explain(Moment::START);
+            let known = self.agents[&host].engine.explain();
             let others = self.apiservers.iter().filter(|other| **other != host);
             known.len() == self.apiservers.len() && self.listed(host).len() == others.count()
         })
@@ -199,8 +199,7 @@ impl Agents {
                     verdict: None,
                     has_namesake: false,
                 };
-                let items = catalog.items_to_publish().map(|(.., item)| item.clone());
-                for item in items.collect::<Vec<_>>() {
+                if let Some(item) = catalog.own().cloned() {
                     let _ = self.node(host).exchange.merge(now, &item);
                 }
                 members.insert(node(other), member);

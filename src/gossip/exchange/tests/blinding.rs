@@ -422,21 +422,10 @@ fn an_item_that_is_not_newer_is_dropped_before_its_signature_is_checked() {
     let mut net = Net::cluster(3, 1);
     let record = net.nodes[&1].record.clone().unwrap();
     net.change(1, |_| {});
-    let drain = |number| {
-        let (name, seconds) = (name(2), 600);
-        Item::Drain(crate::gossip::wire::Drain {
-            name,
-            number,
-            seconds,
-        })
-    };
-    let held = drain(2).sign(&net.full, CLUSTER).unwrap().bytes;
-    let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;
-    exchange.drain(net.now, &held).unwrap();
     net.run(ms(1_000));
     let before = (net.nodes[&VICTIM].sent, net.nodes[&VICTIM].events.len());
     let view = Item::View(View::new(node(1), 1, 0));
-    for item in [Item::Record(record), view, drain(1)] {
+    for item in [Item::Record(record), view] {
         let mut broken = item.sign(&net.full, CLUSTER).unwrap().bytes;
         broken[10] ^= 1;
         for host in [1, 2, VICTIM] {

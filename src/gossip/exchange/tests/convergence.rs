@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::engine::event::HealthState;
-use crate::gossip::wire::{Item, Removal};
+use crate::gossip::wire::Item;
 
 #[test]
 fn a_worker_with_one_seed_knows_the_core_within_100_ms() {
@@ -122,41 +122,6 @@ fn a_core_member_learns_that_it_has_signed_a_newer_record() {
 }
 
 #[test]
-fn a_removed_record_does_not_come_back() {
-    let mut net = Net::cluster(3, 3);
-    net.nodes.get_mut(&3).unwrap().up = false;
-    let removal = Item::Removal(Removal {
-        name: name(3),
-        generation: 1,
-    })
-    .sign(&net.full, CLUSTER)
-    .unwrap();
-    let now = net.now;
-    net.nodes
-        .get_mut(&5)
-        .unwrap()
-        .exchange
-        .merge(now, &removal.bytes)
-        .unwrap();
-    let gone = |net: &Net| {
-        [1, 4, 5, 6]
-            .iter()
-            .all(|host| net.exchange(*host).catalog.record(node(3)).is_none())
-    };
-    assert!(
-        net.run_until(ms(20_000), gone).is_some(),
-        "from a worker to the core, and to the other workers"
-    );
-    net.run(ms(60_000));
-    assert!(gone(&net));
-    assert!(
-        net.nodes[&1]
-            .events
-            .contains(&Event::NodeRemoved { node: node(3) })
-    );
-}
-
-#[test]
 fn what_workers_report_is_in_every_view() {
     let mut net = Net::cluster(2, 4);
     let observation = |state, connections| Observation {
@@ -181,9 +146,7 @@ fn what_workers_report_is_in_every_view() {
     let told = |net: &Net| {
         net.hosts().iter().all(|host| {
             let summary = net.exchange(*host).summarizer.summary();
-            summary.cluster_size == 6
-                && summary.connections.get(&endpoint(1).tag()) == Some(&40)
-                && summary.failing.contains(&endpoint(1).tag())
+            summary.cluster_size == 6 && summary.failing.contains(&endpoint(1).tag())
         })
     };
     let took = net.run_until(ms(20_000), told).unwrap();

@@ -3,7 +3,7 @@
 use super::agents::{Agents, DAY, HOUR, WORKERS};
 use super::*;
 use crate::gossip::DropReason;
-use crate::gossip::wire::{Drain, Item, Removal};
+use crate::gossip::wire::Item;
 
 /// The record of a node that has never run in this test.
 fn record_of(net: &Net, host: usize, generation: u64) -> Vec<u8> {
@@ -180,28 +180,6 @@ fn a_worker_with_256_dead_members_learns_of_a_new_one_at_once() {
     net.run(ms(5_000));
     assert!(net.sees(2, 1) && net.sees(2, 3));
     assert_eq!(net.nodes[&1].stats.dropped(DropReason::Malformed), 0);
-}
-
-#[test]
-fn old_removals_and_ended_drains_give_way_to_new_ones() {
-    let mut net = Net::cluster(1, 0);
-    for number in 1..=260 {
-        let name = format!("gone-{number}");
-        let drain = Item::Drain(Drain {
-            name: name.clone(),
-            number,
-            seconds: 0,
-        });
-        let removal = Item::Removal(Removal {
-            name,
-            generation: number,
-        });
-        let [drain, removal] = [drain, removal].map(|item| item.sign(&net.full, CLUSTER).unwrap());
-        let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;
-        exchange.drain(net.now, &drain.bytes).unwrap();
-        exchange.forget(net.now, &removal.bytes).unwrap();
-    }
-    assert_eq!(net.exchange(1).catalog.items().count(), 1 + 2 * 256);
 }
 
 #[test]

@@ -5,13 +5,11 @@
 mod agents;
 mod blinding;
 mod convergence;
-mod drains;
 mod gone;
 mod hostile;
 mod members;
 mod names;
 mod pushes;
-mod removals;
 mod years;
 
 use std::cmp::Reverse;

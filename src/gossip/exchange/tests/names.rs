@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::gossip::crypto::{DatagramCipher, DatagramKind};
-use crate::gossip::wire::{Item, Removal, Report, Update};
+use crate::gossip::wire::{Report, Update};
 
 fn own_record(net: &Net, host: usize) -> &Record {
     net.exchange(host)
@@ -166,32 +166,10 @@ fn merge_at(net: &mut Net, host: usize, item: &[u8]) {
 }
 
 #[test]
-fn the_endpoint_of_a_removed_namesake_is_no_longer_named() {
-    let mut net = namesakes();
-    let removal = Item::Removal(Removal {
-        name: name(2),
-        generation: 60,
-    });
-    let removal = removal.sign(&net.full, CLUSTER).unwrap().bytes;
-    merge_at(&mut net, 9, &removal);
-    merge_at(&mut net, 2, &removal);
-    net.nodes
-        .get_mut(&2)
-        .unwrap()
-        .exchange
-        .begin(net.now, 61, addr(2));
-    net.run(ms(6_000));
-    assert_eq!(own_record(&net, 2).endpoints, [endpoint(2)]);
-}
-
-#[test]
 fn only_the_removal_of_a_key_withdraws_the_endpoint_of_a_namesake() {
     let mut net = namesakes();
-    let added = Keyring::append(net.full.to_text().as_bytes()).unwrap().text;
-    for (keyring, endpoints) in [
-        (Keyring::parse(added.as_bytes()).unwrap(), 2),
-        (Keyring::random(), 1),
-    ] {
+    let [added, ..] = net.full.rotation();
+    for (keyring, endpoints) in [(added, 2), (Keyring::random(), 1)] {
         net.nodes
             .get_mut(&2)
             .unwrap()

@@ -5,7 +5,7 @@ use crate::engine::endpoint::EndpointTag;
 use crate::engine::event::HealthState;
 use crate::gossip::crypto::{DatagramCipher, DatagramKind};
 use crate::gossip::exchange::pushes::ViewChange;
-use crate::gossip::wire::{Item, Removal, Report, UNSET, Update};
+use crate::gossip::wire::{Report, UNSET, Update};
 
 #[test]
 fn a_change_of_a_control_plane_reaches_all_workers_within_100_ms() {
@@ -101,20 +101,15 @@ fn an_acknowledgement_is_answered_only_if_the_digests_differ() {
         (10..=15).contains(&pushes),
         "{pushes} datagrams: one push to each worker, and answers to regular Reports"
     );
-    // The core member learns of a removal that it does not push.
+    // The core member learns of a tombstone that it does not push.
     net.run(ms(10_000));
-    let removal = Item::Removal(Removal {
-        name: "gone".to_owned(),
-        generation: 1,
-    })
-    .sign(&net.full, CLUSTER)
-    .unwrap();
+    let gone = crate::gossip::testing::tombstone(&net.full, CLUSTER, "gone", 1);
     let now = net.now;
     net.nodes
         .get_mut(&1)
         .unwrap()
         .exchange
-        .merge(now, &removal.bytes)
+        .merge(now, &gone)
         .unwrap();
     net.captured = Some(Vec::new());
     net.change(1, |record| record.apiserver = Some(ApiserverState::Ready));

@@ -227,7 +227,7 @@ impl Pod {
             return Ok(false);
         }
         let steering = match self.steering {
-            // The pod's policy can change during a long drain.
+            // The pod's policy can change during a long fault.
             Some(steering)
                 if plan.targets.contains(&steering.target)
                     && steering.reached.elapsed() < MAX_PROBE_GAP_IN_USE =>

@@ -1,5 +1,5 @@
-# kubectl's long operations through prismesh stay whole while the load balancer dies. exec and port-forward also survive drains,
-# and all survive restarts of the agents.
+# kubectl's long operations through prismesh stay whole while the load balancer dies. exec and port-forward
+# also survive restarts of the agents.
 # shellcheck disable=SC2154 # The script that sources this file sets the variables.
 : "${TEST_BED:?run this with: simulations cluster}"
 
@@ -60,21 +60,13 @@ pkill -x kubectl
 quietly kubectl delete --raw '/api/v1/namespaces/default/configmaps?labelSelector=large'
 on lb systemctl start haproxy
 
-# A drain moves only connections that offer HTTP/2, and quiet ones within about a second.
-step "Quiet exec and port-forward stay while each apiserver is drained in turn"
+step "Quiet exec and port-forward stay while each agent restarts, and no node logs a warning"
 for websockets in true false; do
     KUBECTL_REMOTE_COMMAND_WEBSOCKETS=$websockets through_agent exec server -- sh -c 'echo Running; sleep 600' &>"exec.$websockets" &
     KUBECTL_PORT_FORWARD_WEBSOCKETS=$websockets through_agent port-forward server :8000 &>"forward.$websockets" &
     within 30 grep Running "exec.$websockets"
     within 30 grep Forwarding "forward.$websockets"
 done
-for machine in $control_planes; do
-    quietly on "$machine" 'prismesh drain --timeout 5s && prismesh undrain'
-done
-prints '^4$' pgrep --count -x kubectl
-on worker-2 'curl -sS http://127.0.0.1:7446/metrics' | quietly grep '^prismesh_upstream_resets_total.*"drain".* [1-9]'
-
-step "They also stay while each agent restarts, and no node logs a warning"
 begin=$(date +%s)
 for machine in $control_planes worker-2; do on "$machine" systemctl restart prismesh; done
 sleep 15

@@ -238,14 +238,14 @@ disable() {
     on lb systemctl start haproxy
     for node in $protected; do within 90 quietly on "$node" prismesh disable --dry-run; done
     # Neither a file that a tool has overwritten nor a mistake in it blocks the way back.
-    on worker-1 'echo "rebalance: true" >/etc/prismesh/config.yaml; systemctl reload prismesh'
+    on worker-1 'echo "max-connections: 900" >/etc/prismesh/config.yaml; systemctl reload prismesh'
     on worker-2 'echo "max-conections: 1" >/etc/prismesh/config.yaml'
     for node in $workers $control_planes; do
         ends_with changed: output_of "$node" uninstall#disable-prismesh
         is_disabled "$node"
     done
     fails_with 'not enabled' on worker-1 prismesh drill --yes
-    prints '^rebalance: true$' on worker-1 cat /etc/prismesh/config.yaml
+    prints '^max-connections: 900$' on worker-1 cat /etc/prismesh/config.yaml
     changes_nothing worker-1 ends_with unchanged: output_of worker-1 uninstall#disable-prismesh
     for node in $workers; do
         within 40 has_renewed_lease "$node" "$EPOCHSECONDS"

@@ -54,18 +54,6 @@ agents-restarted() {
     does_no_harm each "$protected" on systemctl restart prismesh
 }
 
-# The leaders' connections stay on the drained apiserver, and all new connections go elsewhere.
-kill_drained_apiserver() {
-    restart_leaders worker-1
-    lacks "$victim" apiservers_of_leaders worker-1
-    kill_apiserver "$victim" 5
-}
-
-drain() {
-    choose_victim "Pods are steered away from a drained apiserver, which is then killed"
-    does_no_harm while_drained "$victim" kill_drained_apiserver
-}
-
 # After a fault of the whole control plane, all leaders have lost their leases, and controllers and kubelets back off.
 works_again() {
     local node

@@ -72,6 +72,5 @@ new-control-plane() {
     stop_machine cp-4
     within 60 kubectl delete node cp-4
     within 180 prints '^10.88.0.14:6443$' on worker-1 "jq -r '.departed | keys[]' /var/lib/prismesh-root/cluster.json"
-    within 60 on cp-1 prismesh forget cp-4
     recover
 }

@@ -130,7 +130,7 @@ fn a_client_of_one_apiservers_address_reaches_no_other_apiserver() -> Result<()>
         // This address is only a load balancer's.
         wait_for_apiserver(ECHO_V6, "fd00:96::1").await?;
 
-        let checks = format!("{:?}", checks(&[], &node.agent)?);
+        let checks = format!("{:?}", checks(&node.agent)?);
         ensure!(
             checks.contains(&format!("{REFUSING} does not answer")),
             "{checks}"

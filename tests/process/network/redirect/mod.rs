@@ -465,8 +465,7 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
 
 #[test]
 fn disable_removes_everything_whatever_the_operators_file_holds() -> Result<()> {
-    const ENROLMENT: &str =
-        r#"{"access": {"machine": {"kubeconfig": "/k"}}, "was-configured-by-hand": false}"#;
+    const ENROLMENT: &str = r#"{"access": {"machine": {"kubeconfig": "/k"}}}"#;
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         // This systemctl records its calls, and finds every unit enabled.
@@ -475,7 +474,7 @@ fn disable_removes_everything_whatever_the_operators_file_holds() -> Result<()> 
             "chmod +x /run/systemctl; PATH=/run {} disable",
             node.env.prismesh.display()
         );
-        for (name, text) in [("typo", "clustre: a"), ("other", "rebalance: true")] {
+        for (name, text) in [("typo", "clustre: a"), ("other", "log-level: debug")] {
             node.write_config()?;
             node.start_service(name, USER, LOADED).await?.kill();
             fs::write("/var/lib/prismesh-root/enrolment.json", ENROLMENT)?;

@@ -330,22 +330,9 @@ fn neither_debug_nor_an_error_shows_a_secret() {
 }
 
 #[test]
-fn a_key_id_is_read_as_it_is_written() {
+fn a_key_id_is_written_in_hexadecimal() {
     let id = KeyId([0x0a, 0xbc, 0, 0xff]);
     assert_eq!(id.to_string(), "0abc00ff");
-    assert_eq!("0abc00ff".parse(), Ok(id));
-    assert_eq!("0ABC00FF".parse(), Ok(id));
-    for wrong in [
-        "",
-        "0abc00f",
-        "0abc00ff0",
-        "0abc00fg",
-        "+abc00ff",
-        "0x0abc00",
-        "éabc00f",
-    ] {
-        assert_eq!(wrong.parse::<KeyId>(), Err(KeyIdError), "{wrong}");
-    }
 }
 
 #[test]
@@ -384,17 +371,12 @@ proptest! {
     #![proptest_config(crate::proptest_config())]
 
     #[test]
-    fn no_bytes_make_parsing_or_editing_panic(lines in proptest::collection::vec(line(), 0..12), id in any::<[u8; 4]>()) {
+    fn no_bytes_make_parsing_panic(lines in proptest::collection::vec(line(), 0..12)) {
         let file = lines.join(&b'\n');
         let parsed = Keyring::parse(&file);
         if let Ok(parsed) = &parsed {
             prop_assert_eq!(&keyring(&parsed.to_text()), parsed);
             prop_assert_eq!(keyring(&parsed.reader_text()).key_ids(), parsed.key_ids());
-        }
-        let promoted = [Keyring::promote(&file, None), Keyring::promote(&file, Some(KeyId(id)))];
-        for edited in promoted.into_iter().chain([Keyring::append(&file), Keyring::remove(&file, KeyId(id))]).flatten() {
-            prop_assert!(parsed.is_ok());
-            prop_assert_eq!(keyring(&edited.text).key_ids(), edited.left);
         }
     }
 }
