@@ -62,7 +62,7 @@ async fn a_replayed_core_message_is_answered_at_the_signed_address_only() {
         limited >= 9,
         "of ten at the same time one is answered: {limited}"
     );
-    drop(third);
+    drop((asker, third));
     // A tombstone counts only once the member is no longer live.
     asked.idle(20 * SECOND).await;
     let gone = super::super::testing::tombstone(&keyring, CLUSTER, "node-2", u64::MAX / 2);

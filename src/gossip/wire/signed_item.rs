@@ -174,8 +174,8 @@ impl Item {
         }
     }
 
-    /// Signs with the primary key. Lists are cut to what receivers accept, and a view is cut until
-    /// it fits. [`None`] with a reader keyring, and if receivers would reject the item.
+    /// Signs with the primary key. Lists are cut to what receivers accept. [`None`] with a reader
+    /// keyring, and if receivers would reject the item.
     pub fn sign(mut self, keyring: &Keyring, cluster: &str) -> Option<SignedItem> {
         let key = keyring.primary();
         let body = match &mut self {
@@ -189,11 +189,6 @@ impl Item {
                 view.cluster_size = view.cluster_size.min(view.max_cluster_size());
                 view.failing.truncate(MAX_VIEW_ENDPOINTS);
                 view.round_trips.truncate(MAX_VIEW_ENDPOINTS);
-                // Live members and failing endpoints always fit. Round trips may go, because
-                // workers also measure their own.
-                while HEADER + codec::encode(view)?.len() > MAX_ITEM {
-                    view.round_trips.pop()?;
-                }
                 codec::encode(view)
             }
         }?;
@@ -405,37 +400,15 @@ mod tests {
     }
 
     #[test]
-    fn a_view_of_sixteen_core_members_and_all_endpoints_fits_a_datagram() {
-        let signed = Item::View(full_view())
-            .sign(&Keyring::random(), "c")
-            .unwrap();
-        assert!(signed.bytes.len() <= MAX_ITEM, "{}", signed.bytes.len());
-    }
-
-    #[test]
-    fn a_view_that_is_too_large_keeps_live_members_and_failures() {
-        let live: Vec<_> = (0..32)
-            .map(|n| (NodeId::of(&format!("cp-{n}")), u64::MAX - n))
-            .collect();
-        let failing: Vec<_> = (0..32).map(|n| [n; 4]).collect();
-        let large = View {
-            live: live.clone(),
-            failing: failing.clone(),
+    fn the_largest_view_fits_a_datagram() {
+        let largest = Item::View(View {
+            live: vec![(NodeId::of("cp"), u64::MAX); MAX_LIVE],
+            cluster_size: 500_000,
+            failing: vec![[255; 4]; MAX_VIEW_ENDPOINTS],
             ..full_view()
-        };
-        let keyring = Keyring::random();
-        let signed = Item::View(large).sign(&keyring, "c").unwrap();
-        let Item::View(view) = SignedItem::verify(&signed.bytes, &keyring, "c")
-            .unwrap()
-            .item
-        else {
-            panic!("a view")
-        };
-        assert_eq!(
-            (view.live, view.failing, view.cluster_size),
-            (live, failing, 10_000)
-        );
-        assert!(view.round_trips.len() < MAX_VIEW_ENDPOINTS);
+        });
+        let signed = largest.clone().sign(&Keyring::random(), "c").unwrap();
+        assert_eq!(signed.item, largest);
     }
 
     #[test]
