@@ -85,7 +85,7 @@ prop_compose! {
     ) -> [Item; 2] {
         [
             Item::Record(Record {
-                name: name.clone(),
+                name,
                 generation: number,
                 version: number,
                 role: Role::ControlPlane,

@@ -383,8 +383,8 @@ mod tests {
         let table = [
             (false, BY_HAND, "", "cluster"),
             (false, BY_HAND, "cluster: [", "config.yaml:1"),
-            (true, "rebalance: true", "max-conections: 1", "max-connections"),
-            (true, "rebalance: true", "\nadmin: nowhere", "config.yaml:2"),
+            (true, "log-level: debug", "max-conections: 1", "max-connections"),
+            (true, "log-level: debug", "\nadmin: nowhere", "config.yaml:2"),
             (true, "", "cluster: test", "the Secret names the cluster prod"),
         ];
         for (is_enabled, accepted, wrong, reason) in table {
