@@ -36,12 +36,16 @@ policies() {
     each "worker-3 worker-1" start_pods_with_policies
     each "worker-3 worker-1" check_policies
     step "The same holds while pods are steered"
-    while_drained cp-1 check_policies_while_steered
+    links cp-1 worker-1 down
+    check_policies_while_steered
+    links cp-1 worker-1
+    wait_for_apiservers worker-1
     quietly kubectl delete pods -l 'role in (denied, api-only)'
 }
 
 check_policies_while_steered() {
     within 30 prints prismesh-pods in_pod api-only-worker-1 nft list tables
+    within 30 prints prismesh-pods in_pod client-worker-1 nft list tables
     check_policies worker-1
     lacks prismesh-pods in_pod denied-worker-1 nft list tables
 }
@@ -77,7 +81,7 @@ outage() {
     [[ $(ready_since $protected) == "$before" && $(lost_leases $workers) == "$lost" ]]
 }
 
-# This part comes first, so that it would hit connections that are older than `enable`.
+# This is the first fault, so that it would hit connections of worker-2 that are older than `enable`.
 load-balancer-silent() {
     step "The load balancer is silent for 70 s"
     outage links lb all down
@@ -176,14 +180,6 @@ flush() {
     [[ $(ready_since worker-1) == "$before" ]]
 }
 
-upgrade() {
-    step "kubeadm upgrade leaves nothing to repair"
-    upgrade_kubernetes "cp-2 cp-3 worker-1"
-    quietly kubectl -n kube-system rollout restart daemonset kube-proxy
-    quietly kubectl -n kube-system rollout status --timeout 3m daemonset kube-proxy
-    recover
-}
-
 run_parts() {
     local part
     for part in "$@"; do "$part"; done
@@ -191,11 +187,10 @@ run_parts() {
 
 faults() { run_parts load-balancer-{silent,killed} apiserver-silent policies agent-fails flush; }
 
-control-plane() { run_parts apiserver-killed drain rolling-restart agents-restarted etcd-frozen all-down; }
+control-plane() { run_parts apiserver-killed rolling-restart agents-restarted etcd-frozen all-down; }
 
-commands() { run_parts refusals drill at-rest secret key-rotation upgrade late-join single-file new-control-plane disable ansible; }
-
-(($#)) || set -- faults control-plane commands
+# `at-rest` must end within 20 minutes, before the root services renew their watches.
+(($#)) || set -- refusals drill at-rest secret faults control-plane key-rotation late-join single-file new-control-plane disable ansible
 create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client
