@@ -56,7 +56,6 @@ impl Server {
             is_explicit: true,
         };
         let config = Config {
-            rebalance: false,
             redirect: None,
             steer_pods: None,
             hosts_fallback: false,
@@ -72,7 +71,7 @@ impl Server {
             service_endpoints: vec![],
             ca: Some(self.ours.cert_file()),
             server_name: "kubernetes".to_owned(),
-            probe_credentials: None,
+            probe_token_file: None,
             allow_cidrs: vec![],
             max_connections: None,
             state_dir: self.directory.clone(),
