@@ -37,7 +37,7 @@ cluster:
 # The other files in this folder show more faults. A step without `lasts` lasts until the end.
 steps:
   - {at: 35s, lasts: 15s, apiserver: {of: cp-1, mode: hung}}
-  # These workers can reach no apiserver meanwhile, so some of their connections fail in any case.
+  # These workers can reach no apiserver meanwhile, so their leaders lose their leases in any case.
   - {at: 55s, lasts: 12s, partition: {of: west-*}}
   - {at: 70s, lasts: 15s, balancer: {mode: refusing}}
 lasts: 90s

@@ -1,4 +1,4 @@
-//! Durations as text: `250ms`, `10s`, `1.5m`, `1h30m`. A bare number is milliseconds.
+//! Durations as text: `250ms`, `10s`, `1.5m`, `1h30m`. On a command line, a bare number is milliseconds.
 
 use std::fmt;
 
@@ -47,11 +47,10 @@ impl Visitor<'_> for Reader {
     }
 
     fn visit_u64<E: de::Error>(self, ms: u64) -> Result<Ms, E> {
-        Ok(ms)
-    }
-
-    fn visit_i64<E: de::Error>(self, ms: i64) -> Result<Ms, E> {
-        Ms::try_from(ms).map_err(|_| E::custom("a span of time is not negative"))
+        match ms {
+            0 => Ok(0),
+            _ => Err(E::custom(format!("{ms} needs a unit, such as {ms}s"))),
+        }
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Ms, E> {

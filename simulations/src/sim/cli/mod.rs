@@ -40,7 +40,7 @@ pub enum SimulatorCommand {
         source: Source,
         #[command(flatten)]
         options: RunOptions,
-        /// The number of the promise. By default, the first that is broken
+        /// The number of the promise. By default, the first that is broken and no known bug
         #[arg(long, value_name = "N")]
         promise: Option<usize>,
     },
@@ -139,8 +139,13 @@ async fn shrink(source: &Source, runner: &Runner, promise: Option<usize>) -> Res
     let (name, mut plan) = source.read()?;
     let violation = async |plan: &Plan, wanted: Option<usize>| {
         let (report, _) = runner.compare(&name, plan).await?;
-        let mut broken = report.verdict.broken();
-        let found = broken.find(|(promise, _)| wanted.is_none_or(|wanted| wanted == *promise));
+        let found = match wanted {
+            Some(wanted) => report
+                .verdict
+                .broken()
+                .find(|(promise, _)| *promise == wanted),
+            None => report.new_failures().next(),
+        };
         anyhow::Ok(found.map(|(promise, example)| (promise, example.to_owned())))
     };
     let found = violation(&plan, promise).await?;

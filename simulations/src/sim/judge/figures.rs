@@ -6,6 +6,9 @@ use super::Record;
 use crate::sim::model::log::{Client, End};
 use crate::sim::model::state::Ms;
 
+/// A request that has waited for this long at the end of the run has failed, in ms.
+const MAX_PENDING_TIME: Ms = 10_000;
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Figures {
     /// New connections with one request each, and those whose request failed in spite of a retry.
@@ -51,7 +54,10 @@ impl Record<'_> {
             .log
             .requests
             .iter()
-            .filter(|request| request.has_failed);
+            .filter(|request| match request.end {
+                Some(end) => end != End::Done,
+                None => request.began + MAX_PENDING_TIME <= self.plan.lasts,
+            });
         failed.map(|request| request.began).collect()
     }
 

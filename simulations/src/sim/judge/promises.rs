@@ -1,15 +1,17 @@
 //! When each promise applies, and what keeps it.
 
 use super::Verdict;
-use super::record::{Condition, Record, gossips, has_agent};
+use super::record::{Condition, Record, has_agent};
 use crate::sim::model::log::{ClientKind, Connection, End};
-use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, State, Traffic};
+use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, Server, State, Traffic};
 
 /// Promise 2: a leader's connection to a failed apiserver ends within this time.
 const FAILOVER_TIME: Ms = 8_000;
 /// Promise 2: clients of a starved apiserver need another that has been healthy for this long. No
 /// promise depends on anything older.
 const MEMORY: Ms = 30_000;
+/// Promise 2: another apiserver is almost faultless if its faults add up to no more than this.
+const BLIP: Ms = 500;
 /// Promise 3: a fault that is no longer than this cuts nothing.
 const SHORT_FAULT: Ms = 3_000;
 /// Promise 6: an apiserver is far if its round trip exceeds twice the lowest by this many ms.
@@ -22,6 +24,12 @@ const MAX_HANDSHAKES_PER_MINUTE: usize = 10;
 pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (node, opened) = (record.client(connection).node, connection.opened);
     let (until, has_answer) = match (connection.answer, connection.ended) {
+        // The handshake alone is no success if the apiserver has long been unable to serve.
+        (Some(answer), Some((_, End::TimedOut))) if opened >= FAILOVER_TIME => {
+            let is_stale =
+                record.has_failed(node, answer.apiserver, opened - FAILOVER_TIME, answer.at);
+            (answer.at, !is_stale)
+        }
         (Some(answer), _) => (answer.at, true),
         // A server that has just taken over an address answers before any agent can know of it.
         (None, None | Some((_, End::Done | End::Distrusted))) => return,
@@ -37,7 +45,7 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
     verdict.check(if is_told { 1 } else { 7 }, has_answer, || {
         let (node, usable) = (record.name(node), record.name(usable[0]));
         format!(
-            "{node} could not connect at {}, although {usable} was usable",
+            "{node} got no working connection at {}, although {usable} was usable",
             seconds(opened)
         )
     });
@@ -55,36 +63,43 @@ pub(super) fn leader_moves(record: &Record<'_>, connection: &Connection, verdict
         return;
     }
     let (node, apiserver, ended) = (client.node, answer.apiserver, record.end_of(connection));
-    let mut before = Condition::Healthy;
+    let mut had_failed = false;
     for (began, _, state) in history.spans(answer.at, ended) {
-        let fault = Condition::of(state, node, apiserver);
-        let is_new = fault != before;
-        before = fault;
+        let is_failed = Condition::of(state, node, apiserver).is_failed();
+        let is_new = is_failed && !had_failed;
+        had_failed = is_failed;
         let (deadline, last) = (began + FAILOVER_TIME, began + lease);
-        let since = match fault {
-            _ if !is_new || last > record.plan.lasts => continue,
-            Condition::Dead | Condition::WithoutEtcd => began,
-            Condition::Starved => began.saturating_sub(MEMORY),
-            _ => continue,
-        };
-        let lasts = |state: &State| Condition::of(state, node, apiserver) == fault;
-        let is_visible =
-            |state: &State| fault != Condition::WithoutEtcd || gossips(state, node, apiserver);
-        if !history.throughout(began, deadline, |state| lasts(state) && is_visible(state))
-            || !record.has_agent(node, since, last)
-            || record.healthy(node, since, last).is_empty()
+        if !is_new
+            || last > record.plan.lasts
+            || !record.has_failed(node, apiserver, began, deadline)
         {
+            continue;
+        }
+        let is_fed = |state: &State| Condition::of(state, node, apiserver) != Condition::Starved;
+        let since = if history.throughout(began, deadline, is_fed) {
+            began
+        } else {
+            began.saturating_sub(MEMORY)
+        };
+        let stays = |other: MachineId, condition: Condition, from: Ms, to: Ms| {
+            let differs = |state: &State| Condition::of(state, node, other) != condition;
+            history.time_with(from, to, differs) <= BLIP
+        };
+        let mut others = record
+            .apiservers
+            .iter()
+            .copied()
+            .filter(|other| *other != apiserver);
+        let is_better = |other| {
+            stays(other, Condition::Healthy, since, deadline) && record.can_know(node, other, since)
+        };
+        if !record.has_agent(node, since, last) || !others.clone().any(is_better) {
             continue;
         }
         let describe = |what: &str| {
             let (node, apiserver) = (record.name(node), record.name(apiserver));
-            let fault = match fault {
-                Condition::Starved => "was starved",
-                Condition::WithoutEtcd => "had no etcd",
-                _ => "was dead",
-            };
             format!(
-                "a leader on {node} {what}: {apiserver} {fault} from {} on",
+                "a leader on {node} {what} after {apiserver} failed at {}",
                 seconds(began)
             )
         };
@@ -97,17 +112,14 @@ pub(super) fn leader_moves(record: &Record<'_>, connection: &Connection, verdict
 
         // The leader may move to an apiserver that has only just failed too.
         let from = began.saturating_sub(FAILOVER_TIME);
-        let is_steady = |other: &MachineId| {
-            let first = Condition::of(history.at(from), node, *other);
-            history.throughout(from, last, |state| {
-                Condition::of(state, node, *other) == first
-            })
-        };
-        let is_only_fault = record
-            .apiservers
-            .iter()
-            .filter(|other| **other != apiserver)
-            .all(is_steady);
+        let is_only_fault = others.all(|other| {
+            stays(
+                other,
+                Condition::of(history.at(from), node, other),
+                from,
+                last,
+            )
+        });
         let next = client.renewals.partition_point(|at| *at <= began);
         let renewed = client.renewals[next - 1];
         // A leader that was late already has used up some of its time.
@@ -137,14 +149,20 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
         state.server(apiserver).incarnation == process
             && state.machines[node].agent != ProcessState::Off
     };
+    let since = ended.saturating_sub(MEMORY);
+    let stalls_together = history.throughout(since, ended, |state| {
+        let lacks_etcd = |server: &Server| server.mode == Mode::EtcdFrozen;
+        let serves = |server: &Server| !matches!(server.mode, Mode::EtcdFrozen | Mode::Refusing);
+        !lacks_etcd(state.server(apiserver)) || !state.apiservers().any(serves)
+    });
     let is_in_trouble = |state: &State| match Condition::of(state, node, apiserver) {
         _ if !has_agent(state, node) => true,
         Condition::Healthy | Condition::Leaving => false,
-        Condition::WithoutEtcd => state.apiservers().any(|server| server.mode == Mode::Ready),
+        Condition::WithoutEtcd => !stalls_together,
         Condition::Dead | Condition::Starved | Condition::Impaired => true,
     };
     let is_cut = matches!(connection.ended, Some((_, End::Broken)));
-    let trouble = history.time_with(ended.saturating_sub(MEMORY), ended, is_in_trouble);
+    let trouble = history.time_with(since, ended, is_in_trouble);
     if is_covered
         && client.kind.has_watch()
         && trouble <= SHORT_FAULT
@@ -165,12 +183,14 @@ pub(super) fn keeps_bytes(record: &Record<'_>, connection: &Connection, verdict:
     if !connection.is_proxied {
         return;
     }
-    // An agent learns only later that a stranger has taken over the address of an apiserver.
-    let was_never_ours = |server: &&MachineId| {
+    // An agent needs time to learn that a stranger has taken over an address, or that its
+    // configuration names a stranger.
+    let is_old_stranger = |server: &&MachineId| {
         let is_stranger = |state: &State| state.server(**server).mode.is_stranger();
-        history.throughout(0, ended, is_stranger) && !record.is_configured(node, **server)
+        history.throughout(opened.saturating_sub(MEMORY), ended, is_stranger)
+            && (opened >= MEMORY || !record.is_configured(node, **server))
     };
-    let stranger = connection.strangers.iter().find(was_never_ours);
+    let stranger = connection.strangers.iter().find(is_old_stranger);
     verdict.check(5, stranger.is_none(), || {
         let (node, server) = (
             record.name(node),

@@ -14,6 +14,11 @@ const DISCOVERY_TIME: Ms = 5_000;
 /// A path with a longer round trip in ms is not a working path: a TLS handshake takes a second.
 const MAX_ROUND_TRIP: u32 = 300;
 
+/// A path that loses at most this share of its packets, and an apiserver whose answers take at most
+/// this many ms longer, are still healthy.
+const NEGLIGIBLE_LOSS: f64 = 0.01;
+const NEGLIGIBLE_DELAY: u32 = 100;
+
 pub(crate) struct Record<'a> {
     pub(crate) plan: &'a Plan,
     pub(crate) history: History,
@@ -44,22 +49,30 @@ impl Condition {
             _ if !path.open => Condition::Dead,
             Mode::Refusing | Mode::Hung | Mode::Dropping => Condition::Dead,
             Mode::WrongCertificate | Mode::NotTls => Condition::Dead,
-            _ if path.loss > 0.0 || path.delay > MAX_ROUND_TRIP => Condition::Impaired,
-            Mode::Ready => Condition::Healthy,
+            Mode::Starved => Condition::Starved,
+            Mode::EtcdFrozen => Condition::WithoutEtcd,
+            _ if path.loss > NEGLIGIBLE_LOSS || path.delay > MAX_ROUND_TRIP => Condition::Impaired,
+            Mode::Ready | Mode::Slow(..=NEGLIGIBLE_DELAY) => Condition::Healthy,
             Mode::NotReady | Mode::Overloaded | Mode::Closed | Mode::QueueFull => {
                 Condition::Leaving
             }
-            Mode::Starved => Condition::Starved,
-            Mode::EtcdFrozen => Condition::WithoutEtcd,
             Mode::Slow(_) | Mode::Capacity(_) => Condition::Impaired,
         }
     }
+
+    /// Whether a leader would lose its lease on this apiserver.
+    pub(super) fn is_failed(self) -> bool {
+        matches!(
+            self,
+            Condition::Dead | Condition::Starved | Condition::WithoutEtcd
+        )
+    }
 }
 
-/// Whether the agents of both machines run, and gossip passes between them without loss.
-pub(super) fn gossips(state: &State, one: MachineId, other: MachineId) -> bool {
+/// Whether the agents of both machines run, and gossip passes between them.
+fn gossips(state: &State, one: MachineId, other: MachineId) -> bool {
     let path = state.round_trip(one, other, Traffic::Gossip);
-    path.open && path.loss == 0.0 && has_agent(state, one) && has_agent(state, other)
+    path.open && path.loss <= NEGLIGIBLE_LOSS && has_agent(state, one) && has_agent(state, other)
 }
 
 pub(super) fn has_agent(state: &State, node: MachineId) -> bool {
@@ -106,6 +119,22 @@ impl Record<'_> {
         self.apiservers.iter().copied().filter(is_healthy).collect()
     }
 
+    /// Whether an apiserver has failed for a node in all this time, in a way that the node can notice.
+    pub(super) fn has_failed(
+        &self,
+        node: MachineId,
+        apiserver: MachineId,
+        from: Ms,
+        to: Ms,
+    ) -> bool {
+        self.history.throughout(from, to, |state| {
+            match Condition::of(state, node, apiserver) {
+                Condition::WithoutEtcd => gossips(state, node, apiserver),
+                condition => condition.is_failed(),
+            }
+        })
+    }
+
     /// Whether a node could find this apiserver at that time without its memory and other nodes.
     pub(super) fn is_told(&self, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
         let is_live_seed =
@@ -117,7 +146,7 @@ impl Record<'_> {
         node == apiserver || self.plan.cluster.is_listed()
     }
 
-    fn can_know(&self, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
+    pub(super) fn can_know(&self, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
         if self.is_configured(node, apiserver) {
             return true;
         }

@@ -104,7 +104,8 @@ pub(crate) enum End {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) began: Ms,
-    pub(crate) has_failed: bool,
+    /// [`None`] while the request is under way.
+    pub(crate) end: Option<End>,
 }
 
 #[derive(Debug, Default)]

@@ -17,6 +17,10 @@ pub(crate) mod shrink;
 /// Limits beyond which a file has a typing error: no simulation would end.
 const MAX_NODES: usize = 16_384;
 const MAX_DURATION: Ms = 7 * 24 * 3_600_000;
+/// All agents of up to 5,000 nodes have started by then.
+const START_TIME: Ms = 5_000;
+/// systemd's watchdog ends an agent that is frozen for longer.
+const MAX_FREEZE: Ms = 6_000;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -177,7 +181,7 @@ pub(crate) enum Fault {
     AgentKilled {
         of: Names,
     },
-    /// Agents are suspended, as by SIGSTOP. The model has no watchdog.
+    /// Agents are suspended, as by SIGSTOP, for at most 6 s.
     AgentFrozen {
         of: Names,
     },
@@ -205,6 +209,24 @@ pub(crate) enum Fault {
         of: Names,
         ms: u16,
     },
+}
+
+impl Fault {
+    fn sets_server(&self) -> bool {
+        use Fault::{Apiserver, Balancer, PowerOff, Shutdown};
+        matches!(
+            self,
+            Apiserver { .. } | Shutdown { .. } | Balancer { .. } | PowerOff { .. }
+        )
+    }
+
+    fn sets_agent(&self) -> bool {
+        use Fault::{AgentFrozen, AgentKilled, PowerOff};
+        matches!(
+            self,
+            AgentKilled { .. } | AgentFrozen { .. } | PowerOff { .. }
+        )
+    }
 }
 
 /// As in a file.
@@ -252,6 +274,7 @@ impl Cluster {
             Names::One(name) => std::slice::from_ref(name),
             Names::Many(names) => names,
         };
+        ensure!(!patterns.is_empty(), "a list of names is empty");
         let mut machines = BTreeSet::new();
         for pattern in patterns {
             let matches = |machine: &MachineId| match pattern.strip_suffix('*') {
@@ -342,9 +365,14 @@ impl Plan {
             self.lasts > 0 && longest <= MAX_DURATION,
             "a run lasts between 1 ms and a week"
         );
-        for step in &self.steps {
-            self.check_step(step)
-                .with_context(|| format!("the step at {}", Span(step.at)))?;
+        for (index, step) in self.steps.iter().enumerate() {
+            let check = || {
+                self.check_step(step)?;
+                self.steps[..index]
+                    .iter()
+                    .try_for_each(|other| self.check_overlap(step, other))
+            };
+            check().with_context(|| format!("the step at {}", Span(step.at)))?;
         }
         Ok(())
     }
@@ -369,6 +397,19 @@ impl Plan {
                 mode: Mode::Refusing | Mode::Hung | Mode::Dropping,
             } => {}
             Fault::Balancer { .. } => bail!("the load balancer can be refusing, hung or dropping"),
+            Fault::AgentFrozen { .. } if step.lasts.is_none_or(|lasts| lasts > MAX_FREEZE) => {
+                bail!(
+                    "the watchdog ends a freeze after {}; continue with `agent-killed`",
+                    Span(MAX_FREEZE)
+                );
+            }
+            Fault::AgentKilled { .. } | Fault::AgentFrozen { .. } | Fault::AgentRestart { .. } => {
+                ensure!(
+                    step.at >= START_TIME,
+                    "agents are still starting until {}",
+                    Span(START_TIME)
+                );
+            }
             Fault::Loss { share, .. } => {
                 ensure!(
                     (0.0..=1.0).contains(share),
@@ -379,6 +420,25 @@ impl Plan {
                 from: Some(from), ..
             } => drop(self.cluster.machines(from)?),
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// A process has one state, so the end of one step would also end the other.
+    fn check_overlap(&self, one: &Step, other: &Step) -> Result<()> {
+        let end = |step: &Step| step.at.saturating_add(step.lasts.unwrap_or(Ms::MAX));
+        let (server, agent) = (Fault::sets_server, Fault::sets_agent);
+        let conflicts =
+            server(&one.fault) && server(&other.fault) || agent(&one.fault) && agent(&other.fault);
+        if conflicts && one.at < end(other) && other.at < end(one) {
+            let is_apart = self
+                .targets(&one.fault)?
+                .is_disjoint(&self.targets(&other.fault)?);
+            ensure!(
+                is_apart,
+                "it overlaps the step at {} on the same machine",
+                Span(other.at)
+            );
         }
         Ok(())
     }
@@ -436,6 +496,12 @@ lasts: 60s
             ("of: cp-1", "of: cp-9", ["step at 10s", "cp-9"]),
             ("of: cp-1", "of: worker-1", ["step at 10s", "no apiserver"]),
             ("lasts: 60s", "lasts: 20s", ["step at 21s", "ends at 20s"]),
+            ("lasts: 5s", "lasts: 5", ["line 5", "unit"]),
+            (
+                "steps:",
+                "steps:\n  - {at: 12s, power-off: {of: cp-1}}",
+                ["overlaps", "12s"],
+            ),
             ("zone: 1", "zone: 7", ["zone 7", "from 0"]),
             ("count: 3", "count: 99999999999", ["at most", "16384"]),
         ] {

@@ -35,13 +35,20 @@ pub(crate) fn plan(number: u64) -> Plan {
         request_every: *[1_000, 30_000].choose(rng).expect("a choice"),
         ..Cluster::default()
     };
-    let mut steps: Vec<Step> = (0..rng.random_range(1..=5)).map(|_| step(rng)).collect();
-    steps.sort_by_key(|step| step.at);
-    Plan {
+    let mut plan = Plan {
         cluster,
-        steps,
+        steps: Vec::new(),
         lasts: 120_000,
+    };
+    for _ in 0..rng.random_range(1..=5) {
+        plan.steps.push(step(rng));
+        // Two faults of one process cannot overlap.
+        if plan.check().is_err() {
+            plan.steps.pop();
+        }
     }
+    plan.steps.sort_by_key(|step| step.at);
+    plan
 }
 
 fn step(rng: &mut StdRng) -> Step {

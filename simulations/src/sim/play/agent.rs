@@ -79,7 +79,7 @@ impl Service {
         };
         let loaded = Config::load(&sources, &host).await;
         let config = loaded
-            .context("prismesh rejects the cluster's `config`")?
+            .context("prismesh rejects the file that the cluster's names and `config` make")?
             .config;
         let mut sockets = Sockets {
             proxy: vec![Net::listen(&host, PROXY).await?],

@@ -19,8 +19,7 @@ use crate::sim::plan::{Fault, Plan};
 /// How long an apiserver serves its watches after it has closed its port.
 const SHUTDOWN_TIME: Duration = Duration::from_secs(10);
 
-/// Begins or ends the step with this index. Of two steps that overlap on one server, the later
-/// change counts.
+/// Begins or ends the step with this index.
 pub(super) fn apply(cluster: &LiveCluster, plan: &Plan, id: usize, begins: bool) -> Result<()> {
     let (sim, fault) = (&cluster.sim, &plan.steps[id].fault);
     let machines = plan.targets(fault)?;
@@ -90,7 +89,7 @@ fn set_mode(sim: &Sim, machines: &BTreeSet<MachineId>, mode: Mode) {
     });
 }
 
-/// Ends early if another step has changed the apiserver's mode.
+/// Ends early if the step ends, which starts the apiserver again.
 async fn shut_down(sim: Sim, machine: MachineId, delay: Ms) {
     for (pause, mode, verb, next) in [
         (

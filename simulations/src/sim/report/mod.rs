@@ -65,6 +65,34 @@ impl fmt::Display for Report {
                 )?;
             }
         }
+        self.write_notes(f)
+    }
+}
+
+impl Report {
+    /// Names the harm that no broken promise explains.
+    fn write_notes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_broken = |number| self.verdict.broken().any(|(promise, _)| promise == number);
+        let (with, without) = (&self.with, &self.without);
+        if with.lost_leases > 0 && !is_broken(2) {
+            writeln!(
+                f,
+                "note: leases were lost in a situation to which promise 2 does not apply"
+            )?;
+        }
+        if !self.verdict.0.contains_key(&4) {
+            writeln!(
+                f,
+                "note: the run without prismesh got a load balancer that no fault names"
+            )?;
+        } else if !is_broken(4)
+            && (with.failed > without.failed || with.lost_leases > without.lost_leases)
+        {
+            writeln!(
+                f,
+                "note: prismesh did worse, but that may be chance; use more --seeds"
+            )?;
+        }
         Ok(())
     }
 }

@@ -61,7 +61,12 @@ impl Client {
     }
 
     async fn send_request(self) {
-        let began = self.host.sim.now();
+        let index = {
+            let mut core = self.host.sim.core();
+            let began = core.now;
+            core.log.requests.push(Request { began, end: None });
+            core.log.requests.len() - 1
+        };
         let get =
             async |session: &mut Session| timeout(REQUEST_TIMEOUT, session.ask(Verb::Get)).await?;
         let mut end = self.connect(get).await;
@@ -69,9 +74,7 @@ impl Client {
         if matches!(end, End::Broken | End::GoAway) {
             end = self.connect(get).await;
         }
-        let has_failed = end != End::Done;
-        let request = Request { began, has_failed };
-        self.host.sim.core().log.requests.push(request);
+        self.host.sim.core().log.requests[index].end = Some(end);
     }
 
     /// Uses one connection after another, forever.
