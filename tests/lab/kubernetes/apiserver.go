@@ -14,10 +14,14 @@ import (
 	generatedopenapi "k8s.io/apiextensions-apiserver/pkg/generated/openapi"
 	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/apiserver/pkg/admission"
+	"k8s.io/apiserver/pkg/apis/audit"
+	auditv1 "k8s.io/apiserver/pkg/apis/audit/v1"
+	"k8s.io/apiserver/pkg/audit/policy"
 	openapinamer "k8s.io/apiserver/pkg/endpoints/openapi"
 	genericapiserver "k8s.io/apiserver/pkg/server"
 	"k8s.io/apiserver/pkg/server/egressselector"
 	genericoptions "k8s.io/apiserver/pkg/server/options"
+	auditlog "k8s.io/apiserver/plugin/pkg/audit/log"
 	"k8s.io/client-go/informers"
 	"k8s.io/client-go/kubernetes/scheme"
 )
@@ -29,6 +33,8 @@ type apiServerFlags struct {
 	etcdSource                netip.Addr
 	tlsCert, tlsKey, clientCA string
 	shutdownDelay             time.Duration
+	goawayChance              float64
+	audit                     bool
 }
 
 // runAPIServer serves CustomResourceDefinitions and custom resources until ctx ends, and then completes open requests.
@@ -45,6 +51,8 @@ func runAPIServer(ctx context.Context, args []string) error {
 	flags.StringVar(&values.tlsKey, "tls-key", "", "a PEM `file` with the server's private key")
 	flags.StringVar(&values.clientCA, "client-ca", "", "a PEM `file` with the CA of client certificates")
 	flags.DurationVar(&values.shutdownDelay, "shutdown-delay", 5*time.Second, "how long /readyz answers 500 after SIGTERM before the port closes")
+	flags.Float64Var(&values.goawayChance, "goaway-chance", 0, "the share of HTTP/2 requests that are answered with GOAWAY, at most 0.02")
+	flags.BoolVar(&values.audit, "audit", false, "write an audit line for each request to standard output")
 	parse(flags, args)
 
 	server, err := newAPIServer(values)
@@ -75,6 +83,14 @@ func newAPIServer(values apiServerFlags) (*genericapiserver.GenericAPIServer, er
 	// With an informer for services, /readyz would wait forever, because no server here has services.
 	config.GenericConfig.SharedInformerFactory = nil
 
+	if values.audit {
+		config.GenericConfig.AuditBackend = auditlog.NewBackend(os.Stdout, auditlog.FormatJson, auditv1.SchemeGroupVersion)
+		config.GenericConfig.AuditPolicyRuleEvaluator = policy.NewPolicyRuleEvaluator(&audit.Policy{
+			OmitStages: []audit.Stage{audit.StageRequestReceived},
+			Rules:      []audit.PolicyRule{{Level: audit.LevelMetadata}},
+		})
+	}
+
 	// kubectl create and apply validate objects against published schemas. Those of custom resources are published only if
 	// OpenAPI v2 is enabled.
 	config.GenericConfig.OpenAPIConfig = genericapiserver.DefaultOpenAPIConfig(
@@ -93,6 +109,7 @@ func newAPIServer(values apiServerFlags) (*genericapiserver.GenericAPIServer, er
 func apiServerOptions(values apiServerFlags) *options.CustomResourceDefinitionsServerOptions {
 	opts := options.NewCustomResourceDefinitionsServerOptions(os.Stdout, os.Stderr)
 	opts.ServerRunOptions.ShutdownDelayDuration = values.shutdownDelay
+	opts.ServerRunOptions.GoawayChance = values.goawayChance
 
 	recommended := opts.RecommendedOptions
 	recommended.Etcd.StorageConfig.Transport.ServerList = []string{values.etcd}

@@ -1,5 +1,5 @@
-//! The lab's certificate authority. All keys are P-256, because fifty new RSA connections per
-//! second would fill two cores.
+//! The lab's certificate authority. Keys are P-256 by default, because fifty new RSA connections
+//! per second would fill two cores.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -83,6 +83,12 @@ impl Ca {
         self.issue(name, &server_params(name, addrs)?)
     }
 
+    /// As [`Ca::server_certificate`], with the RSA key of 2,048 bits that kubeadm creates.
+    pub fn rsa_server_certificate(&self, name: &str, addrs: &[IpAddr]) -> Result<CertificateFiles> {
+        let key = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256)?;
+        self.issue_for(name, &server_params(name, addrs)?, &key)
+    }
+
     /// As [`Ca::server_certificate`], valid only between these times.
     pub fn server_certificate_valid(
         &self,
@@ -120,8 +126,16 @@ impl Ca {
     }
 
     fn issue(&self, name: &str, params: &CertificateParams) -> Result<CertificateFiles> {
-        let key = KeyPair::generate()?;
-        let cert = params.signed_by(&key, &self.issuer)?;
+        self.issue_for(name, params, &KeyPair::generate()?)
+    }
+
+    fn issue_for(
+        &self,
+        name: &str,
+        params: &CertificateParams,
+        key: &KeyPair,
+    ) -> Result<CertificateFiles> {
+        let cert = params.signed_by(key, &self.issuer)?;
         let stem = format!("{}-{name}", self.name);
         let files = CertificateFiles {
             cert: self.dir.join(format!("{stem}.crt")),

@@ -50,6 +50,8 @@ pub struct ClusterConfig {
     pub shutdown_delay: Duration,
     /// The program that runs real API servers, to use them instead of the lab's own.
     pub kubernetes: Option<PathBuf>,
+    /// Whether real API servers write an audit line for each request to their standard output.
+    pub audit: bool,
     /// See [`Lab::new`].
     pub prismesh: Option<PathBuf>,
 }
@@ -63,6 +65,7 @@ impl Default for ClusterConfig {
             redirect: false,
             shutdown_delay: secs(5),
             kubernetes: None,
+            audit: false,
             prismesh: None,
         }
     }
@@ -279,7 +282,10 @@ impl Cluster {
             }
             (Target::Apiserver(index), Some(program)) => {
                 let (options, source) = (&self.apiservers[index], self.etcd_client_ip(index)?);
-                kubernetes::apiserver(program, options, etcd, source, &self.lab.ca)
+                let mut command =
+                    kubernetes::apiserver(program, options, etcd, source, &self.lab.ca);
+                command.args(self.config.audit.then_some("--audit"));
+                command
             }
             (Target::Etcd, Some(program)) => {
                 kubernetes::etcd(program, listen, &self.lab.path("etcd"))

@@ -21,7 +21,8 @@ use super::netns;
 use super::process::output;
 use super::time::wait_until;
 
-pub(crate) const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+/// Path of the definitions of custom resources.
+pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const DEFINITION: &str = include_str!("../kubernetes/widget.yaml");
 /// Path of the custom resources that the clients use.
 pub const WIDGETS: &str = "/apis/demo.prismesh.dev/v1/namespaces/default/widgets";

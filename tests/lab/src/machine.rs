@@ -17,9 +17,9 @@ use anyhow::{Context, Result};
 use crate::Lab;
 use crate::agent::{Agent, AgentBuilder};
 use crate::client::Client;
-use crate::netns::{self, Namespace};
-use crate::network::blackhole;
-use crate::process::{Process, command, output, shell};
+use crate::netns::Namespace;
+use crate::network::NodeNetwork;
+use crate::process::{Process, command, output};
 use crate::service_manager::ServiceManager;
 use crate::subnet::PROXY_PORT;
 
@@ -28,7 +28,6 @@ pub const USER: u32 = 64_992;
 /// The configuration that the root service writes for the agent.
 pub const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
 const LISTENER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), PROXY_PORT);
-const GATEWAY_HOST: u8 = 254;
 /// The lab's copy of the executable, which [`USER`] can run.
 const PROGRAM: &str = "prismesh";
 /// `WatchdogSec` of the unit. The agent sends its notifications, but nothing here acts on them.
@@ -41,43 +40,29 @@ pub struct Machine {
     manager: ServiceManager,
     /// The socket of `prismesh.socket`, which outlives each agent.
     listener: TcpListener,
-    /// The test's end of the link to this machine.
-    device: String,
+    _network: NodeNetwork,
 }
 
 impl Machine {
     /// Starts the root service with an agent's settings. The machine gets the address of the agent's
     /// admin port.
     pub fn install(lab: &Lab, agent: &AgentBuilder, load_balancer: SocketAddr) -> Result<Machine> {
-        let namespace = Arc::new(Namespace::create()?);
-        let device = agent.admin.ip().to_string();
-        let (ip, gateway) = (agent.admin.ip(), lab.subnet.ip(GATEWAY_HOST));
-        shell(&format!(
-            "ip link add {device} up type veth peer name eth0 netns {}
-            ip address add {gateway}/32 dev {device}
-            ip route add {ip} dev {device} table local",
-            namespace.network_path()
-        ))?;
-        blackhole::include(&device)?;
+        let network = NodeNetwork::create(&lab.subnet, agent.admin.ip())?;
+        let namespace = network.namespace.clone();
 
         let mut agent = agent.clone().flag("--redirect", load_balancer.to_string());
         agent.proxy = LISTENER;
         let agent = with_own_user(lab, agent.launched_by(&namespace.launcher()))?;
-        let setup = format!(
-            r#"ip address add {ip}/32 dev eth0
-            ip link set eth0 up
-            ip route add default via {gateway} dev eth0 onlink
-            mount -t tmpfs -o mode=755 none /var/lib
+        let setup = r#"mount -t tmpfs -o mode=755 none /var/lib
             mount -t tmpfs -o mode=755 none /etc
             umask 022
             mkdir /etc/prismesh
             echo 127.0.0.1 localhost >/etc/hosts
-            printf %s "$0" >/etc/prismesh/config.yaml"#
-        );
+            printf %s "$0" >/etc/prismesh/config.yaml"#;
         output(
             namespace
                 .command("sh")
-                .args(["-ec", &setup, &agent.config()]),
+                .args(["-ec", setup, &agent.config()]),
         )?;
 
         // The agent's copy, so that both processes share its pages.
@@ -96,7 +81,7 @@ impl Machine {
             )?,
             namespace,
             listener,
-            device,
+            _network: network,
         })
     }
 
@@ -123,13 +108,6 @@ impl Machine {
     /// Moves a client to this machine.
     pub fn client(&self, client: Client) -> Client {
         client.inside(self.namespace.clone())
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        // Sockets keep a namespace for a while, and the next machine may have the same address.
-        let _ = netns::run(&format!("ip link delete {}", self.device));
     }
 }
 

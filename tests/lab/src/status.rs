@@ -29,6 +29,12 @@ pub struct Status {
     /// The endpoints, best first.
     pub upstreams: Vec<Upstream>,
     pub peers: Vec<OtherNode>,
+    redirects: Vec<Redirect>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Redirect {
+    state: String,
 }
 
 /// An endpoint in `/status`.
@@ -90,6 +96,13 @@ impl Status {
             .iter()
             .filter(|peer| peer.name == name)
             .all(|peer| !peer.alive || condition(peer))
+    }
+
+    /// Whether the agent's first redirect is active.
+    pub fn is_redirecting(&self) -> bool {
+        self.redirects
+            .first()
+            .is_some_and(|redirect| redirect.state == "active")
     }
 
     pub fn are_ready(&self, endpoints: &[SocketAddr]) -> bool {

@@ -4,7 +4,7 @@
 //! | to get | use | mechanism |
 //! |---|---|---|
 //! | an address that is unreachable | [`Blackhole`], or [`Fault`](crate::fault::Fault) in a cluster | the kernel drops packets on loopback |
-//! | an address that loses some packets | [`RandomLoss`] | nftables drops them |
+//! | packets that are lost at random, blocked or counted | [`PacketFilter`] | rules of nftables |
 //! | a loopback address that is far away | [`delay_packets_to`] | a thread holds its packets back |
 //! | latency, jitter, loss, rate limits, a path MTU | [`Network`] | a thread routes packets between namespaces |
 //!
@@ -24,8 +24,9 @@
 
 pub(crate) mod blackhole;
 mod delay;
+mod filter;
 mod link;
-mod loss;
+mod node;
 mod router;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -38,8 +39,9 @@ use tun_rs::{DeviceBuilder, SyncDevice};
 
 pub use blackhole::{Blackhole, Direction, exempt};
 pub use delay::delay_packets_to;
+pub use filter::PacketFilter;
 pub use link::{Counters, Link};
-pub use loss::RandomLoss;
+pub use node::NodeNetwork;
 use router::{LinkTable, Router};
 
 use super::netns::{self, Namespace};
