@@ -1,5 +1,4 @@
-//! The clients of `cost` and `latency`: HTTP/1.1 over TLS. A failed request or a wrong length ends
-//! the benchmark.
+//! The clients of `cost`: HTTP/1.1 over TLS. A failed request or a wrong length ends the benchmark.
 
 use std::time::Duration;
 
@@ -8,22 +7,20 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
-use lab::client::{Client, get_request, request};
+use lab::client::{Client, get_request};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::balancer::Instance;
+use super::deployment::Node;
 
 /// Connections that are opened at the same time.
-pub(super) const CONCURRENT_DIALS: usize = 16;
+const CONCURRENT_DIALS: usize = 16;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest turn of a balancer.
-pub(super) const TURN: Duration = Duration::from_millis(100);
+const TURN: Duration = Duration::from_millis(100);
 
 /// An open connection.
 pub(super) struct Connection {
@@ -43,9 +40,9 @@ impl Connection {
         Ok(connection)
     }
 
-    pub(super) async fn open_many(balancer: &Instance, count: usize) -> Result<Vec<Connection>> {
+    pub(super) async fn open_many(client: &Client, count: usize) -> Result<Vec<Connection>> {
         let dials = stream::iter(0..count).map(async |number| {
-            timeout(OPEN_TIMEOUT, Connection::open(balancer.client(number)))
+            timeout(OPEN_TIMEOUT, Connection::open(client))
                 .await
                 .with_context(|| format!("connection {number}"))?
         });
@@ -66,41 +63,16 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) async fn upload(&mut self, body: &Bytes) -> Result<()> {
-        let answer = self
-            .send(request(
-                Method::POST,
-                "/upload",
-                "application/octet-stream",
-                body.clone(),
-            )?)
-            .await?;
-        let received = answer.collect().await?.to_bytes();
-        ensure!(
-            received == body.len().to_string(),
-            "{received:?} of {} bytes were uploaded",
-            body.len()
-        );
-        Ok(())
-    }
-
     /// Returns the length of the answer.
-    pub(super) async fn get(&mut self, path: &str) -> Result<usize> {
-        let body = self.send(get_request(path)?).await?.into_data_stream();
+    async fn get(&mut self, path: &str) -> Result<usize> {
+        self.sender.ready().await?;
+        let response = self.sender.send_request(get_request(path)?).await?;
+        let status = response.status();
+        ensure!(status.is_success(), "status {status}");
+        let body = response.into_body().into_data_stream();
         Ok(body
             .try_fold(0, async |length, data| Ok(length + data.len()))
             .await?)
-    }
-
-    async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Incoming> {
-        self.sender.ready().await?;
-        let response = self.sender.send_request(request).await?;
-        ensure!(
-            response.status().is_success(),
-            "status {}",
-            response.status()
-        );
-        Ok(response.into_body())
     }
 }
 
@@ -111,18 +83,18 @@ pub(super) struct Work {
     pub(super) latencies: Vec<Duration>,
     seconds: f64,
     /// CPU seconds of the balancer.
-    cpu: Option<f64>,
+    cpu: f64,
 }
 
 impl Work {
     /// Lets all clients repeat an operation without a pause, each at least once, for one [`TURN`].
     pub(super) async fn repeat<C>(
         &mut self,
-        balancer: &Instance,
+        node: &Node,
         clients: &mut [C],
         operation: impl AsyncFn(&mut C) -> Result<()>,
     ) -> Result<()> {
-        let (cpu, began) = (balancer.cpu()?, Instant::now());
+        let (cpu, began) = (node.cpu()?, Instant::now());
         let run = async |client: &mut C| {
             let mut latencies = Vec::new();
             while latencies.is_empty() || began.elapsed() < TURN {
@@ -137,7 +109,7 @@ impl Work {
         self.seconds += began.elapsed().as_secs_f64();
         // Closing the last connections is part of their cost.
         sleep(TURN / 20).await;
-        self.cpu = difference(balancer.cpu()?, cpu).map(|cpu| cpu + self.cpu.unwrap_or_default());
+        self.cpu += node.cpu()? - cpu;
         self.latencies.sort();
         Ok(())
     }
@@ -146,11 +118,7 @@ impl Work {
         self.latencies.len() as f64 / self.seconds
     }
 
-    pub(super) fn cpu_each(&self) -> Option<f64> {
-        self.cpu.map(|cpu| cpu / self.latencies.len() as f64)
+    pub(super) fn cpu_each(&self) -> f64 {
+        self.cpu / self.latencies.len() as f64
     }
-}
-
-pub(super) fn difference(after: Option<f64>, before: Option<f64>) -> Option<f64> {
-    Some(after? - before?)
 }

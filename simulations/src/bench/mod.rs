@@ -1,10 +1,9 @@
-//! Compares prismesh with what an operator would run instead. docs/reference/BENCHMARKS.md explains the
-//! method and has results.
+//! Compares prismesh with another build, and with what an operator would run instead.
+//! docs/reference/BENCHMARKS.md explains the method and has results.
 //!
 //! Programs are built first. The measurements then run in a network namespace, where packets can be
 //! dropped.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
@@ -13,19 +12,19 @@ use clap::ValueEnum;
 use lab::kubernetes::{self, target_dir};
 use lab::netns;
 use lab::process::wait_for_signal;
-use serde::{Deserialize, Serialize};
 
 use self::balancer::Balancer;
 use self::results::Results;
 
 mod balancer;
-mod chart;
 mod cost;
+mod deployment;
 mod failover;
+mod idle;
 mod load;
-mod report;
-mod rest;
 mod results;
+mod stage;
+mod trials;
 
 /// The root of the repository.
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -45,31 +44,30 @@ pub struct Options {
     /// Run only the workloads and faults whose name contains this text. May be repeated
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
+    /// Run only the other balancers whose name contains this text. May be repeated
+    #[arg(long, value_name = "TEXT")]
+    peer: Vec<String>,
     /// The prismesh to measure [default: builds the static program of a release]
     #[arg(long, value_name = "PROGRAM")]
     prismesh: Option<PathBuf>,
-    /// Add another build of prismesh to `cost` and `latency`. May be repeated
+    /// Add another build of prismesh. May be repeated
     #[arg(long, value_name = "PROGRAM")]
     compare: Vec<PathBuf>,
-    /// Directory for tables, JSON and charts [default: target/bench, or target/bench-partial]
+    /// The size of the cluster in `idle`
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u8).range(4..=200))]
+    nodes: u8,
+    /// Directory for tables and samples [default: target/bench]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Measure nothing, and copy the results in that directory to docs/reference/BENCHMARKS.md
-    #[arg(long, conflicts_with_all = ["rounds", "smoke", "only", "prismesh", "compare"])]
-    publish: bool,
-    /// The programs as JSON, for the process in the namespace.
-    #[arg(long, hide = true)]
-    programs: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Suite {
-    /// CPU and memory
+    /// CPU, latency and memory of the data path
     Cost,
-    /// Latency of requests and of new connections
-    Latency,
-    /// What clients notice of faults, with real API servers. Needs Go
+    /// What an idle cluster costs its nodes and its apiservers
+    Idle,
+    /// What clients notice of faults
     Failover,
 }
 
@@ -77,20 +75,10 @@ impl Suite {
     fn name(self) -> &'static str {
         match self {
             Suite::Cost => "cost",
-            Suite::Latency => "latency",
+            Suite::Idle => "idle",
             Suite::Failover => "failover",
         }
     }
-}
-
-/// What was built or found on this machine.
-#[derive(Serialize, Deserialize)]
-struct Programs {
-    balancers: Vec<Balancer>,
-    /// A sentence for each peer that is missing.
-    skipped: Vec<String>,
-    /// The program that runs real API servers, or why there is none.
-    kubernetes: Result<PathBuf, String>,
 }
 
 /// Runs the benchmark. The exit code is 1 if a measurement could not be made. It does not depend on
@@ -102,64 +90,32 @@ pub fn main(options: &Options) -> ExitCode {
     })
 }
 
+/// Runs twice: outside the namespace it builds the programs, and inside it finds them.
 fn start(options: &Options) -> Result<ExitCode> {
-    let name = if options.is_partial() && !options.publish {
-        "bench-partial"
-    } else {
-        "bench"
-    };
-    let out = options
-        .out
-        .clone()
-        .map_or_else(|| target_dir().map(|target| target.join(name)), Ok)?;
-    if options.publish {
-        options
-            .suites()
-            .iter()
-            .try_for_each(|suite| report::publish(&Results::load(&out, *suite)?))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    std::fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
-    // With one thread, the clients leave the other cores to the balancer and the servers.
+    // With one thread, the clients leave the other cores to the balancers and the servers.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let programs = match &options.programs {
-        Some(json) => serde_json::from_str(json)?,
-        None => runtime.block_on(build(options))?,
+    let mut arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let prismesh = match &options.prismesh {
+        Some(program) => program.clone(),
+        None => {
+            let program = build_prismesh()?;
+            arguments.extend(["--prismesh".into(), program.clone().into()]);
+            program
+        }
     };
-    let flag: [OsString; 2] = [
-        "--programs".into(),
-        serde_json::to_string(&programs)?.into(),
-    ];
-    if let Some(code) = netns::run_root_inside(std::env::args_os().skip(1).chain(flag))? {
+    let balancers = runtime.block_on(balancer::find_all(&prismesh, options))?;
+    let kubernetes = runtime.block_on(kubernetes::build())?;
+    if let Some(code) = netns::run_root_inside(arguments)? {
         return Ok(code);
     }
     // Dropping the measurement ends all its processes.
     runtime.block_on(async {
         tokio::select! {
-            result = measure(options, &programs, &out) => result.map(|()| ExitCode::SUCCESS),
+            result = measure(options, &balancers, &kubernetes) => result.map(|()| ExitCode::SUCCESS),
             signal = wait_for_signal() => signal,
         }
-    })
-}
-
-async fn build(options: &Options) -> Result<Programs> {
-    progress("Building the programs. This takes minutes the first time, and seconds later.");
-    let prismesh = options.prismesh.clone().map_or_else(build_prismesh, Ok)?;
-    let (balancers, skipped) = balancer::find_all(&prismesh, &options.compare).await?;
-    let needs_servers = options.suites().contains(&Suite::Failover);
-    let kubernetes = if needs_servers {
-        kubernetes::build()
-            .await
-            .map_err(|reason| format!("{reason:#}"))
-    } else {
-        Err(String::new())
-    };
-    Ok(Programs {
-        balancers,
-        skipped,
-        kubernetes,
     })
 }
 
@@ -179,67 +135,62 @@ fn build_prismesh() -> Result<PathBuf> {
     program.context("cargo could not build prismesh")
 }
 
-#[expect(clippy::print_stdout, reason = "the result of the command")]
-async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<()> {
-    let descriptors = prismesh::internal::service::raise_descriptor_limit();
+async fn measure(options: &Options, balancers: &[Balancer], kubernetes: &Path) -> Result<()> {
+    prismesh::internal::service::raise_descriptor_limit();
+    let out = options.out.clone().unwrap_or(target_dir()?.join("bench"));
+    std::fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
     let mut has_measured = false;
-    for suite in options.suites() {
-        let balancers = balancer::contestants(*suite, &programs.balancers);
-        let mut results = Results::new(*suite, options, &balancers, &programs.skipped)?;
-        match (suite, &programs.kubernetes) {
-            (Suite::Failover, Ok(kubernetes)) => {
-                let save = |results: &Results| report::save(results, out);
-                failover::run(options, &balancers, kubernetes, &mut results, save).await?;
-            }
-            (Suite::Failover, Err(reason)) => println!("failover is skipped: {reason}\n"),
-            _ => cost::run(options, &balancers, descriptors, &mut results).await?,
+    for &suite in Suite::value_variants() {
+        if !options.suites.is_empty() && !options.suites.contains(&suite) {
+            continue;
         }
-        if !results.figures.is_empty() {
-            let tables = report::tables(&results);
-            println!("## {}\n\n{tables}", suite.name());
-            std::fs::write(out.join(format!("{}.md", suite.name())), tables)?;
-            report::save(&results, out)?;
+        let mut balancers = balancers.to_vec();
+        balancers.retain(|balancer| balancer.takes_part_in(suite));
+        let mut results = Results::new(&balancers)?;
+        for round in 1..=options.full_or_smoke(options.rounds, 1) {
+            progress(&format!("{}, round {round}", suite.name()));
+            match suite {
+                Suite::Cost => cost::run(options, &balancers, &mut results).await?,
+                Suite::Idle => idle::run(options, &balancers, kubernetes, &mut results).await?,
+                Suite::Failover => {
+                    failover::run(options, &balancers, kubernetes, &mut results).await?;
+                }
+            }
+            if results.is_empty() {
+                break;
+            }
+            // An error in a later round does not lose this one.
+            results.rounds = round;
+            results.save(suite, &out)?;
+        }
+        if !results.is_empty() {
+            lab::print(&format!("## {}\n\n{}", suite.name(), results.report(suite)));
             has_measured = true;
         }
     }
-    ensure!(has_measured, "nothing was measured");
-    progress(&format!(
-        "Tables, JSON and charts are in {}.",
-        out.display()
-    ));
+    ensure!(has_measured, "--only matches no workload and no fault");
+    progress(&format!("Tables and samples are in {}.", out.display()));
     Ok(())
 }
 
 impl Options {
-    fn suites(&self) -> &[Suite] {
-        if self.suites.is_empty() {
-            Suite::value_variants()
-        } else {
-            &self.suites
-        }
-    }
-
-    /// Whether the run is an experiment, whose results must not replace those of a full run.
-    fn is_partial(&self) -> bool {
-        self.smoke || !self.only.is_empty() || !self.compare.is_empty() || cfg!(debug_assertions)
-    }
-
-    fn rounds(&self) -> usize {
-        self.full_or_smoke(self.rounds.into(), 1)
-    }
-
     fn full_or_smoke<T>(&self, full: T, smoke: T) -> T {
         if self.smoke { smoke } else { full }
     }
 
     /// Whether a workload or fault is selected. If so, prints its name as progress.
-    fn begins(&self, round: usize, name: &str) -> bool {
-        let is_selected = self.only.is_empty() || self.only.iter().any(|text| name.contains(text));
+    fn begins(&self, name: &str) -> bool {
+        let is_selected = matches_any(&self.only, name);
         if is_selected {
-            progress(&format!("round {} of {}: {name}", round + 1, self.rounds()));
+            progress(&format!("  {name}"));
         }
         is_selected
     }
+}
+
+/// Whether a name contains one of these texts. Without texts, each name matches.
+fn matches_any(texts: &[String], name: &str) -> bool {
+    texts.is_empty() || texts.iter().any(|text| name.contains(text))
 }
 
 #[expect(clippy::print_stderr, reason = "messages of the command")]

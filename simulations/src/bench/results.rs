@@ -1,214 +1,223 @@
-//! The samples of one suite, as they are stored in JSON.
+//! The samples of one suite, as they are stored in JSON, and their table.
 
 use std::collections::BTreeMap;
-use std::fs::read_to_string;
+use std::fs::{self, read_to_string};
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use lab::process::shell;
 use lab::stats::quantile;
 use serde::{Deserialize, Serialize};
 
-use super::balancer::{Balancer, output};
-use super::{Options, Suite};
+use super::Suite;
+use super::balancer::Balancer;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Results {
-    pub(super) suite: Suite,
-    pub(super) date: String,
-    pub(super) machine: String,
-    pub(super) rounds: usize,
-    /// See [`Options::is_partial`].
-    pub(super) is_partial: bool,
+    date: String,
+    machine: String,
+    pub(super) rounds: u8,
     /// The percentage of all cores that the machine used during the fault in which it was busiest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) busiest: Option<f64>,
     /// The name and the version of each, prismesh first.
-    pub(super) balancers: Vec<(String, String)>,
-    /// A sentence for each peer that is missing.
-    pub(super) skipped: Vec<String>,
-    pub(super) figures: Vec<Figure>,
+    balancers: Vec<(String, String)>,
+    figures: Vec<Figure>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Figure {
+#[derive(Debug, Serialize, Deserialize)]
+struct Figure {
     /// The workload or fault.
-    pub(super) case: String,
+    case: String,
     /// What was measured, with its unit.
-    pub(super) name: String,
+    name: String,
     /// For each balancer the value of each round.
-    pub(super) samples: BTreeMap<String, Vec<f64>>,
+    samples: BTreeMap<String, Vec<f64>>,
 }
 
 impl Results {
-    pub(super) fn new(
-        suite: Suite,
-        options: &Options,
-        balancers: &[Balancer],
-        skipped: &[String],
-    ) -> Result<Results> {
+    pub(super) fn new(balancers: &[Balancer]) -> Result<Results> {
         let processors = read_to_string("/proc/cpuinfo")?;
         let model = processors
             .lines()
             .find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1));
-        let (cores, model) = (
-            std::thread::available_parallelism()?,
-            model.unwrap_or(std::env::consts::ARCH),
-        );
         let release = read_to_string("/proc/sys/kernel/osrelease")?;
         Ok(Results {
-            suite,
-            date: output("date".as_ref(), &["-I"])?,
+            date: shell("date -I")?.trim().to_owned(),
             machine: format!(
-                "{cores} cores ({model}), Linux {}",
+                "{} cores ({}), Linux {}",
+                std::thread::available_parallelism()?,
+                model.unwrap_or(std::env::consts::ARCH),
                 release.trim().split('-').next().unwrap_or_default()
             ),
-            rounds: options.rounds(),
-            is_partial: options.is_partial(),
-            busiest: None,
             balancers: balancers
                 .iter()
                 .map(|balancer| (balancer.name.clone(), balancer.version.clone()))
                 .collect(),
-            skipped: skipped.to_vec(),
-            figures: Vec::new(),
+            ..Results::default()
         })
     }
 
-    pub(super) fn load(dir: &Path, suite: Suite) -> Result<Results> {
-        let path = dir.join(format!("{}.json", suite.name()));
-        let read = || anyhow::Ok(serde_json::from_str(&read_to_string(&path)?)?);
-        read().with_context(|| format!("cannot read the results in {}", path.display()))
-    }
-
-    /// Adds one round of one balancer. Figures without a value are left out.
-    pub(super) fn add<'n>(
+    /// Adds one round of one balancer.
+    pub(super) fn add(
         &mut self,
         case: &str,
-        balancer: &str,
-        figures: impl IntoIterator<Item = (&'n str, Option<f64>)>,
+        balancer: &Balancer,
+        figures: impl IntoIterator<Item = (&'static str, f64)>,
     ) {
         for (name, value) in figures {
-            let Some(value) = value else { continue };
-            let index = self
-                .figures
-                .iter()
-                .position(|figure| figure.case == case && figure.name == name)
-                .unwrap_or_else(|| {
-                    let next = self
-                        .figures
-                        .iter()
-                        .rposition(|figure| figure.case == case)
-                        .map_or(self.figures.len(), |last| last + 1);
-                    self.figures.insert(
-                        next,
-                        Figure {
-                            case: case.to_owned(),
-                            name: name.to_owned(),
-                            samples: BTreeMap::new(),
-                        },
-                    );
-                    next
+            let is_same = |figure: &&mut Figure| figure.case == case && figure.name == name;
+            let figure = match self.figures.iter_mut().find(is_same) {
+                Some(figure) => figure,
+                None => self.figures.push_mut(Figure {
+                    case: case.to_owned(),
+                    name: name.to_owned(),
+                    samples: BTreeMap::new(),
+                }),
+            };
+            let samples = figure.samples.entry(balancer.name.clone()).or_default();
+            samples.push((value * 1e4).round() / 1e4);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.figures.is_empty()
+    }
+
+    pub(super) fn save(&self, suite: Suite, dir: &Path) -> Result<()> {
+        let stem = dir.join(suite.name());
+        fs::write(stem.with_extension("md"), self.report(suite))?;
+        // One line for each figure.
+        let json = serde_json::to_string(self)?.replace("{\"case\"", "\n{\"case\"");
+        Ok(fs::write(stem.with_extension("json"), json + "\n")?)
+    }
+
+    /// The conditions and all figures, as Markdown.
+    pub(super) fn report(&self, suite: Suite) -> String {
+        let corner = match suite {
+            Suite::Failover => "sum of all rounds; for times, median (range)",
+            _ => "median (range)",
+        };
+        let names = || self.balancers.iter().map(|(name, _)| name);
+        let mut rows = vec![
+            [corner.to_owned()]
+                .into_iter()
+                .chain(names().cloned())
+                .collect(),
+        ];
+        for figures in self.figures.chunk_by(|one, next| one.case == next.case) {
+            rows.push(vec![format!("**{}**", figures[0].case)]);
+            for figure in figures {
+                let is_count = suite == Suite::Failover && !figure.name.ends_with(", s");
+                let cells = names().map(|name| match figure.samples.get(name) {
+                    Some(samples) if is_count => number(samples.iter().sum()),
+                    Some(samples) => spread(samples.clone()),
+                    None => String::new(),
                 });
-            self.figures[index]
-                .samples
-                .entry(balancer.to_owned())
-                .or_default()
-                .push((value * 1e4).round() / 1e4);
-        }
-    }
-
-    /// For each figure, adds one with the difference from the balancer `base` in the same round.
-    pub(super) fn add_differences(&mut self, base: &str, prefix: &str) {
-        for Figure {
-            case,
-            name,
-            mut samples,
-        } in self.figures.clone()
-        {
-            let (bases, name) = (
-                samples.remove(base).unwrap_or_default(),
-                format!("{prefix} {name}"),
-            );
-            for (balancer, values) in samples {
-                self.add(
-                    &case,
-                    &balancer,
-                    values
-                        .iter()
-                        .zip(&bases)
-                        .map(|(value, base)| (name.as_str(), Some(value - base))),
-                );
+                rows.push([figure.name.clone()].into_iter().chain(cells).collect());
             }
         }
+        format!("{}\n\n{}", self.conditions(), markdown(rows))
     }
 
-    pub(super) fn figure(&self, case: &str, name: &str) -> Option<&Figure> {
-        self.figures
+    /// The date, the machine and the versions of the run.
+    fn conditions(&self) -> String {
+        let versions: Vec<_> = self
+            .balancers
             .iter()
-            .find(|figure| figure.case == case && figure.name == name)
-    }
-
-    /// The workloads or faults that were measured.
-    pub(super) fn cases(&self) -> impl Iterator<Item = &[Figure]> {
-        self.figures.chunk_by(|one, next| one.case == next.case)
-    }
-
-    /// The balancers that were measured.
-    pub(super) fn names(&self) -> Vec<&str> {
-        let all = self.balancers.iter().map(|(name, _)| name.as_str());
-        all.filter(|name| {
-            self.figures
-                .iter()
-                .any(|figure| figure.samples.contains_key(*name))
-        })
-        .collect()
-    }
-}
-
-/// How a figure is distributed over the rounds.
-pub(super) struct Spread {
-    pub(super) min: f64,
-    pub(super) p50: f64,
-    pub(super) max: f64,
-}
-
-impl Figure {
-    /// The sum of both figures in each round.
-    pub(super) fn plus(mut self, other: &Figure) -> Figure {
-        for (values, others) in self.samples.values_mut().zip(other.samples.values()) {
-            for (value, other) in values.iter_mut().zip(others) {
-                *value += other;
-            }
-        }
-        self
-    }
-
-    pub(super) fn spread(&self, balancer: &str) -> Option<Spread> {
-        let mut sorted: Vec<f64> = self
-            .samples
-            .get(balancer)?
-            .iter()
-            .copied()
-            .filter(|value| value.is_finite())
+            .filter(|(_, version)| !version.is_empty())
+            .map(|(name, version)| format!("{name} {version}"))
             .collect();
-        sorted.sort_by(f64::total_cmp);
-        Some(Spread {
-            min: *sorted.first()?,
-            p50: quantile(&sorted, 0.5)?,
-            max: *sorted.last()?,
-        })
+        let (date, machine, rounds) = (&self.date, &self.machine, self.rounds);
+        let mut text = format!(
+            "{date}, {machine}. Rounds: {rounds}.\n{}.",
+            versions.join(", ")
+        );
+        if let Some(busy) = self.busiest {
+            text += &format!("\nDuring each fault, the machine was at most {busy}% busy.");
+        }
+        text
+    }
+}
+
+fn spread(mut samples: Vec<f64>) -> String {
+    samples.sort_by(f64::total_cmp);
+    let [min, median, max] =
+        [0.0, 0.5, 1.0].map(|share| number(quantile(&samples, share).unwrap_or_default()));
+    if min == max {
+        median
+    } else {
+        format!("{median} ({min} to {max})")
     }
 }
 
 /// A whole number as it is; any other with about three digits.
-pub(super) fn number(value: f64) -> String {
-    let decimals = if value.fract() == 0.0 {
-        0
-    } else {
-        [100.0, 10.0, 1.0]
-            .iter()
-            .filter(|limit| value.abs() < **limit)
-            .count()
-    };
+fn number(value: f64) -> String {
+    let limits = [100.0, 10.0, 1.0].iter();
+    let decimals = limits.filter(|limit| value.abs() < **limit).count();
+    let decimals = if value.fract() == 0.0 { 0 } else { decimals };
     format!("{value:.decimals$}")
+}
+
+/// The first row has the titles. Columns are padded, so that the table can be read in a terminal too.
+fn markdown(mut rows: Vec<Vec<String>>) -> String {
+    let width = |column| {
+        let cells = rows.iter().filter_map(|row| row.get(column));
+        cells
+            .map(|cell: &String| cell.chars().count())
+            .fold(1, usize::max)
+    };
+    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
+    rows.insert(1, widths.iter().map(|width| "-".repeat(*width)).collect());
+    let mut text = String::new();
+    for row in &rows {
+        for (cell, width) in row.iter().zip(&widths) {
+            text += &format!("| {cell:width$} ");
+        }
+        text += "|\n";
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ROOT;
+    use super::*;
+
+    /// On a machine that was busier, in percent of all cores, processes have waited for the CPU.
+    const MAX_BUSY: f64 = 85.0;
+
+    #[test]
+    fn published_runs_are_dated_and_were_not_starved() -> Result<()> {
+        let reference = Path::new(ROOT).join("docs/reference");
+        let page = read_to_string(reference.join("BENCHMARKS.md"))?;
+        for file in fs::read_dir(reference.join("benchmarks"))? {
+            let results: Results = serde_json::from_str(&read_to_string(file?.path())?)?;
+            let conditions = results.conditions();
+            assert!(page.contains(&conditions), "the page lacks:\n{conditions}");
+            assert!(results.busiest.unwrap_or(0.0) <= MAX_BUSY, "{conditions}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn counts_are_summed_and_times_have_a_median_and_a_range() {
+        let figure = |name: &str| Figure {
+            case: "a fault".to_owned(),
+            name: name.to_owned(),
+            samples: [("prismesh".to_owned(), vec![4.0, 0.0, 1.5])].into(),
+        };
+        let results = Results {
+            balancers: vec![("prismesh".to_owned(), String::new())],
+            figures: vec![figure("leaders lost"), figure("silence, s")],
+            ..Results::default()
+        };
+        let report = results.report(Suite::Failover);
+        let cells: Vec<_> = report
+            .lines()
+            .filter_map(|line| line.split('|').nth(2))
+            .map(str::trim)
+            .collect();
+        assert_eq!(cells[3..], ["5.50", "1.50 (0 to 4)"], "{report}");
+    }
 }

@@ -1,0 +1,259 @@
+//! One balancer on nodes of its own. Each node is a network namespace with a link to the servers, so
+//! all balancers have the same path. prismesh runs as `prismesh enable` installs it, and its clients
+//! dial the load balancer's address.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use lab::Lab;
+use lab::agent::AgentBuilder;
+use lab::client::Client;
+use lab::cluster::{Cluster, FIRST_APISERVER_HOST, FIRST_NODE_HOST};
+use lab::fault::Target;
+use lab::machine::Machine;
+use lab::netns::Namespace;
+use lab::network::NodeNetwork;
+use lab::process::{self, Process};
+use lab::procfs;
+use lab::status::Status;
+use lab::subnet::{ADMIN_PORT, PROXY_PORT};
+use lab::time::{START_TIMEOUT, TIMEOUT};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::balancer::{Balancer, Kind};
+
+/// The first nodes of a cluster are its control-plane nodes.
+pub(super) const CONTROL_PLANES: u8 = 3;
+/// The central HAProxy shares the address of the load balancer, and its faults.
+const CENTRAL_PORT: u16 = 8443;
+
+/// All processes run until this is dropped.
+pub(super) struct Deployment<'b> {
+    pub(super) balancer: &'b Balancer,
+    pub(super) nodes: Vec<Node>,
+    /// The process of [`Kind::CentralHaproxy`].
+    pub(super) central: Option<Process>,
+    /// The arguments of a peer's program.
+    arguments: Vec<String>,
+    /// Has the logs, and for prismesh the keyring and a copy of the program.
+    lab: Lab,
+}
+
+pub(super) struct Node {
+    name: String,
+    pub(super) ip: IpAddr,
+    pub(super) client: Client,
+    /// The balancer, if one runs on the node.
+    pub(super) process: Option<Process>,
+    host: Host,
+}
+
+enum Host {
+    Plain(NodeNetwork),
+    WithRootService(Box<Machine>),
+}
+
+impl<'b> Deployment<'b> {
+    /// Starts the balancer on these nodes, and waits until each serves. Deployments in the same
+    /// cluster need different values of `position`, which selects their addresses.
+    pub(super) async fn start(
+        balancer: &'b Balancer,
+        cluster: &Cluster,
+        position: usize,
+        nodes: Range<u8>,
+    ) -> Result<Deployment<'b>> {
+        let mut lab = Lab::new(Some(balancer.program.clone()))?;
+        lab.subnet = cluster.lab.subnet.clone();
+        std::fs::copy(cluster.lab.ca.cert_file(), lab.ca.cert_file())?;
+        let load_balancer = cluster.addr(Target::LoadBalancer);
+        let apiservers = cluster.apiserver_addrs();
+        let dialled = match balancer.kind {
+            Kind::Nothing if !cluster.has_load_balancer() => apiservers[0],
+            Kind::Nothing | Kind::Prismesh => load_balancer,
+            Kind::CentralHaproxy => SocketAddr::new(load_balancer.ip(), CENTRAL_PORT),
+            _ => (Ipv4Addr::LOCALHOST, PROXY_PORT).into(),
+        };
+        let mut deployment = Deployment {
+            balancer,
+            nodes: Vec::new(),
+            central: None,
+            arguments: balancer.configure(&lab, dialled, cluster)?,
+            lab,
+        };
+        match balancer.kind {
+            Kind::Prismesh => deployment.lab.create_keyring()?,
+            Kind::CentralHaproxy => deployment.central = Some(deployment.spawn_peer("central")?),
+            _ => {}
+        }
+
+        let first_host = FIRST_NODE_HOST + u8::try_from(position)? * nodes.end;
+        for index in nodes {
+            let (name, lab) = (format!("node-{index}"), &deployment.lab);
+            let ip = lab.subnet.ip(first_host + index);
+            let host = if balancer.kind == Kind::Prismesh {
+                let agent = agent(lab, cluster, &name, first_host, index);
+                Host::WithRootService(Box::new(Machine::install(lab, &agent, load_balancer)?))
+            } else {
+                Host::Plain(NodeNetwork::create(&lab.subnet, ip)?)
+            };
+            let client = cluster.lab.client_of(dialled, "/livez")?;
+            deployment.nodes.push(Node {
+                name,
+                ip,
+                client: client.inside(host.namespace()),
+                process: None,
+                host,
+            });
+            deployment.spawn(deployment.nodes.len() - 1)?;
+        }
+        let served = deployment.wait_until_serving(&apiservers).await;
+        served.context(balancer.name.clone())?;
+        Ok(deployment)
+    }
+
+    async fn wait_until_serving(&mut self, apiservers: &[SocketAddr]) -> Result<()> {
+        for node in &mut self.nodes {
+            let Some(process) = node.process.as_mut().or(self.central.as_mut()) else {
+                continue;
+            };
+            let serves = async || {
+                if self.balancer.kind == Kind::Prismesh {
+                    let status = Status::fetch(SocketAddr::new(node.ip, ADMIN_PORT)).await?;
+                    let is_ready = status.is_redirecting() && status.are_ready(apiservers);
+                    ensure!(is_ready, "{status:?}");
+                }
+                Ok(node.client.get(TIMEOUT).await.map(drop)?)
+            };
+            process.wait_until(START_TIMEOUT, serves).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts the balancer of a node without waiting for it.
+    pub(super) fn spawn(&mut self, index: usize) -> Result<()> {
+        let node = &self.nodes[index];
+        let process = match (&node.host, self.balancer.kind) {
+            (_, Kind::CentralHaproxy | Kind::Nothing) => return Ok(()),
+            (Host::WithRootService(machine), _) => machine.spawn_agent()?.process,
+            (Host::Plain(network), _) => {
+                network.namespace.enter(|| self.spawn_peer(&node.name))??
+            }
+        };
+        self.nodes[index].process = Some(process);
+        Ok(())
+    }
+
+    fn spawn_peer(&self, name: &str) -> Result<Process> {
+        let mut command = process::command(&self.balancer.program);
+        command.args(&self.arguments);
+        Process::start(name, self.lab.dir(), command)
+    }
+
+    /// Replaces the balancers of one node after another, as an operator would.
+    pub(super) async fn restart(&mut self) -> Result<()> {
+        for index in 0..self.nodes.len() {
+            let node = &mut self.nodes[index];
+            let Some(process) = &mut node.process else {
+                continue;
+            };
+            match (&node.host, self.balancer.kind) {
+                (Host::WithRootService(machine), _) => machine.restart(process).await?,
+                // An expert reloads: the old workers keep their connections.
+                (_, Kind::TunedHaproxy | Kind::PatientHaproxy) => process.signal(Signal::USR2)?,
+                // A static pod or a service of Talos is stopped and started.
+                _ => {
+                    process.terminate()?;
+                    process.wait_for_exit(TIMEOUT).await?;
+                    self.spawn(index)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Signals the processes that carry traffic on the nodes, unless they were killed.
+    pub(super) fn signal(&mut self, signal: Signal) -> Result<()> {
+        for process in self.nodes.iter_mut().flat_map(|node| &mut node.process) {
+            if process.keeps_running() {
+                let group = Pid::from_raw(process.pid().try_into()?).context("no process id")?;
+                kill_process_group(group, signal)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A balancer that has crashed must not be reported as one that is cheap, or fails over badly.
+    pub(super) fn check_running(&mut self) -> Result<()> {
+        for node in &mut self.nodes {
+            node.process
+                .iter_mut()
+                .try_for_each(Process::check_running)?;
+            if let Host::WithRootService(machine) = &mut node.host {
+                machine.root_service.check_running()?;
+            }
+        }
+        self.central.iter_mut().try_for_each(Process::check_running)
+    }
+}
+
+/// The settings that `prismesh enable` would find in the API.
+fn agent(lab: &Lab, cluster: &Cluster, name: &str, first_host: u8, index: u8) -> AgentBuilder {
+    let mut agent = lab
+        .agent()
+        .node(name, first_host + index)
+        .gossip(lab.keyring());
+    if cluster.has_load_balancer() {
+        agent = agent.flag(
+            "--load-balancer",
+            cluster.addr(Target::LoadBalancer).to_string(),
+        );
+    }
+    for (host, apiserver) in (first_host..).zip(cluster.apiserver_addrs()) {
+        agent = agent
+            .seed(host)
+            .flag("--service-endpoint", apiserver.to_string());
+    }
+    if index < CONTROL_PLANES {
+        agent = agent.apiserver(FIRST_APISERVER_HOST + index);
+    }
+    agent
+}
+
+impl Host {
+    fn namespace(&self) -> Arc<Namespace> {
+        match self {
+            Host::Plain(network) => network.namespace.clone(),
+            Host::WithRootService(machine) => machine.namespace.clone(),
+        }
+    }
+}
+
+impl Node {
+    pub(super) fn namespace(&self) -> Arc<Namespace> {
+        self.host.namespace()
+    }
+
+    pub(super) fn machine(&self) -> Option<&Machine> {
+        match &self.host {
+            Host::Plain(_) => None,
+            Host::WithRootService(machine) => Some(machine),
+        }
+    }
+
+    /// CPU seconds so far.
+    pub(super) fn cpu(&self) -> Result<f64> {
+        self.sum(|pid| Ok(procfs::cpu(pid)?.as_secs_f64()))
+    }
+
+    /// The sum over all processes of the balancer, the root service included.
+    pub(super) fn sum(&self, read: impl Fn(u32) -> Result<f64>) -> Result<f64> {
+        let Some(process) = &self.process else {
+            return Ok(0.0);
+        };
+        let mut pids = procfs::group(process.pid())?;
+        pids.extend(self.machine().map(|machine| machine.root_service.pid()));
+        pids.into_iter().map(read).sum()
+    }
+}

@@ -1,0 +1,170 @@
+//! Applies the faults of a trial to the servers, the network and the balancers.
+
+use std::any::Any;
+
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use lab::cluster::Cluster;
+use lab::fault::Fault::{EtcdLost, Killed};
+use lab::fault::Target;
+use lab::kubernetes::WIDGETS;
+use lab::load::{LoadGenerator, LoadOptions};
+use lab::network::PacketFilter;
+use lab::process::Process;
+use lab::request_log::RequestLog;
+use lab::starvation::Starvation;
+use lab::time::{millis, secs};
+use rustix::process::Signal;
+use tokio::time::{Instant, sleep_until};
+
+use super::deployment::Deployment;
+use super::trials::{Fault, Trial};
+
+pub(super) struct Stage<'s, 'b> {
+    pub(super) cluster: &'s mut Cluster,
+    pub(super) deployments: Vec<Deployment<'b>>,
+}
+
+/// Keeps a fault in effect until it is dropped.
+type Guard = Box<dyn Any>;
+
+impl Stage<'_, '_> {
+    /// Plays a trial for these seconds. The faults that last must be ended by dropping the result, and
+    /// by [`Stage::repair`].
+    pub(super) async fn play(&mut self, trial: &Trial, seconds: u64) -> Result<Vec<Option<Guard>>> {
+        let began = Instant::now();
+        let mut guards: Vec<_> = trial.episodes.iter().map(|_| None).collect();
+        for second in 0..=seconds {
+            sleep_until(began + secs(second)).await;
+            for (episode, guard) in trial.episodes.iter().zip(&mut guards) {
+                if episode.begin == second {
+                    *guard = Some(self.begin(episode.fault).await?);
+                } else if episode.end == Some(second) {
+                    *guard = None;
+                    self.end(episode.fault)?;
+                }
+            }
+        }
+        Ok(guards)
+    }
+
+    async fn begin(&mut self, fault: Fault) -> Result<Guard> {
+        let (cluster, deployments) = (&mut *self.cluster, self.deployments.iter_mut());
+        let lose = |percent: u8| format!("numgen random mod 100 >= {} drop", 100 - percent);
+        let mut filters = Vec::new();
+        match fault {
+            Fault::Server(fault, targets) => {
+                for target in targets {
+                    cluster.begin(*target, fault)?;
+                }
+                if fault == Killed && targets.contains(&Target::LoadBalancer) {
+                    deployments
+                        .flat_map(|one| &mut one.central)
+                        .for_each(Process::kill);
+                }
+            }
+            Fault::Starved {
+                apiserver,
+                period_ms,
+                connections_per_second,
+            } => {
+                let target = Target::Apiserver(apiserver);
+                // The timeout bounds the number of open connections.
+                let options = LoadOptions {
+                    interval: secs(1) / connections_per_second,
+                    timeout: secs(10),
+                    retries: false,
+                };
+                let client = cluster.client(target, WIDGETS)?;
+                let load = LoadGenerator::start(client, options, RequestLog::default());
+                let process = cluster.process(target)?;
+                let starvation = Starvation::start(process, millis(20), millis(period_ms))?;
+                return Ok(Box::new((load, starvation)));
+            }
+            Fault::LossyApiserver(percent) => {
+                let (ip, lose) = (cluster.addr(Target::Apiserver(0)).ip(), lose(percent));
+                // A packet on loopback may have the address on both sides, and gets only one draw.
+                let rules = format!("ip daddr {ip} {lose}; ip daddr != {ip} ip saddr {ip} {lose}");
+                filters.push(PacketFilter::start(None, &rules)?);
+                for node in deployments.flat_map(|one| &one.nodes) {
+                    filters.push(PacketFilter::start(Some(node.namespace()), &rules)?);
+                }
+            }
+            Fault::LossyLinks(nodes, percent) => {
+                let (mut sent, lose) = (Vec::new(), lose(percent));
+                for deployment in deployments {
+                    for node in nodes.iter().map(|index| &deployment.nodes[*index]) {
+                        let received = format!("iifname eth0 {lose}");
+                        filters.push(PacketFilter::start(Some(node.namespace()), &received)?);
+                        sent.push(format!("ip saddr {} {lose}", node.ip));
+                    }
+                }
+                filters.push(PacketFilter::start(None, &sent.join(";"))?);
+            }
+            Fault::Blocked(packets) => {
+                filters.push(PacketFilter::start(
+                    None,
+                    &format!("iifname != lo {packets} drop"),
+                )?);
+            }
+            Fault::BalancersRestarted => {
+                // No balancer waits for the restart of another balancer.
+                try_join_all(deployments.map(Deployment::restart)).await?;
+            }
+            Fault::BalancersFrozen => self.signal_balancers(Signal::STOP)?,
+            Fault::BalancersKilled => {
+                // A kill waits for the exit, so all balancers are stopped first.
+                self.signal_balancers(Signal::STOP)?;
+                let nodes = self.deployments.iter_mut().flat_map(|one| &mut one.nodes);
+                nodes
+                    .flat_map(|node| &mut node.process)
+                    .for_each(Process::kill);
+            }
+        }
+        Ok(Box::new(filters))
+    }
+
+    fn end(&mut self, fault: Fault) -> Result<()> {
+        match fault {
+            Fault::Server(fault, targets) => {
+                for target in targets {
+                    self.cluster.end(*target, fault)?;
+                }
+            }
+            Fault::BalancersFrozen => self.signal_balancers(Signal::CONT)?,
+            Fault::BalancersKilled => {
+                for index in 0..self.deployments[0].nodes.len() {
+                    for deployment in &mut self.deployments {
+                        deployment.spawn(index)?;
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn signal_balancers(&mut self, signal: Signal) -> Result<()> {
+        self.deployments
+            .iter_mut()
+            .try_for_each(|one| one.signal(signal))
+    }
+
+    /// Leaves no trace of the trial in the servers, which may still have to become ready.
+    pub(super) fn repair(mut self, trial: &Trial) -> Result<()> {
+        for episode in &trial.episodes {
+            if episode.end.is_none() {
+                self.end(episode.fault)?;
+            }
+            if let Fault::Server(EtcdLost, targets) = episode.fault {
+                // The clients of etcd have backed off for long.
+                targets
+                    .iter()
+                    .try_for_each(|target| self.cluster.spawn(*target))?;
+            }
+        }
+        // The load balancer remembers failed checks.
+        self.cluster.process(Target::LoadBalancer)?.kill();
+        Ok(())
+    }
+}

@@ -1,0 +1,203 @@
+//! The rows of `failover`. A trial is a list of faults, with the seconds at which they begin and end.
+//! To add a trial, add a row to [`all`].
+
+use std::ops::Range;
+
+use lab::fault::Fault::{EtcdLost, Killed, Suspended, Terminated, Unreachable};
+use lab::fault::Target::{self, Apiserver, Etcd, LoadBalancer};
+
+use self::Fault::{
+    BalancersFrozen, BalancersKilled, BalancersRestarted, Blocked, LossyApiserver, LossyLinks,
+    Server, Starved,
+};
+
+pub(super) const NODES: u8 = 5;
+pub(super) const APISERVERS: &[Target] = &[Apiserver(0), Apiserver(1), Apiserver(2)];
+pub(super) const UDP: &str = "meta l4proto udp";
+const FIRST: &[Target] = &[Apiserver(0)];
+const WORKERS: &[usize] = &[3, 4];
+
+pub(super) struct Trial {
+    pub(super) name: &'static str,
+    pub(super) episodes: Vec<Episode>,
+    /// For how many seconds the clients are observed.
+    pub(super) seconds: u64,
+    /// The nodes that have clients.
+    pub(super) clients: &'static [usize],
+    /// Whether UDP is blocked, from before the start of the balancers.
+    pub(super) blocks_udp: bool,
+    /// Whether the nodes keep opening connections, whose failures a balancer can notice.
+    pub(super) has_requests: bool,
+}
+
+pub(super) struct Episode {
+    pub(super) fault: Fault,
+    pub(super) begin: u64,
+    /// [`None`]: the fault lasts for longer than the observation.
+    pub(super) end: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Fault {
+    /// One of the lab's faults. A server that was killed or terminated is started at its end.
+    Server(lab::fault::Fault, &'static [Target]),
+    /// The apiserver runs for only 20 ms in each period. It also gets direct connections, because
+    /// it would still be fast enough for a few clients.
+    Starved {
+        apiserver: usize,
+        period_ms: u64,
+        connections_per_second: u32,
+    },
+    /// The first apiserver loses this percentage of its packets in each direction.
+    LossyApiserver(u8),
+    /// These nodes lose this percentage of their packets in each direction.
+    LossyLinks(&'static [usize], u8),
+    /// The network drops the packets from nodes that match this expression of nftables.
+    Blocked(&'static str),
+    /// The balancers of one node after another are replaced.
+    BalancersRestarted,
+    BalancersFrozen,
+    /// They are started again at its end.
+    BalancersKilled,
+}
+
+pub(super) fn all() -> Vec<Trial> {
+    let hang = Server(Suspended, FIRST);
+    let starved = |apiserver, period_ms, connections_per_second| Starved {
+        apiserver,
+        period_ms,
+        connections_per_second,
+    };
+    vec![
+        trial("an apiserver is killed").at(0, Server(Killed, FIRST)),
+        trial("an apiserver is unreachable").at(0, Server(Unreachable, FIRST)),
+        trial("an apiserver hangs").at(0, hang),
+        trial("an apiserver hangs, and UDP is blocked")
+            .at(0, hang)
+            .without_udp(),
+        trial("an apiserver hangs, UDP is blocked, and the nodes are quiet")
+            .at(0, hang)
+            .without_udp()
+            .without_requests(),
+        trial("an apiserver runs for 20 ms in each 400 ms").at(0, starved(0, 400, 100)),
+        trial("two apiservers are starved, 15 s apart")
+            .at(0, starved(0, 400, 100))
+            .at(15, starved(1, 400, 100))
+            .observed_for(40),
+        // The clients of all balancers together overload both. With fewer columns, the fault is milder.
+        trial("one apiserver is away, and two are unevenly overloaded")
+            .at(0, Server(Killed, FIRST))
+            .at(0, starved(1, 200, 1))
+            .at(0, starved(2, 100, 1))
+            .observed_for(40),
+        // Random loss costs a lease only after several unlucky retransmissions in a row.
+        trial("30% of an apiserver's packets are lost")
+            .at(0, LossyApiserver(30))
+            .observed_for(40),
+        trial("the node's own link loses 20%")
+            .at(0, LossyLinks(WORKERS, 20))
+            .with_clients_on(WORKERS)
+            .observed_for(40),
+        trial("one apiserver loses etcd").at(0, Server(EtcdLost, FIRST)),
+        trial("a control-plane host is gone")
+            .at(0, Server(Unreachable, FIRST))
+            .at(0, LossyLinks(&[0], 100))
+            .with_clients_on(&[1, 2, 3, 4]),
+        trial("the load balancer is killed").at(0, Server(Killed, &[LoadBalancer])),
+        trial("the load balancer is unreachable").at(0, Server(Unreachable, &[LoadBalancer])),
+        trial("an apiserver shuts down gracefully").at(0, Server(Terminated, FIRST)),
+        // Each apiserver has a shutdown delay of 5 s, and a grace period of 8 s.
+        trial("a rolling restart")
+            .during(0..8, Server(Terminated, FIRST))
+            .during(15..23, Server(Terminated, &[Apiserver(1)]))
+            .during(30..38, Server(Terminated, &[Apiserver(2)]))
+            .observed_for(50),
+        trial("an apiserver pauses for 3 s").during(0..3, hang),
+        trial("no apiserver is reachable for 5 s").during(0..5, Server(Unreachable, APISERVERS)),
+        trial("no network for 8 s")
+            .during(0..8, Server(Unreachable, APISERVERS))
+            .during(0..8, Server(Unreachable, &[LoadBalancer]))
+            .during(0..8, Blocked(UDP)),
+        trial("etcd is frozen for 15 s").during(0..15, Server(Suspended, &[Etcd])),
+        trial("the balancer on the node is restarted").at(0, BalancersRestarted),
+        trial("the balancer is restarted 2 s into a hang")
+            .at(0, hang)
+            .at(2, BalancersRestarted),
+        // Each balancer gets the supervision of prismesh's unit: `RestartSec` is 1 s, and
+        // `WatchdogSec` and `TimeoutAbortSec` are 6 s together.
+        trial("the balancer on the node is killed").during(0..1, BalancersKilled),
+        trial("the balancer on the node is frozen")
+            .at(0, BalancersFrozen)
+            .during(6..7, BalancersKilled),
+    ]
+}
+
+fn trial(name: &'static str) -> Trial {
+    Trial {
+        name,
+        episodes: Vec::new(),
+        // A leader loses its lease at most 12 s after a fault has begun.
+        seconds: 20,
+        clients: &[0, 1, 2, 3, 4],
+        blocks_udp: false,
+        has_requests: true,
+    }
+}
+
+impl Trial {
+    fn at(mut self, begin: u64, fault: Fault) -> Trial {
+        let end = None;
+        self.episodes.push(Episode { fault, begin, end });
+        self
+    }
+
+    fn during(mut self, seconds: Range<u64>, fault: Fault) -> Trial {
+        let (begin, end) = (seconds.start, Some(seconds.end));
+        self.episodes.push(Episode { fault, begin, end });
+        self
+    }
+
+    fn observed_for(self, seconds: u64) -> Trial {
+        Trial { seconds, ..self }
+    }
+
+    fn with_clients_on(self, clients: &'static [usize]) -> Trial {
+        Trial { clients, ..self }
+    }
+
+    fn without_udp(mut self) -> Trial {
+        self.blocks_udp = true;
+        self
+    }
+
+    fn without_requests(mut self) -> Trial {
+        self.has_requests = false;
+        self
+    }
+
+    /// Whether something is only slow. A balancer may then compare the histories of the apiservers.
+    pub(super) fn needs_history(&self) -> bool {
+        let mut faults = self.episodes.iter().map(|episode| episode.fault);
+        faults.any(|fault| {
+            matches!(
+                fault,
+                Starved { .. } | LossyApiserver(_) | LossyLinks(_, ..100)
+            )
+        })
+    }
+
+    pub(super) fn hits(&self, target: Target) -> bool {
+        self.episodes.iter().any(|episode| match episode.fault {
+            Server(_, targets) => targets.contains(&target),
+            Starved { apiserver, .. } => Apiserver(apiserver) == target,
+            LossyApiserver(_) => FIRST == [target],
+            _ => false,
+        })
+    }
+
+    /// The seconds of the longest fault that ends.
+    pub(super) fn longest_passing_fault(&self) -> u64 {
+        let seconds = |episode: &Episode| Some(episode.end? - episode.begin);
+        self.episodes.iter().filter_map(seconds).max().unwrap_or(0)
+    }
+}
