@@ -1,4 +1,4 @@
-//! Counters of the kernel for a process, for a network namespace and for the machine.
+//! Counters of the kernel for a process and for the machine.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,10 +7,7 @@ use anyhow::{Context, Result};
 use nix::time::ClockId;
 use nix::unistd::{Pid, getpgid};
 use procfs::process::{Process, all_processes};
-use procfs::{Current as _, CurrentSI as _, KernelStats, LoadAverage, Meminfo};
-
-/// /proc/net/dev counts this header with each packet of the loopback device.
-const ETHERNET_HEADER_BYTES: u64 = 14;
+use procfs::{CurrentSI as _, KernelStats};
 
 /// Memory of a process in bytes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -22,15 +19,6 @@ pub struct Memory {
     /// The part of `proportional` that is not a copy of a file, and that the kernel therefore
     /// cannot drop (`Pss_Anon`).
     pub anonymous: u64,
-}
-
-/// What a network namespace has sent over loopback.
-#[derive(Clone, Copy, Debug)]
-pub struct Traffic {
-    /// UDP datagrams before fragmentation.
-    pub udp_datagrams: u64,
-    /// Bytes of the IP packets of all protocols, IP headers included.
-    pub bytes: u64,
 }
 
 /// CPU time of a process: user and system, of all threads that it has had.
@@ -73,44 +61,12 @@ pub fn memory(pid: u32) -> Result<Memory> {
     })
 }
 
-/// Memory that new processes can use, in bytes.
-pub fn available_memory() -> Result<u64> {
-    Meminfo::current()?.mem_available.context("no MemAvailable")
-}
-
-/// The load average of the last minute.
-pub fn load_average() -> Result<f64> {
-    // The kernel gives two decimals, which an `f32` does not hold exactly.
-    Ok((f64::from(LoadAverage::current()?.one) * 100.0).round() / 100.0)
-}
-
 /// CPU time that all processes of the machine have used.
 pub fn machine_cpu() -> Result<Duration> {
     let cpu = KernelStats::current()?.total;
     let interrupts = cpu.irq_ms().unwrap_or(0) + cpu.softirq_ms().unwrap_or(0);
     let busy = cpu.user_ms() + cpu.nice_ms() + cpu.system_ms() + interrupts;
     Ok(Duration::from_millis(busy))
-}
-
-/// The counters of this process's network namespace.
-pub fn network() -> Result<Traffic> {
-    let devices = procfs::net::dev_status()?;
-    let lo = devices.get("lo").context("no device lo")?;
-    let headers = lo.sent_packets * ETHERNET_HEADER_BYTES;
-    Ok(Traffic {
-        udp_datagrams: sent_datagrams()?,
-        bytes: lo.sent_bytes.saturating_sub(headers),
-    })
-}
-
-/// procfs 0.18 fails if this table lacks one of the sections or counters that it expects.
-fn sent_datagrams() -> Result<u64> {
-    let snmp = std::fs::read_to_string("/proc/self/net/snmp")?;
-    let mut udp = snmp.lines().filter(|line| line.starts_with("Udp:"));
-    let (names, values) = udp.next().zip(udp.next()).context("no counters for UDP")?;
-    let mut counters = names.split(' ').zip(values.split(' '));
-    let sent = counters.find(|(name, _)| *name == "OutDatagrams");
-    Ok(sent.context("no counter OutDatagrams")?.1.parse()?)
 }
 
 /// Whether the send queue of the IPv4 socket between these addresses holds anything.
