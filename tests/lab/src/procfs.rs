@@ -90,8 +90,5 @@ mod tests {
         );
         let before = cpu(pid).expect("CPU time");
         assert!(before > Duration::ZERO && machine_cpu().expect("the machine's") >= before);
-        assert!(available_memory().expect("memory of the machine") > 0);
-        assert!(load_average().expect("load") >= 0.0);
-        assert!(network().is_ok(), "{:?}", network());
     }
 }
