@@ -29,23 +29,17 @@ pub mod engine {
 
     pub mod event {
         pub use crate::engine::event::{
-            AgentState, ApiserverState, Configured, Effect, Event, HealthState, LocalHealth,
-            MemberRecord, Notice, Observation, PodConnections, PodOrders, PodUsage, ProbeLimits,
-            ProbeOutcome, ProbeRequest, ProbeResult, ResetCondition, ResetOrder, ResetReason,
-            ResetResult, ResetScope, Reverification, Role, UpstreamEvent,
+            AgentState, ApiserverState, Certificate, Configured, Effect, Event, Eviction,
+            HealthState, History, LocalHealth, MemberRecord, Notice, Observation, PodOrders,
+            ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetOrder, ResetReason,
+            ResetResult, Role,
         };
-    }
-
-    pub mod liveness {
-        pub use crate::engine::liveness::{AckState, RemoteEnd, Silence, Unacknowledged};
     }
 
     pub mod policy {
         pub use crate::engine::policy::{
             CLIENT_KEEPALIVE_IDLE, CLIENT_WAIT_TIMEOUT, COUNTED_NODES_PER_ADDRESS,
-            MAX_DIALS_PER_PROBE, MAX_KEPT_PROBE_INTERVAL, MAX_NODES_PER_ADDRESS,
-            PROBE_CONNECTION_LIFETIME, PROBE_JITTER, REJECTED_CERTIFICATE_GRACE,
-            UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
+            MAX_NODES_PER_ADDRESS,
         };
     }
 }
@@ -80,7 +74,7 @@ pub mod names {
 }
 
 pub mod probe {
-    pub use crate::probe::{PreviousCa, TlsProber, Trust};
+    pub use crate::probe::{PreviousCa, TlsProber, Trust, dial};
 }
 
 pub mod proxy {
@@ -100,8 +94,9 @@ pub mod service {
 
 pub mod world {
     pub use crate::world::{
-        BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net,
-        Prober, Received, ResolveError, Resolver, Store, Stream, WallClock, World,
+        AckState, BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup,
+        LookupCallback, Net, PingConnection, PingHandshake, Prober, Received, RemoteEnd,
+        ResolveError, Resolver, Store, Stream, WallClock, World,
     };
 
     pub mod connection_error {

@@ -1,4 +1,4 @@
-# All agents are upgraded, and again 2 s into a hang. They hand their connections over.
+# All agents are upgraded, and again 3 s into a hang. They hand their connections over.
 cluster:
   nodes: [{control-plane: true, count: 3}, {count: 3}]
   balancer: 0
@@ -8,5 +8,5 @@ cluster:
 steps:
   - {at: 10s, agent-restart: {of: "*"}}
   - {at: 20s, lasts: 20s, apiserver: {of: cp-1, mode: hung}}
-  - {at: 22s, agent-restart: {of: worker-*}}
+  - {at: 23s, agent-restart: {of: worker-*}}
 lasts: 45s

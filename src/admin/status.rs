@@ -74,8 +74,6 @@ pub(crate) struct UpstreamStatus {
     pub state: HealthState,
     /// The main evidence for that state, or why the endpoint gets no new connections.
     pub reason: String,
-    /// Whether this node's kernel has no route to the endpoint, or forbids connections to it.
-    pub unreachable: bool,
     /// Why the endpoint is known.
     pub sources: Vec<Source>,
     /// The round trip that this node measures, in milliseconds; [`None`] before its first sample.
@@ -97,11 +95,11 @@ impl UpstreamStatus {
     /// The root service keeps an apiserver that has left the cluster for an hour, so its failure is
     /// no finding.
     pub(crate) fn may_be_removed(&self) -> bool {
-        self.state == HealthState::Down && self.sources == [Source::Service]
+        self.state == HealthState::Down && self.sources == [Source::Departed]
     }
 
     pub(crate) fn can_serve(&self) -> bool {
-        self.eligible && !self.unreachable && self.state != HealthState::Down
+        self.eligible && self.state != HealthState::Down
     }
 }
 

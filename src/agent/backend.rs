@@ -196,7 +196,6 @@ impl AdminBackend {
         gossip.into_iter().chain([
             &*self.names_task,
             &*self.admin_task,
-            self.proxy.watch_task(),
             &self.store.task,
             &self.cache.task,
         ])
@@ -358,7 +357,6 @@ fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamSt
         endpoint: upstream.endpoint,
         state: upstream.state,
         reason: upstream.reason,
-        unreachable: upstream.unreachable,
         sources: upstream.sources,
         rtt_ms: upstream.own_rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
         peer_rtt_ms: upstream.peer_rtt.map(|rtt| rtt.as_secs_f64() * 1e3),

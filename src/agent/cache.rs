@@ -1,7 +1,7 @@
 //! The peer cache: a sealed file with what a node needs in order to find its cluster again when no
 //! seed answers.
 //!
-//! The engine contributes the verified endpoints and the size of the cluster, and gossip its
+//! The engine contributes the verified endpoints, and gossip its
 //! [`SavedState`]. A task of its own reads and writes the file, so a slow disk delays nothing else.
 //! A cache that cannot be read is logged and treated as empty. The cause may be a wrong keyring, so
 //! such a file stays until gossip has something to store, and is read again with each new keyring.
@@ -10,6 +10,7 @@
 //! without a keyring too. They are no secret, and get no connections before a probe has verified
 //! them.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,12 +23,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::state_files::{self, ENDPOINTS, PEERS};
-use crate::engine::event::CachedEndpoint;
-use crate::engine::{Endpoint, Event, NodeId};
+use crate::engine::{Endpoint, Event};
 use crate::gossip::crypto::{open_file, seal_file};
 use crate::gossip::{Keyring, SavedState};
 use crate::support::supervise::Supervised;
-use crate::world::{DISK_TIMEOUT, Store, WallClock};
+use crate::world::{DISK_TIMEOUT, Store};
 
 const MAX_FILE: usize = 1024 * 1024;
 /// Minimum time between two writes, unless the keys or the set of endpoints have changed.
@@ -37,31 +37,20 @@ const UNSEALED_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
-    endpoints: Vec<StoredEndpoint>,
+    endpoints: Vec<Endpoint>,
     /// The last field, so that a later build can append to it.
     gossip: SavedState,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct StoredEndpoint {
-    endpoint: Endpoint,
-    /// The node that announced the endpoint.
-    node: Option<NodeId>,
-    /// When the endpoint was last verified, in milliseconds since 1970.
-    verified: u64,
 }
 
 /// What the driver has handed over so far.
 #[derive(Clone, Default)]
 struct Inputs {
     keyring: Option<Keyring>,
-    endpoints: Option<Vec<StoredEndpoint>>,
-    cluster_size: Option<u32>,
+    endpoints: Option<Vec<Endpoint>>,
 }
 
 pub(super) struct PeerCache {
     store: Arc<dyn Store>,
-    wall: Arc<dyn WallClock>,
     file: PathBuf,
     cluster: String,
     inputs: watch::Sender<Inputs>,
@@ -74,15 +63,9 @@ pub(super) struct PeerCache {
 }
 
 impl PeerCache {
-    pub(super) fn new(
-        store: Arc<dyn Store>,
-        wall: Arc<dyn WallClock>,
-        state_dir: &Path,
-        cluster: &str,
-    ) -> PeerCache {
+    pub(super) fn new(store: Arc<dyn Store>, state_dir: &Path, cluster: &str) -> PeerCache {
         PeerCache {
             store,
-            wall,
             file: state_dir.join(PEERS),
             cluster: cluster.to_owned(),
             inputs: watch::Sender::default(),
@@ -99,36 +82,8 @@ impl PeerCache {
             .send_modify(|inputs| inputs.keyring = Some(keyring));
     }
 
-    /// An empty list does not replace the stored endpoints, because the next start may need them.
-    pub(super) fn save_endpoints(&self, endpoints: &[CachedEndpoint], cluster_size: u32) {
-        let now = self.wall.unix_millis();
-        let stored = |&CachedEndpoint {
-                          endpoint,
-                          node,
-                          age,
-                      }: &CachedEndpoint| {
-            let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            StoredEndpoint {
-                endpoint,
-                node,
-                verified: now.saturating_sub(age),
-            }
-        };
-        self.inputs.send_modify(|inputs| {
-            inputs.cluster_size = Some(cluster_size);
-            if !endpoints.is_empty() {
-                inputs.endpoints = Some(endpoints.iter().map(stored).collect());
-            }
-        });
-    }
-
-    /// Removes an endpoint that the engine has removed, even if the cache is then empty.
-    pub(super) fn forget(&self, endpoint: Endpoint) {
-        self.inputs.send_modify(|inputs| {
-            if let Some(endpoints) = &mut inputs.endpoints {
-                endpoints.retain(|stored| stored.endpoint != endpoint);
-            }
-        });
+    pub(super) fn save_endpoints(&self, endpoints: BTreeSet<Endpoint>) {
+        (self.inputs).send_modify(|inputs| inputs.endpoints = Some(Vec::from_iter(endpoints)));
     }
 
     /// Lets [`PeerCache::run`] write the last changes and end.
@@ -156,14 +111,12 @@ impl PeerCache {
             self.is_empty.cancelled().await;
         }
         let file = state_files::read(&self.file.with_file_name(ENDPOINTS)).await;
-        let mut content = Content::default();
-        if let Ok((cluster, size, endpoints)) =
-            serde_json::from_slice::<(String, _, _)>(&file.unwrap_or_default())
+        if let Ok((cluster, endpoints)) =
+            serde_json::from_slice::<(String, _)>(&file.unwrap_or_default())
             && cluster == self.cluster
         {
-            (content.endpoints, content.gossip.cluster_size) = (endpoints, size);
             // Fails only after the driver has ended.
-            let _ = events.send(self.event(&content)).await;
+            let _ = events.send(Event::Cached(endpoints)).await;
         }
     }
 
@@ -172,8 +125,8 @@ impl PeerCache {
         let (mut inputs, file) = (self.inputs.subscribe(), self.file.with_file_name(ENDPOINTS));
         loop {
             let latest = inputs.borrow_and_update().clone();
-            if let Some((size, endpoints)) = latest.cluster_size.zip(latest.endpoints)
-                && let Ok(json) = serde_json::to_vec(&(&self.cluster, size, endpoints))
+            if let Some(endpoints) = latest.endpoints
+                && let Ok(json) = serde_json::to_vec(&(&self.cluster, endpoints))
             {
                 state_files::write(&*self.store, &file, &json).await;
             }
@@ -202,7 +155,7 @@ impl PeerCache {
             }
             if is_first_run {
                 // Fails only after the driver has ended.
-                let _ = events.send(self.event(&content)).await;
+                let _ = events.send(Event::Cached(content.endpoints.clone())).await;
                 self.release_gossip(content.gossip.clone());
             }
             let has_other_keys = |inputs: &Inputs| {
@@ -257,54 +210,19 @@ impl PeerCache {
         None
     }
 
-    fn event(&self, content: &Content) -> Event {
-        let now = self.wall.unix_millis();
-        let cached = |&StoredEndpoint {
-                          endpoint,
-                          node,
-                          verified,
-                      }: &StoredEndpoint| {
-            // If the clock went back, the endpoint was verified just now.
-            CachedEndpoint {
-                endpoint,
-                node,
-                age: Duration::from_millis(now.saturating_sub(verified)),
-            }
-        };
-        Event::Cached {
-            endpoints: content.endpoints.iter().map(cached).collect(),
-            cluster_size: content.gossip.cluster_size,
-        }
-    }
-
     async fn keep_written(&self, mut written: Content, mut sealed_with: Keyring) {
         let (mut inputs, mut gossip) = (self.inputs.subscribe(), self.gossip.subscribe());
         let mut next_write = Instant::now();
         loop {
             let is_last = self.closed.is_cancelled();
-            let Inputs {
-                keyring,
-                endpoints,
-                cluster_size,
-            } = inputs.borrow_and_update().clone();
+            let Inputs { keyring, endpoints } = inputs.borrow_and_update().clone();
             let keyring = keyring.unwrap_or_else(|| sealed_with.clone());
-            let cluster_size = cluster_size.unwrap_or(written.gossip.cluster_size);
             let latest = Content {
                 endpoints: endpoints.unwrap_or_else(|| written.endpoints.clone()),
-                gossip: SavedState {
-                    cluster_size,
-                    ..gossip.borrow_and_update().clone().unwrap_or_default()
-                },
-            };
-            let names = |content: &Content| {
-                content
-                    .endpoints
-                    .iter()
-                    .map(|one| (one.endpoint, one.node))
-                    .collect::<Vec<_>>()
+                gossip: gossip.borrow_and_update().clone().unwrap_or_default(),
             };
             let is_urgent =
-                keyring.key_ids() != sealed_with.key_ids() || names(&latest) != names(&written);
+                keyring.key_ids() != sealed_with.key_ids() || latest.endpoints != written.endpoints;
             if is_urgent || latest != written && (is_last || Instant::now() >= next_write) {
                 // The store reports and repeats a failed write.
                 let _ = self
@@ -337,14 +255,14 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::world::testing::{Disk, Wall, released_samples};
+    use crate::engine::NodeId;
+    use crate::world::testing::{Disk, released_samples};
 
     const CLUSTER: &str = "test";
     const SECOND: Duration = Duration::from_secs(1);
 
     struct Machine {
         disk: Arc<Disk>,
-        wall: Arc<Wall>,
         keyring: Keyring,
     }
 
@@ -352,7 +270,6 @@ mod tests {
         fn new() -> Machine {
             Machine {
                 disk: Arc::default(),
-                wall: Arc::default(),
                 keyring: Keyring::random(),
             }
         }
@@ -361,7 +278,6 @@ mod tests {
         async fn start(&self) -> (Arc<PeerCache>, JoinHandle<()>, Event) {
             let cache = Arc::new(PeerCache::new(
                 self.disk.clone(),
-                self.wall.clone(),
                 Path::new("/state"),
                 CLUSTER,
             ));
@@ -377,21 +293,16 @@ mod tests {
 
         /// Saves one endpoint, and returns the port of the one that is on disk 100 ms later.
         async fn save(&self, cache: &PeerCache, port: u16) -> u16 {
-            cache.save_endpoints(&[endpoint(port)], 3);
+            cache.save_endpoints([endpoint(port)].into());
             sleep(SECOND / 10).await;
             self.on_disk(&self.keyring).unwrap().endpoints[0]
-                .endpoint
                 .addr()
                 .port()
         }
     }
 
-    fn endpoint(port: u16) -> CachedEndpoint {
-        CachedEndpoint {
-            endpoint: SocketAddr::from(([10, 0, 0, 1], port)).into(),
-            node: Some(NodeId::of("cp")),
-            age: SECOND,
-        }
+    fn endpoint(port: u16) -> Endpoint {
+        SocketAddr::from(([10, 0, 0, 1], port)).into()
     }
 
     #[tokio::test(crate = "lab::virtual_time")]
@@ -399,7 +310,6 @@ mod tests {
         let machine = Machine::new();
         let (cache, task, _) = machine.start().await;
         machine.save(&cache, 1).await;
-        cache.save_endpoints(&[endpoint(1)], 4);
         let saved = SavedState {
             items: vec![b"signed".to_vec()],
             ..SavedState::default()
@@ -409,49 +319,20 @@ mod tests {
         task.await.unwrap();
         sleep(10 * SECOND).await;
         let (cache, _task, event) = machine.start().await;
-        assert_eq!(
-            event,
-            Event::Cached {
-                endpoints: vec![CachedEndpoint {
-                    age: 11 * SECOND,
-                    ..endpoint(1)
-                }],
-                cluster_size: 4
-            }
-        );
-        assert_eq!(
-            *cache.gossip.borrow(),
-            Some(SavedState {
-                cluster_size: 4,
-                ..saved
-            })
-        );
+        assert_eq!(event, Event::Cached(vec![endpoint(1)]));
+        assert_eq!(*cache.gossip.borrow(), Some(saved));
     }
 
     #[tokio::test(crate = "lab::virtual_time")]
-    async fn new_endpoints_are_written_at_once_and_fresh_times_are_not() {
+    async fn new_endpoints_are_written_at_once_and_only_once() {
         let machine = Machine::new();
         let (cache, ..) = machine.start().await;
         for _ in 0..100 {
             machine.save(&cache, 1).await;
         }
         let writes = machine.disk.writes.load(Ordering::Relaxed);
-        assert!((2..=3).contains(&writes), "{writes} writes in ten seconds");
+        assert_eq!(writes, 1);
         assert_eq!(machine.save(&cache, 2).await, 2);
-        cache.save_endpoints(&[], 3);
-        sleep(10 * SECOND).await;
-        assert_eq!(
-            machine.on_disk(&machine.keyring).unwrap().endpoints.len(),
-            1,
-            "an empty list replaces nothing"
-        );
-        cache.forget(endpoint(2).endpoint);
-        sleep(SECOND / 10).await;
-        assert_eq!(
-            machine.on_disk(&machine.keyring).unwrap().endpoints,
-            [],
-            "a removed endpoint does not return at the next start"
-        );
     }
 
     #[tokio::test(crate = "lab::virtual_time")]
@@ -461,7 +342,7 @@ mod tests {
         machine.save(&cache, 1).await;
         *machine.disk.read_time.lock().unwrap() = 2 * DISK_TIMEOUT;
         let (cache, _task, event) = machine.start().await;
-        assert!(matches!(event, Event::Cached { endpoints, .. } if endpoints.len() == 1));
+        assert_eq!(event, Event::Cached(vec![endpoint(1)]));
         assert_eq!(
             *cache.gossip.borrow(),
             Some(SavedState::default()),
@@ -497,10 +378,9 @@ mod tests {
         let wrong = Machine {
             keyring: Keyring::random(),
             disk: machine.disk.clone(),
-            wall: machine.wall.clone(),
         };
         let (cache, ..) = wrong.start().await;
-        cache.save_endpoints(&[endpoint(3)], 1);
+        cache.save_endpoints([endpoint(3)].into());
         sleep(10 * SECOND).await;
         assert_eq!(
             machine.on_disk(&machine.keyring).unwrap().endpoints.len(),
@@ -517,17 +397,14 @@ mod tests {
     async fn an_unreadable_cache_is_treated_as_empty() {
         let machine = Machine::new();
         let content = Content {
-            gossip: SavedState {
-                cluster_size: 9,
-                ..SavedState::default()
-            },
+            endpoints: vec![endpoint(1)],
             ..Content::default()
         };
         let good = seal_file(&content, &machine.keyring, CLUSTER);
         let changed =
             |place: usize| [&good[..place], &[good[place] ^ 3], &good[place + 1..]].concat();
         let files = [
-            ("intact", good.clone(), 9),
+            ("intact", good.clone(), 1),
             ("truncated", good[..good.len() - 1].to_vec(), 0),
             ("half a header", good[..3].to_vec(), 0),
             ("empty", Vec::new(), 0),
@@ -545,14 +422,11 @@ mod tests {
                 0,
             ),
         ];
-        for (what, file, cluster_size) in files {
+        for (what, file, count) in files {
             machine.disk.put(PEERS, file);
             assert_eq!(
                 machine.start().await.2,
-                Event::Cached {
-                    endpoints: Vec::new(),
-                    cluster_size
-                },
+                Event::Cached(vec![endpoint(1); count]),
                 "{what}"
             );
         }
@@ -584,15 +458,8 @@ mod tests {
             let keyring = Keyring::parse(&read("reader-keyring")).unwrap();
             let Content { endpoints, gossip } =
                 open_file(&read(PEERS), &keyring, "sample").unwrap();
-            assert_eq!(
-                (endpoints[0].endpoint.to_string(), endpoints[0].node),
-                ("10.0.0.11:6443".into(), Some(NodeId::of("cp-1")))
-            );
-            assert_eq!(
-                (gossip.cluster_size, gossip.items.len()),
-                (3, 2),
-                "two records"
-            );
+            assert_eq!(endpoints[0].to_string(), "10.0.0.11:6443");
+            assert_eq!(gossip.items.len(), 2, "two records");
         }
     }
 

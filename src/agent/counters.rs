@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::engine::event::ProbeOutcome;
+use crate::engine::event::{PingEvent, ProbeOutcome};
 use crate::engine::{Endpoint, Explanation};
 use crate::support::mutex::Mutex;
 
 /// All values of [`probe_outcome`].
-const PROBE_OUTCOMES: [&str; 17] = [
+const PROBE_OUTCOMES: [&str; 15] = [
     "ready",
     "readiness_unknown",
     "not_ready",
@@ -17,13 +17,11 @@ const PROBE_OUTCOMES: [&str; 17] = [
     "not_http",
     "refused",
     "dial_timed_out",
-    "hung",
     "handshake_timed_out",
     "answer_timed_out",
     "not_tls",
     "untrusted",
     "wrong_name",
-    "stale",
     "unreachable",
     "local_error",
 ];
@@ -45,6 +43,13 @@ impl Counters {
             .or_default()
             .entry(probe_outcome(outcome))
             .or_default() += 1;
+    }
+
+    /// A connection for pings that cannot be opened counts as a probe. No probe is sent meanwhile.
+    pub(super) fn count_ping_event(&self, endpoint: Endpoint, event: &PingEvent) {
+        if let PingEvent::ConnectFailed(outcome) = event {
+            self.count_probe(endpoint, outcome);
+        }
     }
 
     /// Counts a panic of a probe and logs the 1st, 2nd, 4th, 8th and so on.
@@ -90,13 +95,11 @@ fn probe_outcome(outcome: &ProbeOutcome) -> &'static str {
         ProbeOutcome::NotHttp => "not_http",
         ProbeOutcome::Refused => "refused",
         ProbeOutcome::DialTimedOut => "dial_timed_out",
-        ProbeOutcome::HandshakeTimedOut { hung: true } => "hung",
-        ProbeOutcome::HandshakeTimedOut { hung: false } => "handshake_timed_out",
+        ProbeOutcome::HandshakeTimedOut => "handshake_timed_out",
         ProbeOutcome::AnswerTimedOut => "answer_timed_out",
         ProbeOutcome::NotTls => "not_tls",
         ProbeOutcome::Untrusted(_) => "untrusted",
         ProbeOutcome::WrongName(_) => "wrong_name",
-        ProbeOutcome::Stale => "stale",
         ProbeOutcome::Unreachable(_) => "unreachable",
         ProbeOutcome::LocalError(_) => "local_error",
     }

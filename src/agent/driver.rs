@@ -1,7 +1,6 @@
 //! The driver: the one task that owns the policy engine, feeds it events in order and carries out
 //! its effects.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,12 +12,13 @@ use super::cache::PeerCache;
 use super::counters::Counters;
 use super::endpoints;
 use super::own_listeners::OwnListeners;
+use super::pings::Pings;
 use super::policy_engine::PolicyEngine;
 use super::timeline::Timeline;
 use crate::config::Config;
 use crate::engine::event::{
-    Configured, HealthState, LocalHealth, Notice, PodOrders, ProbeOutcome, ProbeRequest,
-    ProbeResult, ResetReason, Reverification,
+    Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PodOrders, ProbeOutcome,
+    ProbeRequest, ProbeResult, ResetReason,
 };
 use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -38,13 +38,12 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum Command {
     /// Send the engine's current knowledge.
     Explain(oneshot::Sender<EngineStatus>),
-    /// Send what the configuration has said last of each known endpoint, for a handover.
-    ListConfigured(oneshot::Sender<Vec<Configured>>),
+    /// Send the recent intervals of each endpoint, for a handover.
+    ListHistories(oneshot::Sender<Vec<(Endpoint, History)>>),
     /// Apply a new configuration, and the keys of gossip from the same reload.
     Configure(Arc<Config>, Option<Keyring>),
-    /// Probes use another CA. For each endpoint: whether the endpoint's last certificate is valid
-    /// under that CA.
-    TrustChanged(BTreeMap<Endpoint, Reverification>),
+    /// Probes use another CA, server name or token.
+    TrustChanged,
     /// Start gossip, which could not start with the agent.
     StartGossip(Arc<dyn DatagramSocket>, Keyring),
 }
@@ -61,7 +60,8 @@ pub(super) struct EngineStatus {
 
 /// The queues from which the driver receives.
 pub(super) struct Inputs {
-    pub(super) probe_results: mpsc::Receiver<ProbeResult>,
+    /// The results of probes and pings.
+    pub(super) checks: mpsc::Receiver<Event>,
     pub(super) gossip_events: mpsc::Receiver<Event>,
     pub(super) proxy_events: mpsc::Receiver<Event>,
     pub(super) resolved: watch::Receiver<Resolved>,
@@ -74,7 +74,7 @@ pub(super) struct Driver {
     pub(super) config: Arc<Config>,
     pub(super) own_listeners: OwnListeners,
     pub(super) inputs: Inputs,
-    pub(super) probe_results: mpsc::Sender<ProbeResult>,
+    pub(super) pings: Pings,
     pub(super) routing: watch::Sender<Arc<Routing>>,
     pub(super) pod_orders: watch::Sender<PodOrders>,
     pub(super) proxy: Proxy,
@@ -93,27 +93,12 @@ impl Driver {
     /// Runs until the agent and its admin backend are dropped.
     pub(super) async fn run(mut self) {
         let mut address_check = Instant::now();
-        if !self.config.allow_cidrs.is_empty() {
-            self.dispatch(Event::AllowedNetworks(self.config.allow_cidrs.clone()));
-        }
-        if self.config.redirect.is_some() {
-            self.dispatch(Event::Redirect(true));
-        }
-        if self.config.steer_pods.is_some() {
-            self.dispatch(Event::SteerPods(true));
-        }
         self.inputs.resolved.mark_unchanged();
         self.configure_endpoints();
         loop {
-            let deadline = self
-                .engine
-                .next_deadline()
-                .map(|at| self.world.clock.instant(at));
+            let deadline = self.world.clock.instant(self.engine.next_deadline());
             let event = tokio::select! {
-                Some(result) = self.inputs.probe_results.recv() => {
-                    self.counters.count_probe(result.endpoint, &result.outcome);
-                    Event::ProbeFinished(result)
-                }
+                Some(event) = self.inputs.checks.recv() => event,
                 Some(event) = self.inputs.gossip_events.recv() => event,
                 Some(event) = self.inputs.proxy_events.recv() => event,
                 Ok(()) = self.inputs.resolved.changed() => {
@@ -130,7 +115,7 @@ impl Driver {
                     self.handle(command);
                     continue;
                 }
-                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Event::Wake,
+                () = sleep_until(deadline) => Event::Wake,
             };
             self.dispatch(event);
         }
@@ -144,28 +129,14 @@ impl Driver {
                 // The caller may have stopped waiting.
                 let _ = reply.send(EngineStatus {
                     endpoints,
-                    cluster_size: self.engine.inner().cluster_size(),
-                    without_room: self.engine.inner().endpoints_without_room(),
+                    cluster_size: self.timeline.lock().size(),
+                    without_room: self.endpoints_without_room(),
                     notes: self.ignored_endpoints(),
                 });
             }
-            Command::ListConfigured(reply) => {
-                let _ = reply.send(self.engine.inner().last_configuration());
-            }
-            Command::TrustChanged(reverified) => self.dispatch(Event::TrustChanged(reverified)),
+            Command::ListHistories(reply) => _ = reply.send(self.engine.inner().histories()),
+            Command::TrustChanged => self.dispatch(Event::TrustChanged),
             Command::Configure(config, keyring) => {
-                if config.allow_cidrs != self.config.allow_cidrs {
-                    self.dispatch(Event::AllowedNetworks(config.allow_cidrs.clone()));
-                }
-                if config.redirect.is_some() != self.config.redirect.is_some() {
-                    self.dispatch(Event::Redirect(config.redirect.is_some()));
-                }
-                if config.steer_pods != self.config.steer_pods {
-                    self.dispatch(Event::SteerPods(config.steer_pods.is_some()));
-                }
-                if config.node != self.config.node {
-                    self.dispatch(Event::NodeNamed(config.node.clone()));
-                }
                 self.config = config;
                 if let (Some(gossip), Some(keyring)) = (self.gossip.get(), keyring) {
                     self.cache.set_keyring(keyring.clone());
@@ -232,10 +203,24 @@ impl Driver {
         });
         self.proxy
             .set_redirected(endpoints::redirected(&self.config, &resolved));
-        self.dispatch(Event::Configured(endpoints::configured(
-            &self.config,
-            &resolved,
-        )));
+        self.dispatch(Event::Configured(Configuration {
+            endpoints: endpoints::configured(&self.config, &resolved),
+            allowed_networks: self.config.allow_cidrs.clone(),
+            has_redirect: self.config.redirect.is_some(),
+            steers_pods: self.config.steer_pods.is_some(),
+            evicts: self.config.evict,
+        }));
+    }
+
+    fn left_out(&self, reason: LeftOut) -> impl Iterator<Item = (Endpoint, Source)> {
+        let all = self.engine.inner().left_out().iter();
+        all.filter_map(move |(endpoint, (source, why))| {
+            (*why == reason).then_some((*endpoint, *source))
+        })
+    }
+
+    fn endpoints_without_room(&self) -> usize {
+        self.left_out(LeftOut::TooMany).count()
     }
 
     /// A sentence for each endpoint that was left out because it is one of this agent's own
@@ -255,14 +240,10 @@ impl Driver {
                 source.as_str()
             ),
         };
-        let without_room = self.engine.inner().endpoints_without_room();
-        let is_full = (without_room > 0).then(|| {
-            format!("{without_room} endpoints are left out until others fail: too many are known")
-        });
-        self.engine
-            .inner()
-            .ignored_listeners()
-            .into_iter()
+        let without_room = self.endpoints_without_room();
+        let is_full = (without_room > 0)
+            .then(|| format!("{without_room} endpoints are left out: too many are known"));
+        self.left_out(LeftOut::OwnListener)
             .map(explain)
             .chain(is_full)
             .collect()
@@ -292,8 +273,15 @@ impl Driver {
     }
 
     fn step(&mut self, event: Event) {
-        if let Event::ClusterSize(size) = event {
-            self.timeline.lock().set_size(self.world.clock.now(), size);
+        match &event {
+            Event::ClusterSize(size) => {
+                self.timeline.lock().set_size(self.world.clock.now(), *size);
+            }
+            Event::ProbeFinished(probe) => {
+                self.counters.count_probe(probe.endpoint, &probe.outcome);
+            }
+            Event::Ping(endpoint, event) => self.counters.count_ping_event(*endpoint, event),
+            _ => {}
         }
         for effect in self.engine.handle(self.world.clock.now(), event) {
             self.carry_out(effect);
@@ -302,25 +290,23 @@ impl Driver {
 
     fn carry_out(&mut self, effect: Effect) {
         match effect {
+            Effect::Ping(endpoint, order) => self.pings.order(endpoint, order),
             Effect::Probe(request) => self.probe(request),
             Effect::UpdateRouting(routing) => {
                 self.routing.send_replace(Arc::new(routing));
             }
-            Effect::Reset(order) => self.proxy.reset(order),
+            Effect::Reset(endpoint, order) => self.proxy.reset(endpoint, order),
             Effect::UpdatePodOrders(orders) => {
                 self.pod_orders.send_replace(orders);
             }
             Effect::ReleaseClients => self.proxy.release_clients(),
             Effect::Publish(health) => self.publish(health),
-            Effect::SaveEndpoints {
-                endpoints,
-                cluster_size,
-            } => self.cache.save_endpoints(&endpoints, cluster_size),
+            Effect::SaveEndpoints(endpoints) => self.cache.save_endpoints(endpoints),
             Effect::ForgetEndpoint(endpoint) => {
                 self.counters.forget(endpoint);
                 self.timeline.lock().forget(endpoint);
                 self.proxy.forget(endpoint);
-                self.cache.forget(endpoint);
+                self.pings.forget(endpoint);
                 self.world.prober.forget(endpoint);
             }
             Effect::Notice(notice) => {
@@ -336,9 +322,9 @@ impl Driver {
         let (prober, counters, results) = (
             self.world.prober.clone(),
             self.counters.clone(),
-            self.probe_results.clone(),
+            self.pings.events.clone(),
         );
-        let (id, endpoint, sent) = (request.id, request.endpoint, self.world.clock.now());
+        let (endpoint, sent) = (request.endpoint, self.world.clock.now());
         tokio::spawn(async move {
             let result = catch_panic(prober.probe(request))
                 .await
@@ -347,19 +333,14 @@ impl Driver {
                     counters.count_probe_panic(endpoint, &reason);
                     let outcome = ProbeOutcome::LocalError(reason);
                     ProbeResult {
-                        id,
                         endpoint,
                         sent,
-                        fresh: true,
-                        rtt: None,
-                        handshake: None,
-                        hello_bytes: 0,
                         outcome,
                         has_lost_etcd: false,
                     }
                 });
             // The driver may have ended.
-            let _ = results.send(result).await;
+            let _ = results.send(Event::ProbeFinished(result)).await;
         });
     }
 
@@ -376,16 +357,14 @@ fn log(notice: &Notice, prober: &dyn Prober) {
         Notice::EndpointAdded { endpoint, source } => {
             info!(%endpoint, source = source.as_str(), "endpoint added");
         }
-        Notice::EndpointRemoved { endpoint, reason } => {
-            info!(%endpoint, reason = reason.to_string(), "endpoint removed");
-        }
+        Notice::EndpointRemoved(endpoint) => info!(%endpoint, "endpoint removed"),
         Notice::HealthChanged {
             endpoint,
             from,
             to: to @ HealthState::Down,
             reason,
         } => {
-            warn!(%endpoint, from = from.as_str(), to = to.as_str(), reason = reason.to_string(), "health state changed");
+            warn!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health state changed");
         }
         Notice::HealthChanged {
             endpoint,
@@ -393,7 +372,12 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             to,
             reason,
         } => {
-            info!(%endpoint, from = from.as_str(), to = to.as_str(), reason = reason.to_string(), "health state changed");
+            info!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health state changed");
+            if *to == HealthState::NotReady
+                && let Some(reason) = prober.validity_problem(*endpoint)
+            {
+                warn!(%endpoint, reason, "the certificate is outside its validity period: the endpoint is used only if no other answers");
+            }
         }
         Notice::BestChanged { score: None, .. } => {
             warn!(
@@ -416,34 +400,36 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             let (endpoint, reason) = (result.endpoint, result.reason.as_str());
             if result.reason == ResetReason::Moved {
                 info!(%endpoint, reason, left = result.spared, "connection moved");
-            } else if result.reset > 0 {
-                warn!(%endpoint, reason, reset = result.reset, spared = result.spared, "connections reset");
             } else {
-                info!(%endpoint, reason, spared = result.spared, "no connection reset: the endpoint still serves established ones");
+                warn!(%endpoint, reason, reset = result.reset, spared = result.spared, "connections reset");
             }
         }
-        Notice::ResetPostponed { endpoint, wait } => {
-            warn!(%endpoint, wait_s = wait.as_secs(), "no connection is reset yet: another apiserver fell sick before this one");
+        Notice::EvictionBegan {
+            endpoint,
+            reason,
+            connections,
+            is_dry_run,
+        } => {
+            let (evidence, reason) = (reason.to_string(), reason.as_str());
+            if *is_dry_run {
+                warn!(%endpoint, reason, evidence, connections, "connections would be evicted, but the setting `evict` is false");
+            } else {
+                warn!(%endpoint, reason, evidence, connections, "evicting connections");
+            }
         }
-        Notice::EndpointNotAllowed(endpoint) => {
-            warn!(%endpoint, "endpoint left out: it is outside allow-cidrs");
-        }
-        Notice::NoRoom(endpoint) => {
-            warn!(%endpoint, "endpoint left out until another one fails: too many are known");
-        }
-        Notice::OwnListenerIgnored { endpoint, source } => {
-            warn!(%endpoint, source = source.as_str(), "endpoint left out: it is this agent's own listener");
+        Notice::EndpointLeftOut {
+            endpoint,
+            source,
+            reason,
+        } => {
+            warn!(%endpoint, source = source.as_str(), "endpoint left out: {reason}");
         }
         Notice::OutageBegan(endpoints) => {
             let reasons: Vec<String> = endpoints
                 .iter()
                 .map(|(endpoint, reason)| format!("{endpoint}: {reason}"))
                 .collect();
-            let reason = if reasons.is_empty() {
-                "no endpoint is known".into()
-            } else {
-                reasons.join("; ")
-            };
+            let reason = reasons.join("; ");
             error!(
                 reason,
                 "no apiserver can be reached: clients on this node fail"
@@ -453,9 +439,5 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             outage_s = lasted.as_secs(),
             "an apiserver can be reached again"
         ),
-        Notice::CertificateExpired(endpoint) => {
-            let reason = prober.validity_problem(*endpoint);
-            warn!(%endpoint, reason, "the certificate is outside its validity period: the endpoint is used only if no other answers");
-        }
     }
 }

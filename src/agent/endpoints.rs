@@ -13,17 +13,18 @@ pub(super) fn configured(config: &Config, resolved: &Resolved) -> Vec<Configured
         configured.push(Configured {
             endpoint: local.into(),
             source: Source::Local,
-            by_name: false,
             server_name: None,
         });
     }
-    for listed in &config.service_endpoints {
-        configured.push(Configured {
-            endpoint: (*listed).into(),
-            source: Source::Service,
-            by_name: false,
+    for (source, addresses) in [
+        (Source::Service, &config.service_endpoints),
+        (Source::Departed, &config.former_service_endpoints),
+    ] {
+        configured.extend(addresses.iter().map(|address| Configured {
+            endpoint: (*address).into(),
+            source,
             server_name: None,
-        });
+        }));
     }
     for (source, targets) in [
         (Source::Static, &config.static_endpoints),
@@ -50,11 +51,9 @@ fn add(
         {
             continue;
         }
-        let by_name = matches!(target.address.host, Host::Name(_));
         configured.push(Configured {
             endpoint,
             source,
-            by_name,
             server_name: target.server_name.clone(),
         });
     }
@@ -96,9 +95,9 @@ pub(super) fn name_of(endpoint: Endpoint, config: &Config, resolved: &Resolved) 
 /// The endpoints that an event makes known to the engine.
 pub(super) fn named_by(event: &Event) -> Vec<Endpoint> {
     match event {
-        Event::Configured(all) => all.iter().map(|one| one.endpoint).collect(),
-        Event::Cached { endpoints, .. } => endpoints.iter().map(|one| one.endpoint).collect(),
-        Event::Inherited { endpoints, .. } => endpoints.iter().copied().collect(),
+        Event::Configured(all) => all.endpoints.iter().map(|one| one.endpoint).collect(),
+        Event::Cached(endpoints) => endpoints.clone(),
+        Event::Inherited(histories) => histories.iter().map(|(endpoint, _)| *endpoint).collect(),
         Event::Record(record) => record.endpoints.clone(),
         _ => Vec::new(),
     }

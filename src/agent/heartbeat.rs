@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
@@ -26,7 +26,6 @@ use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
 use crate::config::redirect::{HEARTBEAT_PORT, Redirect, SETTLED_PORT};
 use crate::config::{Config, HostPort};
-use crate::engine::Event;
 use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
 use crate::engine::redirect::{RedirectState, Schedule, Situation};
 use crate::names::Resolved;
@@ -77,7 +76,6 @@ impl Heartbeat {
     pub(super) async fn run(
         &self,
         backend: Arc<AdminBackend>,
-        engine: mpsc::Sender<Event>,
         resolved: watch::Receiver<Resolved>,
         mut reloads: watch::Receiver<Vec<HostPort>>,
     ) -> Infallible {
@@ -87,7 +85,6 @@ impl Heartbeat {
             self.is_used.load(Relaxed) && matches!(read().await, Ok(Ok(text)) if !text.is_empty());
         let mut marker = Some(marker);
         let mut all: BTreeMap<Redirect, Schedule> = BTreeMap::new();
-        let mut was_settled = false;
         loop {
             let config = backend.config.load_full();
             self.is_used.fetch_or(config.redirect.is_some(), Relaxed);
@@ -114,14 +111,6 @@ impl Heartbeat {
             if backend.conditions.lock().redirects != statuses {
                 backend.conditions.lock().redirects = statuses;
                 backend.verdict_wanted.notify_one();
-            }
-            let is_settled = !all.is_empty()
-                && (all.values()).all(|one| one.state().is_as_intended() && one.is_settled());
-            // If the engine's queue is full, the next heartbeat tries again.
-            if is_settled != was_settled
-                && engine.try_send(Event::RedirectSettled(is_settled)).is_ok()
-            {
-                was_settled = is_settled;
             }
             self.state.lock().expected.clear();
             if config.redirect.is_some() || reloads.changed().await.is_err() {
@@ -179,9 +168,6 @@ impl Heartbeat {
             let sent = timeout(ARRIVAL_TIMEOUT, self.send(to)).await;
             let has_arrived = matches!(sent, Ok(Ok(())));
             schedule.handle_heartbeat(now, has_arrived);
-        }
-        if schedule.state() == RedirectState::NoRoom {
-            backend.proxy.report_overflow(redirect.address.into());
         }
         let status = RedirectStatus {
             address: redirect.address,

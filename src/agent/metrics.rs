@@ -559,12 +559,12 @@ pub(super) mod tests {
         let agent = agent().await;
         agent.reload_failed("a test".to_owned(), true);
         agent
-            .trust_changed(
+            .set_trust(
                 CaStatus {
                     in_force: false,
                     problem: Some("a test".to_owned()),
                 },
-                None,
+                false,
             )
             .await;
         agent

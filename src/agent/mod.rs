@@ -6,7 +6,7 @@
 //! engine. The driver feeds the engine events and carries out its effects. Nothing here makes
 //! policy decisions: those belong in `src/engine`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
@@ -17,13 +17,13 @@ use tracing::{error, info};
 
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
-use crate::engine::event::{AgentState, LocalHealth, PodConnections, PodOrders, Reverification};
-use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing, policy};
+use crate::engine::event::{AgentState, LocalHealth, PodOrders};
+use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, LocalState};
 use crate::names::Names;
-use crate::proxy::Proxy;
-use crate::proxy::handover::{Connection, Handover};
+use crate::proxy::handover::Handover;
+use crate::proxy::{DRAIN_TIMEOUT, Proxy};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{Ended, Essential, Supervised};
 use crate::world::{DISK_TIMEOUT, DatagramSocket, Listener, World};
@@ -41,6 +41,7 @@ pub(crate) mod log;
 pub(crate) mod logging;
 mod metrics;
 mod own_listeners;
+mod pings;
 pub(crate) mod pods;
 pub(crate) mod policy_engine;
 pub(crate) mod process;
@@ -64,6 +65,7 @@ use cache::PeerCache;
 use counters::Counters;
 use driver::{Command, Driver, Inputs};
 use own_listeners::{BoundListener, OwnListeners};
+use pings::Pings;
 use policy_engine::PolicyEngine;
 use retrying_store::RetryingStore;
 
@@ -131,11 +133,11 @@ impl Agent {
         let (proxy_events_in, proxy_events) = mpsc::channel(QUEUE_CAPACITY);
         let (gossip_events_in, gossip_events) = mpsc::channel(QUEUE_CAPACITY);
         let (commands, commands_out) = mpsc::channel(QUEUE_CAPACITY);
-        let (probe_results_in, probe_results) = mpsc::channel(policy::MAX_ENDPOINTS);
+        let (checks_in, checks) = mpsc::channel(QUEUE_CAPACITY);
         let (resolved_hosts, targets) = watch::channel(hosts_to_resolve(&config));
         let names = Names::start(world.resolver.clone(), targets);
         let inputs = Inputs {
-            probe_results,
+            checks,
             gossip_events,
             proxy_events,
             resolved: names.resolved.clone(),
@@ -153,7 +155,6 @@ impl Agent {
         let timeline = Arc::new(Mutex::default());
         let cache = Arc::new(PeerCache::new(
             store.clone(),
-            world.wall.clone(),
             &config.state_dir,
             &config.cluster,
         ));
@@ -166,7 +167,12 @@ impl Agent {
             config: config.clone(),
             own_listeners: OwnListeners::new(listeners),
             inputs,
-            probe_results: probe_results_in,
+            pings: Pings {
+                world: world.clone(),
+                counters: counters.clone(),
+                events: checks_in,
+                tasks: BTreeMap::new(),
+            },
             routing,
             pod_orders: watch::Sender::default(),
             proxy: proxy.clone(),
@@ -239,27 +245,19 @@ impl Agent {
         self.command(Command::Configure(config, keyring)).await;
     }
 
-    /// Tells the agent which CA the prober uses, at the start and after each reload. If the CA has
-    /// changed, `reverified` holds for each endpoint whether the endpoint's last certificate is
-    /// valid under the new CA.
-    pub async fn trust_changed(
-        &self,
-        ca: CaStatus,
-        reverified: Option<BTreeMap<Endpoint, Reverification>>,
-    ) {
+    /// Tells the agent which CA the prober uses, at the start and after each reload. If the trust
+    /// `has_changed`, all endpoints are examined anew.
+    pub async fn set_trust(&self, ca: CaStatus, has_changed: bool) {
         let before = std::mem::replace(&mut self.backend.conditions.lock().ca, ca.clone());
         ca.log_change(&before);
-        if let Some(reverified) = reverified {
-            self.command(Command::TrustChanged(reverified)).await;
+        if has_changed {
+            self.command(Command::TrustChanged).await;
         }
     }
 
-    /// The engine's orders for the root service, and where that service's answers go.
-    pub fn pods(&self) -> (watch::Receiver<PodOrders>, impl Fn(PodConnections) + use<>) {
-        let events = self.events.clone();
-        // While the engine's queue is full, the next answer has to do.
-        let answer = move |report| drop(events.try_send(Event::PodConnections(report)));
-        (self.pod_orders.clone(), answer)
+    /// The engine's orders for the root service.
+    pub fn pod_orders(&self) -> watch::Receiver<PodOrders> {
+        self.pod_orders.clone()
     }
 
     /// Starts gossip that could not start with the agent, because its keys, its port or this node's
@@ -320,12 +318,7 @@ impl Agent {
                 }
             }
         };
-        tokio::join!(
-            self.backend
-                .proxy
-                .stop(policy::DRAIN_TIMEOUT, force.clone()),
-            leave
-        );
+        tokio::join!(self.backend.proxy.stop(DRAIN_TIMEOUT, force.clone()), leave);
         force.run_until_cancelled(self.close_cache()).await;
     }
 
@@ -336,9 +329,9 @@ impl Agent {
             gossip.leave().await;
         }
         self.close_cache().await;
-        let configured = self.backend.ask_in_time(Command::ListConfigured).await;
+        let histories = self.backend.ask_in_time(Command::ListHistories).await;
         Handover {
-            configured: configured.unwrap_or_default(),
+            histories: histories.unwrap_or_default(),
             connections: self.backend.proxy.pause().await,
             lost: 0,
         }
@@ -348,27 +341,16 @@ impl Agent {
     pub async fn take_over(&self, handover: Handover) {
         let Handover {
             connections,
-            configured,
+            histories,
             lost,
         } = handover;
-        let routes = connections.iter().filter_map(Connection::route);
-        let endpoints: BTreeSet<Endpoint> = routes
-            .filter(|route| !route.is_foreign)
-            .map(|route| route.endpoint)
-            .collect();
         info!(
             connections = connections.len(),
             "took over from the previous agent"
         );
         self.backend.proxy.resume(connections, lost);
         // Fails only after the driver has ended, which ends the process.
-        let _ = self
-            .events
-            .send(Event::Inherited {
-                endpoints,
-                configured,
-            })
-            .await;
+        let _ = self.events.send(Event::Inherited(histories)).await;
     }
 
     async fn close_cache(&mut self) {
@@ -422,14 +404,13 @@ fn serve_admin(listener: Box<dyn Listener>, backend: &Arc<AdminBackend>) -> Abor
 /// The settings of this node's engine. The seed differs at each start.
 fn engine_settings(config: &Config, world: &World) -> EngineSettings {
     EngineSettings {
-        name: config.node.clone(),
         advertised: config
             .apiservers
             .iter()
             .copied()
             .map(Endpoint::from)
             .collect(),
-        has_gossip: config.gossip.is_some(),
+        discovers: config.gossip.is_some() || !config.service_endpoints.is_empty(),
         seed: rand::random(),
         beat: world.clock.beat,
     }

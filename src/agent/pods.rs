@@ -1,16 +1,16 @@
-//! Passes the engine's orders for pods to the root service, and that service's answers to the engine.
+//! Passes the engine's orders for pods to the root service.
 
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep;
 
 use super::backend::AdminBackend;
 use super::root_problems::beside_config;
 use crate::config::HostPort;
-use crate::engine::pods::{PodConnections, PodOrders};
+use crate::engine::event::PodOrders;
 use crate::engine::policy::{HEARTBEAT_INTERVAL, POD_VISIT_INTERVAL};
 use crate::world::real::{Link, Uptime};
 
@@ -20,7 +20,7 @@ pub(crate) const SOCKET: &str = "pods.socket";
 /// `reloads` changes with each reload of the configuration.
 pub(super) async fn run(
     backend: Arc<AdminBackend>,
-    (mut orders, answer): (watch::Receiver<PodOrders>, impl Fn(PodConnections)),
+    mut orders: watch::Receiver<PodOrders>,
     mut reloads: watch::Receiver<Vec<HostPort>>,
 ) -> Infallible {
     let set_linked = |is_linked| {
@@ -37,9 +37,8 @@ pub(super) async fn run(
             && let Ok(link) = Link::connect(&path).await
         {
             set_linked(true);
-            let Err(_) = relay(link, &mut orders, &answer).await;
+            let Err(_) = relay(link, &mut orders).await;
             set_linked(false);
-            answer(PodConnections::new());
         }
         sleep(HEARTBEAT_INTERVAL).await;
     }
@@ -47,21 +46,15 @@ pub(super) async fn run(
 
 /// Nothing is sent while all is well. Other orders are repeated, so that those of a frozen agent expire.
 /// Each message has its time, because a root service that was frozen reads it late.
-async fn relay(
-    mut link: Link,
-    orders: &mut watch::Receiver<PodOrders>,
-    answer: impl Fn(PodConnections),
-) -> io::Result<Infallible> {
+async fn relay(mut link: Link, orders: &mut watch::Receiver<PodOrders>) -> io::Result<Infallible> {
     loop {
         let current = orders.borrow_and_update().clone();
         link.send(&(Uptime::now(), &current))?;
-        let repetition = tokio::time::Instant::now() + POD_VISIT_INTERVAL;
-        loop {
-            tokio::select! {
-                report = link.receive() => answer(report?),
-                Ok(()) = orders.changed() => break,
-                () = sleep_until(repetition), if !current.watched.is_empty() => break,
-            }
+        tokio::select! {
+            // The root service sends nothing, so this only notices the end of the link.
+            received = link.receive::<()>() => received?,
+            Ok(()) = orders.changed() => {}
+            () = sleep(POD_VISIT_INTERVAL), if !current.avoided.is_empty() => {}
         }
     }
 }

@@ -12,7 +12,7 @@ pub trait PolicyEngine: Send {
     fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect>;
 
     /// A decorator with timers of its own may ask to be woken earlier than the engine.
-    fn next_deadline(&self) -> Option<Moment> {
+    fn next_deadline(&self) -> Moment {
         self.inner().next_deadline()
     }
 

@@ -164,15 +164,10 @@ pub async fn run(
         agent.names.resolved.clone(),
         agent.resolved_hosts.subscribe(),
     );
-    let mut heartbeats = pin!(heartbeat.run(
-        agent.backend.clone(),
-        agent.events.clone(),
-        resolved,
-        reloads
-    ));
+    let mut heartbeats = pin!(heartbeat.run(agent.backend.clone(), resolved, reloads));
     let reloads = agent.resolved_hosts.subscribe();
     let served = tokio::select! {
-        never = super::pods::run(agent.backend.clone(), agent.pods(), reloads) => match never {},
+        never = super::pods::run(agent.backend.clone(), agent.pod_orders(), reloads) => match never {},
         served = process.serve(&mut signals, files, has_gossip) => served,
         never = &mut heartbeats => match never {},
     };
@@ -190,7 +185,7 @@ pub async fn run(
 
 async fn report_start(agent: &Agent, start: &Start, ca: CaStatus) {
     let Start::WithoutWrongFiles(reason) = start else {
-        return agent.trust_changed(ca, None).await;
+        return agent.set_trust(ca, false).await;
     };
     // The wrong file may be the CA, whose problem must not become a second ERROR.
     error!(
@@ -483,10 +478,10 @@ impl Process<'_> {
                 // load causes another reload.
                 let fingerprint = reload.config.fingerprint(&**files).await;
                 files.release().await;
-                let (ca, reverified) = (CaStatus::of(&trust), self.prober.replace(trust).await);
-                changed.extend(reverified.is_some().then_some("trusted certificates"));
+                let (ca, has_changed) = (CaStatus::of(&trust), self.prober.replace(trust));
+                changed.extend(has_changed.then_some("trusted certificates"));
                 self.agent.reload(reload.config, keyring).await;
-                self.agent.trust_changed(ca, reverified).await;
+                self.agent.set_trust(ca, has_changed).await;
                 self.remember_ca().await;
                 info!(
                     changed = if changed.is_empty() {
@@ -527,8 +522,8 @@ impl Process<'_> {
         if !trust.is_equivalent_to(&before) {
             info!("the CA was loaded again although the reload failed");
         }
-        let reverified = self.prober.replace(trust).await;
-        self.agent.trust_changed(ca, reverified).await;
+        let has_changed = self.prober.replace(trust);
+        self.agent.set_trust(ca, has_changed).await;
         self.remember_ca().await;
     }
 

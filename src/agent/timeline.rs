@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crate::engine::event::{HealthState, Notice};
-use crate::engine::{Endpoint, HealthReason, Moment};
+use crate::engine::{Endpoint, Moment};
 
 /// Of each kind, so that nodes that come and go do not displace the changes of apiservers.
 const MAX_CHANGES: usize = 32;
@@ -16,7 +16,7 @@ const TREND_GAP: Duration = Duration::from_secs(60);
 pub(crate) struct Timeline {
     /// When each known endpoint got its health state.
     pub(super) since: BTreeMap<Endpoint, Moment>,
-    pub(super) states: VecDeque<(Moment, Endpoint, HealthState, HealthReason)>,
+    pub(super) states: VecDeque<(Moment, Endpoint, HealthState, String)>,
     /// The number of live nodes before and after.
     pub(super) sizes: VecDeque<(Moment, u32, u32)>,
 }
@@ -43,8 +43,13 @@ impl Timeline {
         self.since.remove(&endpoint);
     }
 
+    /// The number of live nodes, including this one.
+    pub(super) fn size(&self) -> u32 {
+        self.sizes.front().map_or(1, |(.., to)| *to)
+    }
+
     pub(super) fn set_size(&mut self, now: Moment, size: u32) {
-        let last = self.sizes.front().map_or(1, |(.., to)| *to);
+        let last = self.size();
         if size == last {
             return;
         }

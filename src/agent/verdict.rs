@@ -10,7 +10,7 @@ use super::driver::EngineStatus;
 use super::log;
 use super::root_problems::RootReport;
 use crate::config::Config;
-use crate::engine::policy::{MIN_PROBE_INTERVAL, PATH_CHECK_INTERVAL};
+use crate::engine::policy::{PATH_CHECK_INTERVAL, PING_INTERVAL};
 use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, WithoutGossip, judge};
 use crate::gossip::Gossip;
 use crate::support::supervise::Supervised;
@@ -39,7 +39,7 @@ impl AdminBackend {
 
             let pause = match level {
                 Level::Protected => PATH_CHECK_INTERVAL / 2,
-                Level::Degraded | Level::Unprotected => MIN_PROBE_INTERVAL,
+                Level::Degraded | Level::Unprotected => PING_INTERVAL,
             };
             let _ = timeout_at(
                 self.world.clock.next_beat(pause),

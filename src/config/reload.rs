@@ -43,6 +43,8 @@ impl Config {
             load_balancers: new.load_balancers,
             static_endpoints: new.static_endpoints,
             service_endpoints: new.service_endpoints,
+            former_service_endpoints: new.former_service_endpoints,
+            evict: new.evict,
             redirect: new.redirect,
             steer_pods: new.steer_pods,
             hosts_fallback: new.hosts_fallback,

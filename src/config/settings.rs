@@ -101,6 +101,18 @@ pub struct Settings {
         help_heading = "API servers"
     )]
     pub service_endpoints: Option<Vec<String>>,
+    /// An address that the Service `kubernetes` no longer lists, at most 32. It is a last resort.
+    /// The root service sets these.
+    #[arg(
+        long = "former-service-endpoint",
+        value_name = "IP:PORT",
+        help_heading = "API servers"
+    )]
+    pub former_service_endpoints: Option<Vec<String>>,
+    /// Whether established connections to a failed apiserver are reset. If false, the log says when
+    /// they would be.
+    #[arg(long, value_name = "true|false", help_heading = "API servers")]
+    pub evict: Option<String>,
 
     /// The cluster's endpoint, as kubeconfigs name it. Connections to it from this node's network
     /// go to the agent while the agent works. Also the default of load-balancers and server-name.
@@ -148,6 +160,8 @@ const RELOADABLE: &[&str] = &[
     "load-balancers",
     "static-endpoints",
     "service-endpoints",
+    "former-service-endpoints",
+    "evict",
     "redirect",
     "steer-pods",
     "hosts-fallback",
@@ -164,6 +178,7 @@ impl Settings {
             admin: Some("127.0.0.1:7446".into()),
             state_dir: Some("/var/lib/prismesh".into()),
             gossip_listen: Some("[::]:7447".into()),
+            evict: Some("true".into()),
             hosts_fallback: Some("true".into()),
             server_name: Some("kubernetes".into()),
             log_format: Some("human".into()),

@@ -28,6 +28,10 @@ pub struct Config {
     pub static_endpoints: Vec<ConfiguredEndpoint>,
     /// The addresses that the Service `kubernetes` lists. Empty: the list is unknown.
     pub service_endpoints: Vec<SocketAddr>,
+    /// The addresses that the Service has listed until recently.
+    pub former_service_endpoints: Vec<SocketAddr>,
+    /// If false, evictions are only logged.
+    pub evict: bool,
     /// The load balancer whose clients on this node are redirected to the agent.
     pub redirect: Option<HostPort>,
     /// The ClusterIP whose clients on this node are redirected to the agent.
@@ -53,6 +57,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// The addresses that the Service `kubernetes` lists, or has listed until recently.
+    pub(crate) fn all_service_endpoints(&self) -> Vec<SocketAddr> {
+        [&self.service_endpoints[..], &self.former_service_endpoints].concat()
+    }
+
     /// Whether this node is a core member of gossip, which signs a record about its apiserver.
     pub fn is_core(&self) -> bool {
         !self.apiservers.is_empty()

@@ -37,7 +37,9 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
         local_apiserver: local_apiserver(given, &listen, &apiservers)?,
         load_balancers: given.list("load-balancers", endpoint)?,
         static_endpoints: given.list("static-endpoints", endpoint)?,
-        service_endpoints: service_endpoints(given)?,
+        service_endpoints: service_endpoints(given, "service-endpoints")?,
+        former_service_endpoints: service_endpoints(given, "former-service-endpoints")?,
+        evict: given.required("evict", parse::boolean)?,
         hosts_fallback: given.required("hosts-fallback", parse::boolean)?,
         ca: given.optional("ca", parse::path)?,
         server_name: given.required("server-name", parse::server_name)?,
@@ -276,12 +278,12 @@ fn apiservers(
 }
 
 /// An own listener is no error here, because no person wrote this list. The engine ignores it.
-fn service_endpoints(given: &Settings) -> Result<Vec<SocketAddr>, ConfigError> {
-    let listed = given.list("service-endpoints", parse::destination)?;
+fn service_endpoints(given: &Settings, key: &str) -> Result<Vec<SocketAddr>, ConfigError> {
+    let listed = given.list(key, parse::destination)?;
     if listed.len() > policy::MAX_SERVICE_ENDPOINTS {
         let problem = format!("{} addresses", listed.len());
         let fix = format!("give at most {}", policy::MAX_SERVICE_ENDPOINTS);
-        return Err(given.error("service-endpoints", problem, fix));
+        return Err(given.error(key, problem, fix));
     }
     Ok(listed)
 }

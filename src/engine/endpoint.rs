@@ -152,7 +152,9 @@ pub enum Source {
     Gossip,
     /// The load balancer in the configuration.
     LoadBalancer,
-    /// The peer cache named the endpoint, or the core member that named the endpoint is gone.
+    /// An apiserver that the Service no longer lists. It stays until it has been silent for an hour.
+    Departed,
+    /// An apiserver that gossip has named earlier.
     Cache,
 }
 
@@ -165,6 +167,7 @@ impl Source {
             Source::Service => "service",
             Source::Gossip => "gossip",
             Source::LoadBalancer => "load_balancer",
+            Source::Departed => "departed",
             Source::Cache => "cache",
         }
     }
@@ -173,11 +176,6 @@ impl Source {
     /// before it is verified, or be outside the allowed networks.
     pub(super) fn is_configured(self) -> bool {
         matches!(self, Source::Local | Source::Static | Source::LoadBalancer)
-    }
-
-    /// Whether a holder of the full keyring can choose the address.
-    pub(super) fn is_discovered(self) -> bool {
-        matches!(self, Source::Gossip | Source::Cache)
     }
 }
 
@@ -189,11 +187,11 @@ pub enum HealthState {
     Ready,
     /// The endpoint answers that it is not ready, or its certificate has expired.
     NotReady,
-    /// The endpoint has not shown a certificate that this node could verify.
+    /// The endpoint has not shown a certificate that this node could verify, or not its readiness.
     Unverified,
-    /// One probe failed, or traffic or other nodes give evidence against the endpoint.
+    /// A new connection has failed, or pings are late.
     Suspect,
-    /// Two consecutive probes of this node failed.
+    /// New connections keep failing, or a ping stays unanswered.
     Down,
 }
 

@@ -6,119 +6,97 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+pub use super::detector::{Eviction, History, ResetReason};
 pub use super::endpoint::HealthState;
-pub use super::outcome::{ProbeOutcome, UpstreamEvent};
-pub use super::pods::{PodConnections, PodOrders, PodUsage};
-pub use super::probing::{ProbeLimits, ProbeRequest};
-pub use super::reset::{ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope};
 use super::selection::Score;
-use super::{Endpoint, EndpointTag, HealthReason, Moment, NodeId, RemovalReason, Routing, Source};
+use super::{Endpoint, EndpointTag, Moment, NodeId, Routing, Source};
 
-/// One thing that happened.
+/// One thing that happened. An event with a set or a map replaces the previous event of its kind.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// The deadline that [`Engine::next_deadline`](super::Engine::next_deadline) gave has come.
     Wake,
-    /// All addresses at which this agent's own proxy listens. Replaces the previous set. This event
-    /// must precede any event that names such an address as an endpoint. For a wildcard listener,
-    /// only the addresses that such events name are needed.
+    Configured(Configuration),
+    /// The CA, the server name or the token of probes has changed.
+    TrustChanged,
+    /// The addresses at which this agent's own proxy listens. Must precede any event that names such
+    /// an address. For a wildcard listener, only the addresses that such events name are needed.
     OwnListeners(BTreeSet<Endpoint>),
-    /// This node's name, if it was unknown when the engine was created. Must precede all events
-    /// from gossip.
-    NodeNamed(String),
-    /// All endpoints that the configuration names, with DNS names resolved. Replaces the previous
-    /// list.
-    Configured(Vec<Configured>),
-    /// The content of the peer cache at the start. Must precede all events from gossip: the engine
-    /// asks for the cache to be written as soon as it has verified an endpoint.
-    Cached {
-        /// Endpoints that an earlier run verified. Their age is relative to this agent's start.
-        endpoints: Vec<CachedEndpoint>,
-        /// The cluster size that the earlier run saw last; 0 if unknown.
-        cluster_size: u32,
-    },
-    /// The previous agent has handed over established connections. Must follow the first
-    /// [`Event::Configured`] and [`Event::AllowedNetworks`].
-    Inherited {
-        /// The endpoints of these connections.
-        endpoints: BTreeSet<Endpoint>,
-        /// The entries of the previous agent's configuration.
-        configured: Vec<Configured>,
-    },
-    /// Number of nodes that gossip counts as live, including this one. 1 means that this node is
-    /// isolated.
-    ClusterSize(u32),
+    /// The addresses that an earlier run has learnt.
+    Cached(Vec<Endpoint>),
+    /// The recent intervals that the previous agent has handed over with its connections.
+    Inherited(Vec<(Endpoint, History)>),
+
     /// The new or changed record of another core member.
     Record(MemberRecord),
     /// The record of this core member has expired.
     RecordExpired(NodeId),
-    /// This node is gone. The endpoints that only this node
-    /// named get no new connections; established connections remain. The last verified endpoint
-    /// remains in use.
+    /// This core member is gone.
     NodeRemoved {
         node: NodeId,
     },
-    /// Whether a redirect is configured. None is until this event.
-    Redirect(bool),
-    /// Whether a redirect is active and past its hold-down, so that no new client takes the load
-    /// balancer's own path. It is not until this event.
-    RedirectSettled(bool),
-    /// Whether the setting `steer-pods` is given. It is not until this event.
-    SteerPods(bool),
-    /// The root service's answer to [`Effect::UpdatePodOrders`]. Replaces the previous answer.
-    PodConnections(PodConnections),
-    /// The core members that other core members no longer hear. Replaces the previous set.
-    AbsentMembers(BTreeSet<NodeId>),
-    /// What other nodes observe of the health of endpoints. Replaces the previous set.
-    FailingElsewhere {
-        /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES)
-        /// other live nodes find suspect or down.
-        failing: BTreeSet<EndpointTag>,
-    },
-    /// The median round trips of other nodes. Replaces the previous medians. They are used until
-    /// this node has enough samples of its own.
+    /// The other core members that gossip hears now.
+    LiveMembers(BTreeSet<NodeId>),
+    /// The median round trips of other nodes.
     Priors(BTreeMap<EndpointTag, Duration>),
-    /// This node's own established connections, by endpoint. Replaces the previous numbers.
-    Connections(BTreeMap<Endpoint, u32>),
+    /// The number of live nodes, including this one. The driver shows it, and the engine ignores it.
+    ClusterSize(u32),
+
+    Ping(Endpoint, PingEvent),
     ProbeFinished(ProbeResult),
-    /// The proxy has observed something about an upstream.
-    Traffic {
-        endpoint: Endpoint,
-        event: UpstreamEvent,
-    },
+
+    /// A client's dial or ClientHello has failed at this endpoint. Any client can cause this, so it
+    /// only triggers a probe.
+    ClientFailed(Endpoint),
+    /// This node's own established connections, by endpoint.
+    Connections(BTreeMap<Endpoint, u32>),
     /// The proxy has carried out an [`Effect::Reset`].
     ResetFinished(ResetResult),
-    /// The number of clients in the wait queue has changed.
-    ClientsWaiting(u32),
-    /// The CA that probes trust has changed. For each endpoint that has shown a certificate: how
-    /// the new CA judges that certificate.
-    TrustChanged(BTreeMap<Endpoint, Reverification>),
-    /// Networks in which endpoints from gossip, the cache and the Service must be; empty allows all.
-    /// Must precede the events that name endpoints. After a change, [`Event::Configured`] must follow.
-    AllowedNetworks(Vec<IpNet>),
+}
+
+/// One thing that the driver must do.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Effect {
+    Ping(Endpoint, PingOrder),
+    /// Send a probe and return its result as [`Event::ProbeFinished`].
+    Probe(ProbeRequest),
+    /// Publish this routing to the proxy, in place of the previous routing.
+    UpdateRouting(Routing),
+    /// Pass this order to the proxy, which answers with [`Event::ResetFinished`].
+    Reset(Endpoint, ResetOrder),
+    /// Pass this to the root service, in place of the previous orders.
+    UpdatePodOrders(PodOrders),
+    /// An endpoint may answer: release the waiting clients.
+    ReleaseClients,
+    /// Pass this to gossip, in place of what was published before.
+    Publish(LocalHealth),
+    /// Write these addresses to the peer cache for the next start.
+    SaveEndpoints(BTreeSet<Endpoint>),
+    /// The endpoint is no longer known: close its connection for pings, and drop its counters.
+    ForgetEndpoint(Endpoint),
+    /// Write this to the log. A notice has no other effect.
+    Notice(Notice),
+}
+
+/// The settings that the engine needs, with DNS names resolved.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Configuration {
+    pub endpoints: Vec<Configured>,
+    /// The networks in which discovered and listed endpoints must be; empty allows all.
+    pub allowed_networks: Vec<IpNet>,
+    pub has_redirect: bool,
+    pub steers_pods: bool,
+    /// If false, evictions are only logged.
+    pub evicts: bool,
 }
 
 /// An endpoint that the configuration names.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configured {
     pub endpoint: Endpoint,
-    /// [`Source::Local`], [`Source::Static`], [`Source::Service`] or [`Source::LoadBalancer`].
     pub source: Source,
-    /// The configuration has a DNS name, so there may be a load balancer behind the address.
-    pub by_name: bool,
     /// The name that the certificate must cover, if it is not the cluster's usual name.
     pub server_name: Option<String>,
-}
-
-/// A verified endpoint as the peer cache stores it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CachedEndpoint {
-    pub endpoint: Endpoint,
-    /// The node whose record named the endpoint.
-    pub node: Option<NodeId>,
-    /// Time since the last verification: up to the agent's start in [`Event::Cached`], up to now in
-    /// [`Effect::SaveEndpoints`].
-    pub age: Duration,
 }
 
 /// The parts of a core member's record that the engine needs.
@@ -168,17 +146,16 @@ pub enum AgentState {
     Leaving,
 }
 
-/// The state of a control-plane node's apiserver, as that node claims in its record.
+/// The state of an apiserver. As the *status* in a record, it is what the apiserver's own node finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ApiserverState {
     Ready,
     /// The apiserver answers that it is not ready, for example because it is about to stop.
     NotReady,
-    /// The apiserver is not ready, and has named a failed check of etcd.
+    /// The apiserver's check of etcd fails. A node reports this once that has lasted for 4.5 s.
     WithoutEtcd,
-    /// The apiserver's TLS handshakes time out, or they are slow and it is not ready.
-    Unresponsive,
+    /// The apiserver refuses connections, or does not answer.
     Down,
     /// The apiserver answers 401 or 403. Without this state, its node would have nothing to announce
     /// when an apiserver that starts goes from 403 to 200.
@@ -187,12 +164,7 @@ pub enum ApiserverState {
 
 impl ApiserverState {
     pub(super) fn is_failing(self) -> bool {
-        matches!(self, Self::NotReady | Self::Down) || self.is_sick()
-    }
-
-    /// Whether nodes leave an apiserver in this state.
-    pub(super) fn is_sick(self) -> bool {
-        matches!(self, Self::WithoutEtcd | Self::Unresponsive)
+        matches!(self, Self::NotReady | Self::WithoutEtcd | Self::Down)
     }
 }
 
@@ -208,74 +180,6 @@ pub struct Observation {
     pub connections: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProbeResult {
-    /// The `id` of the [`ProbeRequest`].
-    pub id: u64,
-    pub endpoint: Endpoint,
-    pub sent: Moment,
-    /// Whether the probe used a new connection.
-    pub fresh: bool,
-    /// One round trip: of the TCP handshake on a fresh connection, from request to answer on a kept
-    /// connection.
-    pub rtt: Option<Duration>,
-    /// Duration of the TLS handshake from the ClientHello on; [`None`] on a kept connection, or if
-    /// the handshake did not complete.
-    pub handshake: Option<Duration>,
-    /// Size of the ClientHello; 0 on a kept connection.
-    pub hello_bytes: u32,
-    pub outcome: ProbeOutcome,
-    /// The answer names a failed check of etcd, and the apiserver is not shutting down.
-    pub has_lost_etcd: bool,
-}
-
-impl ProbeResult {
-    /// How long the apiserver's process took to react: to the ClientHello, or to the request on a kept
-    /// connection.
-    pub(crate) fn first_reaction(&self) -> Option<Duration> {
-        if self.fresh { self.handshake } else { self.rtt }
-    }
-}
-
-/// How a new CA judges the last certificate of an endpoint.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reverification {
-    /// The CA signed the certificate, which covers the expected name.
-    Verified,
-    /// The CA did not sign the certificate, or the certificate does not cover the expected name;
-    /// the text gives the error.
-    Rejected(String),
-    /// The certificate could be neither verified nor rejected.
-    Unverified,
-}
-
-/// One thing that the driver must do.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
-    /// Send a probe and return its result as [`Event::ProbeFinished`].
-    Probe(ProbeRequest),
-    /// Publish this routing to the proxy, in place of the previous routing.
-    UpdateRouting(Routing),
-    /// Pass this order to the proxy, which answers with [`Event::ResetFinished`].
-    Reset(ResetOrder),
-    /// Pass this to the root service, in place of the previous orders.
-    UpdatePodOrders(PodOrders),
-    /// An endpoint answers: release the waiting clients.
-    ReleaseClients,
-    /// Pass this to gossip, in place of what was published before.
-    Publish(LocalHealth),
-    /// Write these endpoints to the peer cache for the next start.
-    SaveEndpoints {
-        /// All endpoints to keep. Their age is relative to now.
-        endpoints: Vec<CachedEndpoint>,
-        cluster_size: u32,
-    },
-    /// The endpoint is no longer known: drop its counters and kept connections.
-    ForgetEndpoint(Endpoint),
-    /// Write this to the log. A notice has no other effect.
-    Notice(Notice),
-}
-
 /// What this node tells the cluster about the health of apiservers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalHealth {
@@ -285,6 +189,169 @@ pub struct LocalHealth {
     pub observations: Vec<Observation>,
 }
 
+/// What to do with the connection for the pings of one endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PingOrder {
+    /// Open a connection. It replaces the current connection once its handshake has succeeded.
+    Connect(ProbeRequest),
+    Ping,
+    /// Report [`PingEvent::Acknowledged`] if the outstanding ping or ClientHello has an ack.
+    CheckAck,
+    /// Dial without sending anything, and report [`PingEvent::PathWorks`] if the dial connects.
+    Dial,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PingEvent {
+    /// The dial of [`PingOrder::Connect`] has connected. One of the next two events follows.
+    Dialled {
+        rtt: Duration,
+    },
+    Connected {
+        certificate: Certificate,
+        /// Without HTTP/2, the connection was closed again.
+        has_http2: bool,
+    },
+    ConnectFailed(ProbeOutcome),
+    Answered {
+        took: Duration,
+        was_retransmitted: bool,
+    },
+    Acknowledged,
+    PathWorks,
+    /// The current connection has ended.
+    Closed,
+}
+
+/// How this node judges the certificate of an endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Certificate {
+    Valid,
+    /// Only the validity period is wrong. This node's clock may be the cause.
+    Expired,
+    /// The CA is not available; the text says why.
+    Unverifiable(String),
+    /// The endpoint is not an apiserver of this cluster.
+    Rejected,
+}
+
+/// A new connection to open: for `GET /readyz`, or for pings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProbeRequest {
+    pub endpoint: Endpoint,
+    /// The name that the certificate must cover; [`None`] for the cluster's usual name.
+    pub server_name: Option<String>,
+    pub limits: ProbeLimits,
+}
+
+/// Timeouts for the phases of a probe. A later answer does not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProbeLimits {
+    /// From the first SYN to the established connection.
+    pub dial: Duration,
+    /// From there to the end of the TLS handshake.
+    pub handshake: Duration,
+    /// From the request to the head of the answer.
+    pub answer: Duration,
+}
+
+impl ProbeLimits {
+    /// `/readyz` has two checks of etcd that can take 2 s each.
+    pub(super) const OF_PROBES: ProbeLimits = ProbeLimits {
+        dial: super::policy::DIAL_TIMEOUT,
+        handshake: Duration::from_secs(3),
+        answer: Duration::from_secs(5),
+    };
+    /// The ClientHello counts as a ping, so it may stay unanswered for as long as client-go allows.
+    pub(super) const OF_PINGS: ProbeLimits = ProbeLimits {
+        handshake: Duration::from_secs(10),
+        ..ProbeLimits::OF_PROBES
+    };
+
+    /// The same timeout for each phase.
+    pub fn of(each: Duration) -> ProbeLimits {
+        ProbeLimits {
+            dial: each,
+            handshake: each,
+            answer: each,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProbeResult {
+    pub endpoint: Endpoint,
+    pub sent: Moment,
+    pub outcome: ProbeOutcome,
+    /// The answer names a failed check of etcd, and the apiserver is not shutting down.
+    pub has_lost_etcd: bool,
+}
+
+/// How a probe ended, or why a connection for pings could not be opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProbeOutcome {
+    /// An HTTP answer to `GET /readyz` from a server with a valid certificate.
+    Status {
+        code: u16,
+        /// The certificate's chain is valid, but its validity period has ended or not begun.
+        expired: bool,
+    },
+    /// An HTTP answer from a server whose certificate this node could neither verify nor reject,
+    /// because the CA cannot be read.
+    Unverified { code: u16, reason: String },
+    /// The TLS handshake succeeded, but the answer was not HTTP.
+    NotHttp,
+    /// The server refused, reset or closed the connection before an answer.
+    Refused,
+    /// The dial timed out: nothing answers at the address, or its accept queue is full.
+    DialTimedOut,
+    /// The TLS handshake timed out.
+    HandshakeTimedOut,
+    /// The answer to `GET /readyz` timed out. The TLS handshake had succeeded.
+    AnswerTimedOut,
+    /// The server does not speak TLS.
+    NotTls,
+    /// The certificate is not signed by the cluster's CA; the text gives the error.
+    Untrusted(String),
+    /// The certificate is signed by the CA, but does not cover the expected name.
+    WrongName(String),
+    /// The kernel has no route to the address, or a rule forbids the connection; the text names the
+    /// errno.
+    Unreachable(String),
+    /// This node lacked the resources for a probe (file descriptors, ports, memory). This is no
+    /// evidence against the endpoint.
+    LocalError(String),
+}
+
+/// Which established connections of an endpoint the proxy resets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResetOrder {
+    Evict(Eviction),
+    /// One connection with HTTP/2 whose client has been answered, and has sent nothing for `pause`.
+    /// With a `pause` of zero, any connection with HTTP/2.
+    Move {
+        pause: Duration,
+    },
+}
+
+/// What the proxy has made of a [`ResetOrder`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResetResult {
+    pub endpoint: Endpoint,
+    pub reason: ResetReason,
+    pub reset: u32,
+    /// The other connections. For a move, only those with HTTP/2.
+    pub spared: u32,
+}
+
+/// Why an address that a source names is not an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeftOut {
+    OwnListener,
+    NotAllowed,
+    TooMany,
+}
+
 /// A change that is logged once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
@@ -292,15 +359,18 @@ pub enum Notice {
         endpoint: Endpoint,
         source: Source,
     },
-    EndpointRemoved {
+    /// No source names the endpoint, and its last connection has ended.
+    EndpointRemoved(Endpoint),
+    EndpointLeftOut {
         endpoint: Endpoint,
-        reason: RemovalReason,
+        source: Source,
+        reason: LeftOut,
     },
     HealthChanged {
         endpoint: Endpoint,
         from: HealthState,
         to: HealthState,
-        reason: HealthReason,
+        reason: String,
     },
     /// The set of best upstreams changed.
     BestChanged {
@@ -309,28 +379,31 @@ pub enum Notice {
         /// Their common rank.
         score: Option<Score>,
     },
-    /// The proxy has reset connections, or has spared all that an order concerned.
-    ConnectionsReset(ResetResult),
-    /// The connections to a sick apiserver stay, because another apiserver fell sick before. The
-    /// wait can still become shorter or longer.
-    ResetPostponed {
+    EvictionBegan {
         endpoint: Endpoint,
-        wait: Duration,
+        reason: ResetReason,
+        /// All connections of the proxy to the endpoint.
+        connections: u32,
+        /// The configuration has turned evictions off.
+        is_dry_run: bool,
     },
-    /// No endpoint can serve clients any more. The list has all known endpoints.
-    OutageBegan(Vec<(Endpoint, HealthReason)>),
+    ConnectionsReset(ResetResult),
+    /// All endpoints are down, for these reasons.
+    OutageBegan(Vec<(Endpoint, String)>),
     /// An endpoint answers again after an outage of this length.
     OutageEnded(Duration),
-    /// The validity period of an endpoint's certificate has ended or not begun.
-    CertificateExpired(Endpoint),
-    /// A record or the Service names an endpoint outside the allowed networks.
-    EndpointNotAllowed(Endpoint),
-    /// A record names this endpoint, and no known endpoint can give way yet. Not repeated while
-    /// other endpoints wait for room.
-    NoRoom(Endpoint),
-    /// An endpoint was ignored because it is this agent's own listener.
-    OwnListenerIgnored {
-        endpoint: Endpoint,
-        source: Source,
-    },
+}
+
+/// What the root service should do now. All addresses are those of the Service `kubernetes`.
+///
+/// The orders are a state and not a series of commands, so a lost message or a restart loses nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodOrders {
+    /// Keep new connections from these apiservers. Empty while all is well.
+    pub avoided: BTreeSet<Endpoint>,
+    /// Steer new connections to these apiservers. Empty if this node is cut off from all of them.
+    pub targets: BTreeSet<Endpoint>,
+    /// Reset the connections to these avoided apiservers that have received no data for this time.
+    pub evicted: BTreeMap<Endpoint, Duration>,
 }

@@ -3,14 +3,10 @@
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-use super::event::{HealthState, ProbeOutcome, UpstreamEvent};
-use super::known_endpoint::{KnownEndpoint, Life, Readiness};
-use super::selection::{Distance, FailureMode, Locality, Path, Score, rank};
-use super::{Endpoint, Engine, HealthReason, RemovalReason, Source};
-
-const LOSES_PACKETS: &str = "the path to it loses packets";
-const LOST_ETCD: &str = "its check of etcd fails";
-const UNLISTED: &str = "a last resort: the Service `kubernetes` does not list it";
+use super::event::{ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, ResetReason};
+use super::monitor::Monitor;
+use super::selection::{Distance, Locality, Path, Score};
+use super::{Endpoint, Source};
 
 /// An endpoint as `/status` shows it.
 #[derive(Clone, Debug, PartialEq)]
@@ -19,9 +15,6 @@ pub struct Explanation {
     pub state: HealthState,
     /// The main evidence for the state, or why the endpoint gets no new connections.
     pub reason: String,
-    /// Whether the kernel has no route to the endpoint or forbids connections. That changes the
-    /// state only while other endpoints can be reached.
-    pub unreachable: bool,
     pub sources: Vec<Source>,
     /// The estimated round trip.
     pub rtt: Option<Duration>,
@@ -37,6 +30,8 @@ pub struct Explanation {
     pub best: bool,
     /// Whether the last probe was answered with 401 or 403.
     pub readiness_unknown: bool,
+    /// Whether the endpoint has declined HTTP/2, so that it cannot be pinged.
+    pub lacks_http2: bool,
 }
 
 #[cfg(test)]
@@ -47,7 +42,6 @@ impl Explanation {
             endpoint,
             state,
             reason: "the reason".to_owned(),
-            unreachable: false,
             sources: vec![source],
             rtt: None,
             own_rtt: None,
@@ -56,174 +50,139 @@ impl Explanation {
             eligible: true,
             best: false,
             readiness_unknown: false,
+            lacks_http2: false,
         }
     }
 }
 
-impl Engine {
-    /// All known endpoints: first the eligible ones by rank, then the others.
-    pub fn explain(&self) -> Vec<Explanation> {
-        let (routing, scores) = rank(&self.candidates());
-        let ranked = routing
-            .upstreams
-            .iter()
-            .map(|upstream| &self.endpoints[&upstream.endpoint]);
-        let others = self.endpoints.values().filter(|known| !known.is_eligible());
-        let explain = |(position, known): (usize, &KnownEndpoint)| {
-            let score = scores.get(position);
-            Explanation {
-                endpoint: known.endpoint,
-                state: known.health.state(),
-                reason: reason(known),
-                unreachable: known.unreachable_since().is_some(),
-                sources: known.sources(),
-                rtt: known.latency.estimate(),
-                own_rtt: known.latency.own_estimate(),
-                peer_rtt: known.latency.peer_reported(),
-                connections: known.connections,
-                eligible: score.is_some(),
-                best: score.is_some() && score == scores.first(),
-                readiness_unknown: known.health.is_readiness_unknown(),
-            }
+impl Explanation {
+    /// `best` is the best score of all endpoints.
+    pub(super) fn of(monitor: &Monitor, best: Option<Score>) -> Explanation {
+        let reason = if !monitor.is_answering() || monitor.score.is_some() {
+            health(monitor)
+        } else if monitor.retired.is_some() {
+            "gets no new connections: no source names it any more".to_owned()
+        } else if monitor.entry.is_last_resort {
+            "a last resort: the Service `kubernetes` does not list it".to_owned()
+        } else {
+            health(monitor)
         };
-        ranked.chain(others).enumerate().map(explain).collect()
-    }
-}
-
-fn reason(known: &KnownEndpoint) -> String {
-    let is_answering = known.health.is_answering();
-    match (known.health.state(), known.life) {
-        (HealthState::NotReady, _) if known.sickness.has_lost_etcd() => LOST_ETCD.into(),
-        _ if known.is_standby && is_answering => UNLISTED.into(),
-        (_, Life::Terminating { reason, .. }) if is_answering => {
-            format!("gets no new connections: {reason}")
+        Explanation {
+            endpoint: monitor.endpoint,
+            state: monitor.state(),
+            reason,
+            sources: monitor.entry.sources.clone(),
+            rtt: monitor.latency.estimate(),
+            own_rtt: monitor.latency.own_estimate(),
+            peer_rtt: monitor.latency.peer_reported(),
+            connections: monitor.connections,
+            eligible: monitor.score.is_some(),
+            best: monitor.score.is_some() && monitor.score == best,
+            readiness_unknown: monitor.is_readiness_unknown(),
+            lacks_http2: monitor.pinger.lacks_http2(),
         }
-        _ => known.reason().to_string(),
     }
 }
 
-impl Display for HealthReason {
+/// The main evidence for the health state of an endpoint.
+pub(super) fn health(monitor: &Monitor) -> String {
+    let history = &monitor.pinger.history;
+    if history.is_unreachable() {
+        return "acknowledges neither pings nor dials".to_owned();
+    }
+    if history.unanswered() > 0 {
+        return "does not answer pings".to_owned();
+    }
+    if let Some(failure) = &monitor.failure {
+        return failure.outcome.to_string();
+    }
+    if monitor.state() == HealthState::Ready && monitor.is_slow() {
+        return "pings are often late or lost".to_owned();
+    }
+    let is_reported = monitor.readiness.is_reported() && !monitor.entry.is_local();
+    match (&monitor.certificate, monitor.readiness.state()) {
+        (Some(Certificate::Unverifiable(reason)), _) => {
+            return format!("its certificate cannot be verified: {reason}");
+        }
+        (Some(Certificate::Expired), _) => "answers with a certificate outside its validity period",
+        (None, _) | (_, None) => "not probed yet",
+        (_, Some(ApiserverState::Ready)) => "passes its health check",
+        (_, Some(ApiserverState::ReadinessUnknown)) => {
+            "serves; readiness unknown: it denies access to /readyz"
+        }
+        (_, Some(ApiserverState::WithoutEtcd)) => "its check of etcd fails",
+        (_, Some(ApiserverState::NotReady)) if is_reported => {
+            "its own node reports that it is not ready"
+        }
+        (_, Some(ApiserverState::NotReady)) => "/readyz fails or times out",
+        (_, Some(ApiserverState::Down)) if is_reported => "its own node reports that it is down",
+        (_, Some(ApiserverState::Down)) => {
+            "accepts connections again, and has not been probed since"
+        }
+    }
+    .to_owned()
+}
+
+impl Display for ProbeOutcome {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
-        use HealthReason::{Probe, Traffic};
-        f.write_str(match self {
-            Probe(ProbeOutcome::Unreachable(error))
-            | Traffic(UpstreamEvent::Unreachable(error)) => {
-                return write!(f, "this node cannot reach it: {error}");
+        match self {
+            Self::Status { code, .. } | Self::Unverified { code, .. } => {
+                write!(f, "answered {code} to /readyz")
             }
-            Probe(ProbeOutcome::LocalError(error)) | Traffic(UpstreamEvent::LocalError(error)) => {
-                return write!(
-                    f,
-                    "this node could not try to connect: {error} (no evidence against the endpoint)"
-                );
+            Self::AnswerTimedOut => {
+                f.write_str("completes the TLS handshake, but /readyz times out")
             }
-            Probe(
-                outcome @ (ProbeOutcome::Status { code, .. }
-                | ProbeOutcome::Unverified { code, .. }),
-            ) => match (Readiness::of(*code), outcome) {
-                (None, _) => return write!(f, "answered {code} to /readyz"),
-                (_, ProbeOutcome::Unverified { .. }) => {
-                    "answers, but its certificate cannot be verified"
-                }
-                (_, ProbeOutcome::Status { expired: true, .. }) => {
-                    "answers with a certificate outside its validity period"
-                }
-                (Some(Readiness::Ready), _) => "passes its health check",
-                (Some(Readiness::Unknown), _) => {
-                    "serves; readiness unknown: it denies access to /readyz"
-                }
-                (Some(Readiness::NotReady), _) => "answers that it is not ready",
-            },
-            Probe(ProbeOutcome::AnswerTimedOut) => {
-                "completes the TLS handshake, but /readyz times out"
+            Self::NotHttp => f.write_str("its answer is not HTTP"),
+            Self::Refused => f.write_str("refused or closed the connection"),
+            Self::DialTimedOut => f.write_str("the dial timed out"),
+            Self::HandshakeTimedOut => {
+                f.write_str("connects, but does not answer the TLS handshake")
             }
-            Probe(ProbeOutcome::NotHttp) => "its answer is not HTTP",
-            Probe(ProbeOutcome::Refused) => "refused or closed the connection",
-            Probe(ProbeOutcome::DialTimedOut) => "the dial timed out",
-            Probe(ProbeOutcome::HandshakeTimedOut { hung: false }) => {
-                "connects, but the path loses the TLS handshake"
-            }
-            Probe(ProbeOutcome::HandshakeTimedOut { .. }) => {
-                "connects, but does not answer the TLS handshake"
-            }
-            Probe(ProbeOutcome::NotTls) => "it does not speak TLS",
-            Probe(ProbeOutcome::Stale) => "closed the connection before its answer",
-            Probe(ProbeOutcome::Untrusted(error)) => {
-                return write!(f, "its certificate is rejected: {error}");
-            }
-            Probe(ProbeOutcome::WrongName(error)) => {
-                return write!(
+            Self::NotTls => f.write_str("it does not speak TLS"),
+            Self::Untrusted(error) => write!(f, "its certificate is rejected: {error}"),
+            Self::WrongName(error) => {
+                write!(
                     f,
                     "its certificate does not cover the expected name: {error}"
-                );
+                )
             }
-            Traffic(UpstreamEvent::Connected(_) | UpstreamEvent::Answered { .. }) => {
-                "answers clients"
-            }
-            Traffic(UpstreamEvent::Refused) => "a connection was refused",
-            Traffic(UpstreamEvent::Overtaken { .. }) => "later dials connected before earlier ones",
-            Traffic(UpstreamEvent::DialTimedOut { .. }) => "a dial timed out",
-            Traffic(UpstreamEvent::NoFirstByte { .. }) => {
-                "connected, but sent no first byte in time"
-            }
-            Traffic(UpstreamEvent::ClosedEarly { .. }) => {
-                "closed a connection before its first byte"
-            }
-            Traffic(UpstreamEvent::NotTls) => {
-                "answered a ClientHello with something other than TLS"
-            }
-            Traffic(UpstreamEvent::FellSilent(_)) => {
-                "an established connection is not acknowledged"
-            }
-            Traffic(UpstreamEvent::DialLost) => LOSES_PACKETS,
-            Traffic(UpstreamEvent::ClientWaits) => "a client waits for an answer",
-            Traffic(UpstreamEvent::Unanswered) => "a client gets no answer",
-            Traffic(UpstreamEvent::TakesOverflow) => {
-                "takes the clients beyond the connection limit"
-            }
-            Self::NotProbed => "not probed yet",
-            Self::Unverifiable(reason) => {
-                return write!(f, "its certificate cannot be verified: {reason}");
-            }
-            Self::Recovering => "answers again, to be confirmed by a second probe",
-            Self::Damped => "answers again, and is ready if it continues to for a few seconds",
-            Self::KeptProbeTimedOut => "a probe on a kept connection timed out",
-            Self::SlowHandshake => {
-                "its TLS handshake takes longer than a client waits for its first byte"
-            }
-            Self::FailingElsewhere => "other nodes report that it fails",
-            Self::ClaimedDown => "its own node reports that it is down or unresponsive",
-            Self::ClaimedNotReady => "its own node reports that it is not ready",
-            Self::RejectedByNewCa(error) => {
-                return write!(f, "the new CA rejects its certificate: {error}");
-            }
-            Self::UnverifiedByNewCa => "its certificate was not verified with the new CA",
+            Self::Unreachable(error) => write!(f, "this node cannot reach it: {error}"),
+            Self::LocalError(error) => write!(
+                f,
+                "this node could not try to connect: {error} (no evidence against the endpoint)"
+            ),
+        }
+    }
+}
+
+impl Display for ResetReason {
+    fn fmt(&self, f: &mut Formatter) -> fmt::Result {
+        f.write_str(match self {
+            Self::Dead => "the endpoint answers no pings, and another apiserver does",
+            Self::WithoutEtcd => "the apiserver's check of etcd fails, and another's passes",
+            Self::Degraded => "pings are often late or lost, and another apiserver is faultless",
+            Self::CutOff => "the endpoint acknowledges neither pings nor dials",
+            Self::Moved => "an apiserver can be reached directly",
         })
     }
 }
 
-impl Display for RemovalReason {
+impl Display for LeftOut {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         f.write_str(match self {
-            Self::Unconfigured => "the configuration no longer names it, nor does a record",
-            Self::Moved => "its node now names other addresses",
-            Self::NodeRemoved => "its node is gone",
-            Self::Abandoned => "no record names it, and it does not answer",
-            Self::CacheExpired => "only the cache names it, and it was not verified for a day",
-            Self::Superseded => "no record names it, and an endpoint that a record names is ready",
-            Self::Evicted => "replaced by another endpoint, because too many are known",
-            Self::Disallowed => "it is outside the allowed networks",
             Self::OwnListener => "it is this agent's own listener",
+            Self::NotAllowed => "it is outside allow-cidrs",
+            Self::TooMany => "too many endpoints are known",
         })
     }
 }
 
 impl Display for Score {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
-        let failure_mode = match self.failure_mode {
-            FailureMode::Responds if self.is_readiness_unknown => ", readiness unknown",
-            FailureMode::Responds => "",
-            FailureMode::Refuses => ", refuses connections",
-            FailureMode::Silent => ", silent",
+        let readiness = if self.is_readiness_unknown {
+            ", readiness unknown"
+        } else {
+            ""
         };
         let path = match (self.locality, self.path) {
             (Locality::Local, _) => "on this machine",
@@ -235,6 +194,6 @@ impl Display for Score {
             Distance::Far(_) => "farther than the latency band of the nearest",
             Distance::Unmeasured => "at an unknown distance",
         };
-        write!(f, "{path}, {distance}{failure_mode}")
+        write!(f, "{path}, {distance}{readiness}")
     }
 }

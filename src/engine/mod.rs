@@ -1,47 +1,41 @@
 //! The policy engine: decides which endpoints are healthy, which ones new connections use, when to
-//! probe, and what to reset.
+//! ping and probe, and which connections to reset.
 //!
 //! It is a pure state machine. The driver passes in what happened ([`Event`]) and when
 //! ([`Moment`]), and carries out the [`Effect`]s that the engine returns. The engine has no clock,
-//! no sockets, no tasks and no source of randomness: jitter is a hash of a seed, and maps iterate
-//! in the order of their keys. The same events therefore always give the same effects. A seed
-//! repeats a simulation, and simulations test the policy that ships.
+//! no sockets, no tasks and no source of randomness: jitter follows from a seed, and maps iterate
+//! in the order of their keys. The same events therefore always give the same effects, and
+//! simulations test the policy that ships.
 //!
-//! The alternative is to spread the policy over the tasks that probe, dial and gossip. These would
-//! have different views of the same endpoint, and only running them would show what the policy is.
+//! | module | decides |
+//! |---|---|
+//! | [`membership`] | which endpoints there are |
+//! | [`pinger`], [`detector`] | when the connections of an endpoint are evicted |
+//! | [`monitor`], [`readiness`] | the health state of an endpoint, and when it is probed |
+//! | [`latency`], [`selection`] | where new connections go |
+//! | [`moves`], [`pods`], [`publishing`] | what follows for working connections, for pods, and for gossip |
 //!
-//! [`policy`] has all numbers. [`known_endpoint`] is what the engine knows about one endpoint,
-//! [`cluster`] what it knows about the other nodes, and [`rules`] what follows from both.
-//! [`explain`] puts the state into words.
-//!
-//! Guarantees:
-//! - Nothing is queued inside: [`Engine::next_deadline`] says when the engine needs to be called
-//!   again.
-//! - The last verified endpoint stays in use, even if it does not answer or no source names it any
-//!   more.
-//! - Only this node's own probes can make an endpoint `down`.
+//! [`redirect`], [`sweep`], [`ownership`] and [`verdict`] stand beside [`Engine`], and have their own drivers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ipnet::IpNet;
-
-mod cluster;
+mod detector;
 pub(crate) mod endpoint;
 pub(crate) mod event;
 pub(crate) mod explain;
 mod jitter;
-mod known_endpoint;
-pub(crate) mod liveness;
-mod outcome;
+mod latency;
+mod membership;
+mod monitor;
+mod moves;
 pub(crate) mod ownership;
+mod pinger;
 pub(crate) mod pods;
 pub(crate) mod policy;
-mod probing;
-mod reason;
+mod publishing;
+mod readiness;
 pub(crate) mod redirect;
-mod reset;
-mod rules;
 pub(crate) mod selection;
 pub(crate) mod sweep;
 #[cfg(test)]
@@ -52,27 +46,37 @@ pub(crate) mod verdict;
 pub use endpoint::{Endpoint, EndpointTag, NodeId, Source};
 pub use event::{Effect, Event};
 pub(crate) use explain::Explanation;
-pub(crate) use reason::{HealthReason, RemovalReason};
 pub use selection::{Routing, Upstream, band};
 pub(crate) use time::Beat;
 pub use time::Moment;
 
-use cluster::Cluster;
-use known_endpoint::{KnownEndpoint, Life};
-use pods::PodOrders;
-use rules::{LeftOut, Moves, OwnListeners, Published, Turn};
+use detector::{Evidence, History, Interval, ResetReason};
+use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
+use membership::{Entry, Inputs};
+use monitor::{Context, Monitor};
+use moves::Moves;
+use pinger::Schedule;
+use publishing::Publisher;
+
+/// After a start, clients wait this long for an apiserver before they get the load balancer. All clients
+/// of the node connect at that moment, and their connections last for days.
+const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
+/// An endpoint that no source names is monitored for at least this long. A dial that has already begun
+/// may still become a connection, which the proxy reports within a second.
+const RETIREMENT_GRACE: Duration = Duration::from_secs(5);
+/// An eviction that begins again within this time is not logged again.
+const EVICTION_LOG_PAUSE: Duration = Duration::from_secs(30);
 
 /// What the engine needs to know about its own node.
 #[derive(Clone, Debug)]
 pub struct EngineSettings {
-    pub name: String,
     /// The addresses at which other nodes reach this node's apiserver; empty on workers.
     pub advertised: Vec<Endpoint>,
-    /// Whether gossip and the peer cache can name endpoints.
-    pub has_gossip: bool,
+    /// Whether gossip, the peer cache or the Service can name apiservers.
+    pub discovers: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
-    /// Periodic probes are sent at its beats.
+    /// Intervals begin at its beats.
     pub(crate) beat: Beat,
 }
 
@@ -82,35 +86,18 @@ pub struct Engine {
     settings: EngineSettings,
     /// The time of the last event.
     now: Moment,
-    cluster: Cluster,
-    endpoints: BTreeMap<Endpoint, KnownEndpoint>,
-    left_out: LeftOut,
-    own_listeners: OwnListeners,
-    /// Networks in which discovered and listed endpoints must be; empty allows all.
-    allowed_networks: Vec<IpNet>,
-    /// Own probes find no listed or configured endpoint ready, so unlisted endpoints may be used.
-    needs_unlisted: bool,
-    /// See [`Event::RedirectSettled`].
-    is_redirect_settled: bool,
-    /// See [`Event::SteerPods`].
-    steers_pods: bool,
-    pod_orders: PodOrders,
-    /// Number of clients in the wait queue.
-    waiting_clients: u32,
-    /// When an upstream last failed a client. That client may still wait at an upstream, and is
-    /// then not in the wait queue.
-    client_unanswered_at: Option<Moment>,
-    /// When a dial of a probe or a client last connected, to any endpoint.
-    last_connected: Option<Moment>,
-    /// An endpoint has answered since the waiting clients were last released.
-    has_new_answer: bool,
-    /// Since when no endpoint can serve clients.
-    outage_began: Option<Moment>,
-    last_probe_id: u64,
+    inputs: Inputs,
+    monitors: BTreeMap<Endpoint, Monitor>,
+    left_out: BTreeMap<Endpoint, (Source, LeftOut)>,
+    /// The median round trips that peers report.
+    peer_rtts: BTreeMap<EndpointTag, Duration>,
+    schedule: Schedule,
     routing: Routing,
-    published: Published,
+    /// Since when all endpoints have been down.
+    outage_began: Option<Moment>,
+    pod_orders: PodOrders,
     moves: Moves,
-    turn: Option<Turn>,
+    publisher: Publisher,
     /// The effects of the current event. Empty between two calls of [`Engine::handle`].
     effects: Vec<Effect>,
 }
@@ -119,28 +106,22 @@ impl Engine {
     /// An engine that knows no endpoint yet.
     pub fn new(settings: EngineSettings) -> Engine {
         Engine {
-            cluster: Cluster::new(NodeId::of(&settings.name)),
-            settings,
             now: Moment::START,
-            endpoints: BTreeMap::new(),
-            left_out: LeftOut::default(),
-            own_listeners: OwnListeners::default(),
-            allowed_networks: Vec::new(),
-            needs_unlisted: false,
-            is_redirect_settled: false,
-            steers_pods: false,
-            pod_orders: PodOrders::default(),
-            waiting_clients: 0,
-            client_unanswered_at: None,
-            last_connected: None,
-            has_new_answer: false,
-            outage_began: None,
-            last_probe_id: 0,
+            inputs: Inputs {
+                advertised: settings.advertised.clone(),
+                ..Inputs::default()
+            },
+            monitors: BTreeMap::new(),
+            left_out: BTreeMap::new(),
+            peer_rtts: BTreeMap::new(),
+            schedule: Schedule::new(settings.beat),
             routing: Routing::default(),
-            published: Published::default(),
-            moves: Moves::default(),
-            turn: None,
+            outage_began: None,
+            pod_orders: PodOrders::default(),
+            moves: Moves::new(settings.seed),
+            publisher: Publisher::default(),
             effects: Vec::new(),
+            settings,
         }
     }
 
@@ -148,172 +129,439 @@ impl Engine {
     /// at the last event, that event's time is used.
     pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
         self.now = self.now.max(now);
-        self.cluster.expire_sizes(self.now);
-        let was_size_unknown = self.cluster.is_size_unknown();
-        // These are frequent, and can change the ranking only by a health state.
-        let is_routine = matches!(
-            event,
-            Event::Wake
-                | Event::Traffic {
-                    event: event::UpstreamEvent::Answered { .. }
-                        | event::UpstreamEvent::ClientWaits
-                        | event::UpstreamEvent::DialLost,
-                    ..
-                }
-        );
-        match event {
-            Event::Wake => {}
-            Event::OwnListeners(addresses) => self.set_own_listeners(addresses),
-            Event::NodeNamed(name) => self.cluster.this_node = NodeId::of(&name),
-            Event::Configured(all) => self.set_configuration(&all),
-            Event::Cached {
-                endpoints,
-                cluster_size,
-            } => self.load_cache(&endpoints, cluster_size),
-            Event::Inherited {
-                endpoints,
-                configured,
-            } => self.inherit(endpoints, &configured),
-            Event::ClusterSize(nodes) => self.cluster.set_live(self.now, nodes),
-            Event::Record(record) => self.handle_record(record),
-            Event::RecordExpired(node) => self.expire_record(node),
-            Event::NodeRemoved { node } => self.remove_node(node),
-            Event::Redirect(is_on) => self.moves.has_redirect = is_on,
-            Event::RedirectSettled(is_settled) => self.is_redirect_settled = is_settled,
-            Event::SteerPods(is_on) => {
-                self.steers_pods = is_on;
-                self.set_pod_connections(&BTreeMap::new());
-            }
-            Event::PodConnections(report) => self.set_pod_connections(&report),
-            Event::AbsentMembers(nodes) => self.set_absent_members(nodes),
-            Event::FailingElsewhere { failing } => self.set_failing_elsewhere(failing),
-            Event::Priors(priors) => self.set_priors(priors),
-            Event::Connections(open) => {
-                for known in self.endpoints.values_mut() {
-                    known.connections = open.get(&known.endpoint).copied().unwrap_or(0);
-                }
-            }
-            Event::ProbeFinished(probe) => self.handle_probe_result(&probe),
-            Event::Traffic { endpoint, event } => self.handle_upstream_event(endpoint, event),
-            Event::ResetFinished(result) => {
-                self.record_sign_of_life(result);
-                self.record_reset(result);
-            }
-            Event::ClientsWaiting(clients) => self.waiting_clients = clients,
-            Event::TrustChanged(certificates) => self.handle_trust_change(&certificates),
-            Event::AllowedNetworks(networks) => self.set_allowed_networks(networks),
+        self.apply(event);
+        let has_closed_interval = self.advance_interval();
+        let context = self.context();
+        for monitor in self.monitors.values_mut() {
+            monitor.start_checks(self.now, context, &mut self.effects);
         }
-        if was_size_unknown && !self.cluster.is_size_unknown() {
-            self.probe_all_within_interval();
+
+        self.log_health();
+        self.update_routing();
+        self.evict(has_closed_interval);
+        self.update_pod_orders();
+        self.move_connections();
+        self.learn_addresses();
+        if let Some(health) = self.publisher.update(self.now, &self.monitors) {
+            self.effects.push(Effect::Publish(health));
         }
-        self.reconcile(is_routine);
-        self.assert_invariants();
         std::mem::take(&mut self.effects)
     }
 
-    /// When [`Engine::handle`] must be called with [`Event::Wake`], unless another event comes
-    /// first.
-    pub fn next_deadline(&self) -> Option<Moment> {
-        let per_endpoint = self.endpoints.values().flat_map(|known| {
-            let life_change = match known.life {
-                Life::Deferred => Some(Moment::START + policy::LOAD_BALANCER_START_DELAY),
-                Life::Terminating { since, .. } if known.connections == 0 => {
-                    Some(since + policy::TERMINATION_GRACE)
+    /// When [`Engine::handle`] must be called with [`Event::Wake`], unless another event comes first.
+    pub fn next_deadline(&self) -> Moment {
+        let started = Some(Moment::START + LOAD_BALANCER_START_DELAY).filter(|at| *at > self.now);
+        let others = started.into_iter().chain(self.moves.next_deadline());
+        others.fold(self.schedule.due(), Moment::min)
+    }
+
+    /// All known endpoints: first those that get new connections, by rank, and then the others.
+    pub fn explain(&self) -> Vec<Explanation> {
+        let best = self.monitors.values().filter_map(|one| one.score).min();
+        let mut monitors = Vec::from_iter(self.monitors.values());
+        monitors.retain(|one| one.retired.is_none() || one.connections > 0);
+        monitors.sort_by_key(|one| (one.score.is_none(), one.score));
+        let explain = |monitor| Explanation::of(monitor, best);
+        monitors.into_iter().map(explain).collect()
+    }
+
+    /// The addresses that a source names in vain.
+    pub(crate) fn left_out(&self) -> &BTreeMap<Endpoint, (Source, LeftOut)> {
+        &self.left_out
+    }
+
+    /// The recent intervals of all endpoints, for [`Event::Inherited`] of the next agent.
+    pub(crate) fn histories(&self) -> Vec<(Endpoint, History)> {
+        let all = self.monitors.values();
+        all.map(|one| (one.endpoint, one.pinger.history)).collect()
+    }
+
+    fn apply(&mut self, event: Event) {
+        let now = self.now;
+        match event {
+            Event::Configured(configuration) => self.change(|it| it.configuration = configuration),
+            Event::OwnListeners(addresses) => self.change(|it| it.own_listeners = addresses),
+            Event::Cached(endpoints) => self.change(|it| it.learnt.extend(endpoints)),
+            Event::Record(record) => self.change(|it| _ = it.records.insert(record.node, record)),
+            Event::RecordExpired(node) | Event::NodeRemoved { node } => {
+                self.change(|it| _ = it.records.remove(&node));
+            }
+            Event::LiveMembers(nodes) => self.change(|it| it.live = nodes),
+            Event::Inherited(histories) => self.inherit(histories),
+            Event::Priors(rtts) => {
+                self.peer_rtts = rtts;
+                for monitor in self.monitors.values_mut() {
+                    (monitor.latency).set_prior(self.peer_rtts.get(&monitor.tag).copied());
                 }
-                _ => None,
-            };
-            [
-                Some(known.next_probe()),
-                life_change,
-                known.next_fault_step(),
-                known.health.suspicion_expiry(),
-            ]
-        });
-        per_endpoint
-            .chain([
-                self.published.next_due,
-                self.moves.next_deadline(),
-                self.next_pod_step(),
-            ])
-            .flatten()
-            .min()
-    }
-
-    pub fn routing(&self) -> &Routing {
-        &self.routing
-    }
-
-    /// The largest number of live nodes within [`policy::SIZE_WINDOW`], including this one.
-    pub fn cluster_size(&self) -> u32 {
-        self.cluster.counted_size()
-    }
-
-    /// The current interval for this node's periodic probes of one endpoint, without jitter.
-    pub fn probe_interval(&self) -> Duration {
-        probing::periodic_interval(self.cluster.size())
-    }
-
-    /// Panics if the endpoint is not known. An address from an event must be checked first.
-    fn known(&mut self, endpoint: Endpoint) -> &mut KnownEndpoint {
-        self.endpoints
-            .get_mut(&endpoint)
-            .expect("the endpoint is known")
-    }
-
-    /// The addresses of the endpoints that match, for loops that change the engine.
-    fn select(&self, matches: impl Fn(&KnownEndpoint) -> bool) -> Vec<Endpoint> {
-        self.endpoints
-            .values()
-            .filter(|known| matches(known))
-            .map(|known| known.endpoint)
-            .collect()
-    }
-
-    fn log(&mut self, notice: event::Notice) {
-        self.effects.push(Effect::Notice(notice));
-    }
-
-    /// The tag by which other nodes know an endpoint. They reach this node's own apiserver at an
-    /// advertised address, and not at the address that this node uses.
-    fn public_tag(&self, known: &KnownEndpoint) -> EndpointTag {
-        match self.settings.advertised.first() {
-            Some(advertised) if known.is_local() => advertised.tag(),
-            _ => known.tag,
+            }
+            Event::Ping(endpoint, event) => self.handle_ping_event(endpoint, event),
+            Event::ProbeFinished(probe) => {
+                if let Some(monitor) = self.monitors.get_mut(&probe.endpoint) {
+                    monitor.handle_probe_result(now, probe);
+                }
+            }
+            Event::ClientFailed(endpoint) => {
+                if let Some(monitor) = self.monitors.get_mut(&endpoint) {
+                    monitor.trigger_probe();
+                }
+            }
+            Event::TrustChanged => self.monitors.values_mut().for_each(Monitor::reverify),
+            Event::Connections(open) => {
+                for monitor in self.monitors.values_mut() {
+                    monitor.connections = open.get(&monitor.endpoint).copied().unwrap_or(0);
+                }
+            }
+            Event::ResetFinished(result) => {
+                if result.reason == ResetReason::Moved {
+                    self.moves.handle_result(now, result);
+                }
+                if result.reset > 0 {
+                    self.log(Notice::ConnectionsReset(result));
+                }
+            }
+            Event::Wake | Event::ClusterSize(_) => {}
         }
     }
 
-    fn candidates(&self) -> Vec<selection::Candidate> {
-        let eligible = self.endpoints.values().filter(|known| known.is_eligible());
-        eligible.map(KnownEndpoint::candidate).collect()
+    /// Changes the inputs of the membership, and makes the monitors follow.
+    fn change(&mut self, change: impl FnOnce(&mut Inputs)) {
+        change(&mut self.inputs);
+        let membership = self.inputs.membership();
+        for monitor in self.monitors.values_mut() {
+            if !membership.entries.contains_key(&monitor.endpoint) {
+                monitor.retired.get_or_insert(self.now);
+                monitor.readiness.set_status(self.now, None);
+            }
+        }
+        for (endpoint, entry) in membership.entries {
+            let now = self.now;
+            let monitor = self.monitor(endpoint, &entry);
+            if monitor.entry.server_name != entry.server_name {
+                monitor.reverify();
+            }
+            if !entry.is_local() {
+                monitor.readiness.set_status(now, entry.status);
+            }
+            (monitor.entry, monitor.retired) = (entry, None);
+        }
+        for (&endpoint, &(source, reason)) in &membership.left_out {
+            if !self.left_out.contains_key(&endpoint) {
+                self.log(Notice::EndpointLeftOut {
+                    endpoint,
+                    source,
+                    reason,
+                });
+            }
+        }
+        self.left_out = membership.left_out;
     }
 
-    fn assert_invariants(&self) {
-        let remaining = self
-            .endpoints
-            .values()
-            .filter(|known| !known.is_terminating())
-            .count();
-        let configured = self
-            .endpoints
-            .values()
-            .filter(|known| !known.is_discovered())
-            .count();
-        debug_assert!(
-            remaining <= policy::MAX_ENDPOINTS + configured,
-            "the number of endpoints is bounded"
-        );
-        debug_assert!(
-            self.routing
-                .upstreams
-                .iter()
-                .all(|upstream| self.endpoints.contains_key(&upstream.endpoint)),
-            "the routing contains only known endpoints"
-        );
-        debug_assert!(
-            self.endpoints
+    /// The monitor of an endpoint, which is created if the endpoint is new.
+    fn monitor(&mut self, endpoint: Endpoint, entry: &Entry) -> &mut Monitor {
+        self.monitors.entry(endpoint).or_insert_with(|| {
+            // Other nodes reach this node's own apiserver at an advertised address.
+            let tag = match self.settings.advertised.first() {
+                Some(advertised) if entry.is_local() => advertised.tag(),
+                _ => endpoint.tag(),
+            };
+            let source = entry.sources[0];
+            (self.effects).push(Effect::Notice(Notice::EndpointAdded { endpoint, source }));
+            let mut monitor = Monitor::new(endpoint, tag, entry.clone(), self.settings.seed);
+            monitor.latency.set_prior(self.peer_rtts.get(&tag).copied());
+            monitor
+        })
+    }
+
+    /// An endpoint whose source is still to come is retired until then.
+    fn inherit(&mut self, histories: Vec<(Endpoint, History)>) {
+        let entry = Entry {
+            sources: vec![Source::Cache],
+            ..Entry::default()
+        };
+        for (endpoint, history) in histories.into_iter().take(2 * policy::MAX_ENDPOINTS) {
+            self.monitor(endpoint, &entry).pinger.history = history;
+        }
+        self.change(|_| {});
+    }
+
+    fn handle_ping_event(&mut self, endpoint: Endpoint, event: PingEvent) {
+        let Some(monitor) = self.monitors.get_mut(&endpoint) else {
+            return;
+        };
+        match event {
+            PingEvent::Answered {
+                was_retransmitted: true,
+                ..
+            } => self.schedule.measure_loss(),
+            PingEvent::Connected { .. } | PingEvent::PathWorks => {
+                self.effects.push(Effect::ReleaseClients);
+            }
+            _ => {}
+        }
+        monitor.handle_ping_event(self.now, event);
+    }
+
+    /// Takes the step that is due. Returns whether an interval has ended.
+    fn advance_interval(&mut self) -> bool {
+        let (now, context) = (self.now, self.context());
+        let awaited = self.monitors.values().map(|one| one.pinger.awaited_rtt());
+        let path_rtt = awaited.max().flatten().unwrap_or_default();
+        let has_ended = if let Some(step) = self.schedule.take_step(now, path_rtt) {
+            for (&endpoint, monitor) in &mut self.monitors {
+                let orders = monitor
+                    .pinger
+                    .step(step, monitor.entry.is_load_balancer())
+                    .into_iter();
+                (self.effects).extend(orders.map(|order| Effect::Ping(endpoint, order)));
+            }
+            step.closes_interval()
+        } else {
+            !self.monitors.values().any(|one| one.is_busy(context))
+                && self.schedule.close_early(now)
+        };
+        if has_ended {
+            self.close_interval();
+        }
+        has_ended
+    }
+
+    fn close_interval(&mut self) {
+        let now = self.now;
+        let (mut intervals, mut remote) = (Vec::new(), Vec::new());
+        for monitor in self.monitors.values_mut() {
+            let interval = monitor.pinger.close_interval();
+            intervals.push(interval);
+            if !monitor.entry.is_local() && interval != Some(Interval::Unmeasured) {
+                remote.extend(interval);
+            }
+        }
+        let is_offline =
+            !remote.is_empty() && remote.iter().all(|one| *one == Interval::Unreachable);
+        for (monitor, interval) in self.monitors.values_mut().zip(intervals) {
+            let is_offline = is_offline && !monitor.entry.is_local();
+            monitor.pinger.history.push(interval, is_offline);
+        }
+
+        // Waiting clients find out for themselves while the token bucket holds back the next attempt.
+        let may_work = |one: &Monitor| one.is_answering() || !one.has_token(now, 1);
+        if self.monitors.values().any(may_work) {
+            self.effects.push(Effect::ReleaseClients);
+        }
+
+        let is_over = |_: &Endpoint, one: &mut Monitor| {
+            one.connections == 0 && one.retired.is_some_and(|at| now >= at + RETIREMENT_GRACE)
+        };
+        for (endpoint, _) in self.monitors.extract_if(.., is_over) {
+            self.effects.push(Effect::ForgetEndpoint(endpoint));
+            (self.effects).push(Effect::Notice(Notice::EndpointRemoved(endpoint)));
+        }
+    }
+
+    fn context(&self) -> Context {
+        let all = || self.monitors.values();
+        Context {
+            has_answering_endpoint: all().any(Monitor::is_answering),
+            has_ready_apiserver: all()
+                .any(|one| !one.entry.is_load_balancer() && one.state() == HealthState::Ready),
+        }
+    }
+
+    fn log_health(&mut self) {
+        for monitor in self.monitors.values_mut() {
+            let to = monitor.state();
+            let from = std::mem::replace(&mut monitor.logged_state, to);
+            if from != to {
+                self.effects.push(Effect::Notice(Notice::HealthChanged {
+                    endpoint: monitor.endpoint,
+                    from,
+                    to,
+                    reason: explain::health(monitor),
+                }));
+            }
+        }
+
+        // An outage ends only with an answer, so a new endpoint that fails too begins no second one.
+        let all = || self.monitors.values();
+        match self.outage_began {
+            None if all().len() > 0 && all().all(|one| one.state() == HealthState::Down) => {
+                let reasons = all().map(|one| (one.endpoint, explain::health(one)));
+                self.log(Notice::OutageBegan(reasons.collect()));
+                self.outage_began = Some(self.now);
+            }
+            Some(began) if all().any(Monitor::is_answering) => {
+                self.log(Notice::OutageEnded(self.now.since(began)));
+                self.outage_began = None;
+            }
+            _ => {}
+        }
+    }
+
+    /// Ranks the endpoints that may get new connections, and publishes the routing if it has changed.
+    fn update_routing(&mut self) {
+        let mut eligible = Vec::from_iter(self.monitors.values());
+        eligible.retain(|one| one.retired.is_none());
+        // A last resort gains nothing from answering first, or from one failure of another endpoint.
+        let has_failed =
+            |one: &Monitor| matches!(one.state(), HealthState::NotReady | HealthState::Down);
+        if !eligible
+            .iter()
+            .all(|one| one.entry.is_last_resort || has_failed(one))
+        {
+            eligible.retain(|one| !one.entry.is_last_resort);
+        }
+        eligible.retain(|one| one.is_trusted());
+        if self.settings.discovers
+            && self.now < Moment::START + LOAD_BALANCER_START_DELAY
+            && !self.context().has_ready_apiserver
+        {
+            eligible.retain(|one| !one.entry.is_load_balancer());
+        }
+
+        let candidates = Vec::from_iter(eligible.into_iter().map(Monitor::candidate));
+        let (routing, scores) = selection::rank(&candidates);
+        for monitor in self.monitors.values_mut() {
+            let mut ranked = routing.upstreams.iter().zip(&scores);
+            let found = ranked.find(|(upstream, _)| upstream.endpoint == monitor.endpoint);
+            monitor.score = found.map(|(_, score)| *score);
+        }
+        if !routing.differs_from(&self.routing) {
+            return;
+        }
+        if !routing.best().eq(self.routing.best()) {
+            self.log(Notice::BestChanged {
+                endpoints: routing.best().collect(),
+                score: scores.first().copied(),
+            });
+        }
+        let has_news = |one: &Upstream| self.routing.state(one.endpoint).is_none();
+        let has_new_upstream = routing.upstreams.iter().any(has_news);
+        self.routing = routing.clone();
+        self.effects.push(Effect::UpdateRouting(routing));
+        if has_new_upstream {
+            self.effects.push(Effect::ReleaseClients);
+        }
+    }
+
+    /// Orders an eviction when it begins or changes, and again after each interval while it lasts.
+    fn evict(&mut self, has_closed_interval: bool) {
+        let (now, has_loss) = (self.now, self.schedule.measures_loss());
+        let evidence = Vec::from_iter(
+            self.monitors
                 .values()
-                .all(|known| known.health.state() == known.logged_state),
-            "every change of a health state was logged"
+                .map(|one| one.evidence(now, has_loss)),
         );
+        for (place, monitor) in self.monitors.values_mut().enumerate() {
+            let others = Vec::from_iter(evidence[..place].iter().chain(&evidence[place + 1..]));
+            let eviction = detector::eviction(&evidence[place], &others);
+            let before = std::mem::replace(&mut monitor.eviction, eviction);
+            let Some(eviction) = eviction else {
+                continue;
+            };
+            let (endpoint, evicts) = (monitor.endpoint, self.inputs.configuration.evicts);
+            let last = monitor.last_evicted.replace(now);
+            if last.is_none_or(|last| now >= last + EVICTION_LOG_PAUSE) {
+                self.effects.push(Effect::Notice(Notice::EvictionBegan {
+                    endpoint,
+                    reason: eviction.reason,
+                    connections: monitor.connections,
+                    is_dry_run: !evicts,
+                }));
+            }
+            if evicts && (has_closed_interval || before != Some(eviction)) {
+                (self.effects).push(Effect::Reset(endpoint, ResetOrder::Evict(eviction)));
+            }
+        }
+        self.probe_reference(&evidence);
+        self.find_reference(&evidence);
+    }
+
+    /// Without gossip, an apiserver may have become ready since its last probe.
+    fn find_reference(&mut self, evidence: &[Evidence]) {
+        let is_silent = |one: &Evidence| one.history.unanswered() > 0;
+        let has_reference = (evidence.iter()).any(|one| one.is_reference && !is_silent(one));
+        if has_reference || !evidence.iter().any(is_silent) {
+            return;
+        }
+        for monitor in self.monitors.values_mut() {
+            if monitor.state() == HealthState::NotReady && !monitor.readiness.is_reported() {
+                monitor.trigger_probe();
+            }
+        }
+    }
+
+    /// Without gossip, only a probe can show that a reference has had etcd during another's fault.
+    fn probe_reference(&mut self, evidence: &[Evidence]) {
+        let faults = evidence.iter().filter(|one| !one.is_load_balancer);
+        let Some(since) = faults
+            .filter_map(|one| Some(*one.without_etcd.as_ref()?.start()))
+            .max()
+        else {
+            return;
+        };
+        let references = self.monitors.values_mut().zip(evidence);
+        let last_seen = references
+            .filter(|(_, one)| one.is_reference)
+            .filter_map(|(monitor, one)| Some((*one.with_etcd.as_ref()?.end(), monitor)))
+            .max_by_key(|(at, _)| *at);
+        if let Some((at, reference)) = last_seen
+            && at < since
+            && self.now >= since
+        {
+            reference.trigger_probe();
+        }
+    }
+
+    fn update_pod_orders(&mut self) {
+        let configuration = &self.inputs.configuration;
+        let mut orders = PodOrders::default();
+        if configuration.steers_pods {
+            orders = pods::orders(&self.monitors, configuration.evicts);
+        }
+        if orders != self.pod_orders {
+            self.pod_orders = orders.clone();
+            self.effects.push(Effect::UpdatePodOrders(orders));
+        }
+    }
+
+    fn move_connections(&mut self) {
+        let is_detour = |one: &Monitor| one.entry.is_last_resort || one.entry.is_load_balancer();
+        let has_target = self.routing.best().next().is_some()
+            && self.routing.best().all(|endpoint| {
+                let best = &self.monitors[&endpoint];
+                best.state() == HealthState::Ready && !is_detour(best)
+            });
+        // With a redirect, the operator has chosen to take clients off the load balancer.
+        let has_redirect = self.inputs.configuration.has_redirect;
+        let mut to_leave = BTreeMap::new();
+        for one in self.monitors.values().filter(|_| has_target) {
+            // An apiserver that shuts down leaves the Service's list too, and ends its connections itself.
+            if one.entry.is_last_resort && one.state() == HealthState::Ready
+                || one.entry.is_load_balancer() && has_redirect
+                || self.left_out.contains_key(&one.endpoint)
+            {
+                to_leave.insert(one.endpoint, one.connections);
+            }
+        }
+        self.moves.update(self.now, &to_leave, &mut self.effects);
+    }
+
+    /// Replaces the learnt addresses by those that gossip names, once one of those is ready.
+    fn learn_addresses(&mut self) {
+        let mut named = Vec::from_iter(self.monitors.values());
+        named.retain(|one| one.retired.is_none() && one.entry.sources.contains(&Source::Gossip));
+        if !named.iter().any(|one| one.state() == HealthState::Ready) {
+            return;
+        }
+        // An apiserver that is down during this node's start must still be known at the next start.
+        named.retain(|one| one.is_verified() || self.inputs.learnt.contains(&one.endpoint));
+        let learnt = BTreeSet::from_iter(named.iter().map(|one| one.endpoint));
+        if learnt != self.inputs.learnt {
+            self.effects.push(Effect::SaveEndpoints(learnt.clone()));
+            self.change(|inputs| inputs.learnt = learnt);
+        }
+    }
+
+    fn log(&mut self, notice: Notice) {
+        self.effects.push(Effect::Notice(notice));
     }
 }

@@ -173,7 +173,7 @@ mod tests {
         let upstreams = upstreams.map(|(host, source, state)| Upstream {
             endpoint: at(host),
             state,
-            answers_probes: state == HealthState::Ready,
+            is_answering: state == HealthState::Ready,
             group: 0,
             rtt: None,
             attempt_delay: Duration::ZERO,

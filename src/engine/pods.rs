@@ -1,36 +1,54 @@
-//! What the engine and the root service tell each other about pods. Pods' traffic never reaches the
-//! agent. During a fault, the root service acts in each pod's network namespace instead.
+//! The orders for this node's pods. Pods' traffic never reaches the agent. During a fault, the root
+//! service acts in each pod's network namespace instead.
+//!
+//! The root service sees no ClientHello, so all connections of pods count as HTTP/2. Only an eviction
+//! resets them, because a move must not end an `exec`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 use super::Endpoint;
+use super::event::{HealthState, PodOrders, ResetReason};
+use super::monitor::Monitor;
 
-/// What the root service should do now. All addresses are those that the Service `kubernetes` lists.
-///
-/// The orders are a state and not a series of commands, so a lost message or a restart loses nothing.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PodOrders {
-    /// Report the pods' connections to these apiservers. Empty while all is well.
-    pub watched: BTreeSet<Endpoint>,
-    /// Keep new connections from these apiservers, which are watched too.
-    pub avoided: BTreeSet<Endpoint>,
-    /// Steer new connections to these apiservers. Empty if none is avoided.
-    pub targets: BTreeSet<Endpoint>,
-    /// Reset the connections to these avoided apiservers that have received no data for this time.
-    pub emptied: BTreeMap<Endpoint, Duration>,
-}
+/// `evicts` is false if evictions are only logged.
+pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> PodOrders {
+    let mut apiservers = Vec::from_iter(monitors.values());
+    apiservers.retain(|one| !one.entry.service_addresses.is_empty());
+    // An apiserver that starts answers 403 until it has loaded RBAC, and forbids its clients too.
+    let doubts = |one: &Monitor| (one.is_readiness_unknown(), one.is_slow());
+    let ready = apiservers
+        .iter()
+        .filter(|one| one.state() == HealthState::Ready && !one.entry.is_last_resort);
+    let fewest_doubts = ready.map(|one| doubts(one)).min();
 
-/// The connections of this node's pods, by watched apiserver.
-pub type PodConnections = BTreeMap<Endpoint, PodUsage>;
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodUsage {
-    pub connections: u32,
-    /// A client has sent data within [`CLIENT_WAITS_FOR`](super::policy::CLIENT_WAITS_FOR), so it may
-    /// be a leader. Any pod can cause this, and it only brings a probe forward.
-    pub is_active: bool,
+    let (mut orders, mut is_cut_off) = (PodOrders::default(), false);
+    for apiserver in apiservers {
+        let addresses = &apiserver.entry.service_addresses;
+        match apiserver.state() {
+            // Before its first probe, nothing speaks for or against an apiserver.
+            HealthState::Unverified => {}
+            HealthState::Ready
+                if apiserver.eviction.is_none()
+                    && fewest_doubts.is_none_or(|fewest| doubts(apiserver) <= fewest) =>
+            {
+                if !apiserver.entry.is_last_resort {
+                    orders.targets.extend(addresses);
+                }
+            }
+            _ => orders.avoided.extend(addresses),
+        }
+        if evicts && let Some(eviction) = apiserver.eviction {
+            is_cut_off |= eviction.reason == ResetReason::CutOff;
+            (orders.evicted).extend(
+                addresses
+                    .iter()
+                    .map(|address| (*address, eviction.quiet_time_of_http2)),
+            );
+        }
+    }
+    // Pods that have nowhere better to go gain nothing, unless their network has a gap.
+    if orders.avoided.is_empty() || orders.targets.is_empty() && !is_cut_off {
+        return PodOrders::default();
+    }
+    orders
 }

@@ -22,9 +22,9 @@ pub struct Routing {
 pub struct Upstream {
     pub endpoint: Endpoint,
     pub state: HealthState,
-    /// The upstream has answered this node's last probe with a verified certificate. Unlike `state`,
-    /// this depends neither on traffic nor on other nodes.
-    pub answers_probes: bool,
+    /// This node's own connections reach an apiserver of this cluster there, ready or not. Unlike
+    /// `state`, this does not depend on other nodes.
+    pub is_answering: bool,
     /// The number of the upstream's group, 0 for the best. Upstreams of one group are equally good.
     pub group: u32,
     /// The estimated round trip.
@@ -58,23 +58,26 @@ impl Routing {
         order
     }
 
-    /// Whether at least one upstream answers: its state is ready or not-ready.
-    pub(crate) fn has_available_upstream(&self) -> bool {
-        self.upstreams
-            .iter()
-            .any(|one| matches!(one.state, HealthState::Ready | HealthState::NotReady))
+    /// The upstreams of the best group.
+    pub(super) fn best(&self) -> impl Iterator<Item = Endpoint> {
+        let best = self.upstreams.iter().take_while(|one| one.group == 0);
+        best.map(|one| one.endpoint)
     }
 
-    /// Whether an upstream other than a load balancer answers this node's probes. Otherwise a client
+    pub(crate) fn has_available_upstream(&self) -> bool {
+        self.upstreams.iter().any(|one| one.is_answering)
+    }
+
+    /// Whether an upstream other than a load balancer answers this node. Otherwise a client
     /// that is redirected to the agent gains nothing.
     pub(crate) fn has_available_apiserver(&self) -> bool {
-        let mut available = self.upstreams.iter().filter(|one| one.answers_probes);
+        let mut available = self.upstreams.iter().filter(|one| one.is_answering);
         available.any(|upstream| !upstream.is_load_balancer())
     }
 
-    /// Whether the endpoint answers this node's probes.
+    /// Whether the endpoint answers this node.
     pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
-        (self.upstreams.iter()).any(|one| one.endpoint == endpoint && one.answers_probes)
+        (self.upstreams.iter()).any(|one| one.endpoint == endpoint && one.is_answering)
     }
 
     /// The health state of an endpoint; [`None`] if it is not eligible for new connections.
@@ -101,10 +104,12 @@ impl Upstream {
         is_load_balancer(&self.sources)
     }
 
-    /// How long a pending dial to this upstream keeps load balancers out of the race.
+    /// How long a pending dial to this upstream keeps load balancers out of the race. A connection
+    /// through a load balancer cannot be rescued when its apiserver fails, so a short stall must not
+    /// decide for that path.
     pub(crate) fn head_start(&self) -> Option<Duration> {
         (self.state == HealthState::Ready && !self.is_load_balancer())
-            .then_some(policy::LOAD_BALANCER_ATTEMPT_DELAY)
+            .then_some(policy::MAX_ATTEMPT_DELAY)
     }
 
     /// How often the proxy may redial this upstream for one client after a refusal or a close. An
@@ -119,7 +124,7 @@ impl Upstream {
     fn differs_from(&self, other: &Upstream) -> bool {
         let is_apart = |one: Duration, two: Duration| one.max(two) > one.min(two).mul_f64(1.25);
         (self.endpoint, self.state, self.group) != (other.endpoint, other.state, other.group)
-            || self.answers_probes != other.answers_probes
+            || self.is_answering != other.is_answering
             || self.sources != other.sources
             || is_apart(self.attempt_delay, other.attempt_delay)
             || is_apart(self.first_byte_timeout, other.first_byte_timeout)
@@ -135,29 +140,20 @@ impl Upstream {
 /// |---|---|---|
 /// | `state` | endpoints that answer | A client gets no answer from the others. |
 /// | `is_readiness_unknown` | 200 to 401 and 403 | An apiserver that starts answers 403 until it has loaded RBAC, and forbids clients too. |
-/// | `failure_mode` | refusal to silence | A refusal costs the client nothing, silence costs it a timeout. |
-/// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
+/// | `is_silent` | refusal to silence | A refusal costs the client nothing, silence costs it a timeout. |
 /// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
+/// | `is_slow` | pings that are rarely late | The detector may soon evict the others. |
+/// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
 /// | `distance` | near endpoints | Requests take less time. Unmeasured endpoints come last. |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Score {
     pub(super) state: HealthState,
     pub(super) is_readiness_unknown: bool,
-    pub(super) failure_mode: FailureMode,
-    pub(super) locality: Locality,
+    pub(super) is_silent: bool,
     pub(super) path: Path,
+    pub(super) is_slow: bool,
+    pub(super) locality: Locality,
     pub(super) distance: Distance,
-}
-
-/// How an endpoint fails new connections, if it does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FailureMode {
-    /// The last probe was answered, and no traffic has failed since.
-    Responds,
-    /// The endpoint refuses or closes connections, or answers what no apiserver answers.
-    Refuses,
-    /// The endpoint does not answer dials, or accepts connections and sends nothing.
-    Silent,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -183,7 +179,11 @@ impl Path {
         let is_direct = |source: &Source| {
             matches!(
                 source,
-                Source::Local | Source::Static | Source::Service | Source::Gossip
+                Source::Local
+                    | Source::Static
+                    | Source::Service
+                    | Source::Departed
+                    | Source::Gossip
             )
         };
         let is_load_balancer =
@@ -209,10 +209,11 @@ pub(crate) enum Distance {
 pub(super) struct Candidate {
     pub(super) endpoint: Endpoint,
     pub(super) state: HealthState,
-    pub(super) answers_probes: bool,
+    pub(super) is_answering: bool,
     /// The endpoint is `ready`, but answers probes with 401 or 403.
     pub(super) is_readiness_unknown: bool,
-    pub(super) failure_mode: FailureMode,
+    pub(super) is_silent: bool,
+    pub(super) is_slow: bool,
     pub(super) sources: Vec<Source>,
     pub(super) rtt: Option<Duration>,
     /// The round trip from this node's own samples alone. Only this one sets the timeouts of
@@ -227,13 +228,7 @@ pub(super) struct Candidate {
 impl Candidate {
     /// All of the score but the distance. Only endpoints of the same class are compared by
     /// distance.
-    fn class(&self) -> (HealthState, bool, FailureMode, Locality, Path) {
-        let failure_mode = match self.state {
-            HealthState::Suspect | HealthState::Down => self.failure_mode,
-            HealthState::Ready | HealthState::NotReady | HealthState::Unverified => {
-                FailureMode::Responds
-            }
-        };
+    fn class(&self) -> (HealthState, bool, bool, Path, bool, Locality) {
         let locality = if self.sources.contains(&Source::Local) {
             Locality::Local
         } else {
@@ -242,9 +237,10 @@ impl Candidate {
         (
             self.state,
             self.is_readiness_unknown,
-            failure_mode,
-            locality,
+            self.is_silent,
             Path::of(&self.sources),
+            self.is_slow,
+            locality,
         )
     }
 }
@@ -286,13 +282,14 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
         (Some(rtt), _) => Distance::Far(rtt),
         (None, _) => Distance::Unmeasured,
     };
-    let (state, is_readiness_unknown, failure_mode, locality, path) = candidate.class();
+    let (state, is_readiness_unknown, is_silent, path, is_slow, locality) = candidate.class();
     Score {
         state,
         is_readiness_unknown,
-        failure_mode,
-        locality,
+        is_silent,
         path,
+        is_slow,
+        locality,
         distance,
     }
 }
@@ -333,7 +330,7 @@ pub fn band(lowest: Duration) -> Band {
 }
 
 /// The first-byte timeout of an upstream with this round trip.
-pub(super) fn first_byte_timeout(rtt: Duration) -> Duration {
+fn first_byte_timeout(rtt: Duration) -> Duration {
     let max = policy::MAX_FIRST_BYTE_TIMEOUT
         .max(rtt.saturating_mul(policy::MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS));
     rtt.saturating_mul(policy::FIRST_BYTE_TIMEOUT_ROUND_TRIPS)
@@ -353,7 +350,7 @@ fn upstream(candidate: &Candidate, group: u32) -> Upstream {
     Upstream {
         endpoint: candidate.endpoint,
         state: candidate.state,
-        answers_probes: candidate.answers_probes,
+        is_answering: candidate.is_answering,
         group,
         rtt: candidate.rtt,
         attempt_delay: attempt_delay(candidate.own_rtt),
@@ -378,9 +375,10 @@ mod tests {
         Candidate {
             endpoint: std::net::SocketAddr::from(([10, 0, 0, last], 6443)).into(),
             state: HealthState::Ready,
-            answers_probes: true,
+            is_answering: true,
             is_readiness_unknown: false,
-            failure_mode: FailureMode::Responds,
+            is_silent: false,
+            is_slow: false,
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),
             own_rtt: None,
@@ -466,24 +464,14 @@ mod tests {
     }
 
     #[test]
-    fn of_failing_endpoints_a_responding_one_is_first_a_silent_one_last() {
-        for state in [HealthState::Suspect, HealthState::Down] {
-            let failing = |last, rtt_ms, failure_mode| Candidate {
-                state,
-                failure_mode,
-                ..candidate(last, Some(rtt_ms))
-            };
-            let silent = Candidate {
-                sources: vec![Source::Local],
-                ..failing(1, 0.1, FailureMode::Silent)
-            };
-            let (routing, _) = rank(&[
-                silent,
-                failing(2, 1.0, FailureMode::Refuses),
-                failing(3, 90.0, FailureMode::Responds),
-            ]);
-            assert_eq!(ranked(&routing), [3, 2, 1], "{state:?}");
-        }
+    fn of_failing_endpoints_a_silent_one_is_last() {
+        let failing = |last, rtt_ms, is_silent| Candidate {
+            state: HealthState::Down,
+            is_silent,
+            ..candidate(last, Some(rtt_ms))
+        };
+        let (routing, _) = rank(&[failing(1, 0.1, true), failing(2, 90.0, false)]);
+        assert_eq!(ranked(&routing), [2, 1]);
     }
 
     #[test]

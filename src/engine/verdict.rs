@@ -210,6 +210,15 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
     let mut findings = facts.findings;
     findings.extend(judge_apiservers(facts.endpoints));
     findings.extend(facts.paths.findings());
+    if let Some(one) = facts.endpoints.iter().find(|one| one.lacks_http2) {
+        findings.push(Finding::warning(
+            format!(
+                "failover is slower: {} does not offer HTTP/2, so it cannot be pinged",
+                one.endpoint
+            ),
+            "remove --disable-http2-serving from the apiserver",
+        ));
+    }
 
     let (checked, of_check) = match facts.check {
         Check::NotNeeded => (None, Vec::new()),
@@ -234,7 +243,7 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
         // Without the Service's list, only gossip would tell this node of a new apiserver.
         let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
         let (level, effect) = if facts.endpoints.iter().any(is_listed) {
-            (Level::Protected, "failover is slower")
+            (Level::Protected, "lost etcd is noticed later")
         } else {
             (Level::Degraded, "new apiservers stay unknown")
         };
@@ -279,7 +288,7 @@ fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
     };
     let example = format!("{}: {}", best.endpoint, best.reason);
 
-    apiservers.retain(|one| one.eligible && !one.unreachable && one.state != HealthState::Down);
+    apiservers.retain(|one| one.eligible && one.state != HealthState::Down);
     if apiservers.is_empty() {
         return Some(Finding::unprotected(
             format!("the agent can use no apiserver ({example})"),
@@ -358,10 +367,6 @@ mod tests {
             readiness_unknown: true,
             ..ready()
         };
-        let unreachable = Explanation {
-            unreachable: true,
-            ..ready()
-        };
         for (endpoints, level, reason) in [
             (
                 vec![ready(), known(LoadBalancer, Down)],
@@ -372,7 +377,6 @@ mod tests {
             (vec![ready(), refusing], Degraded, "readiness unknown"),
             (vec![known(Service, NotReady)], Degraded, "the reason"),
             (vec![known(Gossip, Down)], Unprotected, "the reason"),
-            (vec![unreachable], Unprotected, "can use no"),
             (vec![known(LoadBalancer, Ready)], Unprotected, "is known"),
         ] {
             expect(
@@ -466,7 +470,7 @@ mod tests {
     #[test]
     fn without_gossip_only_the_services_list_keeps_a_node_protected() {
         for (source, level, reason) in [
-            (Service, Protected, "slower without gossip on UDP port 7447"),
+            (Service, Protected, "later without gossip on UDP port 7447"),
             (Gossip, Degraded, "stay unknown"),
         ] {
             let facts = Facts {

@@ -258,7 +258,6 @@ pub(super) struct Node {
     pub(super) all: Vec<Event>,
     pub(super) records: BTreeMap<NodeId, MemberRecord>,
     pub(super) cluster_size: u32,
-    pub(super) failing: BTreeSet<EndpointTag>,
     pub(super) priors: BTreeMap<EndpointTag, Duration>,
 }
 
@@ -272,7 +271,6 @@ impl Node {
             all: Vec::new(),
             records: BTreeMap::new(),
             cluster_size: 0,
-            failing: BTreeSet::new(),
             priors: BTreeMap::new(),
         }
     }
@@ -286,7 +284,6 @@ impl Node {
             Event::RecordExpired(node) | Event::NodeRemoved { node } => {
                 self.records.remove(node);
             }
-            Event::FailingElsewhere { failing } => self.failing.clone_from(failing),
             Event::Priors(priors) => self.priors.clone_from(priors),
             _ => {}
         }
@@ -376,14 +373,13 @@ pub(super) fn tombstone(keyring: &Keyring, cluster: &str, name: &str, generation
 impl View {
     /// A view without content.
     pub(crate) fn new(author: NodeId, generation: u64, number: u64) -> View {
-        let (live, failing, round_trips) = (Vec::new(), Vec::new(), Vec::new());
+        let (live, round_trips) = (Vec::new(), Vec::new());
         View {
             author,
             generation,
             number,
             live,
             cluster_size: 0,
-            failing,
             round_trips,
         }
     }

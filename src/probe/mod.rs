@@ -1,45 +1,31 @@
-//! Health checks: one probe is a `GET /readyz` over TLS.
+//! The real [`Prober`]: `GET /readyz`, and connections for pings, over TLS.
 //!
-//! A TCP check would count a hung apiserver as healthy, because its kernel still accepts
-//! connections. A TLS handshake for each probe would cost the apiserver a signature and fill its
-//! log. The prober therefore sends real requests, and keeps the connection for the next probe.
-//!
-//! What it guarantees:
-//!
-//! - Each phase of a probe (dial, TLS handshake, answer) ends within its limit, plus the time for
-//!   which this agent was late. The outcome tells which phase timed out.
+//! - Each phase (dial, TLS handshake, answer) ends within its limit, plus the time for which this
+//!   agent was late. The outcome tells which phase timed out.
 //! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed
 //!   TLS handshake suffices.
 //! - The token goes only to a verified server that has refused an anonymous probe ([`refusals`]).
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
 //!   which says nothing about the endpoint.
-//! - If a kept connection closes before its answer, the outcome is [`ProbeOutcome::Stale`]. This is
-//!   no evidence either; the caller repeats the probe.
 //!
-//! The prober spawns no tasks: a kept connection is polled only while a probe uses it. When to
-//! probe and what an outcome means is the engine's decision.
-//!
-//! A probe's ClientHello is as large as that of client-go, and offers the same protocols, so a path
-//! that fails clients also fails probes.
+//! Each probe uses a new connection. Its ClientHello is as large as that of client-go, so a path that
+//! fails clients also fails probes. The engine decides when to probe, and what an outcome means.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio_rustls::client::TlsStream;
 
 use crate::engine::Endpoint;
-use crate::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult, Reverification};
-use crate::engine::policy;
+use crate::engine::event::{Certificate, ProbeOutcome, ProbeRequest, ProbeResult};
 use crate::support::mutex::Mutex;
-use crate::world::{BoxFuture, Clock, Net, Prober};
+use crate::world::{BoxFuture, Clock, Net, PingHandshake, Prober, Stream};
 
 mod connection;
 mod http;
 mod inspection;
 mod outcome;
-mod presented;
 mod refusals;
 #[cfg(test)]
 mod tests;
@@ -47,23 +33,16 @@ mod timeout;
 mod trust;
 mod verify;
 
-use connection::{Connection, Measurements};
+pub use connection::dial;
+use http::{HTTP1, HTTP2, Http2Pings};
 pub(crate) use inspection::Inspection;
-use presented::{PresentedCertificate, fetch_certificate};
 use refusals::Refusals;
-use timeout::within;
 pub use trust::{PreviousCa, Trust};
 pub(crate) use trust::{TrustError, with_identity};
-use verify::{ChainStatus, ObservedCertificate};
+use verify::{Chain, ObservedCertificate};
 
-/// A connection that was idle for this long is closed: its endpoint is no longer probed. The engine
-/// asks to keep a connection only if the probe interval is at most half of this time.
-const MAX_IDLE_TIME: Duration = Duration::from_secs(2 * policy::MAX_KEPT_PROBE_INTERVAL.as_secs());
-
-/// Older certificates and refusals are forgotten. A probed endpoint presents its certificate more
-/// often, and one more anonymous probe in this time costs little.
-const HISTORY_LIFETIME: Duration =
-    Duration::from_secs(12 * policy::PROBE_CONNECTION_LIFETIME.as_secs());
+/// After this time, one more anonymous probe finds out whether the token is still needed.
+const REFUSAL_LIFETIME: Duration = Duration::from_hours(1);
 
 pub struct TlsProber {
     net: Arc<dyn Net>,
@@ -73,19 +52,22 @@ pub struct TlsProber {
 
 struct State {
     trust: Arc<Trust>,
-    /// The kept connections that no probe uses now.
-    idle: BTreeMap<Endpoint, Connection>,
-    certificates: BTreeMap<Endpoint, PresentedCertificate>,
+    /// The chain that each endpoint presented last. The TLS library limits a chain to 64 KiB.
+    certificates: BTreeMap<Endpoint, Chain>,
     refusals: Refusals,
 }
 
-type Answer = Result<(Connection, http::Response), ProbeOutcome>;
+/// What one `GET /readyz` has shown.
+struct Exchange {
+    outcome: ProbeOutcome,
+    has_lost_etcd: bool,
+    needs_token: bool,
+}
 
 impl TlsProber {
     pub fn new(net: Arc<dyn Net>, clock: Clock, trust: Trust) -> TlsProber {
         let state = State {
             trust: Arc::new(trust),
-            idle: BTreeMap::new(),
             certificates: BTreeMap::new(),
             refusals: Refusals::default(),
         };
@@ -96,228 +78,112 @@ impl TlsProber {
         }
     }
 
-    /// The trust that new probes use.
+    /// The trust that new connections use.
     pub fn trust(&self) -> Arc<Trust> {
         self.state.lock().trust.clone()
     }
 
-    /// Replaces the trust. New probes use it at once. Closes the kept connections, because they
-    /// were verified with the old trust. Then verifies the certificate that each endpoint presented
-    /// last. Returns [`None`] if the new trust accepts the same certificates.
-    ///
-    /// Certificates are verified without I/O. Only endpoints whose certificate is now rejected are
-    /// dialled, for at most
-    /// [`policy::REJECTED_CERTIFICATE_GRACE`]: a server may have loaded a new certificate, which existing connections do not
-    /// show.
-    pub async fn replace(&self, trust: Trust) -> Option<BTreeMap<Endpoint, Reverification>> {
-        let trust = Arc::new(trust);
-        let (before, idle) = {
-            let mut state = self.state.lock();
-            state.refusals = Refusals::default();
-            (
-                std::mem::replace(&mut state.trust, trust.clone()),
-                std::mem::take(&mut state.idle),
-            )
-        };
-        drop(idle);
-        if trust.is_equivalent_to(&before) {
-            return None;
-        }
-        let certificates = self.state.lock().certificates.clone();
-        let mut fetches = JoinSet::new();
-        for (endpoint, certificate) in certificates {
-            if matches!(certificate.reverify(&trust), Reverification::Rejected(_)) {
-                fetches.spawn(fetch_certificate(
-                    self.net.clone(),
-                    endpoint,
-                    certificate.server_name,
-                    trust.clone(),
-                ));
-            }
-        }
-        while let Some(fetched) = fetches.join_next().await {
-            if let Ok((endpoint, Some(certificate))) = fetched {
-                self.state
-                    .lock()
-                    .certificates
-                    .entry(endpoint)
-                    .and_modify(|known| *known = certificate);
-            }
-        }
-        let certificates = self.state.lock().certificates.clone();
-        Some(
-            certificates
-                .into_iter()
-                .map(|(endpoint, certificate)| (endpoint, certificate.reverify(&trust)))
-                .collect(),
-        )
+    /// Replaces the trust. Returns whether a probe can have another outcome now.
+    pub fn replace(&self, trust: Trust) -> bool {
+        let mut state = self.state.lock();
+        let has_changed = !trust.is_equivalent_to(&state.trust);
+        (state.trust, state.refusals) = (Arc::new(trust), Refusals::default());
+        has_changed
     }
 
-    async fn run(&self, request: ProbeRequest) -> ProbeResult {
-        let begun = Instant::now();
-        let (trust, kept) = self.take_connection(&request, begun);
-        let mut fresh = kept.is_none();
-        let mut measured = Measurements::default();
-        let mut has_lost_etcd = false;
-        let mut answer = self.get_readyz(&request, &trust, kept, &mut measured).await;
-        if self.record_answer(request.endpoint, &trust, &answer) {
-            // An apiserver closes an HTTP/2 connection after an unauthenticated request.
-            drop(answer);
-            fresh = true;
-            answer = self.get_readyz(&request, &trust, None, &mut measured).await;
-            self.record_answer(request.endpoint, &trust, &answer);
-        }
-        let outcome = match answer {
-            Err(outcome) => outcome,
-            Ok((connection, response)) => {
-                let outcome = connection.outcome(response.status.as_u16());
-                let outcome = self.reverify(outcome, &request, &trust, &connection.certificate);
-                let is_failure = response.is_failure();
-                if request.keep || is_failure {
-                    let (body, connection) = connection.finish(response).await;
-                    has_lost_etcd =
-                        is_failure && body.is_some_and(|body| http::shows_lost_etcd(&body));
-                    if let Some(connection) = connection.filter(|_| request.keep) {
-                        self.keep_connection(request.endpoint, &trust, connection);
-                    }
-                }
-                outcome
-            }
-        };
-        ProbeResult {
-            id: request.id,
-            endpoint: request.endpoint,
-            sent: self.clock.moment(begun),
-            fresh,
-            rtt: measured.rtt,
-            handshake: measured.handshake,
-            hello_bytes: measured.hello_bytes,
-            outcome,
-            has_lost_etcd,
-        }
-    }
-
-    /// Sends the request over the kept connection, or over a new one. Each phase has its own limit.
-    async fn get_readyz(
+    async fn handshake(
         &self,
+        stream: Box<dyn Stream>,
         request: &ProbeRequest,
-        trust: &Arc<Trust>,
-        kept: Option<Connection>,
-        measured: &mut Measurements,
-    ) -> Answer {
-        let limits = &request.limits;
-        if let Some(mut connection) = kept {
-            let (response, took) = within(limits.answer, connection.get_readyz())
-                .await
-                .ok_or(ProbeOutcome::AnswerTimedOut)?;
-            // A server may close an idle connection, even with a last message. That says nothing
-            // about new connections.
-            let response = response.map_err(|_| ProbeOutcome::Stale)?;
-            measured.rtt = Some(took);
-            return Ok((connection, response));
-        }
-        let dial = connection::dial(&*self.net, request.endpoint, limits.dial);
-        let (dialled, _) = within(limits.dial, dial)
-            .await
-            .ok_or(ProbeOutcome::DialTimedOut)?;
-        let (stream, round_trip) = dialled.map_err(|error| outcome::of_dial(&error))?;
-        measured.rtt = Some(round_trip);
-        let wants_token = self.state.lock().refusals.wants_token(request.endpoint);
-        let mut connection =
-            Connection::open(stream, request, trust, wants_token, measured).await?;
-        self.record_certificate(request, &connection.certificate);
-        let (response, _) = within(limits.answer, connection.get_readyz())
-            .await
-            .ok_or_else(|| connection.timeout_outcome())?;
-        Ok((connection, response?))
+        trust: &Trust,
+        protocols: &[&[u8]],
+    ) -> Result<(TlsStream<Box<dyn Stream>>, ObservedCertificate), ProbeOutcome> {
+        let (stream, observed) = connection::handshake(stream, request, trust, protocols).await?;
+        let chain = observed.chain.clone();
+        (self.state.lock().certificates).insert(request.endpoint, chain);
+        Ok((stream, observed))
     }
 
-    /// Updates the refusals. Returns whether to repeat the probe with the token.
-    fn record_answer(&self, endpoint: Endpoint, trust: &Trust, answer: &Answer) -> bool {
-        let Ok((connection, response)) = answer else {
-            return false;
+    async fn get_readyz(&self, request: &ProbeRequest) -> Result<Exchange, ProbeOutcome> {
+        let (stream, _) = dial(&*self.net, request).await?;
+        let (trust, endpoint) = (self.trust(), request.endpoint);
+        let (stream, observed) = self.handshake(stream, request, &trust, &[HTTP1]).await?;
+        let token = trust.token_for(&observed);
+        let wants_token = self.state.lock().refusals.wants_token(endpoint);
+        let authorization = match token {
+            Some(token) if wants_token => Some(token.header().await),
+            _ => None,
         };
-        let mut state = self.state.lock();
-        if connection.has_token {
-            state.refusals.record_with_token(endpoint, response.status);
-        } else if trust.token_for(&connection.certificate).is_some() {
-            return state.refusals.record_anonymous(endpoint, response.status);
-        } else {
-            state.refusals.forget(endpoint);
-        }
-        false
-    }
-
-    /// The current trust, and the kept connection to the endpoint if the probe may use it.
-    fn take_connection(
-        &self,
-        request: &ProbeRequest,
-        now: Instant,
-    ) -> (Arc<Trust>, Option<Connection>) {
-        let mut state = self.state.lock();
-        state.idle.retain(|_, connection| {
-            now.saturating_duration_since(connection.last_used) < MAX_IDLE_TIME
-        });
-        state.refusals.expire(HISTORY_LIFETIME);
-        let kept = state.idle.remove(&request.endpoint);
-        let usable = kept.filter(|connection| {
-            !request.fresh
-                && connection.has_token == state.refusals.wants_token(request.endpoint)
-                && connection.can_serve(request.server_name.as_deref(), now)
-        });
-        (state.trust.clone(), usable)
-    }
-
-    /// Keeps a connection for the next probe, unless the trust has changed since the connection was
-    /// verified.
-    fn keep_connection(&self, endpoint: Endpoint, trust: &Arc<Trust>, connection: Connection) {
-        let mut state = self.state.lock();
-        if Arc::ptr_eq(&state.trust, trust) {
-            state.idle.insert(endpoint, connection);
-        }
-    }
-
-    /// Adjusts the outcome of a probe if the trust has changed while the probe was running.
-    fn reverify(
-        &self,
-        outcome: ProbeOutcome,
-        request: &ProbeRequest,
-        trust_of_probe: &Arc<Trust>,
-        observed: &ObservedCertificate,
-    ) -> ProbeOutcome {
-        let trust = self.state.lock().trust.clone();
-        let ProbeOutcome::Status { code, .. } = outcome else {
-            return outcome;
+        let answer = match http::get_readyz(stream, request, authorization).await {
+            // The handshake of an unverified server proves nothing, so the timeout must not either.
+            Err(ProbeOutcome::AnswerTimedOut) if let Some(reason) = observed.unverified_reason => {
+                return Err(ProbeOutcome::Unverified { code: 503, reason });
+            }
+            answer => answer?,
         };
-        if Arc::ptr_eq(&trust, trust_of_probe) {
-            return outcome;
-        }
-        match trust.verify(&observed.chain, request.server_name.as_deref()) {
-            Ok(ChainStatus::Trusted { expired }) => ProbeOutcome::Status { code, expired },
-            Ok(ChainStatus::Unverified(reason)) => ProbeOutcome::Unverified { code, reason },
-            Err(rejected) => rejected,
-        }
-    }
 
-    fn record_certificate(&self, request: &ProbeRequest, observed: &ObservedCertificate) {
-        let certificate = PresentedCertificate::new(observed, request.server_name.clone());
-        let now = certificate.presented_at;
-        let mut state = self.state.lock();
-        state.certificates.retain(|_, known| {
-            now.saturating_duration_since(known.presented_at) < HISTORY_LIFETIME
-        });
-        state.certificates.insert(request.endpoint, certificate);
+        let refusals = &mut self.state.lock().refusals;
+        refusals.expire(REFUSAL_LIFETIME);
+        let mut needs_token = false;
+        match token {
+            Some(_) if wants_token => refusals.record_with_token(endpoint, answer.status),
+            Some(_) => needs_token = refusals.record_anonymous(endpoint, answer.status),
+            None => refusals.forget(endpoint),
+        }
+        let (code, expired) = (answer.status.as_u16(), observed.is_expired);
+        Ok(Exchange {
+            outcome: match observed.unverified_reason {
+                Some(reason) => ProbeOutcome::Unverified { code, reason },
+                None => ProbeOutcome::Status { code, expired },
+            },
+            has_lost_etcd: answer.has_lost_etcd,
+            needs_token,
+        })
     }
 }
 
 impl Prober for TlsProber {
+    fn open_for_pings(
+        &self,
+        stream: Box<dyn Stream>,
+        request: ProbeRequest,
+    ) -> BoxFuture<'_, PingHandshake> {
+        Box::pin(async move {
+            let (trust, protocols) = (self.trust(), [HTTP2, HTTP1]);
+            let (stream, observed) = self.handshake(stream, &request, &trust, &protocols).await?;
+            let certificate = match observed.unverified_reason {
+                Some(reason) => Certificate::Unverifiable(reason),
+                None if observed.is_expired => Certificate::Expired,
+                None => Certificate::Valid,
+            };
+            if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
+                return Ok((certificate, None));
+            }
+            Ok((
+                certificate,
+                Some(Box::new(Http2Pings::over(stream).await?) as _),
+            ))
+        })
+    }
+
     fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, ProbeResult> {
-        Box::pin(self.run(request))
+        Box::pin(async move {
+            let sent = self.clock.now();
+            let mut exchange = self.get_readyz(&request).await;
+            if exchange.as_ref().is_ok_and(|first| first.needs_token) {
+                exchange = self.get_readyz(&request).await;
+            }
+            ProbeResult {
+                endpoint: request.endpoint,
+                sent,
+                has_lost_etcd: exchange.as_ref().is_ok_and(|last| last.has_lost_etcd),
+                outcome: exchange.map_or_else(|outcome| outcome, |last| last.outcome),
+            }
+        })
     }
 
     fn forget(&self, endpoint: Endpoint) {
         let mut state = self.state.lock();
-        state.idle.remove(&endpoint);
         state.certificates.remove(&endpoint);
         state.refusals.forget(endpoint);
     }
@@ -326,15 +192,13 @@ impl Prober for TlsProber {
         let state = self.state.lock();
         state
             .trust
-            .validity_problem(&state.certificates.get(&endpoint)?.chain)
+            .validity_problem(state.certificates.get(&endpoint)?)
     }
 
     fn certificate_names(&self, endpoint: Endpoint) -> BTreeSet<String> {
         let state = self.state.lock();
         let certificate = state.certificates.get(&endpoint);
-        certificate
-            .and_then(|certificate| inspection::names(&certificate.chain))
-            .unwrap_or_default()
+        certificate.and_then(inspection::names).unwrap_or_default()
     }
 
     fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
@@ -343,7 +207,7 @@ impl Prober for TlsProber {
             .certificates
             .iter()
             .filter_map(|(endpoint, certificate)| {
-                Some((*endpoint, verify::not_after(&certificate.chain)?))
+                Some((*endpoint, verify::not_after(certificate)?))
             })
             .collect()
     }

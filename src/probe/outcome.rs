@@ -93,17 +93,6 @@ pub(super) fn of_http1(error: &hyper::Error) -> ProbeOutcome {
     ProbeOutcome::NotHttp
 }
 
-/// The outcome for an error of an HTTP/2 request or connection.
-pub(super) fn of_http2(error: &h2::Error) -> ProbeOutcome {
-    match error.get_io() {
-        Some(io) => of_stream(io),
-        // This side found a protocol error.
-        None if error.is_library() => ProbeOutcome::NotHttp,
-        // The server refuses to answer, by a GOAWAY or a stream reset.
-        None => ProbeOutcome::Refused,
-    }
-}
-
 fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }

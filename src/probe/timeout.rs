@@ -14,11 +14,8 @@ use tokio::time::{Instant, timeout_at};
 /// further wake-up.
 const STEPS: u32 = 8;
 
-/// Returns the result and how long the work took without the lag; [`None`] after `limit`.
-pub(super) async fn within<T>(
-    limit: Duration,
-    work: impl Future<Output = T>,
-) -> Option<(T, Duration)> {
+/// Returns the result of the work; [`None`] after `limit`.
+pub(super) async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     let (mut work, mut begun) = (pin!(work), Instant::now());
     for step in 1..=STEPS {
         let passed = limit * step / STEPS;
@@ -26,7 +23,7 @@ pub(super) async fn within<T>(
         // All timers are a little late. Half a step of that is tolerated.
         begun += begun.elapsed().saturating_sub(passed + limit / STEPS / 2);
         if let Ok(result) = result {
-            return Some((result, begun.elapsed()));
+            return Some(result);
         }
     }
     None

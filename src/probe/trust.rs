@@ -16,7 +16,6 @@ use rustls::time_provider::TimeProvider;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::http::ALPN;
 use super::outcome;
 use super::verify::{
     CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity,
@@ -105,7 +104,6 @@ impl Trust {
         let (ca, problem) = load_ca(&*store, config, &provider, previous).await?;
         let server_name = server_name(&config.server_name)?;
         let mut client_config = config_builder(&ca, &provider, &wall)?.with_no_client_auth();
-        client_config.alpn_protocols = ALPN.map(<[u8]>::to_vec).to_vec();
         // The server presents no certificate when a session is resumed.
         client_config.resumption = Resumption::disabled();
         let token = match &config.probe_token_file {
@@ -237,9 +235,12 @@ impl Trust {
         status.map_err(|error| outcome::of_tls(&error))
     }
 
-    /// The TLS connector for one connection. The second value receives what the handshake finds
-    /// out.
-    pub(super) fn connector(&self) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
+    /// The TLS connector for one connection, which offers these protocols. The second value
+    /// receives what the handshake finds out.
+    pub(super) fn connector(
+        &self,
+        protocols: &[&[u8]],
+    ) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
         let observed = Arc::new(Mutex::default());
         let verifier = Verifier {
             ca: self.ca.clone(),
@@ -247,23 +248,23 @@ impl Trust {
             observed: observed.clone(),
         };
         let mut config = self.client_config.clone();
+        config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         config
             .dangerous()
             .set_certificate_verifier(Arc::new(verifier));
         (Arc::new(config).into(), observed)
     }
 
-    /// As [`Trust::connector`], but offers these protocols, and accepts any certificate.
+    /// As [`Trust::connector`], but accepts any certificate.
     pub(super) fn inspection_connector(
         &self,
         protocols: &[&[u8]],
     ) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
-        let mut lenient = Trust {
+        let lenient = Trust {
             ca: CaState::NeverConfigured,
             ..self.clone()
         };
-        lenient.client_config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-        lenient.connector()
+        lenient.connector(protocols)
     }
 
     /// Describes the first certificate of the chain that is outside its validity period. If there
@@ -302,7 +303,7 @@ impl Trust {
             .map(Duration::from_secs)
     }
 
-    /// Whether both trusts accept the same certificates: they have the same CA and server name.
+    /// Whether both trusts have the same CA, server name and token file.
     pub(crate) fn is_equivalent_to(&self, other: &Trust) -> bool {
         let same = match (&self.ca, &other.ca) {
             (CaState::NeverConfigured, CaState::NeverConfigured)
@@ -312,7 +313,8 @@ impl Trust {
             }
             _ => false,
         };
-        same && self.server_name == other.server_name
+        let token_file = |trust: &Trust| trust.token.as_ref().map(|token| token.path.clone());
+        same && self.server_name == other.server_name && token_file(self) == token_file(other)
     }
 
     /// The name that the certificate must cover: `override_name`, or the configured one. [`None`]

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -10,10 +11,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::forward::ConnectionStats;
 use super::stats::RejectReason;
-use crate::engine::event::ResetReason;
-use crate::engine::{Endpoint, Moment, policy};
+use crate::engine::{Endpoint, policy};
 use crate::support::mutex::Mutex;
 use crate::world::Stream;
+
+/// Age that a connection may reach even if the drain ends first, so that a request that has just
+/// begun can finish.
+pub(super) const DRAIN_MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Clients {
@@ -25,7 +29,7 @@ pub(super) struct Clients {
     /// left out.
     connections: watch::Sender<BTreeMap<Endpoint, u32>>,
     /// The drain is over. Each connection is reset at the age of
-    /// [`policy::DRAIN_MIN_CONNECTION_AGE`].
+    /// [`DRAIN_MIN_CONNECTION_AGE`].
     pub(super) closing: CancellationToken,
     /// After `closing`: resets all connections, whatever their age.
     pub(super) reset_all: CancellationToken,
@@ -48,8 +52,6 @@ struct Table {
     /// Those of them that are root's.
     foreign_of_root: BTreeSet<u64>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
-    /// Endpoints whose trust was withdrawn, until they are routed again.
-    distrusted: BTreeSet<Endpoint>,
 }
 
 /// The connections to one upstream.
@@ -58,8 +60,6 @@ struct EndpointTraffic {
     open: BTreeMap<u64, Arc<ConnectionStats>>,
     /// Bytes of connections that have closed.
     closed: Totals,
-    /// When a connection that has closed last received something.
-    closed_last_received: Option<Moment>,
 }
 
 /// Connections and bytes of one upstream.
@@ -162,11 +162,6 @@ impl Clients {
         self.open() * 100 / self.max_connections.max(1)
     }
 
-    /// Completes when a client is connected.
-    pub(super) async fn any_open(&self) {
-        let _ = self.open.subscribe().wait_for(|open| *open > 0).await;
-    }
-
     /// Completes when no client is connected.
     pub(super) async fn all_closed(&self) {
         let _ = self.open.subscribe().wait_for(|open| *open == 0).await;
@@ -209,80 +204,16 @@ impl Clients {
             .is_some_and(|traffic| !traffic.open.is_empty())
     }
 
-    /// The established connections to an upstream that a reset for this reason concerns. A client
-    /// may read the last bytes of a closed connection whatever happens to the upstream, unless the
-    /// upstream is no longer trusted.
-    pub(super) fn connections_to(
-        &self,
-        endpoint: Endpoint,
-        reason: ResetReason,
-    ) -> Vec<Arc<ConnectionStats>> {
+    /// The established connections to an upstream.
+    pub(super) fn connections_to(&self, endpoint: Endpoint) -> Vec<Arc<ConnectionStats>> {
         self.table
             .lock()
             .traffic
             .get(&endpoint)
             .into_iter()
             .flat_map(|traffic| traffic.open.values())
-            .filter(|open| reason == ResetReason::TrustWithdrawn || !open.has_upstream_closed())
             .cloned()
             .collect()
-    }
-
-    /// Whether any connection, open or closed, has received something from an upstream after that
-    /// moment. Bytes that have waited for a slow client do not count.
-    pub(super) fn has_received_since(&self, endpoint: Endpoint, since: Moment) -> bool {
-        self.table
-            .lock()
-            .traffic
-            .get(&endpoint)
-            .is_some_and(|traffic| traffic.last_received().is_some_and(|last| last > since))
-    }
-
-    /// Calls `visit` with the established connections of each upstream, except those that the
-    /// upstream has closed. The table is locked meanwhile, so `visit` must not call other methods
-    /// of this type.
-    pub(super) fn for_each_upstream(
-        &self,
-        mut visit: impl FnMut(Endpoint, &mut dyn Iterator<Item = &Arc<ConnectionStats>>),
-    ) {
-        let table = self.table.lock();
-        for (endpoint, traffic) in &table.traffic {
-            let connections = traffic.open.values();
-            let mut open = connections
-                .filter(|connection| !connection.has_upstream_closed())
-                .peekable();
-            if open.peek().is_some() {
-                visit(*endpoint, &mut open);
-            }
-        }
-    }
-
-    /// Records that trust in an endpoint was withdrawn. If there are too many such endpoints, the
-    /// endpoints without connections are forgotten.
-    pub(super) fn distrust(&self, endpoint: Endpoint) {
-        let Table {
-            distrusted,
-            traffic,
-            ..
-        } = &mut *self.table.lock();
-        if distrusted.len() > policy::MAX_ENDPOINTS {
-            distrusted.retain(|known| {
-                traffic
-                    .get(known)
-                    .is_some_and(|traffic| !traffic.open.is_empty())
-            });
-        }
-        distrusted.insert(endpoint);
-    }
-
-    /// Whether trust in an endpoint was withdrawn. An endpoint that is routed again is trusted
-    /// again.
-    pub(super) fn is_distrusted(&self, endpoint: Endpoint, is_routed: bool) -> bool {
-        let mut table = self.table.lock();
-        if is_routed {
-            table.distrusted.remove(&endpoint);
-        }
-        table.distrusted.contains(&endpoint)
     }
 
     /// Drops the totals of the selected upstreams, unless they have established connections.
@@ -320,14 +251,6 @@ impl Table {
 }
 
 impl EndpointTraffic {
-    fn last_received(&self) -> Option<Moment> {
-        self.open
-            .values()
-            .map(|connection| connection.last_sign_of_life())
-            .max()
-            .max(self.closed_last_received)
-    }
-
     fn totals(&self) -> Totals {
         self.open
             .values()
@@ -390,7 +313,7 @@ impl ConnectionPermit {
         }
         // Boxed, so that the timer takes no memory until the agent stops.
         let _ = Box::pin(timeout_at(
-            self.accepted_at + policy::DRAIN_MIN_CONNECTION_AGE,
+            self.accepted_at + DRAIN_MIN_CONNECTION_AGE,
             clients.reset_all.cancelled(),
         ))
         .await;
@@ -425,9 +348,6 @@ impl Drop for ForwardingGuard<'_> {
         if let Some(connection) = traffic.open.remove(&self.permit.id) {
             traffic.closed.to_upstream += connection.to_upstream();
             traffic.closed.to_client += connection.to_client();
-            traffic.closed_last_received = traffic
-                .closed_last_received
-                .max(Some(connection.last_sign_of_life()));
             self.permit
                 .clients
                 .update_connections(self.endpoint, traffic);

@@ -153,12 +153,12 @@ impl<'n> Dials<'n> {
         Poll::Pending
     }
 
-    /// Makes the dials late whose timeout has passed. Returns their endpoints and deadlines.
-    pub(super) fn expire(&mut self, now: Instant) -> Vec<(Endpoint, Instant)> {
+    /// Makes the dials late whose timeout has passed. Returns their endpoints.
+    pub(super) fn expire(&mut self, now: Instant) -> Vec<Endpoint> {
         let mut expired = Vec::new();
         for dial in self.in_flight.extract_if(.., |dial| dial.deadline() <= now) {
             let endpoint = dial.candidate.endpoint;
-            expired.push((endpoint, dial.deadline()));
+            expired.push(endpoint);
             if self
                 .late
                 .iter()

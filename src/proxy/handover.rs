@@ -6,15 +6,15 @@
 use serde::{Deserialize, Serialize};
 
 use crate::engine::Endpoint;
-use crate::engine::event::Configured;
+use crate::engine::event::History;
 use crate::world::Stream;
 
 /// All that an agent leaves to its successor.
 #[derive(Default)]
 pub struct Handover {
     pub(crate) connections: Vec<Connection>,
-    /// The entries of the configuration by which the agent knew its endpoints.
-    pub(crate) configured: Vec<Configured>,
+    /// The recent intervals of each endpoint, so that a restart does not delay an eviction.
+    pub(crate) histories: Vec<(Endpoint, History)>,
     /// The number of connections that have not arrived, and were therefore reset.
     pub(crate) lost: u32,
 }
@@ -51,10 +51,7 @@ pub(crate) enum DirectionEnd {
 pub(crate) struct Route {
     pub(crate) endpoint: Endpoint,
     pub(crate) is_http2: bool,
-    /// The client was the last to send.
-    pub(crate) is_unanswered: bool,
     /// The connection was passed on, and `endpoint` is its original destination.
-    #[serde(default)]
     pub(crate) is_foreign: bool,
 }
 
@@ -70,10 +67,6 @@ impl Connection {
     /// The client's side, and then the upstream's side if there is one.
     pub(crate) fn sides(&self) -> impl Iterator<Item = &Side> {
         std::iter::once(&self.client).chain(self.upstream.as_ref().map(|(side, _)| side))
-    }
-
-    pub(crate) fn route(&self) -> Option<Route> {
-        self.upstream.as_ref().map(|(_, route)| *route)
     }
 }
 

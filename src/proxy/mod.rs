@@ -15,8 +15,8 @@
 //!    `loop_guard` detects connections that come back to this agent.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
 //!    races again.
-//! 5. `forward` copies bytes in both directions. `liveness` reports upstreams that no longer
-//!    acknowledge, and `reset` carries out the engine's orders to reset connections.
+//! 5. `forward` copies bytes in both directions. `reset` carries out the engine's orders to reset
+//!    connections.
 //!
 //! At a restart, each connection pauses in whichever step it is, and the next agent continues it
 //! (`handover`).
@@ -33,18 +33,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::accept::HealthPing;
-use self::clients::Clients;
+use self::clients::{Clients, DRAIN_MIN_CONNECTION_AGE};
 use self::handover::Connection;
 use self::replay_budget::ReplayBudget;
 use self::state::ProxyState;
 pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
 use self::stats::{RejectReason, Stats};
 use self::wait_queue::WaitQueue;
-use crate::engine::event::{ResetOrder, UpstreamEvent};
+use crate::engine::event::ResetOrder;
 use crate::engine::ownership::Redirected;
-use crate::engine::{Endpoint, Event, Routing, policy};
+use crate::engine::{Endpoint, Event, Routing};
 use crate::support::mutex::Mutex;
-use crate::support::supervise::{Ended, Essential, Supervised};
+use crate::support::supervise::{Ended, Essential};
 use crate::world::{Listener, World};
 
 mod accept;
@@ -56,7 +56,6 @@ mod events;
 mod foreign;
 pub(crate) mod forward;
 pub(crate) mod handover;
-mod liveness;
 mod loop_guard;
 mod race;
 mod replay_budget;
@@ -71,6 +70,11 @@ mod testing;
 mod tests;
 mod wait_queue;
 
+/// Time for which a stopping agent continues to serve.
+///
+/// The agent also accepts new clients meanwhile. A kubelet's connections never end by themselves,
+/// so rejecting new clients would be an outage of this length.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for connections to close after a reset was requested.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -83,7 +87,6 @@ pub(crate) struct Proxy {
     /// Stops the accept loops.
     closing: CancellationToken,
     ended: Ended,
-    watch_task: Arc<Supervised>,
 }
 
 impl Proxy {
@@ -122,20 +125,12 @@ impl Proxy {
         };
         let health_pings = listeners.into_iter().map(start_accepting).collect();
         accept_loops.close();
-        let watch_task = Arc::new(Supervised::new("connections"));
-        let (watched, watching, closed) = (shared.clone(), watch_task.clone(), closing.clone());
-        tokio::spawn(async move {
-            watching
-                .run(|| liveness::run(watched.clone(), closed.clone()))
-                .await;
-        });
         Proxy {
             shared,
             health_pings,
             accept_loops,
             closing,
             ended,
-            watch_task,
         }
     }
 
@@ -144,20 +139,9 @@ impl Proxy {
         self.ended.clone()
     }
 
-    /// The task that watches the upstreams of established connections.
-    pub(crate) fn watch_task(&self) -> &Supervised {
-        &self.watch_task
-    }
-
     /// How much of the limit of connections is in use, in percent.
     pub(crate) fn usage(&self) -> usize {
         self.shared.clients.usage()
-    }
-
-    /// Tells the engine that new clients go to this load balancer because of the connection limit.
-    pub(crate) fn report_overflow(&self, load_balancer: Endpoint) {
-        self.shared
-            .report(load_balancer, UpstreamEvent::TakesOverflow);
     }
 
     /// Applies to new connections only.
@@ -165,15 +149,15 @@ impl Proxy {
         self.shared.redirected.send_replace(redirected);
     }
 
-    /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. Called at each
-    /// answer of an endpoint, so it must be cheap while no client waits.
+    /// Releases the clients that wait now, in batches. Called in each
+    /// interval, so it must be cheap while no client waits.
     pub(crate) fn release_clients(&self) {
         self.shared.wait_queue.release();
     }
 
     /// Carries out an order of the engine, and reports the result as [`Event::ResetFinished`].
-    pub(crate) fn reset(&self, order: ResetOrder) {
-        reset::start(&self.shared, order);
+    pub(crate) fn reset(&self, endpoint: Endpoint, order: ResetOrder) {
+        reset::start(&self.shared, endpoint, order);
     }
 
     /// Stops the proxy in three steps:
@@ -181,7 +165,7 @@ impl Proxy {
     /// 1. The proxy continues to accept and serve clients for `drain`, or until no client is
     ///    connected.
     /// 2. The proxy closes the listeners. Each connection is reset once it is
-    ///    [`policy::DRAIN_MIN_CONNECTION_AGE`] old.
+    ///    [`DRAIN_MIN_CONNECTION_AGE`] old.
     /// 3. The proxy resets the remaining connections.
     ///
     /// Cancelling `force` ends the first two steps at once.
@@ -196,7 +180,7 @@ impl Proxy {
         self.accept_loops.wait().await;
         clients.closing.cancel();
         tokio::select! {
-            () = sleep(policy::DRAIN_MIN_CONNECTION_AGE + CLOSE_TIMEOUT) => {}
+            () = sleep(DRAIN_MIN_CONNECTION_AGE + CLOSE_TIMEOUT) => {}
             () = force.cancelled() => {}
             () = clients.all_closed() => {}
         }
@@ -270,7 +254,7 @@ impl Proxy {
         let mut counts = self.shared.stats.snapshot();
         counts.clients = self.shared.clients.open();
         counts.foreign_open = self.shared.clients.foreign();
-        counts.clients_waiting = *self.shared.wait_queue.watch_len().borrow();
+        counts.clients_waiting = self.shared.wait_queue.len();
         for (endpoint, totals) in self.shared.clients.totals() {
             let upstream = counts.upstreams.entry(endpoint).or_default();
             upstream.open = totals.open;

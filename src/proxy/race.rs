@@ -30,6 +30,7 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::yield_now;
@@ -42,10 +43,15 @@ use super::dial::{Dial, DialTarget, Dials};
 use super::loop_guard::LoopEntry;
 use super::replay_buffer::ReplayBuffer;
 use super::stats::DialOutcome;
-use crate::engine::event::{HealthState, UpstreamEvent};
-use crate::engine::{Endpoint, Routing, policy};
+use crate::engine::event::HealthState;
+use crate::engine::{Endpoint, Routing};
 use crate::world::Stream;
 use crate::world::connection_error::ConnectionError;
+
+/// If the bucket has no replay token, a connection tries again after this time.
+pub(super) const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Times that the ClientHello of one connection is sent again to another upstream.
+pub(super) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
 
 pub(super) enum RaceOutcome {
     Won(Attempt),
@@ -84,9 +90,6 @@ pub(super) struct Race<'a, 'c, 'n> {
     dials: &'a mut Dials<'n>,
     /// In the order in which they connected.
     attempts: Vec<Attempt>,
-    /// How upstreams have failed to answer the ClientHello. The ClientHello itself may be at fault,
-    /// so this becomes evidence only when another upstream answers it.
-    unanswered: Vec<(Endpoint, UpstreamEvent)>,
     /// The race dials further candidates until a dial connects.
     wants_connection: bool,
     /// The replay budget was empty; the race asks again at this time.
@@ -121,7 +124,6 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             redials: 0,
             dials,
             attempts: Vec::new(),
-            unanswered: Vec::new(),
             wants_connection: true,
             next_budget_check: None,
         };
@@ -278,31 +280,16 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
 
     /// Ends the other dials. Their upstreams are dialled again if this attempt fails.
     fn handle_connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
-        let now = Instant::now();
-        let took = now - dial.started;
-        // The kernel's measurement costs a system call, so it is read only if the time could matter.
-        let measured = (took > policy::MIN_BAND_ENTER_SLACK).then(|| stream.round_trip());
-        let connected = UpstreamEvent::Connected(measured.flatten().unwrap_or(took));
-        self.shared.dial_finished(
-            dial.candidate.endpoint,
-            DialOutcome::Connected,
-            Some(connected),
-        );
+        (self.shared).dial_finished(dial.candidate.endpoint, DialOutcome::Connected);
         for loser in self.dials.retain(|_| false) {
             // Only a dial that started before the winner is evidence against its upstream. A later
             // dial merely had less time.
-            let was_overtaken = loser.started < dial.started;
-            let deadline = self.shared.clock.moment(now);
-            let (outcome, event) = if was_overtaken {
-                (
-                    DialOutcome::Overtaken,
-                    Some(UpstreamEvent::Overtaken { deadline }),
-                )
+            let outcome = if loser.started < dial.started {
+                DialOutcome::Overtaken
             } else {
-                (DialOutcome::Dropped, None)
+                DialOutcome::Dropped
             };
-            self.shared
-                .dial_finished(loser.candidate.endpoint, outcome, event);
+            self.shared.dial_finished(loser.candidate.endpoint, outcome);
             self.requeue(loser.candidate);
         }
         // A late dial may be from an earlier race, or may have won against a second dial to its
@@ -323,24 +310,13 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     }
 
     fn handle_dial_error(&mut self, dial: &Dial<'_>, error: &io::Error) {
-        let (outcome, event) = match ConnectionError::from(error) {
-            ConnectionError::Refused => (DialOutcome::Refused, UpstreamEvent::Refused),
-            ConnectionError::TimedOut => {
-                let deadline = self.shared.clock.moment(Instant::now());
-                (
-                    DialOutcome::TimedOut,
-                    UpstreamEvent::DialTimedOut { deadline },
-                )
-            }
-            ConnectionError::Unreachable(reason) => {
-                (DialOutcome::Unreachable, UpstreamEvent::Unreachable(reason))
-            }
-            ConnectionError::Local(reason) => {
-                (DialOutcome::LocalError, UpstreamEvent::LocalError(reason))
-            }
+        let outcome = match ConnectionError::from(error) {
+            ConnectionError::Refused => DialOutcome::Refused,
+            ConnectionError::TimedOut => DialOutcome::TimedOut,
+            ConnectionError::Unreachable(_) => DialOutcome::Unreachable,
+            ConnectionError::Local(_) => DialOutcome::LocalError,
         };
-        self.shared
-            .dial_finished(dial.candidate.endpoint, outcome, Some(event));
+        self.shared.dial_finished(dial.candidate.endpoint, outcome);
         if outcome == DialOutcome::Refused {
             self.attempt_failed(dial.candidate);
         }
@@ -372,36 +348,13 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             !is_handshake && record_type != Some(ALERT) && buffer.is_exactly_one_hello();
         let attempt = self.attempts.get_mut(index)?;
         attempt.answer = Some(first_bytes);
-        if is_handshake {
-            if !attempt.is_late && buffer.is_exactly_one_hello() {
-                for (endpoint, event) in self.unanswered.drain(..) {
-                    if endpoint != attempt.candidate.endpoint {
-                        self.shared.report(endpoint, event);
-                    }
-                }
-            }
-            // A late answer must not refute a suspicion that lateness has caused. The engine
-            // believes an answer only for a ClientHello as large as the one that failed, so a size
-            // of 0 refutes nothing.
-            let hello_bytes = if attempt.is_late {
-                0
-            } else {
-                buffer.hello_bytes()
-            };
-            self.shared.report(
-                attempt.candidate.endpoint,
-                UpstreamEvent::Answered { hello_bytes },
-            );
-        } else if is_not_tls {
-            self.shared
-                .report(attempt.candidate.endpoint, UpstreamEvent::NotTls);
-        }
         if is_handshake || !buffer.is_replayable() {
             return Some(RaceOutcome::Won(self.attempts.remove(index)));
         }
         if is_not_tls {
             // A TLS client cannot use this answer, so the attempt is dropped.
             let attempt = self.attempts.remove(index);
+            self.shared.report_failure(attempt.candidate.endpoint);
             self.attempt_failed(attempt.candidate);
         }
         // An attempt with an alert stays in the race, and wins only if no other upstream answers
@@ -417,10 +370,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let (buffer, shared) = (&self.context.buffer, self.shared);
         // Without a complete ClientHello, the close is no evidence against the upstream.
         if buffer.is_exactly_one_hello() {
-            let (endpoint, hello_bytes) = (attempt.candidate.endpoint, buffer.hello_bytes());
-            shared.report(endpoint, UpstreamEvent::Unanswered);
-            self.unanswered
-                .push((endpoint, UpstreamEvent::ClosedEarly { hello_bytes }));
+            shared.report_failure(attempt.candidate.endpoint);
         }
         // No upstream answers half a ClientHello, however long the race lasts.
         let is_hopeless =
@@ -452,21 +402,15 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
 
     fn handle_deadlines(&mut self) {
         let (now, shared) = (Instant::now(), self.shared);
-        for (endpoint, deadline) in self.dials.expire(now) {
-            let deadline = shared.clock.moment(deadline);
-            let event = UpstreamEvent::DialTimedOut { deadline };
-            shared.dial_finished(endpoint, DialOutcome::TimedOut, Some(event));
+        for endpoint in self.dials.expire(now) {
+            shared.dial_finished(endpoint, DialOutcome::TimedOut);
         }
         for attempt in &mut self.attempts {
             if attempt.first_byte_deadline().is_none_or(|due| due > now) {
                 continue;
             }
             attempt.is_late = true;
-            let hello_bytes = self.context.buffer.hello_bytes();
-            let endpoint = attempt.candidate.endpoint;
-            shared.report(endpoint, UpstreamEvent::Unanswered);
-            self.unanswered
-                .push((endpoint, UpstreamEvent::NoFirstByte { hello_bytes }));
+            shared.report_failure(attempt.candidate.endpoint);
         }
         self.replay_if_late();
     }
@@ -490,7 +434,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
                 .all(|attempt| attempt.is_late || !attempt.is_pending());
         let context = &*self.context;
         let may_replay = context.buffer.is_replayable()
-            && context.replays < policy::MAX_REPLAYS_PER_CONNECTION
+            && context.replays < MAX_REPLAYS_PER_CONNECTION
             && !self.candidates.is_empty();
         all_are_late && may_replay && !self.wants_connection
     }
@@ -502,7 +446,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.shared.stats.count(|counts| {
             counts.replays += u64::from(is_granted);
         });
-        self.next_budget_check = (!is_granted).then(|| Instant::now() + policy::REPLAY_RETRY_DELAY);
+        self.next_budget_check = (!is_granted).then(|| Instant::now() + REPLAY_RETRY_DELAY);
         is_granted
     }
 
@@ -569,7 +513,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     fn drop_dials(&mut self, keep: impl FnMut(&Dial<'n>) -> bool) {
         for dial in self.dials.retain(keep) {
             self.shared
-                .dial_finished(dial.candidate.endpoint, DialOutcome::Dropped, None);
+                .dial_finished(dial.candidate.endpoint, DialOutcome::Dropped);
         }
     }
 }

@@ -116,11 +116,6 @@ impl ReplayBuffer {
         self.bytes.get(..self.hello.length()).unwrap_or_default()
     }
 
-    /// Size of the ClientHello, as far as it has arrived.
-    pub(super) fn hello_bytes(&self) -> u32 {
-        u32::try_from(self.discarded + self.bytes.len()).unwrap_or(u32::MAX)
-    }
-
     /// The bytes from this position on, as far as they have arrived.
     pub(super) fn bytes_from(&self, position: usize) -> &[u8] {
         self.bytes

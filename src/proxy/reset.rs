@@ -8,91 +8,72 @@ use tokio::time::{Instant, sleep_until};
 
 use super::ProxyState;
 use super::forward::ConnectionStats;
-use super::liveness::recent_acks;
-use crate::engine::Event;
-use crate::engine::event::{ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope};
+use crate::engine::event::{Eviction, ResetOrder, ResetReason, ResetResult};
+use crate::engine::{Endpoint, Event, Moment};
 
-/// All connections to an endpoint are scanned for received data at most this often. With very many
-/// connections, a scan before each reset would take longer than the interval between resets.
-const RECEIVED_SCAN_INTERVAL: Duration = Duration::from_millis(50);
+/// The resets of one eviction are spread over this time, so that their clients do not all reconnect
+/// at the same moment.
+const SPREAD: Duration = Duration::from_millis(200);
 
 /// Selects the connections that exist now, and starts a task that resets them.
-pub(super) fn start(shared: &Arc<ProxyState>, order: ResetOrder) {
-    if order.reason == ResetReason::TrustWithdrawn {
-        shared.clients.distrust(order.endpoint);
-    }
-    let mut connections = shared.clients.connections_to(order.endpoint, order.reason);
-    connections.retain(|connection| {
-        connection.reset_reason().is_none()
-            && match order.scope {
-                ResetScope::All => true,
-                ResetScope::Http2 | ResetScope::OneHttp2 => connection.is_http2,
+pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOrder) {
+    let mut connections = shared.clients.connections_to(endpoint);
+    // A client may read the last bytes of a closed connection, whatever happens to the upstream.
+    connections.retain(|one| one.reset_reason().is_none() && !one.has_upstream_closed());
+    let (shared, now) = (shared.clone(), shared.clock.now());
+    tokio::spawn(async move {
+        let (reason, reset) = match order {
+            ResetOrder::Evict(eviction) => {
+                (eviction.reason, evict(&connections, eviction, now).await)
             }
+            ResetOrder::Move { pause } => {
+                connections.retain(|one| one.is_http2);
+                let paused = connections.iter().find(|one| has_paused(one, pause, now));
+                paused.inspect(|one| one.request_reset(Some(ResetReason::Moved)));
+                (ResetReason::Moved, u32::from(paused.is_some()))
+            }
+        };
+        let result = ResetResult {
+            endpoint,
+            reason,
+            reset,
+            spared: u32::try_from(connections.len()).unwrap_or(u32::MAX) - reset,
+        };
+        // The driver may have ended.
+        let _ = shared.events.send(Event::ResetFinished(result)).await;
     });
-    // A client that has just sent something may be a leader whose lease is running out.
-    connections.sort_by_cached_key(|connection| Reverse(connection.last_to_upstream()));
-    tokio::spawn(run(shared.clone(), order, connections));
 }
 
-async fn run(shared: Arc<ProxyState>, order: ResetOrder, connections: Vec<Arc<ConnectionStats>>) {
-    let count = u32::try_from(connections.len()).unwrap_or(u32::MAX);
-    let last_received = connections.iter().map(|one| one.last_sign_of_life()).max();
-    let begun = Instant::now();
-    let (mut next_scan, mut reset) = (begun, 0);
-    for (turn, connection) in (0..count).zip(connections) {
-        sleep_until(begun + order.spread.mul_f64(f64::from(turn) / f64::from(count))).await;
-        let holds = match order.condition {
-            ResetCondition::Always => true,
-            ResetCondition::UnansweredSince(since)
-                if connection
-                    .unanswered_since()
-                    .is_none_or(|sent| sent > since) =>
-            {
-                false
-            }
-            ResetCondition::NothingReceivedSince(since)
-            | ResetCondition::UnansweredSince(since) => {
-                let scans = Instant::now() >= next_scan;
-                if scans {
-                    next_scan = Instant::now() + RECEIVED_SCAN_INTERVAL;
-                }
-                if connection.last_sign_of_life() > since
-                    || scans && shared.clients.has_received_since(order.endpoint, since)
-                {
-                    break;
-                }
-                // A slow client that still gets bytes keeps only its own connection.
-                connection.last_from_upstream() <= since
-            }
-            ResetCondition::Paused { client, upstream } => {
-                let now = shared.clock.now();
-                connection.unanswered_since().is_none()
-                    && !connection.has_backlog()
-                    && now.since(connection.last_to_upstream()) >= client
-                    && now.since(connection.last_from_upstream()) >= upstream
-            }
-            ResetCondition::SilentSince {
-                since,
-                is_reachable,
-            } => recent_acks(shared.clock.now(), &connection)
-                .and_then(|acks| acks.silent_since(is_reachable))
-                .is_some_and(|silent| silent <= since),
-        };
-        if holds {
-            connection.request_reset(Some(order.reason));
-            reset += 1;
-            if order.scope == ResetScope::OneHttp2 {
-                break;
-            }
+/// Returns the number of connections that it has reset.
+async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Moment) -> u32 {
+    let mut evicted = Vec::from_iter(connections.iter().filter(|one| {
+        // A handover must not start the quiet time anew.
+        let is_quiet = |time| one.to_client() == 0 || now.since(one.last_from_upstream()) >= time;
+        if one.is_http2 {
+            is_quiet(eviction.quiet_time_of_http2)
+        } else {
+            eviction.quiet_time_of_others.is_some_and(is_quiet)
         }
+    }));
+    // A client that has just sent something may be a leader whose lease is running out.
+    evicted.sort_by_cached_key(|one| Reverse(one.last_to_upstream()));
+    let (count, begun) = (
+        u32::try_from(evicted.len()).unwrap_or(u32::MAX),
+        Instant::now(),
+    );
+    for (turn, connection) in (0..count).zip(evicted) {
+        sleep_until(begun + SPREAD * turn / count).await;
+        connection.request_reset(Some(eviction.reason));
     }
-    let result = ResetResult {
-        endpoint: order.endpoint,
-        reason: order.reason,
-        reset,
-        spared: count - reset,
-        last_received,
-    };
-    // The driver may have ended.
-    let _ = shared.events.send(Event::ResetFinished(result)).await;
+    count
+}
+
+/// Whether the client probably waits for no answer. With a `pause` of zero, that does not matter.
+fn has_paused(connection: &ConnectionStats, pause: Duration, now: Moment) -> bool {
+    pause.is_zero()
+        || connection.last_from_upstream() >= connection.last_to_upstream()
+            && !connection.has_backlog()
+            && now.since(connection.last_to_upstream()) >= pause
+            // A watch may never pause for long, and an answer rarely has a gap.
+            && now.since(connection.last_from_upstream()) >= pause / 10
 }

@@ -6,6 +6,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
@@ -21,9 +22,12 @@ use super::loop_guard::LoopEntry;
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
-use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
 use crate::world::Stream;
+
+/// Time for a client to send a complete ClientHello, counted from accept. A client that does not
+/// speak TLS must have received an answer by then.
+pub(super) const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Found = Result<Server, Hangup>;
 
@@ -80,9 +84,6 @@ impl Established {
     fn inherited(shared: &ProxyState, pair: Pair, route: Route) -> Established {
         let mut stats = ConnectionStats::new(shared.clock);
         stats.is_http2 = route.is_http2;
-        if route.is_unanswered {
-            stats.count_to_upstream(0);
-        }
         Established {
             endpoint: route.endpoint,
             is_foreign: route.is_foreign,
@@ -93,11 +94,8 @@ impl Established {
 
     async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
         let (endpoint, stats) = (self.endpoint, &self.stats);
-        // Liveness checks, resets and moves reach only the connections that are listed.
-        let listed = (!self.is_foreign).then(|| permit.forwarding(endpoint, stats.clone()));
-        if listed.is_some() && shared.is_distrusted(endpoint) {
-            stats.request_reset(Some(ResetReason::TrustWithdrawn));
-        }
+        // Evictions and moves reach only the connections that are listed.
+        let _listed = (!self.is_foreign).then(|| permit.forwarding(endpoint, stats.clone()));
         let result = tokio::select! {
             // First, so that a reset that was requested is not handed over.
             biased;
@@ -119,7 +117,6 @@ impl Established {
                 let route = Route {
                     endpoint,
                     is_http2: stats.is_http2,
-                    is_unanswered: stats.unanswered_since().is_some(),
                     is_foreign: self.is_foreign,
                 };
                 let upstream = Some((upstream, route));
@@ -200,7 +197,7 @@ async fn find_upstream(
 ) -> Found {
     // First, because a flush of conntrack can erase the destination.
     let destination = foreign::destination(shared, &**client);
-    let hello_deadline = permit.accepted_at + policy::CLIENT_HELLO_TIMEOUT;
+    let hello_deadline = permit.accepted_at + CLIENT_HELLO_TIMEOUT;
     while buffer.is_partial_hello() {
         let read = timeout_at(hello_deadline, buffer.read_more(client));
         match shared.clients.handover.run_until_cancelled(read).await {

@@ -10,7 +10,6 @@ use super::loop_guard::LoopGuard;
 use super::replay_budget::ReplayBudget;
 use super::stats::{DialOutcome, Stats, UpstreamCounts};
 use super::wait_queue::WaitQueue;
-use crate::engine::event::UpstreamEvent;
 use crate::engine::ownership::Redirected;
 use crate::engine::{Endpoint, Event, Routing};
 use crate::support::mutex::Mutex;
@@ -35,25 +34,13 @@ pub(super) struct ProxyState {
 }
 
 impl ProxyState {
-    /// Whether trust in an endpoint was withdrawn and the routing has not named the endpoint since.
-    /// A race that began before the withdrawal may still be won by that endpoint.
-    pub(super) fn is_distrusted(&self, endpoint: Endpoint) -> bool {
-        let is_routed = self.routing.borrow().state(endpoint).is_some();
-        self.clients.is_distrusted(endpoint, is_routed)
-    }
-
-    /// Counts a finished dial, and passes `event` to the engine.
-    pub(super) fn dial_finished(
-        &self,
-        endpoint: Endpoint,
-        outcome: DialOutcome,
-        event: Option<UpstreamEvent>,
-    ) {
+    /// Counts a finished dial, and tells the engine if the upstream may be at fault.
+    pub(super) fn dial_finished(&self, endpoint: Endpoint, outcome: DialOutcome) {
         self.count_upstream(endpoint, |counts| {
             *counts.dials.entry(outcome).or_default() += 1;
         });
-        if let Some(event) = event {
-            self.report(endpoint, event);
+        if !matches!(outcome, DialOutcome::Connected | DialOutcome::Dropped) {
+            self.report_failure(endpoint);
         }
     }
 

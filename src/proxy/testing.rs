@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::Proxy;
-use crate::engine::event::{HealthState, UpstreamEvent};
+use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, Event, Routing, Source, Upstream, policy};
 use crate::world::testing::Unused;
 use crate::world::{BoxFuture, Clock, Listener, Net, Stream, World};
@@ -115,7 +115,7 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
     let upstream = |(group, (port, state)): (u32, &(u16, HealthState))| Upstream {
         endpoint: endpoint(*port),
         state: *state,
-        answers_probes: *state <= HealthState::NotReady,
+        is_answering: *state <= HealthState::NotReady,
         group,
         rtt: None,
         attempt_delay: ATTEMPT_DELAY,
@@ -212,8 +212,14 @@ impl Fixture {
     }
 
     /// The number of clients in the wait queue.
-    pub(super) fn clients_waiting(&self) -> watch::Receiver<u32> {
-        self.proxy.shared.wait_queue.watch_len()
+    pub(super) fn clients_waiting(&self) -> u32 {
+        self.proxy.shared.wait_queue.len()
+    }
+
+    pub(super) async fn until_a_client_waits(&self) {
+        while self.clients_waiting() == 0 {
+            sleep(ms(1)).await;
+        }
     }
 
     /// The number of established connections to each upstream that has some.
@@ -231,10 +237,10 @@ impl Fixture {
         std::iter::from_fn(|| self.events.try_recv().ok()).collect()
     }
 
-    /// As [`Fixture::all_events`], but only the observations of upstreams.
-    pub(super) fn events(&mut self) -> Vec<(u16, UpstreamEvent)> {
+    /// The ports of the upstreams at which clients have failed since the last call.
+    pub(super) fn failures(&mut self) -> Vec<u16> {
         let observation = |event| match event {
-            Event::Traffic { endpoint, event } => Some((endpoint.addr().port(), event)),
+            Event::ClientFailed(endpoint) => Some(endpoint.addr().port()),
             _ => None,
         };
         self.all_events()
@@ -329,10 +335,6 @@ fn hello_ending_in(extensions: &[u8]) -> Vec<u8> {
 
 pub(super) fn hello() -> Vec<u8> {
     hello_with(&[0, 43])
-}
-
-pub(super) fn hello_bytes() -> u32 {
-    u32::try_from(hello().len()).unwrap()
 }
 
 impl Net for FakeNet {

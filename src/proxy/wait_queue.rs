@@ -11,16 +11,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
-use crate::engine::policy::{MAX_WAITING_CLIENTS, RELEASE_BATCH, RELEASE_BATCH_INTERVAL};
+use crate::engine::policy::MAX_WAITING_CLIENTS;
 use crate::support::mutex::Mutex;
+
+/// Clients released from the wait queue at once, so that a returning apiserver does not receive all
+/// of them together.
+pub(super) const RELEASE_BATCH: usize = 32;
+/// Time between two batches of released clients.
+pub(super) const RELEASE_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(super) struct WaitQueue {
     state: Mutex<State>,
-    len: watch::Sender<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -46,13 +52,13 @@ impl WaitQueue {
     pub(super) fn new() -> Arc<WaitQueue> {
         Arc::new(WaitQueue {
             state: Mutex::default(),
-            len: watch::Sender::new(0),
         })
     }
 
     /// The number of clients that wait now.
-    pub(super) fn watch_len(&self) -> watch::Receiver<u32> {
-        self.len.subscribe()
+    pub(super) fn len(&self) -> u32 {
+        let state = self.state.lock();
+        u32::try_from(state.waiting.len() + state.released.len()).unwrap_or(u32::MAX)
     }
 
     /// The number of releases so far.
@@ -105,14 +111,7 @@ impl WaitQueue {
             // Fails if the client is gone.
             let _ = client.send(());
         }
-        self.update_len(&state);
         state.is_releasing
-    }
-
-    fn update_len(&self, state: &State) {
-        let new = u32::try_from(state.waiting.len() + state.released.len()).unwrap_or(u32::MAX);
-        self.len
-            .send_if_modified(|len| std::mem::replace(len, new) != new);
     }
 }
 
@@ -132,7 +131,6 @@ impl QueueSlot {
                 state.released.insert(id, sender);
                 queue.start_batches(&mut state);
             }
-            queue.update_len(&state);
             QueueEntry { queue, id }
         };
         let _ = released.await;
@@ -156,13 +154,7 @@ struct QueueEntry<'q> {
 impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
         let mut state = self.queue.state.lock();
-        if state
-            .waiting
-            .remove(&self.id)
-            .or_else(|| state.released.remove(&self.id))
-            .is_some()
-        {
-            self.queue.update_len(&state);
-        }
+        state.waiting.remove(&self.id);
+        state.released.remove(&self.id);
     }
 }

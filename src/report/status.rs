@@ -121,7 +121,6 @@ fn text(status: &admin::Status) -> Text {
         let (mark, endpoint) = (if upstream.best { '*' } else { ' ' }, upstream.endpoint);
         let is_fine = upstream.state == HealthState::Ready
             && upstream.eligible
-            && !upstream.unreachable
             && !upstream.readiness_unknown;
         let reason = (!is_fine).then_some(&upstream.reason);
         [

@@ -26,13 +26,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use crate::engine::event::{ProbeRequest, ProbeResult};
-use crate::engine::liveness::AckState;
+use crate::engine::event::{Certificate, ProbeOutcome, ProbeRequest, ProbeResult};
 use crate::engine::{Beat, Endpoint, Moment};
 
 pub(crate) mod address;
@@ -248,13 +248,64 @@ impl dyn Stream {
     }
 }
 
-/// Seam: health checks.
+/// What the kernel knows about the remote end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AckState {
+    /// Data is in flight, or waits for the remote end to open its window.
+    pub has_unacknowledged: bool,
+    pub acknowledged_bytes: u64,
+    /// The segments that this end has sent again, in all.
+    pub retransmissions: u32,
+    /// The kernel's estimate of the round trip.
+    pub round_trip: Duration,
+    pub remote_end: RemoteEnd,
+}
+
+impl AckState {
+    /// Whether the send queue holds bytes that can still reach the remote end.
+    pub(crate) fn is_delivering(&self) -> bool {
+        self.has_unacknowledged && self.remote_end != RemoteEnd::Gone
+    }
+}
+
+/// Whether the remote end has ended the connection. The kernel knows this before the bytes that
+/// precede the end are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemoteEnd {
+    Open,
+    /// The remote end sends no more (FIN), but may still receive.
+    Closed,
+    /// The connection was reset, has timed out, or is closed in both directions.
+    Gone,
+}
+
+/// An HTTP/2 connection that carries only PING frames.
+pub trait PingConnection: Send {
+    /// Queues a ping, which the next poll sends. The previous ping must have been answered.
+    fn send_ping(&mut self);
+
+    /// Reads and writes the connection. Ready with true when the ping is answered, and with false
+    /// when the connection has ended.
+    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<bool>;
+}
+
+/// The result of [`Prober::open_for_pings`]. There is no connection if the server declines HTTP/2.
+pub type PingHandshake = Result<(Certificate, Option<Box<dyn PingConnection>>), ProbeOutcome>;
+
+/// Seam: health checks, as far as they need TLS.
 pub trait Prober: Send + Sync {
+    /// Completes the TLS handshake on a new connection, within the limit that the request sets.
+    fn open_for_pings(
+        &self,
+        stream: Box<dyn Stream>,
+        request: ProbeRequest,
+    ) -> BoxFuture<'_, PingHandshake>;
+
     /// Makes one probe. Each of its phases (dial, TLS handshake, answer) ends within the limit that
     /// the request sets. Failures are outcomes of the result, not errors.
     fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, ProbeResult>;
 
-    /// Drops the kept connection and the certificate of an endpoint that will not be probed again.
+    /// Drops the certificate of an endpoint that will not be probed again.
     fn forget(&self, _endpoint: Endpoint) {}
 
     /// A sentence for the operator if the endpoint's last certificate has expired or is not valid

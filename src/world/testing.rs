@@ -16,8 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use super::{
-    BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, Prober, ResolveError,
-    Resolver, Store, Stream, WallClock,
+    BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, PingHandshake, Prober,
+    ResolveError, Resolver, Store, Stream, WallClock,
 };
 use crate::engine::event::{ProbeRequest, ProbeResult};
 
@@ -49,6 +49,10 @@ impl Net for Unused {
 }
 
 impl Prober for Unused {
+    fn open_for_pings(&self, _: Box<dyn Stream>, _: ProbeRequest) -> BoxFuture<'_, PingHandshake> {
+        Box::pin(std::future::pending())
+    }
+
     fn probe(&self, _: ProbeRequest) -> BoxFuture<'_, ProbeResult> {
         Box::pin(std::future::pending())
     }

@@ -131,7 +131,6 @@ fn a_status() -> Status {
             eligible: true,
             readiness_unknown: false,
             reason: String::new(),
-            unreachable: false,
         }],
         redirects: Vec::new(),
         pods: None,
@@ -297,7 +296,7 @@ async fn the_status_is_json_with_the_documented_fields() {
     assert_eq!(
         *upstream,
         serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4, "peer_rtt_ms": null,
-            "reason": "", "unreachable": false,
+            "reason": "",
             "connections": 2, "best": true, "eligible": true,
             "readiness_unknown": false})
     );

@@ -134,14 +134,14 @@ impl<'a> Findings<'a> {
             Some(best)
                 if state == HealthState::Down
                     && column.kind == ColumnKind::Unannounced
-                    && best.sources == [Source::Service] =>
+                    && best.sources == [Source::Departed] =>
             {
                 (
                     false,
                     sentence(
                         name,
                         state,
-                        "no agent announces it, so it may have been removed",
+                        "the Service no longer lists it, so it may have been removed",
                     ),
                 )
             }

@@ -85,7 +85,9 @@ pub(super) fn build(
 /// Removes the silent control-plane nodes that the Service does not list. Without a list, nothing
 /// shows that a node has left the cluster.
 fn remove_departed(survey: &mut Survey<'_>, known: &[Explanation]) {
-    let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
+    let is_listed = |one: &Explanation| {
+        one.sources.contains(&Source::Service) || one.sources.contains(&Source::Departed)
+    };
     if !known.iter().any(is_listed) {
         return;
     }
@@ -147,6 +149,7 @@ fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>>
     let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
     for endpoint in from(Source::Static)
         .chain(from(Source::Service))
+        .chain(from(Source::Departed))
         .chain(in_use)
     {
         add(

@@ -17,7 +17,7 @@ struct Node {
 
 impl Node {
     fn new(schedule: Schedule) -> Node {
-        let (harness, _) = Harness::with_apiservers(1, 1).with_load_balancer();
+        let harness = Harness::new(&[1]);
         Node {
             started: harness.now,
             harness,
@@ -29,12 +29,12 @@ impl Node {
     }
 
     fn host() -> Node {
-        Node::new(Schedule::new(apiserver(9), false))
+        Node::new(Schedule::new(apiserver(LOAD_BALANCER), false))
     }
 
     /// Sets the apiserver's behaviour, and runs until the redirect has this state.
     fn run_until(&mut self, server: Server, state: RedirectState) {
-        self.harness.set_server(apiserver(1), server);
+        self.harness.set(1, server);
         assert!((0..120).any(|_| self.state_after(policy::HEARTBEAT_INTERVAL) == state));
     }
 
@@ -59,7 +59,7 @@ impl Node {
             routing,
             usage: self.usage,
         };
-        let now = at(self.harness.now.since(self.started));
+        let now = Moment::START + self.harness.now.since(self.started);
         let is_due = self.schedule.handle_beat(now, &situation);
         if is_due {
             self.schedule.handle_heartbeat(now, self.has_rules);
@@ -77,9 +77,10 @@ impl Node {
 fn a_redirect_rests_while_only_the_load_balancer_answers() {
     let mut node = Node::host();
     assert_eq!(node.run_for(secs(5)).len(), 10);
-    node.harness.set_server(apiserver(1), Server::Status(500));
+    node.harness.set(1, Server::Status(500));
+    node.harness.handle(Event::ClientFailed(apiserver(1)));
     assert_eq!(node.state_after(secs(10)), RedirectState::Active);
-    node.harness.set_server(apiserver(1), Server::Silent);
+    node.harness.set(1, Server::Silent);
     assert_eq!(node.state_after(secs(10)), RedirectState::NoApiserver);
     assert!(node.harness.engine.routing.has_available_upstream());
     assert_eq!(node.run_for(secs(60)).len(), 0);
@@ -162,7 +163,7 @@ fn after_any_lapse_the_redirect_returns_at_once_and_settles_later() {
         assert!(node.schedule.is_settled());
 
         lapse(&mut node);
-        node.harness.set_server(apiserver(9), Server::Silent);
+        node.harness.set(LOAD_BALANCER, Server::Silent);
         node.run_for(secs(8));
         assert!(node.schedule.is_settled());
     }
@@ -171,10 +172,10 @@ fn after_any_lapse_the_redirect_returns_at_once_and_settles_later() {
 #[test]
 fn the_first_apiserver_after_a_start_is_used_at_once() {
     let mut node = Node::host();
-    node.harness.set_server(apiserver(1), Server::Silent);
+    node.harness.set(1, Server::Silent);
     node.harness.run_for(secs(10));
     assert_eq!(node.state_after(secs(10)), RedirectState::NoApiserver);
-    node.harness.set_server(apiserver(1), Server::Status(200));
+    node.harness.set(1, Server::Status(200));
     node.harness.run_for(secs(10));
     assert_eq!(node.run_for(secs(1)).len(), 2);
 }
@@ -184,7 +185,7 @@ fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
     let mut node = Node::host();
     node.run_for(secs(1));
     let mut only_load_balancer = node.harness.engine.routing.clone();
-    (only_load_balancer.upstreams).retain(|upstream| upstream.endpoint == apiserver(9));
+    (only_load_balancer.upstreams).retain(|upstream| upstream.endpoint == apiserver(LOAD_BALANCER));
     for _ in 0..2 {
         node.harness.run_for(policy::HEARTBEAT_INTERVAL);
         assert!(!node.beat(&only_load_balancer));
@@ -194,29 +195,26 @@ fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
 
 #[test]
 fn a_crash_holds_the_redirect_down() {
-    let mut node = Node::new(Schedule::new(apiserver(9), true));
+    let mut node = Node::new(Schedule::new(apiserver(LOAD_BALANCER), true));
     assert_eq!(node.run_for(secs(40))[0], policy::REDIRECT_HOLD_DOWN);
 }
 
 #[test]
 fn a_dead_load_balancer_ends_the_hold_down_for_good() {
-    let mut node = Node::new(Schedule::new(apiserver(9), true));
+    let mut node = Node::new(Schedule::new(apiserver(LOAD_BALANCER), true));
     assert_eq!(node.state_after(secs(5)), RedirectState::HeldDown);
-    node.harness.set_server(apiserver(9), Server::Silent);
+    node.harness.set(LOAD_BALANCER, Server::Silent);
     assert_eq!(node.state_after(secs(8)), RedirectState::Active);
-    node.harness.set_server(apiserver(9), Server::Status(200));
+    node.harness.set(LOAD_BALANCER, Server::Status(200));
     assert_eq!(node.run_for(secs(30)).len(), 60);
 }
 
 #[test]
 fn a_full_agent_takes_its_clients_back_when_the_load_balancer_fails() {
     let mut node = Node::host();
-    node.harness.handle(Event::ClusterSize(5_000));
     node.usage = 100;
     assert_eq!(node.state_after(secs(5)), RedirectState::NoRoom);
-    node.harness.set_server(apiserver(9), Server::Silent);
-    node.harness
-        .observe(apiserver(9), UpstreamEvent::TakesOverflow);
+    node.harness.set(LOAD_BALANCER, Server::Silent);
     assert_eq!(node.state_after(secs(6)), RedirectState::Active);
     assert_eq!(node.run_for(secs(30)).len(), 60);
 }

@@ -29,8 +29,16 @@ use tokio::time::Instant;
 
 use super::worker_table::WorkerTable;
 use super::{Catalog, HealthState, LocalNode, NodeId, Record};
-use crate::engine::policy::{GONE_TIMEOUT, MAX_SILENT_MEMBERS, MIN_MEMBER_SILENCE};
 use crate::gossip::wire::TOMBSTONE_VERSION;
+
+/// A core member is gone if neither its agent nor its apiserver has answered for this time.
+/// Reboots and most repairs take less.
+pub(super) const GONE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// If more core members than this are silent, the others are gone before [`GONE_TIMEOUT`]. Every
+/// node probes each silent member, and reports to it.
+pub(super) const MAX_SILENT_MEMBERS: usize = 8;
+/// A core member counts for [`MAX_SILENT_MEMBERS`] after this time. A live member is heard sooner.
+pub(super) const MIN_MEMBER_SILENCE: Duration = Duration::from_secs(5);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Only a few tombstones are held, and each must reach all nodes before it gives way.

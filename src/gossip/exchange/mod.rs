@@ -55,7 +55,7 @@ pub(crate) use self::members::{members, workers_with_full_keyring};
 use self::merged::Merged;
 use self::name_watch::{NameStep, NameWatch};
 use self::outbox::Outbox;
-use self::pushes::{Audience, Pushes, ViewChange};
+use self::pushes::{Audience, Pushes};
 use self::reporter::{DueReport, Reporter};
 use self::responder::Responder;
 use self::summary::{Summarizer, Tables};
@@ -198,10 +198,7 @@ impl Exchange {
         }
         self.me.state.health = health;
         self.update_record(now, false);
-        // The summary is debounced: computing it visits all workers, and an endpoint can flap with
-        // every client connection.
-        self.summarizer
-            .update_within(now, summary::FAILURE_SUMMARY_INTERVAL);
+        self.summarizer.request(now);
     }
 
     /// Returns whether the level has changed. Core members then get a Report soon.
@@ -264,7 +261,7 @@ impl Exchange {
             now,
             live_before
                 .symmetric_difference(&live)
-                .map(|(node, _)| ViewChange::Member(*node))
+                .map(|(node, _)| *node)
                 .collect(),
         );
         if live_before != live || !before.observations().eq(self.core.observations()) {
@@ -292,7 +289,7 @@ impl Exchange {
     /// Does what is due, and returns the Reports and pushes to send.
     pub(crate) fn tick(&mut self, now: Instant) -> Vec<Transmit> {
         if self.workers.expire(now) {
-            self.summarizer.update_within(now, summary::VIEW_INTERVAL);
+            self.summarizer.request(now);
         }
         if self.summarizer.due().is_some_and(|due| now >= due) {
             self.summarize(now);
@@ -322,6 +319,13 @@ impl Exchange {
         .into_iter()
         .flatten()
         .min()
+    }
+
+    /// Adds an event if the live core members have changed.
+    pub(crate) fn check_live_members(&mut self, now: Instant) {
+        let members = self.catalog.other_records().map(|(node, _)| node);
+        let live = members.filter(|node| self.is_live(now, *node)).collect();
+        self.outbox.put_live_members(live);
     }
 
     pub(crate) fn has_events(&self) -> bool {
@@ -514,10 +518,9 @@ impl Exchange {
         let is_answering = |endpoint: &&Endpoint| {
             let tag = endpoint.tag();
             let of_others = self.core.observations().map(|(_, seen)| seen);
-            of_others.chain(&me.state.health.observations).any(|seen| {
-                seen.endpoint == tag
-                    && !matches!(seen.state, HealthState::Unverified | HealthState::Down)
-            })
+            of_others
+                .chain(&me.state.health.observations)
+                .any(|seen| seen.endpoint == tag && seen.state <= HealthState::NotReady)
         };
         let is_taken = |endpoint: &Endpoint| {
             me.state.endpoints.contains(&endpoint.addr())
@@ -634,7 +637,7 @@ impl Exchange {
             ReportClass::OwnName => self.name_is_used_at(now, from),
             ReportClass::Fresh { namesake } => {
                 update.namesake = namesake;
-                self.summarizer.reported(now, report.observations());
+                self.summarizer.request(now);
             }
         }
         let is_admitted = self.responder.admits(now, from, class, &report);
@@ -822,18 +825,14 @@ impl Exchange {
         (newer, has_news)
     }
 
-    /// Compares a core member's new view with its last view. Returns whether the core has changed,
-    /// or an endpoint has begun to fail.
+    /// Compares a core member's new view with its last view. Returns whether the core has changed.
     fn compare_view(&mut self, now: Instant, author: NodeId, before: Option<View>) -> bool {
         // An author's first view always counts as a change. It is not compared with the views of
         // other authors, because those differ while the core is partitioned.
         let (Some(before), Some(view)) = (before, self.catalog.view(author)) else {
             return true;
         };
-        let mut has_news = view
-            .failing
-            .iter()
-            .any(|endpoint| !before.failing.contains(endpoint));
+        let mut has_news = false;
         for (node, _) in before
             .live
             .iter()
@@ -1078,10 +1077,7 @@ impl Exchange {
         let summary = if self.me.config.core {
             summary::of_reports(&self.tables())
         } else {
-            let mut summary = self.summarizer.of_views(self.catalog.valid_views(now));
-            let members = self.catalog.other_records().map(|(node, _)| node);
-            (summary.absent).extend(members.filter(|node| self.reporter.is_reported_gone(*node)));
-            summary
+            self.summarizer.of_views(self.catalog.valid_views(now))
         };
         let before = self.summarizer.replace(now, summary.clone());
         if summary == before {
@@ -1090,14 +1086,6 @@ impl Exchange {
         self.reporter.set_cluster_size(summary.cluster_size);
         self.catalog.set_report_interval(self.reporter.interval());
         self.save_due = self.save_due.min(now + SAVE_DELAY);
-        // Workers probe an endpoint that begins to fail. An endpoint that this node does not know
-        // may be invented.
-        let known = summary::known_endpoints(&self.tables());
-        let begun = summary
-            .failing_in_view
-            .difference(&before.failing_in_view)
-            .filter(|endpoint| known.contains(endpoint));
-        self.push_view(now, begun.copied().map(ViewChange::Endpoint).collect());
         self.outbox.put_summary(&before, summary);
     }
 
@@ -1107,7 +1095,7 @@ impl Exchange {
             .view(now, &self.me, &self.core, self.catalog.keyring())
     }
 
-    fn push_view(&mut self, now: Instant, changes: BTreeSet<ViewChange>) {
+    fn push_view(&mut self, now: Instant, changes: BTreeSet<NodeId>) {
         if !changes.is_empty() {
             self.pushes
                 .push_view(now, self.summarizer.renew_view(), changes);

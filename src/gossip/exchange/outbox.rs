@@ -2,7 +2,7 @@
 //! kind about the same node. So an engine that is slow for a while gets the present state, and the
 //! outbox cannot grow beyond the size of the catalog.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::mem::discriminant;
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,7 +11,11 @@ use super::{DropReason, Event, NodeId, Record, Stats};
 use crate::engine::event::MemberRecord;
 
 #[derive(Default)]
-pub(super) struct Outbox(VecDeque<Event>);
+pub(super) struct Outbox {
+    events: VecDeque<Event>,
+    /// The content of the last [`Event::LiveMembers`].
+    live: BTreeSet<NodeId>,
+}
 
 impl Outbox {
     pub(super) fn put(&mut self, event: Event) {
@@ -21,10 +25,10 @@ impl Outbox {
             | Event::NodeRemoved { node } => Some(*node),
             _ => None,
         };
-        self.0.retain(|earlier| {
+        self.events.retain(|earlier| {
             (discriminant(earlier), subject(earlier)) != (discriminant(&event), subject(&event))
         });
-        self.0.push_back(event);
+        self.events.push_back(event);
     }
 
     /// Leaves out and counts the endpoints that no record may name. The engine applies
@@ -66,36 +70,27 @@ impl Outbox {
 
     /// Puts the parts of the summary that have changed.
     pub(super) fn put_summary(&mut self, before: &ClusterSummary, summary: ClusterSummary) {
-        let ClusterSummary {
-            cluster_size,
-            failing,
-            absent,
-            priors,
-            ..
-        } = summary;
-        let parts = [
-            (
-                before.cluster_size != cluster_size,
-                Event::ClusterSize(cluster_size),
-            ),
-            (
-                before.failing != failing,
-                Event::FailingElsewhere { failing },
-            ),
-            (before.absent != absent, Event::AbsentMembers(absent)),
-            (before.priors != priors, Event::Priors(priors)),
-        ];
-        for (_, event) in parts.into_iter().filter(|(has_changed, _)| *has_changed) {
-            self.put(event);
+        if summary.cluster_size != before.cluster_size {
+            self.put(Event::ClusterSize(summary.cluster_size));
+        }
+        if summary.priors != before.priors {
+            self.put(Event::Priors(summary.priors));
+        }
+    }
+
+    pub(super) fn put_live_members(&mut self, live: BTreeSet<NodeId>) {
+        if live != self.live {
+            self.live.clone_from(&live);
+            self.put(Event::LiveMembers(live));
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.events.is_empty()
     }
 
     pub(super) fn next(&mut self) -> Option<Event> {
-        self.0.pop_front()
+        self.events.pop_front()
     }
 }
 

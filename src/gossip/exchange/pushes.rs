@@ -1,5 +1,5 @@
 //! Pushes: Updates that a core member sends unasked, because its record is new, a tombstone
-//! is new, another core member went or came, or an endpoint begins to fail. It also pushes the record of a
+//! is new, or another core member went or came. It also pushes the record of a
 //! core member to workers that do not reach that member.
 //!
 //! A push is repeated until a Report shows that it has arrived: nine times 200 ms apart, then after
@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use super::summary::VIEW_INTERVAL;
 use super::worker_table::Worker;
 use super::{Catalog, CoreTable, NodeId, WorkerTable, low_bits};
-use crate::engine::EndpointTag;
 use crate::gossip::wire::MAX_TAGS;
 
 /// Pushes in a batch, and the time between two batches: 25,000 pushes a second.
@@ -38,15 +37,6 @@ const IMMEDIATE_PUSHES: u32 = 2;
 const MIN_FLAP_PAUSE: Duration = Duration::from_secs(10);
 const MAX_FLAP_PAUSE: Duration = Duration::from_secs(300);
 
-/// Something for which a view is pushed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ViewChange {
-    /// A core member went or came.
-    Member(NodeId),
-    /// An endpoint has begun to fail.
-    Endpoint(EndpointTag),
-}
-
 /// The receivers of a push. Each audience includes those before it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Audience {
@@ -63,7 +53,7 @@ pub(super) enum Audience {
 pub(super) struct Pushes {
     round: Option<Round>,
     /// When each change of a view was last pushed, and how often recently.
-    recent: BTreeMap<ViewChange, (Instant, u32)>,
+    recent: BTreeMap<NodeId, (Instant, u32)>,
     /// When to push the view.
     view_due: Option<Instant>,
     /// The number of the first view that contains the last change.
@@ -106,9 +96,9 @@ impl Pushes {
         });
     }
 
-    /// Pushes the view with this number because of these changes: at once, or after the backoff if
+    /// Pushes the view with this number because these members went or came: at once, or after the backoff if
     /// all of them flap.
-    pub(super) fn push_view(&mut self, now: Instant, number: u64, changes: BTreeSet<ViewChange>) {
+    pub(super) fn push_view(&mut self, now: Instant, number: u64, changes: BTreeSet<NodeId>) {
         self.view_number = number;
         self.recent
             .retain(|_, (last, _)| now < *last + 2 * MAX_FLAP_PAUSE);
@@ -149,10 +139,7 @@ impl Pushes {
             let members = self
                 .recent
                 .iter()
-                .filter_map(|(change, (at, _))| match change {
-                    ViewChange::Member(node) => core.get(*node)?.live.then_some((*at, *node)),
-                    ViewChange::Endpoint(_) => None,
-                });
+                .filter_map(|(node, (at, _))| core.get(*node)?.live.then_some((*at, *node)));
             let is_large = catalog.items().count() >= MAX_TAGS;
             for (at, node) in members.collect::<BTreeSet<_>>() {
                 if is_large || now < at + VIEW_INTERVAL {

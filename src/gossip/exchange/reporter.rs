@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use super::{LocalNode, NodeId, SavedState};
 use crate::engine::Beat;
-use crate::engine::policy::MIN_PROBE_INTERVAL;
+use crate::engine::policy::PING_INTERVAL;
 use crate::gossip::wire::{Cookie, Echo, UNSET, Update};
 use crate::world::Clock;
 
@@ -627,9 +627,9 @@ impl Reporter {
                 (LinkState::Idle, Some((now, rtt)), Some(update.digest));
             link.due = link.deadline.unwrap_or_else(|| {
                 let pause = jitter(interval, &mut self.rng);
-                let longest = interval.mul_f64(1.0 + JITTER) - Beat::period(MIN_PROBE_INTERVAL);
+                let longest = interval.mul_f64(1.0 + JITTER) - Beat::period(PING_INTERVAL);
                 self.clock.map_or(now + pause, |clock| {
-                    clock.beat_after(now + pause.min(longest), MIN_PROBE_INTERVAL)
+                    clock.beat_after(now + pause.min(longest), PING_INTERVAL)
                 })
             });
             // A new cookie means that the Report's cookie was not valid, so the member has stored

@@ -2,26 +2,21 @@
 //! and signs it as its view. A worker takes the summary from the views of all core members.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::worker_table::Observed;
-use super::{Catalog, CoreTable, Keyring, LocalNode, NodeId, WorkerTable};
+use super::{Catalog, CoreTable, Keyring, LocalNode, WorkerTable};
 use crate::engine::endpoint::EndpointTag;
-use crate::engine::event::{HealthState, Observation};
+use crate::engine::event::HealthState;
 use crate::engine::policy;
-use crate::gossip::wire::{
-    Item, MAX_PRIORS, MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, RoundTrip, View, endpoint_tag,
-    tag_bytes,
-};
+use crate::gossip::wire::{Item, MAX_PRIORS, MAX_REPORTING_NODES, RoundTrip, View};
 
 /// Minimum time between two views of a core member, and between two summaries.
 pub(super) const VIEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two summaries if an endpoint may have begun to fail.
-pub(super) const FAILURE_SUMMARY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum cluster size that a worker takes from a view: all nodes that can report to a core
 /// member, and all core members.
 const MAX_CLUSTER_SIZE: u32 = MAX_REPORTING_NODES + 256;
@@ -32,12 +27,6 @@ const MAX_NODES_PER_PRIOR: usize = 5;
 pub(super) struct ClusterSummary {
     /// The number of nodes, this node included.
     pub(super) cluster_size: u32,
-    /// Endpoints that several other nodes report as failing.
-    pub(super) failing: BTreeSet<EndpointTag>,
-    /// The same, but this core member's own observations count too. Empty on a worker.
-    pub(super) failing_in_view: BTreeSet<EndpointTag>,
-    /// The core members that other core members no longer hear.
-    pub(super) absent: BTreeSet<NodeId>,
     /// Round trips of other nodes.
     pub(super) priors: BTreeMap<EndpointTag, Duration>,
 }
@@ -67,29 +56,9 @@ impl Summarizer {
         self.due
     }
 
-    /// The next summary is due at most this long after the last summary.
-    pub(super) fn update_within(&mut self, now: Instant, interval: Duration) {
-        let due = self.made.map_or(now, |made| made + interval);
-        self.due = Some(self.due.map_or(due, |other| other.min(due)));
-    }
-
-    /// A worker has reported these observations.
-    pub(super) fn reported(
-        &mut self,
-        now: Instant,
-        mut observations: impl Iterator<Item = Observation>,
-    ) {
-        let has_news = observations.any(|seen| {
-            is_failing(&seen) && !self.summary.failing_in_view.contains(&seen.endpoint)
-        });
-        self.update_within(
-            now,
-            if has_news {
-                FAILURE_SUMMARY_INTERVAL
-            } else {
-                VIEW_INTERVAL
-            },
-        );
+    /// Makes a summary due. It is debounced, because computing it visits all workers.
+    pub(super) fn request(&mut self, now: Instant) {
+        self.due = Some(self.made.map_or(now, |made| made + VIEW_INTERVAL));
     }
 
     pub(super) fn add_priors(&mut self, priors: &[RoundTrip]) {
@@ -112,15 +81,11 @@ impl Summarizer {
         let mut summary = ClusterSummary {
             cluster_size: 1,
             priors: self.priors.clone(),
-            ..ClusterSummary::default()
         };
         for view in views {
             summary.cluster_size = summary
                 .cluster_size
                 .max(view.cluster_size.min(MAX_CLUSTER_SIZE));
-            summary
-                .failing
-                .extend(view.failing.iter().copied().map(endpoint_tag));
             for (endpoint, rtt) in view
                 .round_trips
                 .iter()
@@ -173,13 +138,6 @@ impl Summarizer {
                 .chain(core.live_generations())
                 .collect(),
             cluster_size: self.summary.cluster_size,
-            failing: self
-                .summary
-                .failing_in_view
-                .iter()
-                .copied()
-                .map(tag_bytes)
-                .collect(),
             round_trips: round_trips.collect(),
         });
         let Some(signed) = view.clone().sign(keyring, &me.config.cluster) else {
@@ -207,29 +165,9 @@ pub(super) fn of_reports(tables: &Tables<'_>) -> ClusterSummary {
     let Tables {
         me, core, workers, ..
     } = tables;
-    let known = known_endpoints(tables);
-    let filter = || EndpointFilter::new(&known, MAX_VIEW_ENDPOINTS);
-    let own_ip = me
-        .addr
-        .map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip());
-    let others = || core.observations().chain(workers.observations());
-    let all = || {
-        me.state
-            .health
-            .observations
-            .iter()
-            .map(move |seen| (own_ip, seen))
-            .chain(others())
-    };
     let nodes = 1 + core.live_addresses().count() + workers.count(me.config.names_per_address);
     ClusterSummary {
         cluster_size: u32::try_from(nodes).unwrap_or(u32::MAX),
-        failing: find_failing(others(), filter()),
-        failing_in_view: find_failing(all(), filter()),
-        absent: (tables.catalog.other_records())
-            .map(|(node, _)| node)
-            .filter(|node| core.get(*node).is_some_and(|member| !member.live))
-            .collect(),
         priors: me
             .addr
             .map(|addr| priors_for(tables, addr))
@@ -253,7 +191,7 @@ pub(super) fn priors_for(tables: &Tables<'_>, addr: SocketAddr) -> BTreeMap<Endp
 }
 
 /// The endpoints that this node observes itself, or that a record names.
-pub(super) fn known_endpoints(Tables { me, catalog, .. }: &Tables<'_>) -> BTreeSet<EndpointTag> {
+fn known_endpoints(Tables { me, catalog, .. }: &Tables<'_>) -> BTreeSet<EndpointTag> {
     let records = catalog
         .other_records()
         .map(|(_, record)| record)
@@ -291,30 +229,6 @@ impl<'a> EndpointFilter<'a> {
         let is_in = self.known.contains(&endpoint) || self.others.contains(&endpoint);
         is_in || (self.known.len() + self.others.len() < self.limit && self.others.insert(endpoint))
     }
-}
-
-/// Endpoints that several addresses report as failing.
-pub(super) fn find_failing<'a>(
-    observed: impl Iterator<Item = Observed<'a>>,
-    mut filter: EndpointFilter<'_>,
-) -> BTreeSet<EndpointTag> {
-    let mut reporters: BTreeMap<EndpointTag, BTreeSet<IpAddr>> = BTreeMap::new();
-    for (addr, observation) in observed.filter(|(_, observation)| is_failing(observation)) {
-        if filter.admits(observation.endpoint) {
-            reporters
-                .entry(observation.endpoint)
-                .or_default()
-                .insert(addr);
-        }
-    }
-    let enough = reporters
-        .into_iter()
-        .filter(|(_, addrs)| addrs.len() >= policy::MIN_REPORTING_NODES);
-    enough.map(|(endpoint, _)| endpoint).collect()
-}
-
-fn is_failing(observation: &Observation) -> bool {
-    matches!(observation.state, HealthState::Suspect | HealthState::Down)
 }
 
 /// The median round trip by endpoint that a few other nodes report, those in the same network as

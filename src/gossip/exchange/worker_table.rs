@@ -397,6 +397,7 @@ impl WorkerTable {
             .sum()
     }
 
+    #[cfg(test)]
     pub(super) fn observations(&self) -> impl Iterator<Item = Observed<'_>> {
         self.iter().flat_map(Worker::observed)
     }
@@ -422,7 +423,7 @@ impl WorkerTable {
 
 #[cfg(test)]
 mod tests {
-    use super::super::summary::{EndpointFilter, find_failing, priors};
+    use super::super::summary::{EndpointFilter, priors};
     use super::*;
     use crate::engine::endpoint::EndpointTag;
     use crate::engine::event::HealthState;
@@ -725,33 +726,6 @@ mod tests {
     }
 
     #[test]
-    fn one_address_alone_makes_no_endpoint_fail() {
-        let (now, mut workers) = (Instant::now(), WorkerTable::default());
-        for n in 0..50 {
-            workers.record(
-                now,
-                addr(1, n),
-                &report(
-                    &format!("w-{n}"),
-                    1,
-                    1,
-                    &[observation(7, HealthState::Down, 1)],
-                ),
-            );
-        }
-        assert!(find_failing(workers.observations(), all()).is_empty());
-        workers.record(
-            now,
-            addr(2, 1),
-            &report("other", 1, 1, &[observation(7, HealthState::Suspect, 1)]),
-        );
-        assert_eq!(
-            find_failing(workers.observations(), all()),
-            [EndpointTag(7)].into()
-        );
-    }
-
-    #[test]
     fn invented_endpoints_displace_no_known_ones() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         let known = BTreeSet::from([EndpointTag(u32::MAX)]);
@@ -767,8 +741,6 @@ mod tests {
                 &report(&format!("w-{host}"), 1, 1, &seen),
             );
         }
-        let filter = || EndpointFilter::new(&known, 32);
-        assert!(find_failing(workers.observations(), filter()).contains(&EndpointTag(u32::MAX)));
         let priors = priors(
             workers.observations(),
             addr(250, 1).ip(),

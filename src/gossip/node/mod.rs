@@ -151,6 +151,7 @@ impl Node<'_> {
                     self.tick().await;
                 }
             }
+            state.exchange().check_live_members(Instant::now());
             self.check_generation();
             self.save(false);
         }

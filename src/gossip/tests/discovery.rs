@@ -163,60 +163,6 @@ fn seeing(machine: &Machine, seen: Observation) -> LocalState {
     state
 }
 
-#[tokio::test(crate = "lab::virtual_time")]
-async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
-    let (lan, keyring) = (Lan::default(), Keyring::random());
-    let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines
-        .iter()
-        .map(|machine| machine.start(&keyring, &[at(1)]))
-        .collect();
-    all_know(&mut nodes, &machines.each_ref()).await;
-    let failing = |node: &Node| node.failing.contains(&EndpointTag(7));
-    let seen = |state| Observation {
-        endpoint: EndpointTag(7),
-        rtt: None,
-        state,
-        connections: 0,
-    };
-    nodes[0]
-        .gossip
-        .publish(seeing(&machines[0], seen(HealthState::Down)).health);
-    nodes[1]
-        .gossip
-        .publish(seeing(&machines[1], seen(HealthState::Suspect)).health);
-    nodes[2]
-        .until(2 * SECOND, "two others report it", failing)
-        .await;
-    nodes[0].idle(2 * SECOND).await;
-    assert!(
-        !failing(&nodes[0]),
-        "its own report does not count, and node 3 reports nothing"
-    );
-    nodes[1]
-        .gossip
-        .publish(seeing(&machines[1], seen(HealthState::Ready)).health);
-    nodes[2]
-        .until(2 * SECOND, "one of them reports it as ready", |node| {
-            !failing(node)
-        })
-        .await;
-    nodes[1]
-        .gossip
-        .publish(seeing(&machines[1], seen(HealthState::Down)).health);
-    nodes[2]
-        .until(2 * SECOND, "two others report it again", failing)
-        .await;
-    drop(nodes.remove(0));
-    nodes[1]
-        .until(
-            20 * SECOND,
-            "the report of a dead node no longer counts",
-            |node| !failing(node),
-        )
-        .await;
-}
-
 /// The engine publishes each change of a health state at once, so only gossip limits the rate.
 #[tokio::test(crate = "lab::virtual_time")]
 async fn an_endpoint_that_flaps_25_times_a_second_causes_little_gossip() {

@@ -33,7 +33,7 @@ macro_rules! codes {
 
 codes!(Role { ControlPlane = 1, Worker = 2 });
 codes!(AgentState { Running = 1, Leaving = 2 });
-codes!(ApiserverState { Ready = 1, NotReady = 2, Down = 3, ReadinessUnknown = 4, WithoutEtcd = 5, Unresponsive = 6 });
+codes!(ApiserverState { Ready = 1, NotReady = 2, Down = 3, ReadinessUnknown = 4, WithoutEtcd = 5 });
 codes!(HealthState { Ready = 1, NotReady = 2, Unverified = 3, Suspect = 4, Down = 5 });
 // Earlier builds used the codes 1 to 9 of this byte for something else.
 codes!(Level { Protected = 10, Degraded = 11, Unprotected = 12 });

@@ -17,7 +17,7 @@ use ed25519_dalek::{SIGNATURE_LENGTH, Signature, Signer as _};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::codes::{RoundTrip, TagBytes};
+use super::codes::RoundTrip;
 use super::{codec, codes};
 use crate::engine::endpoint::{Endpoint, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, Role};
@@ -82,8 +82,6 @@ pub struct View {
     pub live: Vec<(NodeId, u64)>,
     /// Number of nodes, counted by address.
     pub cluster_size: u32,
-    /// Endpoints that several nodes report as failing.
-    pub failing: Vec<TagBytes>,
     /// The author's own round trips.
     pub round_trips: Vec<RoundTrip>,
 }
@@ -187,7 +185,6 @@ impl Item {
             Item::View(view) => {
                 view.live.truncate(MAX_LIVE);
                 view.cluster_size = view.cluster_size.min(view.max_cluster_size());
-                view.failing.truncate(MAX_VIEW_ENDPOINTS);
                 view.round_trips.truncate(MAX_VIEW_ENDPOINTS);
                 codec::encode(view)
             }
@@ -233,9 +230,8 @@ impl Item {
                     && gossip.len() <= MAX_GOSSIP_ADDRESSES
             }
             Item::View(view) => {
-                let lists = [view.failing.len(), view.round_trips.len()];
                 view.live.len() <= MAX_LIVE
-                    && lists.iter().all(|len| *len <= MAX_VIEW_ENDPOINTS)
+                    && view.round_trips.len() <= MAX_VIEW_ENDPOINTS
                     && view.cluster_size <= view.max_cluster_size()
             }
         }
@@ -349,7 +345,6 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::codes::tag_bytes;
     use super::*;
     use crate::engine::endpoint::EndpointTag;
 
@@ -381,7 +376,6 @@ mod tests {
                 .map(|n| (NodeId::of(&format!("cp-{n}")), u64::MAX - n))
                 .collect(),
             cluster_size: 10_000,
-            failing: (0..16).map(tag).map(tag_bytes).collect(),
             round_trips: numbers
                 .map(|n| RoundTrip::new(tag(n), Duration::from_millis(3)))
                 .collect(),
@@ -404,7 +398,6 @@ mod tests {
         let largest = Item::View(View {
             live: vec![(NodeId::of("cp"), u64::MAX); MAX_LIVE],
             cluster_size: 500_000,
-            failing: vec![[255; 4]; MAX_VIEW_ENDPOINTS],
             ..full_view()
         });
         let signed = largest.clone().sign(&Keyring::random(), "c").unwrap();

@@ -79,7 +79,6 @@ prop_compose! {
         number in any::<u64>(),
         gossip in list(address()),
         live in list((node(), any::<u64>())),
-        failing in list(any::<[u8; 4]>()),
         round_trips in round_trips(),
         cluster_size in any::<u32>(),
     ) -> [Item; 2] {
@@ -97,7 +96,6 @@ prop_compose! {
             Item::View(View {
                 live,
                 cluster_size,
-                failing,
                 round_trips,
                 ..View::new(NodeId::of("cp"), number, number)
             }),

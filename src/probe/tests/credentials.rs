@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::fixture::*;
-use crate::engine::event::{ProbeOutcome, ProbeRequest};
+use crate::engine::event::ProbeOutcome;
 use crate::probe::PreviousCa;
 use crate::world::Prober as _;
 use crate::world::testing::Disk;
@@ -47,8 +47,7 @@ async fn each_new_connection_is_verified_before_it_gets_the_token() {
     let server = Server::tls(tls, Behaviour::ChecksToken(401, 200)).await;
     let fixture = Fixture::with_ca(&ca).with_token("secret");
     let prober = fixture.prober().await;
-    let mut fresh = request(server.endpoint);
-    fresh.fresh = true;
+    let fresh = request(server.endpoint);
     assert_eq!(prober.probe(fresh.clone()).await.outcome, answered(200));
     server.replace_certificate(ca.server(&["kubernetes"], EXPIRED).tls());
     assert_eq!(prober.probe(fresh).await.outcome, expired(401));
@@ -71,13 +70,9 @@ async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
     fixture.config.ca = Some("/state/ca.crt".into());
     fixture.config.probe_token_file = Some("/state/token".into());
     let prober = fixture.prober().await;
-    let fresh = ProbeRequest {
-        fresh: true,
-        ..request(server.endpoint)
-    };
+    let fresh = request(server.endpoint);
     prober.probe(fresh.clone()).await;
     disk.put("token", "second".into());
-    prober.probe(request(server.endpoint)).await;
     prober.probe(fresh.clone()).await;
     disk.files.lock().unwrap().clear();
     assert_eq!(prober.probe(fresh).await.outcome, answered(200));
@@ -92,15 +87,7 @@ async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
             .to_owned()
     };
     let tokens: Vec<_> = server.requests().into_iter().skip(1).map(bytes).collect();
-    assert_eq!(
-        tokens,
-        [
-            "Bearer first",
-            "Bearer first",
-            "Bearer second",
-            "Bearer second"
-        ]
-    );
+    assert_eq!(tokens, ["Bearer first", "Bearer second", "Bearer second"]);
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::{Config, Listen, LogFormat};
 use crate::engine::Endpoint;
-use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult};
+use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
 use crate::probe::{PreviousCa, TlsProber, Trust, TrustError};
 use crate::world::real::Files;
 use crate::world::testing::Plain;
@@ -168,7 +168,6 @@ pub(super) fn builder() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVeri
 /// A scripted server on a loopback port. It stops when dropped.
 pub(super) struct Server {
     pub(super) endpoint: Endpoint,
-    accepted: Arc<AtomicUsize>,
     requests: Arc<Mutex<Vec<String>>>,
     tls: Arc<Mutex<Option<TlsAcceptor>>>,
     _task: AbortOnDropHandle<()>,
@@ -181,12 +180,6 @@ pub(super) enum Behaviour {
     Answers(String),
     /// Answers anonymous requests with the first status, and others with the second.
     ChecksToken(u16, u16),
-    /// Answers one request, then closes.
-    AnswersOnce(String),
-    /// Answers the first request, and closes after the second.
-    AnswersFirstRequest(String),
-    /// Answers, then sends this text without a request, and closes.
-    AnswersThenSends(String, &'static str),
     /// Answers after a delay.
     AnswersAfter(Duration, String),
     /// Answers with the first text, then sends the second one endlessly.
@@ -217,15 +210,13 @@ impl Server {
     async fn start(tls: Option<TlsAcceptor>, behaviour: Behaviour) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap().into();
-        let accepted = Arc::new(AtomicUsize::new(0));
         let requests = Arc::new(Mutex::new(Vec::new()));
         let tls = Arc::new(Mutex::new(tls));
-        let (count, received, current_tls) = (accepted.clone(), requests.clone(), tls.clone());
+        let (received, current_tls) = (requests.clone(), tls.clone());
         let task = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 stream.set_nodelay(true).unwrap();
-                count.fetch_add(1, Ordering::SeqCst);
                 let (tls, behaviour, received) = (
                     current_tls.lock().unwrap().clone(),
                     behaviour.clone(),
@@ -244,7 +235,6 @@ impl Server {
         });
         Server {
             endpoint,
-            accepted,
             requests,
             tls,
             _task: AbortOnDropHandle::new(task),
@@ -254,10 +244,6 @@ impl Server {
     /// Replaces the certificate that new connections receive.
     pub(super) fn replace_certificate(&self, config: ServerConfig) {
         *self.tls.lock().unwrap() = Some(TlsAcceptor::from(Arc::new(config)));
-    }
-
-    pub(super) fn accepted(&self) -> usize {
-        self.accepted.load(Ordering::SeqCst)
     }
 
     pub(super) fn has_received_token(&self) -> bool {
@@ -307,21 +293,6 @@ async fn answer(
         Behaviour::ChecksToken(anonymous, with_token) => {
             let code = if has_token { with_token } else { anonymous };
             send(stream, status(*code).as_bytes()).await?;
-        }
-        Behaviour::AnswersOnce(answer) => {
-            stream.write_all(answer.as_bytes()).await?;
-            return Ok(false);
-        }
-        Behaviour::AnswersFirstRequest(answer) => {
-            send(stream, answer.as_bytes()).await?;
-            read_request(stream).await?;
-            return Ok(false);
-        }
-        Behaviour::AnswersThenSends(answer, text) => {
-            send(stream, answer.as_bytes()).await?;
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            send(stream, text.as_bytes()).await?;
-            return Ok(false);
         }
         Behaviour::AnswersAfter(delay, answer) => {
             tokio::time::sleep(*delay).await;
@@ -435,6 +406,8 @@ impl Fixture {
             load_balancers: vec![],
             static_endpoints: vec![],
             service_endpoints: vec![],
+            former_service_endpoints: vec![],
+            evict: true,
             ca: None,
             server_name: "kubernetes".to_owned(),
             probe_token_file: None,
@@ -502,14 +475,10 @@ impl Fixture {
 /// The limit of the phase that a test lets time out.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A request that may use a kept connection, and keeps the connection.
 pub(super) fn request(endpoint: Endpoint) -> ProbeRequest {
     ProbeRequest {
-        id: 7,
         endpoint,
         server_name: None,
-        fresh: false,
-        keep: true,
         limits: ProbeLimits::of(lab::time::allowed(Duration::from_secs(5))),
     }
 }
@@ -541,9 +510,4 @@ pub(super) fn expired(code: u16) -> ProbeOutcome {
         code,
         expired: true,
     }
-}
-
-/// `(fresh, outcome)` of a probe.
-pub(super) fn seen(probed: &ProbeResult) -> (bool, ProbeOutcome) {
-    (probed.fresh, probed.outcome.clone())
 }

@@ -3,6 +3,5 @@
 mod algorithms;
 mod credentials;
 mod fixture;
-mod http2;
-mod keeping;
+mod pings;
 mod servers;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::fixture::*;
 use crate::engine::event::ProbeLimits;
 use crate::engine::event::{ProbeOutcome, ProbeRequest};
-use crate::engine::policy;
+use crate::probe::dial;
 use crate::world::Prober as _;
 
 #[tokio::test]
@@ -25,9 +25,7 @@ async fn every_status_of_readyz_is_reported_unchanged() {
         )
         .await;
         let probed = fixture.prober().await.probe(request(server.endpoint)).await;
-        assert_eq!(seen(&probed), (true, answered(code)));
-        assert_eq!((probed.id, probed.endpoint), (7, server.endpoint));
-        assert!(probed.rtt.unwrap() < allowed(Duration::from_secs(1)));
+        assert_eq!(probed.outcome, answered(code));
     }
 }
 
@@ -115,10 +113,7 @@ async fn a_server_that_does_not_answer_tls_is_hung() {
         .await
         .probe(short_handshake_request(server.endpoint))
         .await;
-    assert_eq!(
-        seen(&probed),
-        (true, ProbeOutcome::HandshakeTimedOut { hung: true })
-    );
+    assert_eq!(probed.outcome, ProbeOutcome::HandshakeTimedOut);
     assert!(
         begun.elapsed() >= SHORT_TIMEOUT
             && begun.elapsed() < allowed(SHORT_TIMEOUT + Duration::from_secs(1))
@@ -283,16 +278,7 @@ async fn an_expired_certificate_still_answers_and_is_marked() {
             Behaviour::Answers(status(200)),
         )
         .await;
-        let prober = fixture.prober().await;
-        assert_eq!(
-            seen(&prober.probe(request(server.endpoint)).await),
-            (true, expired(200))
-        );
-        assert_eq!(
-            seen(&prober.probe(request(server.endpoint)).await),
-            (false, expired(200)),
-            "on the kept connection as well"
-        );
+        assert_eq!(fixture.outcome(server.endpoint).await, expired(200));
     }
 }
 
@@ -433,16 +419,7 @@ async fn an_endless_head_is_not_http_and_an_endless_body_is_ignored() {
         "more ".repeat(1000),
     );
     let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), body).await;
-    let prober = fixture.prober().await;
-    assert_eq!(
-        seen(&prober.probe(request(server.endpoint)).await),
-        (true, answered(200))
-    );
-    assert_eq!(
-        seen(&prober.probe(request(server.endpoint)).await),
-        (true, answered(200)),
-        "the connection was not kept"
-    );
+    assert_eq!(fixture.outcome(server.endpoint).await, answered(200));
 }
 
 #[tokio::test]
@@ -519,7 +496,7 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
         assert!(
             !matches!(
                 outcome,
-                ProbeOutcome::Status { .. } | ProbeOutcome::LocalError(_) | ProbeOutcome::Stale
+                ProbeOutcome::Status { .. } | ProbeOutcome::LocalError(_)
             ),
             "{outcome:?}"
         );
@@ -529,37 +506,29 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
 /// When the next dial starts beside one that has not connected.
 const REDIAL_DELAY: Duration = Duration::from_millis(250);
 
+/// The round trip of the dial that has connected, and the time for all dials.
 async fn dialled(
     script: impl IntoIterator<Item = ScriptedDial>,
-) -> (ProbeOutcome, Option<Duration>, Duration) {
-    let ca = TestCa::new();
-    let server = Server::tls(
-        ca.server(&["kubernetes"], VALID).tls(),
-        Behaviour::Answers(status(200)),
-    )
-    .await;
-    let fixture = Fixture::with_ca(&ca);
-    fixture.net.script.lock().unwrap().extend(script);
-    let prober = fixture.prober().await;
+) -> (Result<Duration, ProbeOutcome>, Duration) {
+    let server = Server::plain(Behaviour::Closes).await;
+    let net = Loopback::default();
+    net.script.lock().unwrap().extend(script);
     let mut request = request(server.endpoint);
-    request.limits.dial = policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY;
+    request.limits.dial = 6 * REDIAL_DELAY;
     tokio::time::pause();
-    fixture
-        .net
-        .is_paused
+    net.is_paused
         .store(true, std::sync::atomic::Ordering::SeqCst);
     let begun = Instant::now();
-    let probed = prober.probe(request).await;
-    (probed.outcome, probed.rtt, begun.elapsed())
+    let result = dial(&net, &request).await;
+    (result.map(|(_, rtt)| rtt), begun.elapsed())
 }
 
 #[tokio::test]
 async fn a_second_dial_makes_up_for_a_lost_syn() {
-    let (outcome, rtt, took) = dialled([ScriptedDial::Hangs, ScriptedDial::Connects]).await;
-    assert_eq!(outcome, answered(200));
+    let (rtt, took) = dialled([ScriptedDial::Hangs, ScriptedDial::Connects]).await;
     assert!(
         REDIAL_DELAY + rtt.unwrap() <= took,
-        "{rtt:?} is measured from the start of the second dial"
+        "the round trip is that of the second dial"
     );
 }
 
@@ -574,7 +543,7 @@ async fn a_probe_that_times_out_dials_three_times() {
         .extend((0..10).map(|_| ScriptedDial::Hangs));
     let prober = fixture.prober().await;
     tokio::time::pause();
-    let limits = ProbeLimits::of(policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY);
+    let limits = ProbeLimits::of(6 * REDIAL_DELAY);
     let endpoint = std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into();
     assert_eq!(
         prober
@@ -592,8 +561,7 @@ async fn a_probe_that_times_out_dials_three_times() {
 #[tokio::test]
 async fn the_first_dial_may_still_win() {
     let late = Duration::from_millis(300);
-    let (outcome, rtt, _) = dialled([ScriptedDial::ConnectsAfter(late), ScriptedDial::Hangs]).await;
-    assert_eq!(outcome, answered(200));
+    let (rtt, _) = dialled([ScriptedDial::ConnectsAfter(late), ScriptedDial::Hangs]).await;
     assert!(rtt.unwrap() >= late);
 }
 
@@ -611,24 +579,21 @@ async fn a_dial_that_fails_does_not_end_the_other_one() {
     ])
     .await;
     let both_fail = dialled([refused(300), refused(100)]).await;
-    assert_eq!(
-        (second_fails.0, first_fails.0, both_fail.0),
-        (answered(200), answered(200), ProbeOutcome::Refused)
-    );
+    assert!(second_fails.0.is_ok() && first_fails.0.is_ok());
+    assert_eq!(both_fail.0, Err(ProbeOutcome::Refused));
 }
 
 #[tokio::test]
 async fn a_dial_that_is_refused_early_is_not_repeated() {
-    let (outcome, rtt, took) =
-        dialled([ScriptedDial::Fails(Duration::ZERO, Errno::CONNREFUSED)]).await;
-    assert_eq!((outcome, rtt), (ProbeOutcome::Refused, None));
+    let (outcome, took) = dialled([ScriptedDial::Fails(Duration::ZERO, Errno::CONNREFUSED)]).await;
+    assert_eq!(outcome, Err(ProbeOutcome::Refused));
     assert!(took < REDIAL_DELAY);
 }
 
 #[tokio::test]
 async fn a_lack_of_file_descriptors_is_a_local_error() {
     let (outcome, ..) = dialled([ScriptedDial::Fails(Duration::ZERO, Errno::MFILE)]).await;
-    assert!(matches!(outcome, ProbeOutcome::LocalError(_)));
+    assert!(matches!(outcome, Err(ProbeOutcome::LocalError(_))));
 }
 
 #[tokio::test]
@@ -674,8 +639,7 @@ async fn a_starved_agent_still_tells_a_healthy_server_from_a_hung_one() {
         }
     });
     let probed = prober.probe(request.clone()).await;
-    assert_eq!(seen(&probed), (true, answered(200)));
-    assert!(probed.handshake < Some(turn), "{:?}", probed.handshake);
+    assert_eq!(probed.outcome, answered(200));
     let endpoint = hung.local_addr().unwrap().into();
     let outcome = prober
         .probe(ProbeRequest {
@@ -685,7 +649,7 @@ async fn a_starved_agent_still_tells_a_healthy_server_from_a_hung_one() {
         .await
         .outcome;
     assert!(
-        matches!(outcome, ProbeOutcome::HandshakeTimedOut { .. }),
+        matches!(outcome, ProbeOutcome::HandshakeTimedOut),
         "{outcome:?}"
     );
 }

@@ -21,10 +21,18 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::ConnectionStats;
 use super::direction::Direction;
-use crate::engine::liveness::{AckState, RemoteEnd};
-use crate::engine::policy::{GONE_CLIENT_TIMEOUT, MAX_END_CHECK_INTERVAL, MIN_END_CHECK_INTERVAL};
 use crate::proxy::handover::DirectionEnd::{self, Complete, ReadFailed, WriteFailed};
-use crate::world::Stream;
+use crate::world::{AckState, RemoteEnd, Stream};
+
+/// A connection whose client has gone is reset if the upstream has accepted none of the client's
+/// last bytes for this long. No client is left that could give up on a stuck upstream.
+pub(super) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time until the proxy checks again whether the last bytes of a connection are acknowledged. The
+/// time doubles with each check.
+pub(super) const MIN_END_CHECK_INTERVAL: Duration = Duration::from_millis(4);
+/// The limit of that time, and the interval at which a blocked connection is checked for its end.
+/// Well below the time in which an endpoint counts as dead, so that a closed connection is not evicted.
+pub(super) const MAX_END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How [`forward`](super::forward) ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -107,14 +107,9 @@ impl Pair {
             to_client,
         } = self;
         let mut ending = Ending::default();
-        let mut request = pin!(stats.next_request());
+        let mut request = pin!(stats.reset_requested());
         let forwarding = std::future::poll_fn(|cx| {
-            // Poll the new future too, so that it registers the waker for the next request.
-            while request.as_mut().poll(cx).is_ready() {
-                stats.check_acks_if_requested(&**upstream);
-                request.set(stats.next_request());
-            }
-            if stats.reset_reason().is_some() {
+            if request.as_mut().poll(cx).is_ready() {
                 // If both ends have closed, the kernel can deliver the rest without this task.
                 let ends = [to_upstream.end(), to_client.end()];
                 return Poll::Ready(if ends == [Some(DirectionEnd::Complete); 2] {

@@ -2,7 +2,7 @@
 
 use tokio::time::sleep;
 
-use super::Behaviour::{Answers, Refuses};
+use super::Behaviour::Answers;
 use super::*;
 use crate::engine::Event;
 
@@ -19,13 +19,13 @@ fn numbers(fixture: &mut Fixture) -> Vec<Event> {
     fixture
         .all_events()
         .into_iter()
-        .filter(|event| !matches!(event, Event::Traffic { .. }))
+        .filter(|event| !matches!(event, Event::ClientFailed(_)))
         .collect()
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
 async fn the_engine_learns_of_changed_numbers_and_of_nothing_else() {
-    let mut fixture = Fixture::new(&[(1, Answers), (2, Refuses)]);
+    let mut fixture = Fixture::new(&[(1, Answers)]);
     let client = fixture.served_client().await;
     drop(fixture.served_client().await);
     sleep(ms(60_000)).await;
@@ -34,10 +34,6 @@ async fn the_engine_learns_of_changed_numbers_and_of_nothing_else() {
         [connections(&[(1, 1)])],
         "neither short nor idle connections cause events"
     );
-    fixture.routing.send_replace(ready(&[2]));
-    let _waiting = fixture.client_with_hello().await;
-    sleep(ms(2)).await;
-    assert_eq!(numbers(&mut fixture), [Event::ClientsWaiting(1)]);
     drop(client);
     sleep(ms(2_000)).await;
     assert_eq!(numbers(&mut fixture), [connections(&[])]);
@@ -59,25 +55,19 @@ async fn a_thousand_connections_in_a_second_are_counted_twice() {
 
 #[tokio::test(crate = "lab::virtual_time")]
 async fn an_engine_that_was_busy_learns_the_last_numbers() {
-    let mut fixture = Fixture::with_limits(&[(1, Answers), (2, Refuses)], 100, 1);
+    let mut fixture = Fixture::with_limits(&[(1, Answers)], 100, 1);
     let mut served = vec![
         fixture.served_client().await,
         fixture.served_client().await,
         fixture.served_client().await,
     ];
-    fixture.routing.send_replace(ready(&[2]));
-    let mut waiting = vec![
-        fixture.client_with_hello().await,
-        fixture.client_with_hello().await,
-    ];
     sleep(ms(2_000)).await;
     served.pop();
-    waiting.pop();
     sleep(ms(2_000)).await;
     let mut received = Vec::new();
     for _ in 0..10 {
         received.extend(numbers(&mut fixture));
         sleep(ms(10)).await;
     }
-    assert_eq!(received, [Event::ClientsWaiting(1), connections(&[(1, 2)])]);
+    assert_eq!(received, [connections(&[(1, 3)]), connections(&[(1, 2)])]);
 }

@@ -7,7 +7,8 @@ use tokio::time::{Instant, sleep};
 
 use super::Behaviour::{Answers, Echoes, Panics, Refuses, Silent};
 use super::*;
-use crate::engine::{Moment, policy};
+use crate::engine::Moment;
+use crate::proxy::session::CLIENT_HELLO_TIMEOUT;
 use crate::proxy::stats::RejectReason;
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -58,7 +59,7 @@ async fn an_incomplete_hello_or_another_protocol_does_not_prevent_eviction() {
         }
         assert_eq!(
             fixture.clock.now().since(Moment::START).as_secs(),
-            policy::CLIENT_HELLO_TIMEOUT.as_secs()
+            CLIENT_HELLO_TIMEOUT.as_secs()
         );
         assert_eq!(fixture.proxy.stats().rejections[&RejectReason::Silent], 2);
     }
@@ -163,7 +164,7 @@ async fn a_panic_is_counted_and_affects_only_its_own_client() {
 async fn a_busy_engine_delays_no_client() {
     let mut fixture = Fixture::with_limits(&[(1, Refuses), (2, Answers)], 100, 1);
     assert_eq!(fixture.served_client().await.1, 2);
-    assert_eq!(fixture.events().len(), 1, "the channel holds one event");
+    assert_eq!(fixture.failures().len(), 1, "the channel holds one event");
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

@@ -6,10 +6,10 @@ use tokio::time::sleep;
 use super::Behaviour::{Answers, AnswersOnce};
 use super::*;
 use crate::engine::Event;
-use crate::engine::event::{ResetCondition, ResetOrder, ResetReason, ResetScope};
+use crate::engine::event::ResetOrder;
 use crate::proxy::testing::hello_offering_http2;
 
-async fn http2_client(fixture: &Fixture) -> MemStream {
+pub(super) async fn http2_client(fixture: &Fixture) -> MemStream {
     let mut client = fixture.client();
     client
         .write_all(&hello_offering_http2())
@@ -19,22 +19,11 @@ async fn http2_client(fixture: &Fixture) -> MemStream {
     client
 }
 
-fn paused(client: u64, upstream: u64) -> ResetCondition {
-    ResetCondition::Paused {
-        client: ms(client),
-        upstream: ms(upstream),
-    }
-}
-
 /// Gives an order, and returns how many connections it has reset and spared.
-async fn order(fixture: &mut Fixture, condition: ResetCondition) -> (u32, u32) {
-    fixture.proxy.reset(ResetOrder {
-        endpoint: endpoint(1),
-        reason: ResetReason::Moved,
-        scope: ResetScope::OneHttp2,
-        condition,
-        spread: ms(0),
-    });
+async fn order(fixture: &mut Fixture, pause: u64) -> (u32, u32) {
+    fixture
+        .proxy
+        .reset(endpoint(1), ResetOrder::Move { pause: ms(pause) });
     sleep(ms(10)).await;
     let result = fixture
         .all_events()
@@ -55,21 +44,20 @@ async fn an_order_moves_one_http2_connection() {
         fixture.served_client().await.0,
     ];
     for expected in [(1, 1), (1, 0), (0, 0)] {
-        assert_eq!(order(&mut fixture, ResetCondition::Always).await, expected);
+        assert_eq!(order(&mut fixture, 0).await, expected);
     }
     assert_eq!(fixture.connections(), [(endpoint(1), 1)].into());
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_connection_is_moved_only_after_both_sides_have_paused() {
+async fn a_connection_is_moved_only_after_its_client_has_paused() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let mut client = http2_client(&fixture).await;
     client.write_all(b"request").await.expect("written");
     client.read_exact(&mut [0; 7]).await.expect("an answer");
     sleep(ms(500)).await;
-    assert_eq!(order(&mut fixture, paused(1_000, 0)).await, (0, 1));
-    assert_eq!(order(&mut fixture, paused(0, 1_000)).await, (0, 1));
-    assert_eq!(order(&mut fixture, paused(500, 500)).await, (1, 0));
+    assert_eq!(order(&mut fixture, 1_000).await, (0, 1));
+    assert_eq!(order(&mut fixture, 500).await, (1, 0));
     assert_eq!(read_to_close(&mut client).await, (vec![], StreamEnd::Reset));
 }
 
@@ -80,9 +68,9 @@ async fn a_client_that_waits_for_an_answer_is_passed_over() {
     sleep(ms(10)).await;
     waiting.write_all(b"request").await.expect("written");
     sleep(ms(3_000)).await;
-    assert_eq!(order(&mut fixture, paused(1_000, 100)).await, (1, 1));
+    assert_eq!(order(&mut fixture, 1_000).await, (1, 1));
     assert_eq!(read_to_close(&mut idle).await, (vec![], StreamEnd::Reset));
-    assert_eq!(order(&mut fixture, paused(1_000, 100)).await, (0, 1));
+    assert_eq!(order(&mut fixture, 1_000).await, (0, 1));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -92,5 +80,5 @@ async fn a_client_that_has_not_read_its_answer_is_passed_over() {
     // The upstream echoes these bytes, and the client's own buffer takes only half of them.
     slow.write_all(&[7; 128 * 1024]).await.expect("written");
     sleep(ms(3_000)).await;
-    assert_eq!(order(&mut fixture, paused(1_000, 100)).await, (0, 1));
+    assert_eq!(order(&mut fixture, 1_000).await, (0, 1));
 }

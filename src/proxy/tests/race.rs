@@ -8,27 +8,16 @@ use super::Behaviour::{
     SpeaksPlainText,
 };
 use super::*;
-use crate::engine::event::UpstreamEvent;
 use crate::engine::policy;
 use crate::proxy::DialOutcome;
+use crate::proxy::session::CLIENT_HELLO_TIMEOUT;
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn the_best_upstream_serves_the_client_and_is_reported() {
+async fn the_best_upstream_serves_the_client() {
     let mut fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
     let (mut client, port) = fixture.served_client().await;
     assert_eq!(port, 1);
-    assert_eq!(
-        fixture.events(),
-        [
-            (1, UpstreamEvent::Connected(ms(0))),
-            (
-                1,
-                UpstreamEvent::Answered {
-                    hello_bytes: hello_bytes()
-                }
-            )
-        ]
-    );
+    assert_eq!(fixture.failures(), [0; 0]);
     client.write_all(b"request").await.expect("written");
     let mut echo = [0; 7];
     client.read_exact(&mut echo).await.expect("read");
@@ -53,8 +42,8 @@ async fn a_silent_client_is_closed_after_10_s_without_any_dial() {
         read_to_close(&mut client).await,
         (vec![], StreamEnd::Closed)
     );
-    assert_eq!(begun.elapsed(), policy::CLIENT_HELLO_TIMEOUT);
-    assert!(fixture.net.dialled_ports().is_empty() && fixture.events().is_empty());
+    assert_eq!(begun.elapsed(), CLIENT_HELLO_TIMEOUT);
+    assert!(fixture.net.dialled_ports().is_empty() && fixture.failures().is_empty());
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -63,21 +52,7 @@ async fn after_a_refusal_the_next_upstream_is_dialled_at_once() {
     let begun = Instant::now();
     assert_eq!(fixture.served_client().await.1, 3);
     assert_eq!(begun.elapsed(), ms(0));
-    let seen = fixture.events();
-    assert_eq!(
-        seen,
-        [
-            (1, UpstreamEvent::Refused),
-            (2, UpstreamEvent::Refused),
-            (3, UpstreamEvent::Connected(ms(0))),
-            (
-                3,
-                UpstreamEvent::Answered {
-                    hello_bytes: hello_bytes()
-                }
-            )
-        ]
-    );
+    assert_eq!(fixture.failures(), [1, 2]);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -86,12 +61,7 @@ async fn an_address_that_does_not_answer_costs_only_the_attempt_delay() {
     let begun = Instant::now();
     assert_eq!(fixture.served_client().await.1, 3);
     assert_eq!(begun.elapsed(), 2 * ATTEMPT_DELAY);
-    let deadline = fixture.clock.now();
-    let overtaken = [
-        (1, UpstreamEvent::Overtaken { deadline }),
-        (2, UpstreamEvent::Overtaken { deadline }),
-    ];
-    assert_eq!(fixture.events()[1..3], overtaken);
+    assert_eq!(fixture.failures(), [1, 2]);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -99,18 +69,7 @@ async fn the_first_dial_to_connect_wins_and_a_later_one_is_not_blamed() {
     let mut fixture = Fixture::new(&[(1, ConnectsAfter(ms(80))), (2, ConnectsAfter(ms(80)))]);
     assert_eq!(fixture.served_client().await.1, 1);
     assert_eq!(fixture.net.dialled_ports(), [1, 2]);
-    assert_eq!(
-        fixture.events(),
-        [
-            (1, UpstreamEvent::Connected(ms(80))),
-            (
-                1,
-                UpstreamEvent::Answered {
-                    hello_bytes: hello_bytes()
-                }
-            )
-        ]
-    );
+    assert_eq!(fixture.failures(), [0; 0]);
     assert_eq!(
         fixture.proxy.stats().upstreams[&endpoint(2)].dials,
         [(DialOutcome::Dropped, 1)].into()
@@ -121,20 +80,11 @@ async fn the_first_dial_to_connect_wins_and_a_later_one_is_not_blamed() {
 async fn a_dial_times_out_after_2_s() {
     let mut fixture = Fixture::new(&[(1, DropsPackets)]);
     let _client = fixture.client_with_hello().await;
-    let mut waiting = fixture.clients_waiting();
-    waiting
-        .wait_for(|waiting| *waiting == 1)
-        .await
-        .expect("the client waits");
-    let deadline = fixture.clock.now();
-    assert_eq!(
-        deadline.since(crate::engine::Moment::START),
-        policy::DIAL_TIMEOUT
-    );
-    assert_eq!(
-        fixture.events(),
-        [(1, UpstreamEvent::DialTimedOut { deadline })]
-    );
+    sleep(policy::DIAL_TIMEOUT - ms(1)).await;
+    assert_eq!(fixture.clients_waiting(), 0);
+    sleep(ms(2)).await;
+    assert_eq!(fixture.clients_waiting(), 1);
+    assert_eq!(fixture.failures(), [1]);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -166,11 +116,7 @@ async fn a_load_balancer_is_redialled_after_all_others_and_at_most_four_times() 
         .routing
         .send_replace(with_load_balancer(1, &[1, 2, 3]));
     let _client = fixture.client_with_hello().await;
-    let mut waiting = fixture.clients_waiting();
-    waiting
-        .wait_for(|waiting| *waiting == 1)
-        .await
-        .expect("the client waits");
+    fixture.until_a_client_waits().await;
     assert_eq!(fixture.net.dialled_ports(), [1, 2, 3, 1, 1, 1, 1]);
 }
 
@@ -196,11 +142,7 @@ async fn a_load_balancer_that_does_not_answer_dials_is_dialled_once() {
     let fixture = Fixture::new(&[(1, DropsPackets)]);
     fixture.routing.send_replace(with_load_balancer(1, &[1]));
     let _client = fixture.client_with_hello().await;
-    let mut waiting = fixture.clients_waiting();
-    waiting
-        .wait_for(|waiting| *waiting == 1)
-        .await
-        .expect("the client waits");
+    fixture.until_a_client_waits().await;
     assert_eq!(fixture.net.dialled_ports(), [1]);
 }
 
@@ -219,23 +161,19 @@ async fn an_incomplete_client_hello_causes_neither_dials_nor_blame() {
     );
     assert_eq!(
         begun.elapsed(),
-        policy::CLIENT_HELLO_TIMEOUT,
+        CLIENT_HELLO_TIMEOUT,
         "counted from the accept, whatever the client sends meanwhile"
     );
     assert_eq!(
-        (fixture.events(), fixture.net.dialled_ports()),
+        (fixture.failures(), fixture.net.dialled_ports()),
         (vec![], vec![])
     );
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn an_error_of_this_node_is_reported_as_a_local_error() {
-    let mut fixture = Fixture::new(&[(1, LocalError), (2, Answers)]);
+async fn after_an_error_of_this_node_the_next_upstream_is_dialled() {
+    let fixture = Fixture::new(&[(1, LocalError), (2, Answers)]);
     assert_eq!(fixture.served_client().await.1, 2);
-    assert!(matches!(
-        fixture.events()[0],
-        (1, UpstreamEvent::LocalError(_))
-    ));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -247,7 +185,7 @@ async fn a_client_that_closes_ends_its_race_and_blames_no_upstream() {
     sleep(ms(5_000)).await;
     assert_eq!(fixture.net.dialled_ports(), [1]);
     assert_eq!(fixture.net.dials()[0].end, Some(StreamEnd::Closed));
-    assert_eq!(fixture.events(), [(1, UpstreamEvent::Connected(ms(0)))]);
+    assert_eq!(fixture.failures(), [0; 0]);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -258,11 +196,9 @@ async fn a_dial_that_has_timed_out_still_serves_its_client() {
         (&[(1, late), (2, late), (3, late)], 1, 3),
         (&[(1, DropsPackets), (2, late), (3, Refuses)], 2, 3),
     ] {
-        let mut fixture = Fixture::new(upstreams);
+        let fixture = Fixture::new(upstreams);
         assert_eq!(fixture.served_client().await.1, winner);
         assert_eq!(fixture.net.dialled_ports().len(), dials);
-        let sample = (winner, UpstreamEvent::Connected(ms(2_400)));
-        assert!(fixture.events().contains(&sample), "{upstreams:?}");
     }
 }
 

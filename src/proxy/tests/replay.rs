@@ -7,7 +7,7 @@ use super::Behaviour::{
     Answers, AnswersAfter, Closes, Echoes, Refuses, Resets, SendsAlert, Silent, SpeaksPlainText,
 };
 use super::*;
-use crate::engine::event::{HealthState, UpstreamEvent};
+use crate::engine::event::HealthState;
 
 #[tokio::test(crate = "lab::virtual_time")]
 async fn the_client_hello_of_a_hung_upstream_is_replayed_unchanged() {
@@ -15,15 +15,7 @@ async fn the_client_hello_of_a_hung_upstream_is_replayed_unchanged() {
     let begun = Instant::now();
     let (client, port) = fixture.served_client().await;
     assert_eq!((port, begun.elapsed()), (2, FIRST_BYTE_TIMEOUT));
-    assert_eq!(
-        fixture.events()[3],
-        (
-            1,
-            UpstreamEvent::NoFirstByte {
-                hello_bytes: hello_bytes()
-            }
-        )
-    );
+    assert_eq!(fixture.failures(), [1]);
     sleep(ms(1)).await;
     let dials = fixture.net.dials();
     assert_eq!(
@@ -143,8 +135,9 @@ async fn early_data_is_never_replayed() {
     client.write_all(&hello_with(&[42])).await.expect("written");
     sleep(ms(5_000)).await;
     assert_eq!(fixture.net.dialled_ports(), [1]);
-    assert!(
-        matches!(fixture.events()[1], (1, UpstreamEvent::Unanswered)),
+    assert_eq!(
+        fixture.failures(),
+        [1],
         "its silence is reported all the same"
     );
 }
@@ -190,13 +183,7 @@ async fn other_protocols_reach_one_upstream_and_any_answer_wins() {
         (b"GET / HTTP/1.0\r\n\r\n".to_vec(), StreamEnd::Closed)
     );
     assert_eq!(fixture.net.dialled_ports(), [1, 2]);
-    assert_eq!(
-        fixture.events(),
-        [
-            (1, UpstreamEvent::Refused),
-            (2, UpstreamEvent::Connected(ms(0)))
-        ]
-    );
+    assert_eq!(fixture.failures(), [1]);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -217,8 +204,8 @@ async fn a_close_or_reset_is_forwarded_if_nothing_may_be_replayed() {
         client.write_all(b"junk").await.expect("written");
         assert_eq!(read_to_close(&mut client).await, (vec![], ended));
         assert_eq!(
-            fixture.events(),
-            [(1, UpstreamEvent::Connected(ms(0)))],
+            fixture.failures(),
+            [0; 0],
             "without a ClientHello there is no blame"
         );
     }
@@ -230,20 +217,7 @@ async fn an_early_close_or_reset_moves_on_at_once_without_the_budget() {
     let begun = Instant::now();
     assert_eq!(fixture.served_client().await.1, 3);
     assert_eq!(begun.elapsed(), ms(0));
-    let seen = fixture.events();
-    assert!(
-        seen.contains(&(
-            1,
-            UpstreamEvent::ClosedEarly {
-                hello_bytes: hello_bytes()
-            }
-        )) && seen.contains(&(
-            2,
-            UpstreamEvent::ClosedEarly {
-                hello_bytes: hello_bytes()
-            }
-        ))
-    );
+    assert_eq!(fixture.failures(), [1, 2]);
     assert_eq!(fixture.proxy.stats().replays, 0);
 }
 
@@ -257,14 +231,7 @@ async fn a_tls_alert_is_forwarded_only_if_no_upstream_is_left() {
     let mut bytes = [0; 7];
     client.read_exact(&mut bytes).await.expect("the alert");
     assert_eq!(bytes, ALERT);
-    assert_eq!(
-        fixture.events(),
-        [
-            (1, UpstreamEvent::Connected(ms(0))),
-            (2, UpstreamEvent::Refused)
-        ],
-        "an alert is not reported as an answer"
-    );
+    assert_eq!(fixture.failures(), [2], "an alert is no failure");
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -287,7 +254,7 @@ async fn a_tls_alert_is_forwarded_even_if_its_upstream_is_down_by_then() {
 async fn an_answer_that_is_not_tls_moves_on_and_is_reported() {
     let mut fixture = Fixture::new(&[(1, SpeaksPlainText), (2, Answers)]);
     assert_eq!(fixture.served_client().await.1, 2);
-    assert!(fixture.events().contains(&(1, UpstreamEvent::NotTls)));
+    assert_eq!(fixture.failures(), [1]);
 
     let mut fixture = Fixture::new(&[(1, SpeaksPlainText)]);
     let mut client = fixture.client();
@@ -297,8 +264,8 @@ async fn an_answer_that_is_not_tls_moves_on_and_is_reported() {
         .expect("written");
     client.read_exact(&mut [0; 4]).await.expect("HTTP");
     assert_eq!(
-        fixture.events(),
-        [(1, UpstreamEvent::Connected(ms(0)))],
+        fixture.failures(),
+        [0; 0],
         "a plain-text client gets the plain-text answer"
     );
 }
@@ -309,7 +276,7 @@ async fn if_no_upstream_answers_with_tls_the_client_waits() {
     let mut client = fixture.client();
     client.write_all(&hello()).await.expect("written");
     sleep(ms(1_000)).await;
-    assert_eq!(*fixture.clients_waiting().borrow(), 1);
+    assert_eq!(fixture.clients_waiting(), 1);
     fixture.net.set_behaviour(1, Answers);
     fixture.proxy.release_clients();
     client.read_exact(&mut [0; 4]).await.expect("the handshake");
@@ -325,17 +292,4 @@ async fn moving_on_from_a_useless_answer_does_not_use_the_budget() {
         let counts = fixture.proxy.stats();
         assert_eq!(counts.replays, 0, "{play:?}");
     }
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
-async fn a_client_hello_that_no_upstream_answers_is_no_evidence() {
-    let mut fixture = Fixture::new(&[(1, Closes), (2, Silent), (3, Silent)]);
-    let _client = fixture.client_with_hello().await;
-    sleep(ms(5_000)).await;
-    let mut seen = fixture.events();
-    seen.retain(|(_, event)| !matches!(event, UpstreamEvent::Connected(_)));
-    assert_eq!(
-        seen,
-        [1, 2, 3].map(|port| (port, UpstreamEvent::Unanswered))
-    );
 }

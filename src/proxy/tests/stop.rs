@@ -6,7 +6,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::Behaviour::{Answers, Refuses, Silent};
 use super::*;
-use crate::engine::policy;
+use crate::proxy::DRAIN_TIMEOUT;
+use crate::proxy::clients::DRAIN_MIN_CONNECTION_AGE;
 
 #[tokio::test(crate = "lab::virtual_time")]
 async fn without_clients_the_proxy_stops_at_once() {
@@ -15,7 +16,7 @@ async fn without_clients_the_proxy_stops_at_once() {
     let begun = Instant::now();
     fixture
         .proxy
-        .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
+        .stop(DRAIN_TIMEOUT, CancellationToken::new())
         .await;
     assert_eq!(begun.elapsed(), ms(0));
     assert!(fixture.incoming.is_closed());
@@ -32,9 +33,7 @@ async fn new_clients_are_served_until_the_drain_ends_and_for_some_time_after() {
     let proxy = fixture.proxy.clone();
     let begun = Instant::now();
     let stopped = tokio::spawn(async move {
-        proxy
-            .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
-            .await;
+        proxy.stop(DRAIN_TIMEOUT, CancellationToken::new()).await;
     });
     sleep(ms(4_600)).await;
     let mut young = fixture.served_client().await.0;
@@ -42,7 +41,7 @@ async fn new_clients_are_served_until_the_drain_ends_and_for_some_time_after() {
     sleep(ms(399)).await;
     let mut last = fixture.client();
     assert_eq!(read_to_close(&mut old).await, (vec![], StreamEnd::Reset));
-    assert_eq!(begun.elapsed(), policy::DRAIN_TIMEOUT);
+    assert_eq!(begun.elapsed(), DRAIN_TIMEOUT);
     quick.write_all(&hello()).await.expect("written");
     last.write_all(&hello()).await.expect("written");
     assert_eq!(
@@ -54,19 +53,13 @@ async fn new_clients_are_served_until_the_drain_ends_and_for_some_time_after() {
     );
     drop(quick);
     assert_eq!(read_to_close(&mut young).await, (vec![], StreamEnd::Reset));
-    assert_eq!(
-        begun.elapsed(),
-        ms(4_600) + policy::DRAIN_MIN_CONNECTION_AGE
-    );
+    assert_eq!(begun.elapsed(), ms(4_600) + DRAIN_MIN_CONNECTION_AGE);
     assert_eq!(read_to_close(&mut last).await, (vec![], StreamEnd::Reset));
-    assert_eq!(
-        begun.elapsed(),
-        ms(4_999) + policy::DRAIN_MIN_CONNECTION_AGE
-    );
+    assert_eq!(begun.elapsed(), ms(4_999) + DRAIN_MIN_CONNECTION_AGE);
     stopped.await.expect("stopped");
     assert_eq!(
         (fixture.proxy.stats().clients, begun.elapsed()),
-        (0, ms(4_999) + policy::DRAIN_MIN_CONNECTION_AGE)
+        (0, ms(4_999) + DRAIN_MIN_CONNECTION_AGE)
     );
 }
 
@@ -77,9 +70,7 @@ async fn the_drain_ends_when_the_last_client_closes() {
     let proxy = fixture.proxy.clone();
     let begun = Instant::now();
     let stopped = tokio::spawn(async move {
-        proxy
-            .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
-            .await;
+        proxy.stop(DRAIN_TIMEOUT, CancellationToken::new()).await;
     });
     sleep(ms(700)).await;
     drop(client);
@@ -110,10 +101,10 @@ async fn a_forced_stop_resets_all_connections_at_once() {
         let force = CancellationToken::new();
         let begun = Instant::now();
         let second_signal = force.clone();
-        let stopped = tokio::spawn(async move { proxy.stop(policy::DRAIN_TIMEOUT, force).await });
+        let stopped = tokio::spawn(async move { proxy.stop(DRAIN_TIMEOUT, force).await });
         let mut old = fixture.served_client().await.0;
         sleep(after.saturating_sub(ms(200))).await;
-        let young = if after < policy::DRAIN_TIMEOUT {
+        let young = if after < DRAIN_TIMEOUT {
             Some(fixture.served_client().await.0)
         } else {
             None
@@ -138,16 +129,14 @@ async fn waiting_and_silent_clients_are_reset_when_the_drain_ends() {
     sleep(ms(1)).await;
     let begun = Instant::now();
     let stopped = tokio::spawn(async move {
-        proxy
-            .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
-            .await;
+        proxy.stop(DRAIN_TIMEOUT, CancellationToken::new()).await;
     });
     assert_eq!(
         read_to_close(&mut waiting).await,
         (vec![], StreamEnd::Reset)
     );
     assert_eq!(read_to_close(&mut silent).await, (vec![], StreamEnd::Reset));
-    assert_eq!(begun.elapsed(), policy::DRAIN_TIMEOUT);
+    assert_eq!(begun.elapsed(), DRAIN_TIMEOUT);
     stopped.await.expect("stopped");
 }
 

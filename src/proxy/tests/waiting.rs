@@ -7,13 +7,14 @@ use super::Behaviour::{Answers, Closes, ClosesAfter, ConnectsAfter, LocalError, 
 use super::*;
 use crate::engine::{Moment, Routing, policy};
 use crate::proxy::stats::RejectReason;
+use crate::proxy::wait_queue::RELEASE_BATCH_INTERVAL;
 
 #[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_waits_while_no_upstream_answers_and_is_served_when_released() {
     let fixture = Fixture::new(&[(1, Refuses), (2, Closes), (3, LocalError)]);
     let mut client = fixture.client_with_hello().await;
     sleep(ms(3_000)).await;
-    assert_eq!(*fixture.clients_waiting().borrow(), 1);
+    assert_eq!(fixture.clients_waiting(), 1);
     assert_eq!(
         fixture.net.dialled_ports(),
         [1, 2, 3],
@@ -23,10 +24,7 @@ async fn a_client_waits_while_no_upstream_answers_and_is_served_when_released() 
     fixture.proxy.release_clients();
     let begun = Instant::now();
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
-    assert_eq!(
-        (begun.elapsed(), *fixture.clients_waiting().borrow()),
-        (ms(0), 0)
-    );
+    assert_eq!((begun.elapsed(), fixture.clients_waiting()), (ms(0), 0));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -37,7 +35,7 @@ async fn with_an_empty_routing_clients_wait_until_they_are_released() {
     sleep(ms(1_000)).await;
     fixture.routing.send_replace(ready(&[1]));
     sleep(ms(1_000)).await;
-    assert_eq!(*fixture.clients_waiting().borrow(), 1);
+    assert_eq!(fixture.clients_waiting(), 1);
     fixture.proxy.release_clients();
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
 }
@@ -93,7 +91,7 @@ async fn waiting_clients_are_released_in_order_in_batches_of_32() {
         .iter()
         .map(|dial| (dial.at - begun).as_millis())
         .collect();
-    let pause = policy::RELEASE_BATCH_INTERVAL.as_millis();
+    let pause = RELEASE_BATCH_INTERVAL.as_millis();
     assert_eq!(
         dialled_after,
         [vec![0; 32], vec![pause; 32], vec![2 * pause; 16]].concat()
@@ -140,7 +138,7 @@ async fn a_client_that_raced_during_a_release_releases_no_other_client() {
         21 * 2,
         "each late client dials both upstreams again, and no other client dials"
     );
-    assert_eq!(*fixture.clients_waiting().borrow(), 221);
+    assert_eq!(fixture.clients_waiting(), 221);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -150,10 +148,7 @@ async fn a_release_does_not_apply_to_clients_that_arrive_later() {
     let _client = fixture.client_with_hello().await;
     sleep(ms(1_000)).await;
     assert_eq!(
-        (
-            fixture.net.dialled_ports().len(),
-            *fixture.clients_waiting().borrow()
-        ),
+        (fixture.net.dialled_ports().len(), fixture.clients_waiting()),
         (1, 1)
     );
 }
@@ -166,7 +161,7 @@ async fn at_most_1024_clients_wait_and_a_closed_one_frees_its_slot() {
         clients.push(fixture.client_with_hello().await);
     }
     sleep(ms(1)).await;
-    assert_eq!(*fixture.clients_waiting().borrow(), 1024);
+    assert_eq!(fixture.clients_waiting(), 1024);
     let mut surplus = fixture.client_with_hello().await;
     assert_eq!(
         read_to_close(&mut surplus).await,
@@ -178,17 +173,14 @@ async fn at_most_1024_clients_wait_and_a_closed_one_frees_its_slot() {
     );
     clients.pop();
     sleep(ms(1)).await;
-    assert_eq!(*fixture.clients_waiting().borrow(), 1023);
+    assert_eq!(fixture.clients_waiting(), 1023);
     clients.push(fixture.client_with_hello().await);
     sleep(ms(1)).await;
-    assert_eq!(*fixture.clients_waiting().borrow(), 1024);
+    assert_eq!(fixture.clients_waiting(), 1024);
     clients.clear();
     sleep(ms(1)).await;
     assert_eq!(
-        (
-            *fixture.clients_waiting().borrow(),
-            fixture.proxy.stats().clients
-        ),
+        (fixture.clients_waiting(), fixture.proxy.stats().clients),
         (0, 0)
     );
 }

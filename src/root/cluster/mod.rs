@@ -63,7 +63,7 @@ impl Cluster {
         Ok(serde_json::to_vec_pretty(self)?)
     }
 
-    /// Sorted, so that the agent's configuration stays the same when an apiserver leaves the list.
+    /// Sorted, so that the agent's seeds stay the same when an apiserver leaves the list.
     pub(crate) fn apiservers(&self) -> Vec<SocketAddr> {
         let all = self.listed.iter().chain(self.departed.keys());
         Vec::from_iter(BTreeSet::from_iter(all.copied()))

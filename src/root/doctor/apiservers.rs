@@ -102,7 +102,7 @@ async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, V
         server_names.insert(endpoint.addr(), None);
     }
     for addr in config
-        .service_endpoints
+        .all_service_endpoints()
         .iter()
         .chain(&config.local_apiserver)
     {

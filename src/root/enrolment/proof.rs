@@ -6,9 +6,7 @@ use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::Status;
-use crate::engine::policy::{
-    HEARTBEAT_INTERVAL, MAX_NEEDED_PROBE_DELAY, PATH_CHECK_INTERVAL, REDIRECT_HOLD_DOWN,
-};
+use crate::engine::policy::{HEARTBEAT_INTERVAL, PATH_CHECK_INTERVAL, REDIRECT_HOLD_DOWN};
 use crate::engine::verdict::{Level, Verdict};
 use crate::root::state::agent_status;
 
@@ -34,7 +32,7 @@ pub(super) async fn wait() -> Result<Verdict> {
         {
             let lasted = protects_since.get_or_insert_with(Instant::now).elapsed();
             let is_fresh = status.verdict.checked_s_ago.is_some_and(|age| age < waited);
-            if is_fresh && (is_complete(&status) || lasted > settling_time(&status)) {
+            if is_fresh && (is_complete(&status) || lasted > PATH_CHECK_INTERVAL) {
                 return Ok(status.verdict);
             }
         } else {
@@ -43,16 +41,6 @@ pub(super) async fn wait() -> Result<Verdict> {
         sleep(HEARTBEAT_INTERVAL).await;
     }
     Ok(agent_status().await?.verdict)
-}
-
-/// Keys and a token reach the agent within seconds, and it takes as long to notice that gossip gets no
-/// answer. The agent then has to try the token, which a node without gossip does only slowly.
-fn settling_time(status: &Status) -> Duration {
-    if status.upstreams.iter().any(|one| one.readiness_unknown) {
-        PATH_CHECK_INTERVAL + MAX_NEEDED_PROBE_DELAY
-    } else {
-        PATH_CHECK_INTERVAL
-    }
 }
 
 /// Whether waiting could neither remove a finding nor add one about gossip. A core member may be

@@ -24,6 +24,8 @@ use tower::{BoxError, ServiceBuilder};
 
 use super::kubeconfig::Kubeconfig;
 use super::transport::Transport;
+use crate::config::HostPort;
+use crate::engine::ownership::DIRECT_PROTOCOL;
 use crate::probe::with_identity;
 
 pub(crate) struct Client {
@@ -34,6 +36,17 @@ impl Client {
     /// The client asks `apiservers` if the kubeconfig's server does not answer.
     pub(crate) fn new(kubeconfig: &Kubeconfig, apiservers: &[SocketAddr]) -> Result<Client> {
         Client::with_tls(kubeconfig, apiservers, tls(&kubeconfig.config)?)
+    }
+
+    /// A client that asks only this endpoint of the cluster, even if the endpoint is redirected.
+    pub(crate) fn of_load_balancer(kubeconfig: &Kubeconfig, server: HostPort) -> Result<Client> {
+        let mut tls = tls(&kubeconfig.config)?;
+        tls.alpn_protocols = vec![DIRECT_PROTOCOL.to_vec()];
+        let kubeconfig = Kubeconfig {
+            server,
+            ..kubeconfig.clone()
+        };
+        Client::with_tls(&kubeconfig, &[], tls)
     }
 
     pub(super) fn with_tls(

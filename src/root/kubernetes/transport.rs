@@ -56,7 +56,7 @@ impl Transport {
         mut apiservers: Vec<SocketAddr>,
         mut tls: ClientConfig,
     ) -> Transport {
-        tls.alpn_protocols = vec![b"h2".to_vec()];
+        tls.alpn_protocols.insert(0, b"h2".to_vec());
         // A resumed session would skip the check of the certificate.
         tls.resumption = rustls::client::Resumption::disabled();
         apiservers.shuffle(&mut rand::rng());

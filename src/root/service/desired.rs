@@ -171,6 +171,7 @@ fn agent_settings(operator: &[u8], node: &Node) -> Result<Settings, ConfigError>
                 load_balancers: None,
                 static_endpoints: None,
                 service_endpoints: None,
+                former_service_endpoints: None,
                 redirect: None,
                 steer_pods: None,
                 ..settings.clone().overlay(&found_settings(node, &settings))
@@ -203,13 +204,8 @@ pub(crate) fn found_settings(node: &Node, operator: &Settings) -> Settings {
         cluster: Some(name.to_owned()),
         keyring: Some(File::Keyring.path()),
         seeds: Some(seeds(cluster, operator)),
-        service_endpoints: Some(
-            cluster
-                .apiservers()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-        ),
+        service_endpoints: Some(cluster.listed.iter().map(ToString::to_string).collect()),
+        former_service_endpoints: Some(cluster.departed.keys().map(ToString::to_string).collect()),
         redirect: cluster.endpoint.redirect().map(str::to_owned),
         ca: Some(File::Ca.path()),
         ..Settings::default()
@@ -357,7 +353,8 @@ mod tests {
             (Some(worker()), "keyring: /k", "keyring", "/var/lib/prismesh-root/keyring"),
             (Some(worker()), "", "node", ""),
             (Some(worker()), "", "ca", "/var/lib/prismesh-root/ca.crt"),
-            (Some(worker()), "", "service-endpoints", "10.0.0.1:6443 10.0.0.2:6443"),
+            (Some(worker()), "", "service-endpoints", "10.0.0.1:6443"),
+            (Some(worker()), "", "former-service-endpoints", "10.0.0.2:6443"),
             (Some(worker()), "gossip-listen: 0.0.0.0:8000", "seeds", "10.0.0.1:8000 10.0.0.2:8000"),
             (Some(worker()), "", "probe-token-file", "/var/lib/prismesh-root/probe-token"),
             (Some(Membership { secret: None, ..worker() }), "", "redirect", "lb:6443"),

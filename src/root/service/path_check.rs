@@ -19,9 +19,7 @@ use super::problems::Problems;
 use crate::agent::root_problems::PathCheck;
 use crate::config::redirect::Redirect;
 use crate::config::{Config, DEFAULT_CA, HostPort, MAX_FILE_BYTES};
-use crate::engine::policy::{
-    MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL, PATH_CHECK_INTERVAL, PROBE_CONNECTION_LIFETIME,
-};
+use crate::engine::policy::PATH_CHECK_INTERVAL;
 use crate::engine::verdict::{Finding, Paths};
 use crate::probe::Trust;
 use crate::root::client_file::ClientFile;
@@ -153,7 +151,13 @@ async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<()
 
 fn check_list(config: &Config, cluster_ip: SocketAddr) -> Result<(), Finding> {
     let is_of_family = |one: &&SocketAddr| one.is_ipv4() == cluster_ip.is_ipv4();
-    if config.service_endpoints.iter().filter(is_of_family).count() > 1 {
+    if config
+        .all_service_endpoints()
+        .iter()
+        .filter(is_of_family)
+        .count()
+        > 1
+    {
         return Ok(());
     }
     Err(Finding::unprotected(
@@ -172,6 +176,11 @@ fn check_is_active(address: SocketAddr, active: &[IpAddr]) -> Result<(), Finding
     ))
 }
 
+/// The time between two handshakes through the redirect that succeed.
+const HANDSHAKE_INTERVAL: Duration = Duration::from_mins(5);
+const MIN_HANDSHAKE_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_HANDSHAKE_BACKOFF: Duration = Duration::from_mins(1);
+
 /// The result of the last handshake through the redirect.
 struct Certificate {
     result: Result<(), Finding>,
@@ -185,7 +194,7 @@ impl Certificate {
         Certificate {
             result: Ok(()),
             due: Instant::now(),
-            backoff: MIN_PROBE_INTERVAL,
+            backoff: MIN_HANDSHAKE_BACKOFF,
         }
     }
 
@@ -198,10 +207,10 @@ impl Certificate {
         if Instant::now() >= self.due {
             self.result = handshake(config, host, address).await;
             let pause = if self.result.is_ok() {
-                self.backoff = MIN_PROBE_INTERVAL;
-                PROBE_CONNECTION_LIFETIME
+                self.backoff = MIN_HANDSHAKE_BACKOFF;
+                HANDSHAKE_INTERVAL
             } else {
-                self.backoff = MAX_PROBE_GAP_IN_USE.min(2 * self.backoff);
+                self.backoff = MAX_HANDSHAKE_BACKOFF.min(2 * self.backoff);
                 self.backoff
             };
             self.due = Instant::now() + pause.mul_f64(rand::random_range(0.75..1.25));

@@ -141,8 +141,7 @@ impl Watcher<'_> {
     }
 
     async fn session(&mut self, kubeconfig: &Kubeconfig, backoff: &mut Backoff) -> Result<()> {
-        let client = self.client(kubeconfig.clone()).await?;
-        let mut objects = Objects::fetch(&client, &self.node.access).await?;
+        let (client, mut objects) = self.fetch(kubeconfig).await?;
         self.problems
             .update(Topic::Rights, &self.check_rights(&objects));
         self.repair_secret(&client, &objects).await;
@@ -176,16 +175,50 @@ impl Watcher<'_> {
         }
     }
 
+    /// Reads all objects, and returns them with the client that the session should use.
+    ///
+    /// The agent may lead this client to a last resort, such as an apiserver whose etcd was emptied.
+    /// Its list names only itself. So if apiservers are missing, the load balancer has the last word.
+    async fn fetch(&self, kubeconfig: &Kubeconfig) -> Result<(Client, Objects)> {
+        let read = async |client: Result<Client>| {
+            let client = client?;
+            let objects = Objects::fetch(&client, &self.node.access).await?;
+            anyhow::Ok((client, objects))
+        };
+        let known = Cluster::last_known();
+        let (own, apiservers) = (kubeconfig.clone(), known.apiservers());
+        let mut first = read(self.client(move || Client::new(&own, &apiservers)).await).await?;
+        let endpoint = known.endpoint.redirect().and_then(|text| text.parse().ok());
+        let Some(server) = endpoint.filter(|_| !known.listed.is_subset(&first.1.listed)) else {
+            return Ok(first);
+        };
+        let own = kubeconfig.clone();
+        match read(
+            self.client(move || Client::of_load_balancer(&own, server))
+                .await,
+        )
+        .await
+        {
+            Ok(second) if second.1.listed != first.1.listed => Ok(second),
+            // With that list, this node would never return to the apiservers that it knows.
+            Err(_) if known.listed.is_disjoint(&first.1.listed) => {
+                first.1.listed = known.listed;
+                Ok(first)
+            }
+            _ => Ok(first),
+        }
+    }
+
     /// Runs the kubeconfig's `exec` program on another thread, so that the passes go on if it hangs.
-    async fn client(&self, kubeconfig: Kubeconfig) -> Result<Client> {
+    async fn client(
+        &self,
+        make: impl FnOnce() -> Result<Client> + Send + 'static,
+    ) -> Result<Client> {
         let (sender, mut client) = oneshot::channel();
         let runtime = Handle::current();
         std::thread::Builder::new().spawn(move || {
             let _context = runtime.enter();
-            let _ = sender.send(Client::new(
-                &kubeconfig,
-                &Cluster::last_known().apiservers(),
-            ));
+            let _ = sender.send(make());
         })?;
         if let Ok(client) = timeout(CHECK_INTERVAL / 2, &mut client).await {
             return client?;

@@ -1,10 +1,8 @@
 //! TCP sockets of the kernel.
 //!
-//! All socket options of the data path are set here. The keepalive of upstream connections is
-//! shorter than that of client connections, because a dead upstream must be noticed even if no
-//! probe notices. Neither side has `TCP_USER_TIMEOUT`, which mistakes a closed window for a dead
-//! remote end: a client (`kubectl logs | less`) and an apiserver may stop reading for any time.
-//! [`liveness`](crate::engine::liveness) evaluates unacknowledged data instead.
+//! All socket options of the data path are set here. Neither side has `TCP_USER_TIMEOUT`, which
+//! mistakes a closed window for a dead remote end: a client (`kubectl logs | less`) and an apiserver
+//! may stop reading for any time.
 //!
 //! Inherited sockets enter through [`RealListener::from_std`]. These sockets are only closed, never
 //! shut down, because the service manager may continue to listen.
@@ -26,13 +24,18 @@ use super::datagram::{allow_nonlocal, has_route};
 use super::sock_diag;
 use super::socket_table::canonical;
 use super::tcp_info::{ack_state, silence};
-use crate::engine::liveness::AckState;
-use crate::engine::policy::{
-    CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES,
-    UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
-};
+use crate::engine::policy::CLIENT_KEEPALIVE_IDLE;
 use crate::world::address::wildcard_for;
-use crate::world::{BoxFuture, Listener, Net, Stream};
+use crate::world::{AckState, BoxFuture, Listener, Net, Stream};
+
+/// The idle time before a keepalive to an upstream, and the time between two. A client's own
+/// keepalives end at this agent, so the agent sends them in its place. The value is Go's default.
+const UPSTREAM_KEEPALIVE: Duration = Duration::from_secs(15);
+/// Time between two keepalives to a client. Linux waits this long after an acknowledged keepalive too.
+const CLIENT_KEEPALIVE_INTERVAL: Duration = CLIENT_KEEPALIVE_IDLE;
+/// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all.
+/// The kernel's defaults (9 keepalives, 75 s apart) take twelve minutes.
+const CLIENT_KEEPALIVE_PROBES: u32 = 14;
 
 /// Connections that the kernel queues before they are accepted. The kernel limits this to
 /// `net.core.somaxconn` (4096 since Linux 5.4).
@@ -83,9 +86,8 @@ fn upstream_socket(to: SocketAddr) -> io::Result<TcpSocket> {
     socket.set_nodelay(true)?;
     let options = SockRef::from(&socket);
     let keepalive = TcpKeepalive::new()
-        .with_time(UPSTREAM_KEEPALIVE_IDLE)
-        .with_interval(UPSTREAM_KEEPALIVE_INTERVAL)
-        .with_retries(UPSTREAM_KEEPALIVE_PROBES);
+        .with_time(UPSTREAM_KEEPALIVE)
+        .with_interval(UPSTREAM_KEEPALIVE);
     options.set_tcp_keepalive(&keepalive)?;
     Ok(socket)
 }
@@ -288,6 +290,15 @@ impl AsyncWrite for RealStream {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
 
+    /// Otherwise each TLS record of a flight would be a segment of its own.
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write_vectored(cx, parts)
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_flush(cx)
     }
@@ -375,8 +386,8 @@ mod tests {
             (
                 true,
                 false,
-                UPSTREAM_KEEPALIVE_IDLE,
-                UPSTREAM_KEEPALIVE_INTERVAL,
+                UPSTREAM_KEEPALIVE,
+                UPSTREAM_KEEPALIVE,
                 Duration::ZERO
             )
         );

@@ -9,7 +9,7 @@ use std::mem::size_of;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
-use crate::engine::liveness::{AckState, RemoteEnd, Unacknowledged};
+use crate::world::{AckState, RemoteEnd};
 
 // Values of `tcpi_state`, from the kernel's `tcp_states.h`.
 const ESTABLISHED: u8 = 1;
@@ -20,32 +20,11 @@ const CLOSING: u8 = 11;
 
 /// Fails if the socket is not a TCP socket.
 pub(crate) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
-    let (info, filled) = tcp_info(socket)?;
-    // Since Linux 5.4 the kernel reports the window of the remote end.
-    let tells_window =
-        filled >= std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd) + size_of::<u32>();
-    let window_closed = !tells_window
-        || info.tcpi_snd_wnd == 0
-        || (info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0);
-    // `tcpi_unacked` counts segments in flight. `tcpi_probes` counts unanswered zero-window probes
-    // and keepalives alike, so the window tells the two apart.
-    let unacknowledged = match (info.tcpi_unacked, info.tcpi_probes) {
-        (0, 0) if info.tcpi_notsent_bytes > 0 => Unacknowledged::FreshData,
-        (0, 0) => Unacknowledged::Nothing,
-        (0, probes) if window_closed => Unacknowledged::WindowProbes(probes.into()),
-        (0, _) => Unacknowledged::Keepalives,
-        (_, 0) if info.tcpi_retransmits == 0 => Unacknowledged::FreshData,
-        _ => Unacknowledged::Data,
-    };
+    let info = tcp_info(socket)?;
     Ok(AckState {
-        unacknowledged,
-        // Received data counts as an ack too: a connection that only receives never gets a pure
-        // ack.
-        since_acknowledged: Duration::from_millis(
-            info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into(),
-        ),
+        has_unacknowledged: info.tcpi_unacked > 0 || info.tcpi_notsent_bytes > 0,
         acknowledged_bytes: info.tcpi_bytes_acked,
-        has_sent: info.tcpi_data_segs_in > 0,
+        retransmissions: info.tcpi_total_retrans,
         round_trip: Duration::from_micros(info.tcpi_rtt.into()),
         remote_end: match info.tcpi_state {
             CLOSE => RemoteEnd::Gone,
@@ -57,13 +36,12 @@ pub(crate) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
 
 /// The time since the handshake, if the connection is open and has received no data.
 pub(super) fn silence(socket: impl AsFd) -> Option<Duration> {
-    let (info, _) = tcp_info(socket).ok()?;
+    let info = tcp_info(socket).ok()?;
     (info.tcpi_state == ESTABLISHED && info.tcpi_data_segs_in == 0)
         .then(|| Duration::from_millis(info.tcpi_last_data_recv.into()))
 }
 
-/// The structure, and the number of its bytes that the kernel filled.
-fn tcp_info(socket: impl AsFd) -> io::Result<(libc::tcp_info, usize)> {
+fn tcp_info(socket: impl AsFd) -> io::Result<libc::tcp_info> {
     let fd = socket.as_fd().as_raw_fd();
     #[expect(
         unsafe_code,
@@ -81,7 +59,7 @@ fn tcp_info(socket: impl AsFd) -> io::Result<(libc::tcp_info, usize)> {
             std::ptr::from_mut(&mut length),
         );
         if got == 0 {
-            Ok((info, usize::try_from(length).map_err(io::Error::other)?))
+            Ok(info)
         } else {
             Err(io::Error::last_os_error())
         }
@@ -90,33 +68,18 @@ fn tcp_info(socket: impl AsFd) -> io::Result<(libc::tcp_info, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Read as _, Write as _};
+    use std::io::Write as _;
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
 
     #[test]
-    fn a_remote_that_does_not_read_has_a_closed_window_and_acknowledges() {
+    fn bytes_that_wait_for_a_closed_window_are_unacknowledged() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut here = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (mut there, _) = listener.accept().unwrap();
-        assert_eq!(
-            ack_state(&here).unwrap().unacknowledged,
-            Unacknowledged::Nothing
-        );
-        assert!(!ack_state(&here).unwrap().has_sent);
-        there.write_all(b"something").unwrap();
-        here.read_exact(&mut [0; 9]).unwrap();
-        assert!(ack_state(&here).unwrap().has_sent);
+        assert!(!ack_state(&here).unwrap().has_unacknowledged);
         here.set_nonblocking(true).unwrap();
         while here.write(&[0; 65_536]).is_ok() {}
-        let state = ack_state(&here).unwrap();
-        assert!(
-            matches!(
-                state.unacknowledged,
-                Unacknowledged::FreshData | Unacknowledged::WindowProbes(_)
-            ),
-            "{state:?}"
-        );
+        assert!(ack_state(&here).unwrap().is_delivering());
     }
 }

@@ -22,7 +22,7 @@ use crate::time::{POLL_INTERVAL, START_TIMEOUT, TIMEOUT, allowed, is_strict, wai
 pub const CLUSTER: &str = "lab";
 const DEFAULT_HOST: u8 = 31;
 /// The settings whose value is a list. The flag of each has the singular.
-const LISTS: [&str; 8] = [
+const LISTS: [&str; 9] = [
     "listen",
     "seeds",
     "gossip-allow-cidrs",
@@ -31,6 +31,7 @@ const LISTS: [&str; 8] = [
     "load-balancers",
     "static-endpoints",
     "service-endpoints",
+    "former-service-endpoints",
 ];
 
 /// An agent that is not started yet. [`Lab::agent`] creates it.

@@ -74,8 +74,8 @@ async fn check_slow_readyz(delays: [u64; 2]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_readyz_that_takes_1300_ms_resets_no_quiet_connection() -> Result<()> {
-    check_slow_readyz([1_300, 0]).await
+async fn a_readyz_that_times_out_resets_no_quiet_connection() -> Result<()> {
+    check_slow_readyz([60_000, 0]).await
 }
 
 #[tokio::test]
@@ -215,48 +215,12 @@ fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
     })
 }
 
-#[test]
-fn short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase() -> Result<()> {
-    in_namespace(async {
-        let env = TestEnv::new().await?;
-        // The agent checks the connections of each endpoint separately, so many endpoints give many
-        // phases.
-        let hosts: Vec<u8> = (101..=110).collect();
-        let (_apiservers, agent) = env.start_agent_with_apiservers(&hosts).await?;
-        let mut clients = Vec::new();
-        // The kernel sends a keepalive probe 2 s after the last packet of a connection.
-        for _ in 0..40 {
-            clients.push(RawClient::connect(&env, &agent).await?);
-            sleep(millis(50)).await;
-        }
-        let mut longest = Duration::ZERO;
-        for loss_ms in [2_700, 2_750] {
-            sleep(secs(3)).await;
-            // Each loss has its own end: the time that it takes to start the others must not
-            // lengthen it.
-            let mut losses = Vec::new();
-            for host in &hosts {
-                losses.push((Instant::now(), Blackhole::start(env.endpoint(*host).ip())?));
-            }
-            for (begin, blackhole) in losses {
-                sleep_until(begin + millis(loss_ms)).await;
-                drop(blackhole);
-                longest = longest.max(begin.elapsed());
-            }
-        }
-        print_measurement(&format!("the longest loss took {longest:?}"));
-        if !was_in_time(longest, millis(2_900)) {
-            return agent.check_no_panic().await;
-        }
-        sleep(secs(3)).await;
-        check_all_kept(&mut clients, &agent).await
-    })
-}
-
 #[tokio::test]
 async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> Result<()> {
-    let (env, [mut apiserver, _other], agent) = start_with_fallback(|_| ()).await?;
+    let env = TestEnv::new().await?;
+    let (mut apiserver, agent) = start_before_fallback(&env).await?;
     let mut clients = connect_nine(&env, &agent).await?;
+    let _other = start_fallback(&env, &agent).await?;
     let begin = Instant::now();
     apiserver.suspend()?;
     sleep(secs(3)).await;
@@ -278,7 +242,11 @@ async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> 
 #[tokio::test]
 async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> Result<()> {
     let env = TestEnv::new().await?;
-    let (mut apiserver, agent) = start_before_fallback(&env).await?;
+    env.create_keyring()?;
+    let mut apiserver = env.start_apiserver(11).await?;
+    // Only an apiserver's own node probes it often.
+    let agent = env.agent().gossip(env.keyring()).apiserver(11);
+    let agent = agent.endpoint(12).start_ready(&[11]).await?;
     let mut like_exec = [RawClient::connect(&env, &agent).await?];
     let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
     let _other = start_fallback(&env, &agent).await?;
@@ -286,7 +254,7 @@ async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> R
     let end = timeout(allowed(secs(8)), http2.read_to_end(&mut Vec::new())).await;
     ensure!(matches!(end, Ok(Err(_))), "{end:?}\n{}", agent.log());
     let series = format!(
-        "prismesh_upstream_resets_total{{endpoint=\"{}\",source=\"static\",reason=\"etcd_lost\"}}",
+        "prismesh_upstream_resets_total{{endpoint=\"{}\",source=\"local\",reason=\"without_etcd\"}}",
         env.endpoint(11)
     );
     agent
@@ -298,12 +266,15 @@ async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> R
 
 /// The apiserver runs for a moment every 1.5 s, in which it answers all that has arrived.
 #[tokio::test]
+#[ignore = "takes 40 s"]
 async fn a_starved_apiserver_loses_its_http_2_connections_and_no_others() -> Result<()> {
     let env = TestEnv::new().await?;
     let (mut apiserver, agent) = start_before_fallback(&env).await?;
     let mut like_exec = [RawClient::connect(&env, &agent).await?];
     let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
     let _other = start_fallback(&env, &agent).await?;
+    // Promise 2: the other apiserver must have been healthy for this long.
+    sleep(secs(30)).await;
     let (mut rest, deadline) = (Vec::new(), Instant::now() + allowed(secs(10)));
     let end = loop {
         apiserver.suspend()?;
@@ -332,6 +303,8 @@ async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> 
     let begin = Instant::now();
     let mut down = false;
     while begin.elapsed() < if down { secs(14) } else { allowed(secs(14)) } {
+        // Pings still work, so only a new client shows the fault.
+        let _ = env.client(&agent, "/")?.get(secs(1)).await;
         active
             .get("/still-there")
             .await
@@ -345,29 +318,6 @@ async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> 
         agent.log()
     );
     check_all_kept(&mut clients, &agent).await
-}
-
-/// Only the busy connection shows that the process runs, and that connection is moved.
-#[tokio::test]
-async fn a_quiet_exec_stays_on_a_sick_apiserver_that_has_served_others() -> Result<()> {
-    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0prismesh";
-    let env = TestEnv::new().await?;
-    let (apiserver, agent) = start_before_fallback(&env).await?;
-    let mut like_exec = [RawClient::connect(&env, &agent).await?];
-    let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
-    http2.write_all(PREFACE_AND_SETTINGS).await?;
-    let _other = start_fallback(&env, &agent).await?;
-    lab::netns::run(&format!("prlimit --pid={} --nofile=8", apiserver.pid()))?;
-    let pings = async {
-        while http2.write_all(PING).await.is_ok() {
-            sleep(millis(300)).await;
-        }
-    };
-    let reset = timeout(allowed(secs(10)), pings).await;
-    reset.with_context(|| agent.log())?;
-    sleep(QUIET_TIME).await;
-    check_connections(&mut like_exec).await
 }
 
 /// A minute after the close, the apiserver's kernel forgets the connection and no longer

@@ -59,17 +59,17 @@ async fn each_misbehaviour_leads_to_its_state_and_status_names_the_reason() -> R
             "the certificate expired at",
         ),
         (
-            "answers /readyz after 3 s",
-            &|options| options.readyz_delay_ms = 3000,
+            "answers /readyz after a minute",
+            &|options| options.readyz_delay_ms = 60_000,
             "not-ready",
-            "completes the TLS handshake, but /readyz times out",
+            "times out",
         ),
         ("answers 401", &readyz(401), "ready", "readiness unknown"),
         ("answers 403", &readyz(403), "ready", "readiness unknown"),
         ("answers 404", &readyz(404), "down", "answered 404"),
-        ("answers 429", &readyz(429), "not-ready", "not ready"),
-        ("answers 500", &readyz(500), "not-ready", "not ready"),
-        ("answers 503", &readyz(503), "not-ready", "not ready"),
+        ("answers 429", &readyz(429), "not-ready", "/readyz fails"),
+        ("answers 500", &readyz(500), "not-ready", "/readyz fails"),
+        ("answers 503", &readyz(503), "not-ready", "/readyz fails"),
     ];
     let (mut agent, mut apiservers) = (env.agent(), Vec::new());
     for (host, (name, change, ..)) in (101..).zip(cases) {

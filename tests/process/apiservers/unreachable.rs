@@ -20,11 +20,6 @@ fn an_endpoint_without_a_route_is_down_and_status_names_the_errno() -> Result<()
     with_routing_rules(one_unreachable())
 }
 
-#[test]
-fn without_any_route_no_endpoint_is_down() -> Result<()> {
-    with_routing_rules(all_unreachable())
-}
-
 async fn one_unreachable() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     run("ip route add unreachable default table 100")?;
@@ -40,7 +35,12 @@ async fn one_unreachable() -> Result<()> {
             .wait_for_state(env.endpoint(11), "down", TIMEOUT)
             .await
             .context(action)?;
-        let shown = agent.run_subcommand("status")?;
+        // An agent that has no connection for pings yet sees the error of its dial.
+        let late = env.agent().node("late", 32);
+        let late = late.endpoints(&[11, 12]).start_ready(&[12]).await?;
+        late.wait_for_state(env.endpoint(11), "down", TIMEOUT)
+            .await?;
+        let shown = late.run_subcommand("status")?;
         ensure!(
             unwrapped(&shown).contains(errno),
             "{action}: status does not name {errno}:\n{shown}"
@@ -53,43 +53,10 @@ async fn one_unreachable() -> Result<()> {
             );
         }
         run(&format!("ip rule del {rule}"))?;
-        // Each round is a flap, so the last recovery is damped for 8 s.
         agent
-            .wait_for_state(env.endpoint(11), "ready", secs(8) + TIMEOUT)
+            .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
             .await
             .context(action)?;
-    }
-    // The same for an agent that starts while the endpoint is unreachable.
-    let rule = format!("to {}/32 pref 10 prohibit", env.subnet.ip(11));
-    run(&format!("ip rule add {rule}"))?;
-    let late = env.agent().node("late", 32);
-    let late = late.endpoints(&[11, 12]).start_ready(&[12]).await?;
-    late.wait_for_state(env.endpoint(11), "down", TIMEOUT)
-        .await?;
-    run(&format!("ip rule del {rule}"))?;
-    agent.check_no_panic().await
-}
-
-async fn all_unreachable() -> Result<()> {
-    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
-    let _watcher = env.start_watch(&agent).await?;
-    // One rule for both: if one endpoint still connected after the other had lost its route, that
-    // one would rightly be down.
-    run(&format!(
-        "ip rule add to {}/29 pref 10 prohibit",
-        env.subnet.ip(8)
-    ))?;
-    sleep(secs(5)).await;
-    for host in [11, 12] {
-        ensure!(
-            agent
-                .upstream(env.endpoint(host))
-                .await?
-                .context("the endpoint")?["state"]
-                != "down",
-            "{host} is down:\n{}",
-            agent.log()
-        );
     }
     agent.check_no_panic().await
 }

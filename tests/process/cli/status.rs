@@ -9,8 +9,8 @@ const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"pro
 "admin":"127.0.0.1:7446","gossip":"[::]:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
 "started_s_ago":3.5,"verdict":{"level":"degraded","reason":"no CA","remedy":"set one","checked_s_ago":null,
 "findings":[{"level":"degraded","reason":"no CA","remedy":"set one"}]},"upstreams":[
-{"endpoint":"10.0.0.11:6443","state":"ready","reason":"","unreachable":false,"sources":["gossip","load_balancer"],"rtt_ms":0.4123,"peer_rtt_ms":0.52,"connections":3,"best":true,"eligible":true},
-{"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","unreachable":false,"eligible":false,"sources":["cache"],"rtt_ms":null,"connections":0,"best":false}],
+{"endpoint":"10.0.0.11:6443","state":"ready","reason":"","sources":["gossip","load_balancer"],"rtt_ms":0.4123,"peer_rtt_ms":0.52,"connections":3,"best":true,"eligible":true},
+{"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","eligible":false,"sources":["cache"],"rtt_ms":null,"connections":0,"best":false}],
 "peers":[{"node":"abcdefgh","name":"cp1","core":true,"generation":1,"endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
 {"node":"zzzzzzzz","name":"w2","core":false,"generation":1,"endpoints":[],"keys":[],"role":"worker","agent":"leaving","apiserver":null,"address":"10.0.0.21:7447","alive":false,"rtt_ms":null,"last_heard_s":null}]}"#;
 

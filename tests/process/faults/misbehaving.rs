@@ -53,8 +53,8 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
         "not-ready",
     ),
     (
-        "answers /readyz after 3 s",
-        |options, _| options.readyz_delay_ms = 3000,
+        "answers /readyz after a minute",
+        |options, _| options.readyz_delay_ms = 60_000,
         "not-ready",
     ),
     (
@@ -88,28 +88,25 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn a_misbehaving_apiserver_gets_its_state_and_fails_no_client() {
     check_guarantee_as_root(async |checks| {
-        let mut cluster = LoadedCluster::start().await?;
-        cluster.mark_fault();
-        let healthy = cluster.cluster.apiservers[MISBEHAVING].clone();
-        let addrs = [
-            healthy.listen.ip(),
-            cluster.cluster.addr(Target::LoadBalancer).ip(),
-        ];
-        let certificates = Certificates {
-            expired: cluster
-                .cluster
-                .lab
-                .ca
-                .expired_server_certificate("expired", &addrs)?,
-            of_another_ca: Ca::create(cluster.cluster.lab.dir(), "other-ca")?
-                .server_certificate("other", &addrs)?,
-        };
+        // An agent makes only a few handshakes a minute, so each case has its own cluster.
         for (description, change, state) in MISBEHAVIOURS {
-            let mut options = healthy.clone();
+            let mut cluster = LoadedCluster::start().await?;
+            cluster.mark_fault();
+            let mut options = cluster.cluster.apiservers[MISBEHAVING].clone();
+            let addrs = [
+                options.listen.ip(),
+                cluster.cluster.addr(Target::LoadBalancer).ip(),
+            ];
+            let lab = &cluster.cluster.lab;
+            let certificates = Certificates {
+                expired: lab.ca.expired_server_certificate("expired", &addrs)?,
+                of_another_ca: Ca::create(lab.dir(), "other-ca")?
+                    .server_certificate("other", &addrs)?,
+            };
             change(&mut options, &certificates);
             check_state(&mut cluster, &options, description, state, checks).await?;
+            cluster.finish(checks).await;
         }
-        cluster.finish(checks).await;
         Ok(())
     });
 }

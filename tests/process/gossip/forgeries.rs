@@ -126,13 +126,11 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
             ..record.clone()
         })
     });
-    let good = Endpoint::from(env.endpoint(11)).tag().0.to_be_bytes();
     let views = [1, 1_000_000].map(|cluster_size| {
         Item::View(View {
             number: 1_000,
             live: Vec::new(),
             cluster_size,
-            failing: vec![good],
             ..view.clone()
         })
     });

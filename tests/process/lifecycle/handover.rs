@@ -145,16 +145,6 @@ async fn connections_stay_although_the_new_configuration_lacks_their_endpoint() 
 }
 
 #[tokio::test]
-async fn a_successor_with_another_ca_resets_the_connections() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiserver, manager, mut clients, stored) = hand_over_nine(&env).await?;
-    let ca = Ca::create(env.dir(), "other")?;
-    let next = manager.agent().set_flag("--ca", ca.cert_file());
-    let _agent = manager.start(&next, &stored).await?;
-    check_are_reset(&mut clients).await
-}
-
-#[tokio::test]
 async fn a_successor_that_cannot_serve_leaves_no_client_frozen() -> Result<()> {
     for (flag, value) in [
         ("--no-such-flag", "1"),

@@ -17,8 +17,8 @@ use prismesh::internal::engine::{Effect, Engine, Event, Moment};
 use prismesh::internal::service::Inherited;
 use prismesh::internal::world::real::{Files, SystemClock};
 use prismesh::internal::world::{
-    BoxFuture, DatagramSocket, Family, Listener, Lookup, LookupCallback, Prober, Received,
-    ResolveError, Resolver, Stream, World,
+    BoxFuture, DatagramSocket, Family, Listener, Lookup, LookupCallback, PingHandshake, Prober,
+    Received, ResolveError, Resolver, Stream, World,
 };
 
 use crate::support::in_process::{InProcessAgent, write_config};
@@ -64,6 +64,15 @@ impl DatagramSocket for Panicking<Box<dyn DatagramSocket>> {
 }
 
 impl Prober for Panicking<Arc<dyn Prober>> {
+    fn open_for_pings(
+        &self,
+        stream: Box<dyn Stream>,
+        request: ProbeRequest,
+    ) -> BoxFuture<'_, PingHandshake> {
+        self.1.check("probing");
+        self.0.open_for_pings(stream, request)
+    }
+
     fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, ProbeResult> {
         Box::pin(async {
             self.1.check("probing");

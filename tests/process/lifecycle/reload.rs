@@ -112,15 +112,11 @@ async fn another_list_of_endpoints_applies_without_a_reset() -> Result<()> {
         .agent
         .wait_for_state(setup.env.endpoint(12), "ready", TIMEOUT)
         .await?;
-    let old = setup
-        .agent
-        .upstream(setup.env.endpoint(11))
-        .await?
-        .context("it was removed while it has a connection")?;
-    ensure!(
-        old["eligible"] == false,
-        "the old endpoint gets new connections: {old}"
-    );
+    let is_retired = async || {
+        let old = setup.agent.upstream(setup.env.endpoint(11)).await;
+        old.is_ok_and(|old| old.is_some_and(|old| old["eligible"] == false))
+    };
+    wait_until("the old endpoint is retired", TIMEOUT, is_retired).await?;
     ensure!(setup.server().await? == "api-12");
     setup.check_watch_undisturbed().await
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use prismesh::internal::engine::{Endpoint, NodeId};
+use prismesh::internal::engine::Endpoint;
 use prismesh::internal::gossip::crypto::open_file;
 
 use super::attacker::{CLUSTER, read_keyring};
@@ -96,11 +96,10 @@ pub(crate) async fn wait_until_cached(env: &TestEnv, host: u8) -> Result<()> {
     let keyring = read_keyring(&env.keyring())?;
     let is_cached = async || {
         let file = std::fs::read(env.path("worker-state/peers")).unwrap_or_default();
-        let stored: Vec<(Endpoint, Option<NodeId>, u64)> =
-            open_file(&file, &keyring, CLUSTER).unwrap_or_default();
+        let stored: Vec<Endpoint> = open_file(&file, &keyring, CLUSTER).unwrap_or_default();
         stored
             .iter()
-            .any(|(endpoint, ..)| endpoint.addr() == env.endpoint(host))
+            .any(|endpoint| endpoint.addr() == env.endpoint(host))
     };
     wait_until("the endpoint is in the cache", TIMEOUT, is_cached)
         .await

@@ -7,14 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use lab::apiserver::Options;
 use lab::client::Client;
-use lab::watcher::{End, Watcher};
+use lab::watcher::Watcher;
 
 use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent};
 use crate::support::*;
 
-/// Connections to an endpoint that is not trusted any more are reset within this time, even if it
-/// does not answer.
-const RESET_TIMEOUT: Duration = secs(2);
 const RELOADED: &str = "configuration reloaded";
 
 /// Two apiservers with certificates of different CAs, and a file with both CAs.
@@ -22,7 +19,7 @@ struct Setup {
     env: TestEnv,
     second_ca: Ca,
     options: [Options; 2],
-    apiservers: [Process; 2],
+    _apiservers: [Process; 2],
     trusted: PathBuf,
 }
 
@@ -43,7 +40,7 @@ impl Setup {
             env,
             second_ca,
             options: [first, second],
-            apiservers,
+            _apiservers: apiservers,
             trusted,
         };
         setup.trust(&[&setup.env.ca, &setup.second_ca])?;
@@ -121,13 +118,6 @@ fn watches_of<'w>(watchers: &'w [Watcher], apiserver: &str) -> Vec<&'w Watcher> 
         .collect()
 }
 
-fn was_reset(watcher: &Watcher) -> bool {
-    watcher
-        .streams()
-        .first()
-        .is_some_and(|stream| matches!(stream.ended, Some((_, End::Reset(_)))))
-}
-
 fn is_undisturbed(watcher: &Watcher) -> bool {
     watcher
         .streams()
@@ -135,54 +125,22 @@ fn is_undisturbed(watcher: &Watcher) -> bool {
         .is_some_and(|stream| stream.ended.is_none())
 }
 
-/// Number of connections that were reset because their endpoint is not trusted any more.
-async fn trust_resets(agent: &Agent) -> Result<f64> {
-    agent
-        .metric_with("prismesh_upstream_resets_total", "trust_withdrawn")
-        .await
-}
-
 #[tokio::test]
-async fn removing_a_ca_resets_connections_to_its_endpoints_only() -> Result<()> {
-    let mut setup = Setup::start().await?;
+async fn removing_a_ca_takes_its_endpoints_out_of_use_and_resets_nothing() -> Result<()> {
+    let setup = Setup::start().await?;
     let mut agent = setup
         .agent()
         .endpoints(&[11, 12])
         .start_ready(&[11, 12])
         .await?;
     let watchers = setup.start_watches(&agent, &[11, 12]).await?;
-    // It cannot answer a new probe, but its certificate was recorded before.
-    setup.apiservers[0].suspend()?;
     setup.trust(&[&setup.second_ca])?;
     agent.reload(RELOADED).await?;
-    let all_reset = async || watches_of(&watchers, "api-11").into_iter().all(was_reset);
-    let waited = wait_until(
-        "connections to the untrusted endpoint are reset",
-        RESET_TIMEOUT,
-        all_reset,
-    )
-    .await;
-    setup.apiservers[0].resume()?;
-    waited.with_context(|| agent.log())?;
-    ensure!(
-        agent
-            .upstream(setup.env.endpoint(11))
-            .await?
-            .context("the endpoint")?["state"]
-            != "ready",
-        "{}",
-        agent.log()
-    );
-    let are_counted = async || trust_resets(&agent).await.is_ok_and(|resets| resets >= 1.0);
-    wait_until("the resets are counted", TIMEOUT, are_counted).await?;
-    sleep(secs(3)).await;
-    ensure!(
-        watches_of(&watchers, "api-12")
-            .into_iter()
-            .all(is_undisturbed),
-        "other watches were reset:\n{}",
-        agent.log()
-    );
+    agent
+        .wait_for_state(setup.env.endpoint(11), "down", TIMEOUT)
+        .await?;
+    agent.check_ready(setup.env.endpoint(12)).await?;
+    ensure!(watchers.iter().all(is_undisturbed), "{}", agent.log());
     agent.check_no_panic().await
 }
 
@@ -244,7 +202,6 @@ async fn a_rotation_of_the_ca_under_load_fails_and_delays_no_client() -> Result<
         "a watch was reset:\n{}",
         agent.log()
     );
-    ensure!(trust_resets(&agent).await? == 0.0, "a connection was reset");
     for host in [11, 12] {
         agent.check_ready(env.endpoint(host)).await?;
     }
@@ -289,20 +246,7 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
     agent
         .wait_for_state(env.endpoint(12), "down", secs(8))
         .await?;
-    let all_reset = async || watches_of(&watchers, "api-12").into_iter().all(was_reset);
-    wait_until(
-        "connections to the untrusted endpoint are reset",
-        TIMEOUT,
-        all_reset,
-    )
-    .await?;
-    ensure!(
-        watches_of(&watchers, "api-11")
-            .into_iter()
-            .all(is_undisturbed),
-        "other watches were reset:\n{}",
-        agent.log()
-    );
+    ensure!(watchers.iter().all(is_undisturbed), "{}", agent.log());
     agent.check_ready(env.endpoint(11)).await?;
     wait_until("the use of a CA is recorded", TIMEOUT, async || {
         env.path("agent-state/ca-in-force").exists()
@@ -368,7 +312,7 @@ fn write_allowed_networks(file: &Path, networks: &[String]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
+async fn endpoints_outside_allow_cidrs_get_no_new_clients() -> Result<()> {
     let setup = Setup::start().await?;
     let env = &setup.env;
     env.create_keyring()?;
@@ -386,27 +330,15 @@ async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     let outside = env.endpoint(12);
     write_allowed_networks(&file, &[format!("{}/32", env.subnet.ip(77))])?;
     agent.reload(RELOADED).await?;
-    let is_removed = async || agent.does_not_know(outside).await;
-    wait_until("the endpoint is removed", RESET_TIMEOUT, is_removed).await?;
-    let all_reset = async || watches_of(&watchers, "api-12").into_iter().all(was_reset);
-    wait_until("its connections are reset", RESET_TIMEOUT, all_reset).await?;
-    agent
-        .wait_for_log(
-            &[
-                "endpoint removed",
-                &outside.to_string(),
-                "outside the allowed networks",
-            ],
-            TIMEOUT,
-        )
-        .await?;
-    ensure!(
-        watches_of(&watchers, "api-11")
-            .into_iter()
-            .all(is_undisturbed),
-        "other watches were reset:\n{}",
-        agent.log()
-    );
+    let is_unused = async || {
+        agent
+            .upstream(outside)
+            .await
+            .is_ok_and(|one| one.is_some_and(|one| one["eligible"] == false))
+    };
+    wait_until("the endpoint gets no new clients", TIMEOUT, is_unused).await?;
+    agent.check_logged(1, &["WARN", &outside.to_string(), "outside allow-cidrs"])?;
+    ensure!(watchers.iter().all(is_undisturbed), "{}", agent.log());
     // When it is allowed again, it is learned again, and written to the cache.
     write_allowed_networks(&file, &[env.subnet.cidr()])?;
     agent.reload(RELOADED).await?;

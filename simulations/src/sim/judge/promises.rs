@@ -16,8 +16,8 @@ const BLIP: Ms = 500;
 const SHORT_FAULT: Ms = 3_000;
 /// Promise 6: an apiserver is far if its round trip exceeds twice the lowest by this many ms.
 const FAR_MARGIN: u32 = 10;
-/// Promise 8, for each minute: four pings a second, and a few handshakes.
-const MAX_REQUESTS_PER_MINUTE: usize = 240;
+/// Promise 8, for each minute: four pings a second, and a few handshakes. Each probe has its own.
+const MAX_PINGS_PER_MINUTE: usize = 240;
 const MAX_HANDSHAKES_PER_MINUTE: usize = 10;
 
 /// Promises 1 and 7. The connection counts for 7 if the node needed what it has learnt.
@@ -266,11 +266,7 @@ pub(super) fn cost_is_flat(record: &Record<'_>, verdict: &mut Verdict) {
         }
         for (what, times, ceiling) in [
             ("handshakes", &checks.handshakes, MAX_HANDSHAKES_PER_MINUTE),
-            (
-                "probes and pings",
-                &checks.requests,
-                MAX_REQUESTS_PER_MINUTE,
-            ),
+            ("pings", &checks.pings, MAX_PINGS_PER_MINUTE),
         ] {
             let in_minute =
                 |first: usize| times[first..].partition_point(|at| *at < times[first] + 60_000);

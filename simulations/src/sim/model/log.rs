@@ -112,5 +112,5 @@ pub(crate) struct Request {
 pub(crate) struct Checks {
     pub(crate) handshakes: Vec<Ms>,
     /// Probes and pings.
-    pub(crate) requests: Vec<Ms>,
+    pub(crate) pings: Vec<Ms>,
 }

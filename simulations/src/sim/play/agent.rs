@@ -115,10 +115,9 @@ impl Service {
             in_force: true,
             problem: None,
         };
-        agent.trust_changed(ca, None).await;
+        agent.set_trust(ca, false).await;
         if agent.config().steer_pods.is_some() {
-            let (orders, answer) = agent.pods();
-            tokio::spawn(root_service::serve(host, orders, answer));
+            tokio::spawn(root_service::serve(host, agent.pod_orders()));
         }
         Ok(agent)
     }

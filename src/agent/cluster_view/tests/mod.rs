@@ -2,7 +2,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::*;
-use crate::engine::HealthReason;
 use crate::engine::event::HealthState::{Down, NotReady, Ready, Suspect};
 use crate::engine::event::{Notice, Observation};
 use crate::engine::verdict::Level::{self, Degraded, Protected, Unprotected};
@@ -241,14 +240,15 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
 }
 
 #[test]
-fn a_dead_apiserver_that_only_the_service_names_is_a_note() {
+fn a_dead_apiserver_that_has_left_the_service_is_a_note() {
     let mut cluster = Cluster::new(2, 1);
     cluster
         .known
-        .push(Explanation::example(endpoint(9), Source::Service, Suspect));
+        .push(Explanation::example(endpoint(9), Source::Departed, Suspect));
     cluster.check(false, &["10.0.0.9:6443 is suspect: the reason []"]);
     cluster.known[2].state = Down;
-    let note = "10.0.0.9:6443 is down: no agent announces it, so it may have been removed []";
+    let note =
+        "10.0.0.9:6443 is down: the Service no longer lists it, so it may have been removed []";
     cluster.check(true, &[note]);
 }
 
@@ -392,7 +392,7 @@ fn the_timeline_is_bounded_and_nodes_do_not_displace_apiservers() {
         endpoint: endpoint(1),
         from: Ready,
         to,
-        reason: HealthReason::ClaimedDown,
+        reason: "its own node reports that it is down".to_owned(),
     };
     for round in 0..100 {
         cluster
@@ -421,6 +421,6 @@ fn the_timeline_is_bounded_and_nodes_do_not_displace_apiservers() {
     assert_eq!(changes[1].text, "Live nodes: from 3 to 9");
     assert_eq!(
         changes[63].text,
-        "cp-2 is suspect: its own node reports that it is down or unresponsive"
+        "cp-2 is suspect: its own node reports that it is down"
     );
 }

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::engine::event::{
-    CachedEndpoint, Configured, Effect, HealthState, ProbeOutcome, ProbeRequest, ProbeResult,
+    Certificate, Configuration, Configured, Effect, HealthState, PingEvent, PingOrder,
+    ProbeOutcome, ProbeRequest, ProbeResult,
 };
 use crate::engine::{Engine, EngineSettings, Moment, Source};
 use crate::gossip::INTERVAL;
@@ -15,7 +16,7 @@ pub(super) const WORKERS: [usize; 2] = [2_001, 2_002];
 pub(super) struct Agent {
     pub(super) engine: Engine,
     began: Instant,
-    cached: Vec<CachedEndpoint>,
+    cached: Vec<Endpoint>,
 }
 
 /// A [`Net`], the engines of its nodes, and apiservers that answer probes at once.
@@ -55,17 +56,18 @@ impl Agents {
         let local = own.iter().map(|endpoint| Configured {
             endpoint: *endpoint,
             source: Source::Local,
-            by_name: false,
             server_name: None,
         });
         self.node(host)
             .events
-            .push(Event::Configured(local.collect()));
+            .push(Event::Configured(Configuration {
+                endpoints: local.collect(),
+                ..Configuration::default()
+            }));
         let agent = Agent {
             engine: Engine::new(EngineSettings {
-                name: name(host),
                 advertised: own,
-                has_gossip: true,
+                discovers: true,
                 seed: host as u64,
                 beat: crate::engine::Beat::default(),
             }),
@@ -81,10 +83,7 @@ impl Agents {
         let endpoints = self.agents[&host].cached.clone();
         self.start(host, &[1]);
         let node = self.node(host);
-        node.events.push(Event::Cached {
-            endpoints,
-            cluster_size: 0,
-        });
+        node.events.push(Event::Cached(endpoints));
         node.exchange.restore(now, &saved);
     }
 
@@ -149,8 +148,8 @@ impl Agents {
     }
 
     fn ready(&self, host: usize) -> Vec<Endpoint> {
-        let upstreams = self.agents[&host].engine.routing().upstreams.iter();
-        let ready = upstreams.filter(|upstream| upstream.state == HealthState::Ready);
+        let upstreams = self.agents[&host].engine.explain().into_iter();
+        let ready = upstreams.filter(|one| one.eligible && one.state == HealthState::Ready);
         let mut ready: Vec<Endpoint> = ready.map(|upstream| upstream.endpoint).collect();
         ready.sort_unstable();
         ready
@@ -218,29 +217,45 @@ impl Agents {
         let agent = self.agents.get_mut(&host).unwrap();
         let moment = Moment::START + (now - agent.began);
         let mut events = std::collections::VecDeque::from(std::mem::take(&mut node.events));
-        if agent
-            .engine
-            .next_deadline()
-            .is_some_and(|due| due <= moment)
-        {
+        if agent.engine.next_deadline() <= moment {
             events.push_back(Event::Wake);
         }
         while let Some(event) = events.pop_front() {
             for effect in agent.engine.handle(moment, event) {
+                let answers = |endpoint: Endpoint| {
+                    let target = Net::host(endpoint.addr());
+                    let pair = (host.min(target), host.max(target));
+                    self.apiservers.contains(&target) && !self.net.cut.contains(&pair)
+                };
                 match effect {
                     Effect::Probe(request) => {
-                        let target = Net::host(request.endpoint.addr());
-                        let pair = (host.min(target), host.max(target));
-                        let answers =
-                            self.apiservers.contains(&target) && !self.net.cut.contains(&pair);
-                        events.push_back(probe_result(&request, moment, answers));
+                        events.push_back(probe_result(&request, moment, answers(request.endpoint)));
+                    }
+                    Effect::Ping(endpoint, order) => {
+                        let event = ping_event(&order, answers(endpoint));
+                        events.push_back(Event::Ping(endpoint, event));
                     }
                     Effect::Publish(health) => node.exchange.publish(now, health),
-                    Effect::SaveEndpoints { endpoints, .. } => agent.cached = endpoints,
+                    Effect::SaveEndpoints(endpoints) => agent.cached = Vec::from_iter(endpoints),
                     _ => {}
                 }
             }
         }
+    }
+}
+
+fn ping_event(order: &PingOrder, answers: bool) -> PingEvent {
+    match (order, answers) {
+        (PingOrder::Connect(_), true) => PingEvent::Connected {
+            certificate: Certificate::Valid,
+            has_http2: true,
+        },
+        (PingOrder::Connect(_), false) => PingEvent::ConnectFailed(ProbeOutcome::Refused),
+        (_, true) => PingEvent::Answered {
+            took: DELAY,
+            was_retransmitted: false,
+        },
+        (_, false) => PingEvent::Closed,
     }
 }
 
@@ -250,13 +265,8 @@ fn probe_result(request: &ProbeRequest, sent: Moment, answers: bool) -> Event {
         expired: false,
     };
     Event::ProbeFinished(ProbeResult {
-        id: request.id,
         endpoint: request.endpoint,
         sent,
-        fresh: request.fresh,
-        rtt: answers.then_some(DELAY),
-        handshake: None,
-        hello_bytes: 0,
         outcome: if answers {
             ready
         } else {

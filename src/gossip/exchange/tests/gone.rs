@@ -125,8 +125,9 @@ fn a_node_that_was_off_for_a_month_returns_by_itself() {
     let mut cluster = Agents::new();
     cluster.node(3).up = false;
     cluster.apiservers.pop();
-    cluster.skip(30 * DAY);
+    cluster.skip(2 * DAY);
     assert!(cluster.lists_only_what_runs());
+    cluster.skip(28 * DAY);
     cluster.apiservers.push(3);
     cluster.restart(3);
     cluster.expect_all_in_use_within(ms(5_000));

@@ -4,7 +4,6 @@ use super::*;
 use crate::engine::endpoint::EndpointTag;
 use crate::engine::event::HealthState;
 use crate::gossip::crypto::{DatagramCipher, DatagramKind};
-use crate::gossip::exchange::pushes::ViewChange;
 use crate::gossip::wire::{Report, UNSET, Update};
 
 #[test]
@@ -137,7 +136,7 @@ fn a_push_of_what_workers_know_already_is_not_repeated() {
         .get_mut(&1)
         .unwrap()
         .exchange
-        .push_view(now, [ViewChange::Member(node(1))].into());
+        .push_view(now, [node(1)].into());
     net.run(ms(2_000));
     let sent = net
         .captured
@@ -320,33 +319,6 @@ fn observation(endpoint: EndpointTag, state: HealthState) -> Observation {
         state,
         connections: 0,
     }
-}
-
-#[test]
-fn a_failing_endpoint_is_known_to_all_workers_within_300_ms() {
-    let mut net = Net::cluster(3, 20);
-    net.run(ms(5_000));
-    let failing = |net: &Net, host: usize| {
-        net.exchange(host)
-            .summarizer
-            .summary()
-            .failing
-            .contains(&endpoint(1).tag())
-    };
-    net.observe(4, vec![observation(endpoint(1).tag(), HealthState::Down)]);
-    net.run(ms(2_000));
-    assert!(
-        !(5..=23).any(|host| failing(&net, host)),
-        "one address alone does not count"
-    );
-    net.observe(
-        5,
-        vec![observation(endpoint(1).tag(), HealthState::Suspect)],
-    );
-    let took = net
-        .run_until(ms(5_000), |net| (4..=23).all(|host| failing(net, host)))
-        .unwrap();
-    assert!(took <= ms(300), "{took:?}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::engine::policy::GONE_CLIENT_TIMEOUT;
+use crate::proxy::forward::ending::GONE_CLIENT_TIMEOUT;
 use crate::world::real::ack_state;
 
 /// More than a receiver's own socket takes while it is not read, and less than the proxy's sockets.

@@ -22,12 +22,7 @@ pub(crate) use self::network::Obstacle;
 pub(crate) use self::plan::Plan;
 use super::conntrack;
 use super::reset::{RESET_TIME, send_syns};
-use crate::engine::pods::PodConnections;
-use crate::engine::policy::{
-    CLIENT_WAITS_FOR, MAX_LOST_RESETS, MAX_NEEDED_PROBE_DELAY, MAX_POD_RESET_ROUNDS,
-    MAX_POD_SOCKETS, MAX_PROBE_GAP_IN_USE, MIN_TURN_PAUSE, PATH_CHECK_INTERVAL,
-    POD_SEARCH_INTERVAL, POD_SURVEY_INTERVAL, POD_VISIT_INTERVAL,
-};
+use crate::engine::policy::{MAX_LOST_RESETS, PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
 use crate::engine::verdict::Finding;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::sock_diag::Socket;
@@ -37,6 +32,21 @@ mod network;
 mod plan;
 mod rules;
 
+/// During a fault, the root service looks for new pods at this interval. A container takes longer to
+/// start.
+pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
+/// During a long fault, a target is verified again after this time, and so is each pod's path to it.
+pub(crate) const TARGET_LIFETIME: Duration = Duration::from_mins(1);
+/// While all is well, the root service checks at this interval whether a pod can be covered, and
+/// whether the pod still needs its rules.
+const POD_SURVEY_INTERVAL: Duration = Duration::from_mins(5);
+/// The root service looks at no more than this number of one pod's connections to the API.
+const MAX_POD_SOCKETS: usize = 1024;
+/// Capacity of the token bucket that limits one pod's resets, whatever the agent orders. A visit that
+/// resets connections takes a token.
+const MAX_POD_RESET_ROUNDS: u32 = 6;
+const TIME_PER_RESET_ROUND: Duration = Duration::from_secs(30);
+
 /// What the last visit has found and done.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Outcome {
@@ -44,7 +54,8 @@ pub(crate) struct Outcome {
     pub(crate) address: Option<IpAddr>,
     pub(crate) obstacle: Option<Obstacle>,
     pub(crate) is_steered: bool,
-    pub(crate) connections: PodConnections,
+    /// The avoided apiservers to which the pod has connections.
+    pub(crate) connected_to: BTreeSet<SocketAddr>,
     /// The pod has connections to the ClusterIP, and conntrack knows the apiserver of none.
     pub(crate) has_unknown_apiserver: bool,
     /// The connections that this visit has reset.
@@ -98,7 +109,7 @@ impl Pod {
             steered: Vec::new(),
             unreachable: None,
             scanned: None,
-            reset_rounds: TokenBucket::new(MAX_POD_RESET_ROUNDS, MIN_TURN_PAUSE),
+            reset_rounds: TokenBucket::new(MAX_POD_RESET_ROUNDS, TIME_PER_RESET_ROUND),
             survivors: Vec::new(),
         }
     }
@@ -134,7 +145,7 @@ impl Pod {
 
     /// An apiserver that has left the Service matters only to the pods that still use it.
     fn has_work(&self, plan: &Plan) -> bool {
-        plan.is_urgent() || !self.outcome.connections.is_empty()
+        plan.is_urgent() || !self.outcome.connected_to.is_empty()
     }
 
     fn carry_out(&mut self, plan: &Arc<Plan>) -> io::Result<()> {
@@ -144,7 +155,7 @@ impl Pod {
         let mut connections = inside(name, || self.observe(plan, needs_scan))?;
 
         // Only the node knows where it has sent a connection to the ClusterIP.
-        let mut usage = PodConnections::new();
+        let mut connected_to = BTreeSet::new();
         for connection in &mut connections {
             let Connection { socket, apiserver } = connection;
             if *apiserver == Some(plan.cluster_ip) {
@@ -153,15 +164,10 @@ impl Pod {
             if apiserver.is_none() && name.is_some() {
                 *apiserver = translation_before_conntrack(socket, &plan.apiservers)?;
             }
-            if let Some(apiserver) = apiserver.filter(|one| plan.watched.contains(one))
-                && socket.is_open()
-            {
-                let one = usage.entry(apiserver.into()).or_default();
-                one.connections += 1;
-                one.is_active |= socket.since_sent < CLIENT_WAITS_FOR;
-            }
+            connected_to
+                .extend(apiserver.filter(|one| plan.avoided.contains(one) && socket.is_open()));
         }
-        (self.outcome.connections, self.outcome.resets) = (usage, 0);
+        (self.outcome.connected_to, self.outcome.resets) = (connected_to, 0);
         if needs_scan {
             connections.retain(|one| one.socket.is_open() || one.socket.is_dialling());
             self.outcome.has_unknown_apiserver = connections.iter().any(|one| one.socket.is_open())
@@ -173,19 +179,20 @@ impl Pod {
             self.outcome.is_steered = self.steer(plan)?;
             if self.outcome.is_steered {
                 self.release_dials(plan, &connections)?;
-                self.reset(plan, &connections)
             } else {
-                self.withdraw(plan)
+                self.withdraw(plan)?;
             }
+            self.reset(plan, &connections)
         })
     }
 
     /// A scan walks the sockets of all namespaces, and is most of a visit's cost.
     fn needs_scan(&self, plan: &Arc<Plan>) -> bool {
-        let is_current = self.scanned.as_ref().is_some_and(|(then, earlier)| {
-            earlier == plan && then.elapsed() < MAX_NEEDED_PROBE_DELAY
-        });
-        let has_no_use = self.outcome.connections.is_empty() && plan.emptied.is_empty();
+        let is_current = self
+            .scanned
+            .as_ref()
+            .is_some_and(|(then, earlier)| earlier == plan && then.elapsed() < PATH_CHECK_INTERVAL);
+        let has_no_use = self.outcome.connected_to.is_empty() && plan.evicted.is_empty();
         !(is_current && has_no_use)
     }
 
@@ -219,8 +226,7 @@ impl Pod {
     /// Returns whether new connections are steered now.
     fn steer(&mut self, plan: &Plan) -> io::Result<bool> {
         let is_at_risk = |avoided: &SocketAddr| {
-            plan.listed.contains(avoided)
-                || self.outcome.connections.contains_key(&(*avoided).into())
+            plan.listed.contains(avoided) || self.outcome.connected_to.contains(avoided)
         };
         if !plan.avoided.iter().any(is_at_risk) || self.outcome.obstacle.is_some() {
             self.unreachable = None;
@@ -230,7 +236,7 @@ impl Pod {
             // The pod's policy can change during a long fault.
             Some(steering)
                 if plan.targets.contains(&steering.target)
-                    && steering.reached.elapsed() < MAX_PROBE_GAP_IN_USE =>
+                    && steering.reached.elapsed() < TARGET_LIFETIME =>
             {
                 Some(steering)
             }
@@ -279,7 +285,7 @@ impl Pod {
         }
         // The policy of a new pod may not be in force yet.
         let pause = last.map_or(POD_SEARCH_INTERVAL, |(_, pause)| 2 * pause);
-        self.unreachable = Some((Instant::now(), pause.min(MAX_PROBE_GAP_IN_USE)));
+        self.unreachable = Some((Instant::now(), pause.min(TARGET_LIFETIME)));
         Ok(None)
     }
 
@@ -341,13 +347,23 @@ impl Pod {
             || (self.steering).is_some_and(|one| one.translates_at_connect)
     }
 
+    /// Without a target, only a client that waits gains: its new dial does not inherit the kernel's
+    /// backoff.
+    fn gains_from_reset(&self, plan: &Plan, socket: &Socket) -> bool {
+        if self.outcome.is_steered {
+            self.is_steered_to_target(plan, socket)
+        } else {
+            plan.is_cut_off && socket.since_sent < socket.since_received
+        }
+    }
+
     fn reset(&mut self, plan: &Plan, connections: &[Connection]) -> io::Result<()> {
         let mut doomed = Vec::new();
         for Connection { socket, apiserver } in connections {
-            if let Some(quiet_time) = apiserver.and_then(|one| plan.emptied.get(&one))
+            if let Some(quiet_time) = apiserver.and_then(|one| plan.evicted.get(&one))
                 && socket.is_open()
                 && socket.since_received >= *quiet_time
-                && self.is_steered_to_target(plan, socket)
+                && self.gains_from_reset(plan, socket)
             {
                 doomed.push(socket);
             }
@@ -359,6 +375,11 @@ impl Pod {
         doomed.sort_by_key(|socket| socket.since_sent);
         doomed.truncate(MAX_LOST_RESETS);
 
+        if !self.outcome.is_steered {
+            // The rules for resets are in the table. With an empty set, it steers nothing.
+            self.has_table = true;
+            rules::table(plan.cluster_ip, plan.cluster_ip, None).overwrite(rules::STEERED, &[])?;
+        }
         let table = rules::empty(plan.cluster_ip);
         let clients: Vec<_> = doomed.iter().map(|socket| socket.local).collect();
         let servers = Vec::from_iter(BTreeSet::from_iter(

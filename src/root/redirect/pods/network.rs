@@ -9,8 +9,10 @@ use nix::net::if_::if_nametoindex;
 use socket2::{Domain, SockFilter, Type};
 
 use super::rules;
-use crate::engine::policy::MIN_PROBE_PHASE_TIMEOUT;
 use crate::world::real::sock_diag::Socket;
+
+/// A pod's policy drops a SYN without an answer.
+const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a pod is left untouched.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -55,7 +57,7 @@ pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
 /// The address from which this namespace reaches the apiserver; [`None`] if a SYN gets no answer.
 pub(super) fn reach(apiserver: SocketAddr) -> io::Result<Option<IpAddr>> {
     let socket = half_open(apiserver)?;
-    if (socket.connect_timeout(&apiserver.into(), MIN_PROBE_PHASE_TIMEOUT)).is_err() {
+    if (socket.connect_timeout(&apiserver.into(), REACH_TIMEOUT)).is_err() {
         return Ok(None);
     }
     Ok(socket.local_addr()?.as_socket().map(|local| local.ip()))

@@ -1,4 +1,4 @@
-//! Carries out the agent's orders for pods, and tells the agent about the pods' connections.
+//! Carries out the agent's orders for pods.
 //!
 //! The agent is not trusted. Whatever it says, pods are steered only to an address that the Service
 //! lists, and whose certificate this service has just verified for the ClusterIP. Each [`Pod`] limits
@@ -25,7 +25,7 @@ use super::inputs::Reloads;
 use super::problems::{Problems, Topic};
 use crate::agent::pods::SOCKET;
 use crate::config::Config;
-use crate::engine::pods::{PodConnections, PodOrders};
+use crate::engine::event::PodOrders;
 use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL, STEERING_EXPIRY};
 use crate::root::redirect::pods::{self, Plan, Pod};
 use crate::root::state;
@@ -74,7 +74,7 @@ pub(super) async fn withdraw(config: &Config) {
         return;
     };
     let plan = Arc::new(Plan {
-        apiservers: config.service_endpoints.clone(),
+        apiservers: config.all_service_endpoints(),
         ..Plan::new(cluster_ip)
     });
     let names = pods::names().unwrap_or_default().into_iter().map(Some);
@@ -96,9 +96,8 @@ async fn serve(
     let (mut planner, mut tasks) = (Planner::new(cluster_ip, config), Tasks::new());
     let mut link: Option<Link> = None;
     let mut next_tick = Instant::now();
-    let mut reported = PodConnections::new();
     loop {
-        let (mut is_report_due, mut is_tick) = (false, false);
+        let mut is_tick = false;
         tokio::select! {
             accepted = listener.accept() => {
                 sleep(AGENT_PAUSE).await;
@@ -108,9 +107,8 @@ async fn serve(
                 }
             }
             received = receive(&mut link) => match received {
-                // The agent repeats its orders every second, and gets an answer each time.
                 Ok((orders, validity)) => {
-                    (is_report_due, is_tick) = (true, planner.is_idle());
+                    is_tick = planner.is_idle();
                     planner.set_orders(orders, validity);
                     sleep(AGENT_PAUSE).await;
                 }
@@ -126,24 +124,14 @@ async fn serve(
             }
             () = sleep_until(next_tick) => is_tick = true,
         }
-        let connections = tasks.connections();
-        planner.update(&connections);
+        planner.update(&tasks.apiservers_in_use());
         if is_tick {
             let found = tasks.find_pods(&planner);
             let assessed = found.and(planner.targets.assess().map_err(Into::into));
             problems.update(Topic::Pods, &assessed.and_then(|()| tasks.assess()));
-            tasks.log_resets();
             next_tick = Instant::now() + planner.time_to_next_update();
         }
         problems.set_pods(Some(tasks.status()));
-
-        // The first connection that is found, and the first active client, cannot wait.
-        let news =
-            |all: &PodConnections| Vec::from_iter(all.iter().map(|(to, one)| (*to, one.is_active)));
-        if is_report_due || news(&connections) != news(&reported) {
-            link.take_if(|link| link.send(&connections).is_err());
-            reported = connections;
-        }
     }
 }
 

@@ -12,15 +12,16 @@ use tokio::time::Instant;
 use super::targets::Targets;
 use crate::config::{Config, DEFAULT_CA};
 use crate::engine::Endpoint;
-use crate::engine::pods::{PodConnections, PodOrders};
-use crate::engine::policy::{
-    MAX_PLAN_CHANGES, PATH_CHECK_INTERVAL, POD_SEARCH_INTERVAL, POD_VISIT_INTERVAL,
-};
+use crate::engine::event::PodOrders;
+use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
 use crate::report::output::print_error;
-use crate::root::cluster::Cluster;
-use crate::root::redirect::pods::Plan;
+use crate::root::redirect::pods::{POD_SEARCH_INTERVAL, Plan};
 use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
+
+/// Capacity of the token bucket that limits how often new orders cause a visit of all pods. The bucket
+/// gains a token in each [`POD_SEARCH_INTERVAL`].
+const MAX_PLAN_CHANGES: u32 = 12;
 
 pub(super) struct Planner {
     pub(super) plan: watch::Sender<Arc<Plan>>,
@@ -49,17 +50,17 @@ impl Planner {
     pub(super) fn configure(&mut self, config: &Config) {
         self.ca = config.ca.clone().unwrap_or(DEFAULT_CA.into());
         let mut plan = Plan::clone(&self.plan.borrow());
-        plan.apiservers.clone_from(&config.service_endpoints);
+        plan.apiservers = config.all_service_endpoints();
         (plan.apiservers).retain(|one| one.is_ipv4() == plan.cluster_ip.is_ipv4());
-        let departed = Cluster::last_known().departed;
         plan.listed = plan.apiservers.iter().copied().collect();
-        plan.listed.retain(|one| !departed.contains_key(one));
+        plan.listed
+            .retain(|one| config.service_endpoints.contains(one));
         self.targets.forget_all_but(&plan.listed);
         self.publish(self.confirm(plan));
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.orders.watched.is_empty() && self.plan.borrow().watched.is_empty()
+        self.orders.avoided.is_empty() && self.plan.borrow().avoided.is_empty()
     }
 
     pub(super) fn set_orders(&mut self, orders: PodOrders, validity: Duration) {
@@ -68,14 +69,15 @@ impl Planner {
     }
 
     /// To be called after each event, and after [`Planner::time_to_next_update`] without an event.
-    pub(super) fn update(&mut self, connections: &PodConnections) {
+    /// `in_use` are the avoided apiservers to which pods have connections.
+    pub(super) fn update(&mut self, in_use: &BTreeSet<SocketAddr>) {
         if Instant::now() >= *self.expiry.borrow() {
             self.orders = PodOrders::default();
         }
         let plan = Plan::clone(&self.plan.borrow());
         self.targets.forget_all_but(&plan.listed);
         let is_needed = (self.orders.avoided.iter()).any(|avoided| {
-            plan.listed.contains(&avoided.addr()) || connections.contains_key(avoided)
+            plan.listed.contains(&avoided.addr()) || in_use.contains(&avoided.addr())
         });
         if is_needed {
             for target in &addresses(&self.orders.targets) & &plan.listed {
@@ -102,17 +104,17 @@ impl Planner {
 
     fn confirm(&self, mut plan: Plan) -> Plan {
         let orders = &self.orders;
-        plan.watched = addresses(&orders.watched);
-        plan.watched.retain(|one| plan.apiservers.contains(one));
-        plan.avoided = &addresses(&orders.avoided) & &plan.watched;
+        plan.avoided = addresses(&orders.avoided);
+        plan.avoided.retain(|one| plan.apiservers.contains(one));
+        plan.is_cut_off = !plan.avoided.is_empty() && orders.targets.is_empty();
         // Without this wait, the first target to be verified would get all pods.
         if !(plan.targets.is_empty() && self.targets.has_just_begun()) {
             plan.targets = Vec::from_iter(&addresses(&orders.targets) - &plan.avoided);
             plan.targets.retain(|one| self.targets.is_valid(*one));
         }
-        let emptied = orders.emptied.iter().map(|(one, time)| (one.addr(), *time));
-        plan.emptied = emptied.collect();
-        plan.emptied.retain(|one, _| plan.avoided.contains(one));
+        let evicted = orders.evicted.iter().map(|(one, time)| (one.addr(), *time));
+        plan.evicted = evicted.collect();
+        plan.evicted.retain(|one, _| plan.avoided.contains(one));
         plan
     }
 

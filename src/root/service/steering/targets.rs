@@ -11,12 +11,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::config::MAX_FILE_BYTES;
-use crate::engine::policy::{
-    MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL, POD_SEARCH_INTERVAL, STEERING_EXPIRY,
-};
+use crate::engine::policy::{POD_VISIT_INTERVAL, STEERING_EXPIRY};
 use crate::engine::verdict::Finding;
 use crate::probe::Trust;
 use crate::report::output::print_error;
+use crate::root::redirect::pods::{POD_SEARCH_INTERVAL, TARGET_LIFETIME};
 use crate::world::Store as _;
 use crate::world::real::{self, RealNet, SystemClock};
 
@@ -44,7 +43,7 @@ impl Targets {
         self.rejections.retain(|target, _| listed.contains(target));
         self.last.retain(|target, last| {
             let age = last.ended.map(|then| then.elapsed());
-            let is_recent = age < Some(MAX_PROBE_GAP_IN_USE + STEERING_EXPIRY);
+            let is_recent = age < Some(TARGET_LIFETIME + STEERING_EXPIRY);
             listed.contains(target) && (is_recent || last.pending_since.is_some())
         });
     }
@@ -62,9 +61,9 @@ impl Targets {
     pub(super) fn verify_if_due(&mut self, target: SocketAddr, ca: &Path, cluster_ip: SocketAddr) {
         let last = self.last.entry(target).or_default();
         let pause = if last.is_valid {
-            MAX_PROBE_GAP_IN_USE
+            TARGET_LIFETIME
         } else {
-            MIN_PROBE_INTERVAL
+            POD_VISIT_INTERVAL
         };
         if last.pending_since.is_some() || last.ended.is_some_and(|then| then.elapsed() < pause) {
             return;

@@ -1,6 +1,7 @@
 //! Each pod has a task that visits it, so that a pod that is slow delays no other pod.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
@@ -10,11 +11,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::planner::Planner;
 use crate::admin::status::PodStatus;
-use crate::engine::pods::PodConnections;
-use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_SEARCH_INTERVAL};
+use crate::engine::policy::PATH_CHECK_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
-use crate::root::redirect::pods::{self, Outcome, Plan, Pod};
+use crate::root::redirect::pods::{self, Outcome, POD_SEARCH_INTERVAL, Plan, Pod};
 use crate::world::real::netlink;
 
 /// The name of a pod's namespace; [`None`] for the node's own namespace.
@@ -25,8 +25,6 @@ pub(super) struct Tasks {
     visited: mpsc::Sender<(Name, Outcome)>,
     outcomes: mpsc::Receiver<(Name, Outcome)>,
     resets: u64,
-    /// The resets that are not in the log yet.
-    unlogged_resets: u64,
 }
 
 struct Task {
@@ -43,7 +41,6 @@ impl Tasks {
             visited,
             outcomes,
             resets: 0,
-            unlogged_resets: 0,
         }
     }
 
@@ -71,29 +68,21 @@ impl Tasks {
     pub(super) async fn next_outcome(&mut self) {
         let (name, outcome) = self.outcomes.recv().await.expect("`visited` is open");
         self.resets += outcome.resets;
-        self.unlogged_resets += outcome.resets;
+        if outcome.resets > 0 {
+            let (pod, count) = (describe(&name, outcome.address), outcome.resets);
+            print_error(&format!("has reset connections of {pod}: {count}"));
+        }
         if let Some(pod) = self.pods.get_mut(&name) {
             pod.outcome = outcome;
         }
     }
 
-    pub(super) fn log_resets(&mut self) {
-        let count = std::mem::take(&mut self.unlogged_resets);
-        if count > 0 {
-            print_error(&format!("has reset connections of pods: {count}"));
-        }
-    }
-
-    pub(super) fn connections(&self) -> PodConnections {
-        let mut sums = PodConnections::new();
-        for pod in self.pods.values() {
-            for (apiserver, usage) in &pod.outcome.connections {
-                let sum = sums.entry(*apiserver).or_default();
-                sum.connections += usage.connections;
-                sum.is_active |= usage.is_active;
-            }
-        }
-        sums
+    /// The avoided apiservers to which pods have connections.
+    pub(super) fn apiservers_in_use(&self) -> BTreeSet<SocketAddr> {
+        let pods = self.pods.values();
+        pods.flat_map(|pod| &pod.outcome.connected_to)
+            .copied()
+            .collect()
     }
 
     pub(super) fn status(&self) -> PodStatus {
@@ -125,11 +114,7 @@ impl Tasks {
             ));
         }
         for (name, pod) in &self.pods {
-            let example = match (name, pod.outcome.address) {
-                (None, _) => "the pods in the node's network".to_owned(),
-                (Some(_), Some(address)) => format!("the pod {address}"),
-                (Some(name), None) => format!("the pod in the network namespace {name}"),
-            };
+            let example = describe(name, pod.outcome.address);
             if let Some(obstacle) = pod.obstacle() {
                 let reason = format!("some pods are not protected, such as {example}: {obstacle}");
                 bail!(Finding::warning(
@@ -155,6 +140,15 @@ impl Task {
     fn obstacle(&self) -> Option<&pods::Obstacle> {
         let obstacle = self.outcome.obstacle.as_ref();
         obstacle.filter(|_| self.found.elapsed() >= PATH_CHECK_INTERVAL)
+    }
+}
+
+/// Root has no right to read pods in the API. `kubectl get pods -A -o wide` shows their addresses.
+fn describe(name: &Name, address: Option<IpAddr>) -> String {
+    match (name, address) {
+        (None, _) => "the pods in the node's network".to_owned(),
+        (Some(_), Some(address)) => format!("the pod {address}"),
+        (Some(name), None) => format!("the pod in the network namespace {name}"),
     }
 }
 

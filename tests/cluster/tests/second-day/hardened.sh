@@ -26,7 +26,7 @@ hardened() {
     sleep 20
     # The apiserver's cache of tokens has expired by now.
     prints not-ready state_of worker-1 "$(address "$victim"):6443"
-    prints 'resets_total.*etcd_lost.* [1-9]' on worker-1 curl --silent http://127.0.0.1:7446/metrics
+    prints 'resets_total.*without_etcd.* [1-9]' on worker-1 curl --silent http://127.0.0.1:7446/metrics
     echo "        leases lost without prismesh: $(lost_leases worker-2), with prismesh: $(lost_leases worker-1)"
     has_logged lost worker-2 1
     all_lead worker-1
@@ -49,7 +49,7 @@ hardened() {
 # edit_apiserver NODE SED_SCRIPT: changes the manifest, and waits for the new apiserver. A graceful shutdown would take a minute.
 edit_apiserver() {
     on "$1" "systemctl stop kubelet; sed -i '$2' /etc/kubernetes/manifests/kube-apiserver.yaml; pkill -KILL -x kube-apiserver; systemctl start kubelet"
-    # The last apiserver looks sick while it starts, as on a slower machine. That must not delay the reset for the next fault.
+    # The last apiserver stalls while it starts, as on a slower machine. That must not delay the reset for the next fault.
     if [[ $1 == cp-3 ]]; then
         within 120 on "$1" "pgrep --runstates R,S -x kube-apiserver && ss -Hltn 'sport = 6443' | grep ."
         on "$1" 'pkill -STOP -x kube-apiserver; sleep 4; pkill -CONT -x kube-apiserver'

@@ -1,6 +1,6 @@
 //! The root service trusts neither the agent nor pods.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 
 use lab::fault::Fault;
@@ -23,10 +23,10 @@ fn connect_as(user: u32) -> Result<UnixStream> {
     std::thread::spawn(connect).join().ok().context("a panic")?
 }
 
-/// Orders the service to empty one address at once, and to steer to another.
+/// Orders the service to evict from one address at once, and to steer to another.
 fn order(link: &mut UnixStream, from: &str, to: &str) -> Result<()> {
-    let emptied = json!({from: {"secs": 0, "nanos": 0}});
-    let orders = json!({"watched": [from], "avoided": [from], "targets": [to], "emptied": emptied});
+    let evicted = json!({from: {"secs": 0, "nanos": 0}});
+    let orders = json!({"avoided": [from], "targets": [to], "evicted": evicted});
     Ok(link.write_all(format!("[null, {orders}]\n").as_bytes())?)
 }
 
@@ -58,14 +58,11 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
         }
         let has_warned = async || service.output().contains("they would reject it");
         wait_until("the warning", TIMEOUT, has_warned).await?;
-        for garbage in [&b"{\"watched\": 1}\n"[..], &[b'['; 100_000], b"\xff\n"] {
+        for garbage in [&b"{\"avoided\": 1}\n"[..], &[b'['; 100_000], b"\xff\n"] {
             let _ = connect_as(USER)?.write_all(garbage);
         }
 
-        // The service drops a link whose answers nobody reads.
         let mut link = connect_as(USER)?;
-        let mut answers = link.try_clone()?;
-        std::thread::spawn(move || std::io::copy(&mut answers, &mut std::io::sink()));
         for round in 0..12 {
             let (from, to) = (round % 3, (round + 1) % 3);
             order(&mut link, &addresses[from], &addresses[to])?;
@@ -91,14 +88,14 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
 
         // A flood of messages leaves the service time for its other work.
         let (before, began) = (lab::procfs::cpu(service.pid())?, Instant::now());
-        let orders = json!([null, {"watched": [], "avoided": [], "targets": [], "emptied": {}}]);
+        let orders = json!([null, {"avoided": [], "targets": [], "evicted": {}}]);
         let burst = format!("{orders}\n").repeat(100);
+        link.set_write_timeout(Some(millis(100)))?;
         while began.elapsed() < secs(3) {
-            let mut link = connect_as(USER)?;
-            link.set_read_timeout(Some(allowed(secs(1))))?;
-            link.write_all(burst.as_bytes())?;
-            let answers = BufReader::new(link).lines().map_while(Result::ok);
-            ensure!(answers.take(100).count() == 100);
+            if link.write_all(burst.as_bytes()).is_err() {
+                link = connect_as(USER)?;
+                link.set_write_timeout(Some(millis(100)))?;
+            }
         }
         let cpu = lab::procfs::cpu(service.pid())? - before;
         ensure!(cpu < began.elapsed() / 4, "{cpu:?}");

@@ -2,10 +2,9 @@
 
 use std::io;
 
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::wire;
-use super::world::host::SimStream;
 
 pub(crate) mod client;
 pub(crate) mod load_balancer;
@@ -15,7 +14,7 @@ pub(crate) mod session;
 
 /// Reads the next record. Data that is not TLS is an `InvalidData` error.
 pub(crate) async fn next_record(
-    stream: &mut SimStream,
+    stream: &mut (impl AsyncRead + Unpin),
     read: &mut Vec<u8>,
 ) -> io::Result<(u8, Vec<u8>)> {
     loop {

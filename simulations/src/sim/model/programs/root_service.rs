@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use prismesh::internal::engine::Endpoint;
-use prismesh::internal::engine::event::{PodConnections, PodOrders, PodUsage};
+use prismesh::internal::engine::event::PodOrders;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -15,21 +15,17 @@ const VISIT_TIME: Duration = Duration::from_millis(300);
 const VISIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries out the orders of one agent, until that agent ends.
-pub(crate) async fn serve(
-    host: Host,
-    mut orders: watch::Receiver<PodOrders>,
-    answer: impl Fn(PodConnections),
-) {
+pub(crate) async fn serve(host: Host, mut orders: watch::Receiver<PodOrders>) {
     while orders
-        .wait_for(|orders| !orders.watched.is_empty())
+        .wait_for(|orders| !orders.avoided.is_empty())
         .await
         .is_ok()
     {
         loop {
             let current = orders.borrow_and_update().clone();
             sleep(VISIT_TIME).await;
-            answer(visit(&host, &current));
-            if current.watched.is_empty() {
+            visit(&host, &current);
+            if current.avoided.is_empty() {
                 break;
             }
             if let Ok(Err(_)) = timeout(VISIT_INTERVAL - VISIT_TIME, orders.changed()).await {
@@ -40,26 +36,15 @@ pub(crate) async fn serve(
     }
 }
 
-fn visit(host: &Host, orders: &PodOrders) -> PodConnections {
+fn visit(host: &Host, orders: &PodOrders) {
     let mut core = host.sim.core();
     let now = core.now;
     let pod = core.pods.entry(host.machine).or_default();
     let quiet_for = Duration::from_millis(now - pod.last_received);
     pod.targets = orders.targets.iter().map(|one| one.addr()).collect();
     let apiserver = pod.apiserver.map(Endpoint::from);
-    let Some(apiserver) = apiserver.filter(|one| orders.watched.contains(one)) else {
-        return PodConnections::new();
-    };
-    if orders
-        .emptied
-        .get(&apiserver)
-        .is_some_and(|time| quiet_for >= *time)
-    {
+    let quiet_time = apiserver.and_then(|one| orders.evicted.get(&one));
+    if quiet_time.is_some_and(|time| quiet_for >= *time) {
         pod.reset.notify_waiters();
     }
-    let usage = PodUsage {
-        connections: 1,
-        is_active: true,
-    };
-    [(apiserver, usage)].into()
 }

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::internal::engine::liveness::Unacknowledged;
 use prismesh::internal::world::{Datagram, Stream as _};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
@@ -124,73 +123,7 @@ fn unacknowledged_data_is_visible() {
         one.write_all(b"request").await.expect("taken");
         sleep(ms(5_000)).await;
         let state = one.ack_state().expect("a kernel");
-        assert_eq!(state.unacknowledged, Unacknowledged::Data);
-        assert!(
-            (ms(4_900)..=ms(5_000)).contains(&state.since_acknowledged),
-            "{state:?}"
-        );
-    });
-}
-
-#[test]
-fn broken_idle_paths_show_unacknowledged_keepalives() {
-    in_virtual_time(state(2), async |sim| {
-        let (own, run) = agent(&sim, HERE);
-        let (one, _other) = connected(&own, Owner::Agent(run), &listening(&sim)).await;
-        sleep(ms(61_000)).await;
-        let state = one.ack_state().expect("a kernel");
-        assert!(
-            state.unacknowledged == Unacknowledged::Nothing && state.since_acknowledged < ms(2_000),
-            "{state:?}"
-        );
-        impair(&sim, HERE, THERE, Impairment::Block);
-        sleep(ms(5_000)).await;
-        let state = one.ack_state().expect("a kernel");
-        assert!(
-            state.unacknowledged == Unacknowledged::Keepalives
-                && state.since_acknowledged >= ms(5_000),
-            "{state:?}"
-        );
-    });
-}
-
-#[test]
-fn a_live_peer_acknowledges_window_probes() {
-    in_virtual_time(state(2), async |sim| {
-        let (own, run) = agent(&sim, HERE);
-        let (mut one, mut other) = connected(&own, Owner::Agent(run), &listening(&sim)).await;
-        // More than the window holds, so that the rest waits.
-        let writing = tokio::spawn(async move {
-            one.write_all(&vec![7; 400_000])
-                .await
-                .expect("taken in the end");
-            one
-        });
-        let peer = |sim: &Sim| sim.core().peer(1, 0).expect("a kernel");
-        sleep(ms(600_000)).await;
-        let state = peer(&sim);
-        assert_eq!(
-            state.unacknowledged,
-            Unacknowledged::FreshData,
-            "each question is acknowledged"
-        );
-        assert!(
-            state.since_acknowledged > ms(15_000) && state.since_acknowledged <= ms(120_000),
-            "{state:?}"
-        );
-        impair(&sim, HERE, THERE, Impairment::Block);
-        sleep(ms(240_000)).await;
-        assert_eq!(peer(&sim).unacknowledged, Unacknowledged::WindowProbes(2));
-        heal(&sim);
-        other
-            .read_exact(&mut vec![0; 400_000])
-            .await
-            .expect("all of it");
-        let one = writing.await.expect("no panic");
-        assert_eq!(
-            one.ack_state().expect("a kernel").unacknowledged,
-            Unacknowledged::Nothing
-        );
+        assert!(state.has_unacknowledged && state.retransmissions > 0);
     });
 }
 

@@ -129,11 +129,10 @@ impl Core {
     }
 
     fn greet(&mut self, conn: ConnId, addr: SocketAddr, server: Server, hello: &[u8]) {
-        let peer = self.tcp.conns.get(&conn).map(|conn| conn.ends[0].machine);
-        let is_relayed = peer == self.state.balancer().map(|balancer| balancer.machine);
+        let is_relayed = self.relay_of(conn).is_some();
         let (sender, now) = (wire::sender(hello), self.now);
         match sender {
-            Some(Sender::Agent(node)) => self.checks(node, server).handshakes.push(now),
+            Some(Sender::Agent(node)) => self.checks(node, conn, server).handshakes.push(now),
             Some(Sender::Client(index)) if server.mode.is_stranger() && !is_relayed => {
                 self.log.connections[index].strangers.push(server.machine);
             }
@@ -156,8 +155,16 @@ impl Core {
         self.prepare(conn, 1 + delay, answer);
     }
 
-    fn checks(&mut self, node: MachineId, server: Server) -> &mut Checks {
-        self.log.checks.entry((node, server.machine)).or_default()
+    /// The load balancer's machine, if the connection comes from there.
+    fn relay_of(&self, conn: ConnId) -> Option<MachineId> {
+        let peer = self.tcp.conns.get(&conn)?.ends[0].machine;
+        Some(self.state.balancer()?.machine).filter(|balancer| *balancer == peer)
+    }
+
+    /// The load balancer is an endpoint of its own, whichever apiserver answers for it.
+    fn checks(&mut self, node: MachineId, conn: ConnId, server: Server) -> &mut Checks {
+        let endpoint = self.relay_of(conn).unwrap_or(server.machine);
+        self.log.checks.entry((node, endpoint)).or_default()
     }
 
     fn request(&mut self, conn: ConnId, addr: SocketAddr, server: Server, frame: Frame) {
@@ -171,8 +178,8 @@ impl Core {
             self.load(addr).watchers += 1;
             self.load(addr).add_handshakes(now, INFORMER_HANDSHAKES);
         }
-        if let Some(Sender::Agent(node)) = sender {
-            self.checks(node, server).requests.push(now);
+        if let (Some(Sender::Agent(node)), Verb::Ping) = (sender, frame.verb) {
+            self.checks(node, conn, server).pings.push(now);
         }
         let delay = self.answer_delay(addr, mode);
         let answer = |status| Frame { status, ..frame };

@@ -12,7 +12,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
-use prismesh::internal::engine::liveness::AckState;
+use prismesh::internal::world::AckState;
 use prismesh::internal::world::{
     BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, Received, ResolveError,
     Resolver, Store, Stream, WallClock,

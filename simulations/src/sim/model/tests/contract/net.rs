@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::internal::engine::liveness::RemoteEnd;
 use prismesh::internal::proxy::forward::{ConnectionStats, ForwardResult, forward};
+use prismesh::internal::world::RemoteEnd;
 use prismesh::internal::world::{Clock, Listener, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;

@@ -69,6 +69,8 @@ impl Server {
             load_balancers: vec![],
             static_endpoints: vec![],
             service_endpoints: vec![],
+            former_service_endpoints: vec![],
+            evict: true,
             ca: Some(self.ours.cert_file()),
             server_name: "kubernetes".to_owned(),
             probe_token_file: None,

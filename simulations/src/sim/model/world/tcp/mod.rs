@@ -10,10 +10,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::task::{Context, Poll, Waker};
 
-use prismesh::internal::engine::liveness::{AckState, RemoteEnd, Unacknowledged};
-use prismesh::internal::engine::policy::{
-    UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
-};
+use prismesh::internal::world::{AckState, RemoteEnd};
 use rand::RngExt;
 
 use super::udp::{has_address, listens_at, source_address_for};
@@ -32,25 +29,18 @@ const SYN_RETRANSMITS: [Ms; 5] = [1_000, 3_000, 7_000, 15_000, 31_000];
 const MIN_RETRANSMIT_TIMEOUT: Ms = 200;
 /// Maximum retransmission timeout.
 const MAX_RETRANSMIT_TIMEOUT: Ms = 120_000;
-/// Silence after which an idle upstream connection is given up, by the agent's keepalive settings.
-#[expect(clippy::cast_possible_truncation, reason = "a few seconds")]
-const KEEPALIVE_TIMEOUT: Ms = UPSTREAM_KEEPALIVE_IDLE.as_millis() as Ms
-    + UPSTREAM_KEEPALIVE_INTERVAL.as_millis() as Ms * UPSTREAM_KEEPALIVE_PROBES as Ms;
+/// Silence after which an idle upstream connection is given up: nine keepalives are unanswered.
+const KEEPALIVE_TIMEOUT: Ms = 10 * KEEPALIVE;
 /// Maximum length of an accept queue; further SYNs are dropped.
 const BACKLOG: usize = 4096;
 /// Automatic ports: the first of a listener, the first of a dial, and the number of the latter.
 const FIRST_LISTENER_PORT: u16 = 41_000;
 const FIRST_DIAL_PORT: u16 = 32_768;
 const DIAL_PORTS: u64 = 28_232;
-/// First window probe while a window is closed, doubled each time up to [`MAX_RETRANSMIT_TIMEOUT`].
-const WINDOW_PROBE_FIRST: Ms = MIN_RETRANSMIT_TIMEOUT;
 /// How long a kernel retransmits before it gives up (`tcp_retries2`).
 const MAX_RETRANSMIT_TIME: Ms = 924_000;
-/// Idle time before the first keepalive probe: Go's default, and below that of an agent's upstream
-/// connections.
+/// Idle time before a keepalive probe: Go's default.
 const KEEPALIVE: Ms = 15_000;
-#[expect(clippy::cast_possible_truncation, reason = "a few seconds")]
-const KEEPALIVE_UPSTREAM: Ms = UPSTREAM_KEEPALIVE_IDLE.as_millis() as Ms;
 /// Interval at which connections with a broken path are checked.
 const CHECK_INTERVAL: Ms = 1_000;
 
@@ -109,9 +99,6 @@ pub(crate) struct End {
     error_reported: bool,
     /// An agent's connection to an upstream, with its keepalive settings.
     upstream_side: bool,
-    /// When something last arrived from the peer.
-    last_received: Ms,
-    peer_sent: bool,
     finished: bool,
     reset_on_drop: bool,
     reader: Option<Waker>,
@@ -121,10 +108,8 @@ pub(crate) struct End {
 /// What holds an end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
-    /// An agent's proxy.
+    /// An agent.
     Agent(RunId),
-    /// An agent's prober.
-    Probe(RunId),
     /// A client or another task.
     Task,
     /// The modelled apiserver at the dialled address.
@@ -149,6 +134,9 @@ struct Flow {
     closed: Option<Ms>,
     /// Bytes that were sent over a working path.
     delivered: u64,
+    retransmissions: u32,
+    /// When data was last sent for the first time.
+    sent: Ms,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -158,10 +146,18 @@ pub(crate) enum Piece {
     Reset,
 }
 
+impl Conn {
+    /// An ack travels with the answer. If a prompt answer is lost, this end retransmits too.
+    fn awaits_lost_ack(&self, end: usize) -> bool {
+        let lost = self.flows[1 - end].unacknowledged_since;
+        lost.is_some_and(|at| at < self.flows[end].sent + MIN_RETRANSMIT_TIMEOUT)
+    }
+}
+
 impl Owner {
     fn run(self) -> Option<RunId> {
         match self {
-            Owner::Agent(run) | Owner::Probe(run) => Some(run),
+            Owner::Agent(run) => Some(run),
             Owner::Task | Owner::Apiserver | Owner::Unowned => None,
         }
     }
@@ -178,8 +174,6 @@ impl End {
             error: None,
             error_reported: false,
             upstream_side,
-            last_received: 0,
-            peer_sent: false,
             finished: false,
             reset_on_drop: false,
             reader: None,
@@ -506,7 +500,6 @@ impl Core {
             return;
         }
         conn.dial_state = answer.map_or_else(DialState::Failed, |()| DialState::Open);
-        conn.ends[0].last_received = self.now;
         conn.ends[0].wake();
         if !conn.ends[0].held {
             // The caller has given up.

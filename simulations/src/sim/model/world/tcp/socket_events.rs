@@ -90,71 +90,18 @@ impl Core {
         self.tcp.conns.get(&id)?.ends[end].owner.run()
     }
 
-    /// What the kernel knows of the peer (`TCP_INFO`). Keepalives fail only with the path, never by
-    /// random loss.
+    /// What the kernel knows of the peer (`TCP_INFO`).
     pub(crate) fn peer(&self, id: ConnId, end: usize) -> Option<AckState> {
         let conn = self.tcp.conns.get(&id)?;
-        let (this, flow) = (&conn.ends[end], &conn.flows[end]);
-        let data = flow.retry.is_some();
-        if let Some(closed) = flow.closed.filter(|_| !data) {
-            return Some(self.behind_a_closed_window(conn, end, closed));
-        }
-        // On an idle connection keepalives were acknowledged until the path broke.
-        let until = conn.broken.unwrap_or(self.now);
-        let idle =
-            until.saturating_sub(this.last_received) / KEEPALIVE_UPSTREAM * KEEPALIVE_UPSTREAM;
-        let acknowledged = if data {
-            this.last_received
-                .max(flow.unacknowledged_since.unwrap_or(0).min(until))
-        } else {
-            this.last_received + idle
-        };
-        let acknowledged = acknowledged.max(this.last_received);
-        let silent = self.now.saturating_sub(acknowledged);
-        let unacknowledged = match data {
-            true if flow.retry == Some(MIN_RETRANSMIT_TIMEOUT) => Unacknowledged::FreshData,
-            true => Unacknowledged::Data,
-            false if silent >= KEEPALIVE_UPSTREAM && conn.broken.is_some() => {
-                Unacknowledged::Keepalives
-            }
-            false => Unacknowledged::Nothing,
-        };
+        let flow = &conn.flows[end];
+        let is_unsent = flow.retry.is_some() || flow.closed.is_some();
         Some(AckState {
-            unacknowledged,
-            since_acknowledged: Duration::from_millis(silent),
+            has_unacknowledged: is_unsent || conn.awaits_lost_ack(end),
             acknowledged_bytes: flow.delivered,
-            has_sent: this.peer_sent,
+            retransmissions: flow.retransmissions,
             round_trip: self.round_trip(conn),
             remote_end: Core::remote_end(conn, end),
         })
-    }
-
-    /// [`Core::peer`] while the window is closed. The kernel sends window probes with exponential
-    /// backoff, and a live peer acks them.
-    fn behind_a_closed_window(&self, conn: &Conn, end: usize, closed: Ms) -> AckState {
-        let (mut at, mut gap) = (closed, WINDOW_PROBE_FIRST);
-        let (mut acknowledged, mut unacknowledged) = (conn.ends[end].last_received.max(closed), 0);
-        while at + gap <= self.now {
-            at += gap;
-            gap = (gap * 2).min(MAX_RETRANSMIT_TIMEOUT);
-            if conn.broken.is_some_and(|since| at >= since) {
-                unacknowledged += 1;
-            } else {
-                acknowledged = acknowledged.max(at);
-            }
-        }
-        AckState {
-            unacknowledged: if unacknowledged > 0 {
-                Unacknowledged::WindowProbes(unacknowledged)
-            } else {
-                Unacknowledged::FreshData
-            },
-            since_acknowledged: Duration::from_millis(self.now.saturating_sub(acknowledged)),
-            acknowledged_bytes: conn.flows[end].delivered,
-            has_sent: conn.ends[end].peer_sent,
-            round_trip: self.round_trip(conn),
-            remote_end: Core::remote_end(conn, end),
-        }
     }
 
     fn remote_end(conn: &Conn, end: usize) -> RemoteEnd {

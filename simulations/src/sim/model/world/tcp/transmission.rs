@@ -10,6 +10,7 @@ impl Core {
         };
         if let Piece::Data(bytes) = &piece {
             conn.flows[from].buffered += bytes.len();
+            conn.flows[from].sent = self.now;
         }
         if piece == Piece::Fin {
             conn.ends[from].finished = true;
@@ -84,6 +85,10 @@ impl Core {
         let Some(wait) = conn.flows[from].retry.take() else {
             return;
         };
+        conn.flows[from].retransmissions += 1;
+        if conn.awaits_lost_ack(1 - from) {
+            conn.flows[1 - from].retransmissions += 1;
+        }
         let (there, back) = (
             link(&self.state, conn, from),
             link(&self.state, conn, 1 - from),
@@ -137,8 +142,6 @@ impl Core {
             self.not_acknowledged(id, from, piece);
             return;
         }
-        end.last_received = self.now;
-        end.peer_sent |= matches!(piece, Piece::Data(_));
         if piece == Piece::Reset {
             let apiserver = end.owner == Owner::Apiserver;
             end.fail(io::ErrorKind::ConnectionReset);
@@ -274,19 +277,14 @@ impl Core {
     }
 
     pub(crate) fn schedule_keepalive(&mut self, id: ConnId) {
-        let Some(end) = self.half_open(id) else {
+        if self.half_open(id).is_none() {
             return;
-        };
+        }
         let Some(conn) = self.tcp.conns.get_mut(&id) else {
             return;
         };
         if !std::mem::replace(&mut conn.keepalive_queued, true) {
-            let wait = if conn.ends[end].upstream_side {
-                KEEPALIVE_UPSTREAM
-            } else {
-                KEEPALIVE
-            };
-            self.at(self.now + wait, WorldEvent::Keepalive { conn: id });
+            self.at(self.now + KEEPALIVE, WorldEvent::Keepalive { conn: id });
         }
     }
 

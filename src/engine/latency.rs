@@ -1,24 +1,19 @@
 //! Estimates the round trip to an endpoint from this node's own samples. The round trip that other
 //! nodes measure (the *prior*) stands in until there are enough samples.
 //!
-//! Noise only ever lengthens a round trip, and so does the apiserver's own work where a sample
-//! measures a request instead of a TCP handshake. The estimate therefore follows the minimum of the
-//! last [`FRESH_PROBE_EVERY`] samples, at least one of which is a handshake. One slow answer
-//! changes nothing, and an endpoint without connections is measured in the same way as one that
-//! clients dial.
+//! Noise only ever lengthens a round trip, and so does the apiserver's own queue. The estimate
+//! therefore follows the minimum of the last [`WINDOW`] samples. One slow answer changes nothing.
 //!
 //! A minimum near the estimate changes it slowly, as noise should. A minimum far from it means that
 //! the path has changed, and replaces it at once. With a single gain for both, the latency band
 //! changed four times in 10 minutes for an endpoint at 1.6 times the lowest round trip; without
 //! smoothing, the same happened at 1.7 times.
-//!
-//! Probes share a tick and would delay each other, so they take the kernel's measurement of the TCP
-//! handshake.
 
 use std::time::Duration;
 
-use crate::engine::policy::{FRESH_PROBE_EVERY, MAX_ROUND_TRIP};
-
+const WINDOW: usize = 8;
+/// Longer samples and priors are capped, because other nodes may send any value.
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 /// A minimum that differs from the estimate by more than this factor is not noise.
 const STEP_FACTOR: f64 = 1.4;
 /// Weight of the prior, in samples.
@@ -30,11 +25,11 @@ const MIN_PRIOR_SHARE: f64 = 0.5;
 const SETTLED_SAMPLES: u32 = 8;
 
 #[derive(Debug, Default)]
-pub(crate) struct Latency {
+pub(super) struct Latency {
     /// The own estimate, in seconds.
     smoothed: Option<f64>,
     /// The last samples in seconds, as a ring buffer.
-    recent: [f64; FRESH_PROBE_EVERY],
+    recent: [f64; WINDOW],
     next: usize,
     /// Number of samples, up to [`SETTLED_SAMPLES`].
     samples: u32,
@@ -42,13 +37,13 @@ pub(crate) struct Latency {
 }
 
 impl Latency {
-    pub(crate) fn add_sample(&mut self, rtt: Duration) {
+    pub(super) fn add_sample(&mut self, rtt: Duration) {
         let sample = rtt.min(MAX_ROUND_TRIP).as_secs_f64();
         if self.smoothed.is_none() {
-            self.recent = [sample; FRESH_PROBE_EVERY];
+            self.recent = [sample; WINDOW];
         }
         self.recent[self.next] = sample;
-        self.next = (self.next + 1) % FRESH_PROBE_EVERY;
+        self.next = (self.next + 1) % WINDOW;
         let lowest = self.recent.iter().copied().fold(f64::INFINITY, f64::min);
         let smoothed = self.smoothed.unwrap_or(lowest);
         let is_step = lowest.max(smoothed) > lowest.min(smoothed) * STEP_FACTOR;
@@ -62,33 +57,33 @@ impl Latency {
         self.samples = (self.samples + 1).min(SETTLED_SAMPLES);
     }
 
-    pub(crate) fn set_prior(&mut self, prior: Option<Duration>) {
+    pub(super) fn set_prior(&mut self, prior: Option<Duration>) {
         self.prior = prior.map(|rtt| rtt.min(MAX_ROUND_TRIP));
     }
 
     /// The round trip that peers report, also after it has lost its weight.
-    pub(crate) fn peer_reported(&self) -> Option<Duration> {
+    pub(super) fn peer_reported(&self) -> Option<Duration> {
         self.prior
     }
 
     /// The prior, as long as it has any weight.
-    pub(crate) fn prior(&self) -> Option<Duration> {
+    fn prior(&self) -> Option<Duration> {
         self.prior.filter(|_| !self.is_settled())
     }
 
     /// Whether there are enough own samples to ignore the prior.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         self.samples >= SETTLED_SAMPLES
     }
 
     /// The estimate from own samples alone.
-    pub(crate) fn own_estimate(&self) -> Option<Duration> {
+    pub(super) fn own_estimate(&self) -> Option<Duration> {
         self.smoothed.map(Duration::from_secs_f64)
     }
 
     /// The best available estimate; [`None`] if neither this node nor another node has measured the
     /// round trip.
-    pub(crate) fn estimate(&self) -> Option<Duration> {
+    pub(super) fn estimate(&self) -> Option<Duration> {
         match (self.own_estimate(), self.prior()) {
             (Some(own), Some(prior)) => {
                 let weight = f64::from(self.samples) / (f64::from(self.samples) + PRIOR_WEIGHT);
@@ -135,12 +130,12 @@ mod tests {
     }
 
     #[test]
-    fn a_step_from_10_to_30_ms_passes_20_ms_within_5_samples() {
+    fn a_step_from_10_to_30_ms_passes_20_ms_within_10_samples() {
         let mut latency = Latency::default();
         for _ in 0..20 {
             latency.add_sample(millis(10));
         }
-        for _ in 0..5 {
+        for _ in 0..10 {
             latency.add_sample(millis(30));
         }
         assert!(latency.estimate().unwrap() > millis(20));
@@ -150,7 +145,7 @@ mod tests {
     fn the_time_that_a_request_takes_is_not_part_of_the_estimate() {
         let mut latency = Latency::default();
         for round in 0..100 {
-            latency.add_sample(millis(if round % FRESH_PROBE_EVERY == 0 { 1 } else { 6 }));
+            latency.add_sample(millis(if round % WINDOW == 0 { 1 } else { 6 }));
         }
         assert_eq!(latency.estimate(), Some(millis(1)));
     }

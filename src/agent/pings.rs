@@ -1,0 +1,280 @@
+//! Carries out the engine's [`PingOrder`]s. Each endpoint has one task, which holds its connection.
+
+use std::collections::BTreeMap;
+use std::future::{pending, poll_fn};
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::counters::Counters;
+use crate::engine::event::{PingEvent, PingOrder, ProbeOutcome, ProbeRequest};
+use crate::engine::policy::DIAL_TIMEOUT;
+use crate::engine::{Endpoint, Event};
+use crate::probe;
+use crate::support::mutex::Mutex;
+use crate::support::supervise::catch_panic;
+use crate::world::connection_error::ConnectionError;
+use crate::world::{AckState, BoxFuture, PingConnection, PingHandshake, Stream, World};
+
+/// Linux retransmits after 200 ms at the earliest, so a quicker answer needs no system call.
+const MIN_RETRANSMISSION_TIME: Duration = Duration::from_millis(100);
+
+pub(super) struct Pings {
+    pub(super) world: World,
+    pub(super) counters: Arc<Counters>,
+    pub(super) events: mpsc::Sender<Event>,
+    /// The queues stay short, because only an event of the task leads to more than a few orders.
+    pub(super) tasks: BTreeMap<Endpoint, (mpsc::UnboundedSender<PingOrder>, AbortOnDropHandle<()>)>,
+}
+
+impl Pings {
+    pub(super) fn order(&mut self, endpoint: Endpoint, order: PingOrder) {
+        let (orders, _) = self.tasks.entry(endpoint).or_insert_with(|| {
+            let (orders, queue) = mpsc::unbounded_channel();
+            let (world, counters) = (self.world.clone(), self.counters.clone());
+            let task = run(world, counters, endpoint, queue, self.events.clone());
+            (orders, AbortOnDropHandle::new(tokio::spawn(task)))
+        });
+        // Fails only while the agent ends.
+        let _ = orders.send(order);
+    }
+
+    /// Closes the endpoint's connection.
+    pub(super) fn forget(&mut self, endpoint: Endpoint) {
+        self.tasks.remove(&endpoint);
+    }
+}
+
+/// A panic closes the connection, and counts as an error of this node.
+async fn run(
+    world: World,
+    counters: Arc<Counters>,
+    endpoint: Endpoint,
+    mut orders: mpsc::UnboundedReceiver<PingOrder>,
+    events: mpsc::Sender<Event>,
+) {
+    let report = async |event| _ = events.send(Event::Ping(endpoint, event)).await;
+    loop {
+        let mut task = Task {
+            world: &world,
+            endpoint,
+            current: None,
+            successor: None,
+            dials: FuturesUnordered::new(),
+        };
+        let Err(panic) = catch_panic(async {
+            while let Some(event) = task.next_event(&mut orders).await {
+                report(event).await;
+            }
+        })
+        .await
+        else {
+            return;
+        };
+        let reason = panic.to_string();
+        counters.count_probe_panic(endpoint, &reason);
+        report(PingEvent::Closed).await;
+        report(PingEvent::ConnectFailed(ProbeOutcome::LocalError(reason))).await;
+    }
+}
+
+struct Task<'w> {
+    world: &'w World,
+    endpoint: Endpoint,
+    current: Option<Connection>,
+    /// The connection that is being opened. It has a socket once its dial has connected.
+    successor: Option<(Option<SharedStream>, BoxFuture<'w, Progress>)>,
+    /// The bare dials. Each ends with whether the path works.
+    dials: FuturesUnordered<BoxFuture<'w, bool>>,
+}
+
+struct Connection {
+    pings: Box<dyn PingConnection>,
+    socket: SharedStream,
+    /// When the outstanding ping was sent.
+    sent: Option<Instant>,
+    /// The kernel's count when it was last read.
+    retransmissions: u32,
+}
+
+/// The end of one phase of a new connection.
+enum Progress {
+    Dial(
+        ProbeRequest,
+        Result<(Box<dyn Stream>, Duration), ProbeOutcome>,
+    ),
+    Handshake(SharedStream, PingHandshake),
+}
+
+impl Task<'_> {
+    /// Carries out orders until there is something to report; [`None`] after the last order.
+    async fn next_event(
+        &mut self,
+        orders: &mut mpsc::UnboundedReceiver<PingOrder>,
+    ) -> Option<PingEvent> {
+        loop {
+            let answer = poll_fn(|cx| match &mut self.current {
+                Some(current) => current.pings.poll_answer(cx),
+                None => Poll::Pending,
+            });
+            let progress = async {
+                match &mut self.successor {
+                    Some((_, phase)) => phase.await,
+                    None => pending().await,
+                }
+            };
+            // The connections come first, so that their bytes are sent before an ack is checked.
+            let event = tokio::select! {
+                biased;
+                is_answered = answer => self.handle_answer(is_answered),
+                progress = progress => Some(self.handle_progress(progress)),
+                Some(works) = self.dials.next() => works.then_some(PingEvent::PathWorks),
+                order = orders.recv() => self.carry_out(order?),
+            };
+            if event.is_some() {
+                return event;
+            }
+        }
+    }
+
+    fn carry_out(&mut self, order: PingOrder) -> Option<PingEvent> {
+        let net = &*self.world.net;
+        match order {
+            PingOrder::Connect(request) => {
+                let dial = async move {
+                    let dialled = probe::dial(net, &request).await;
+                    Progress::Dial(request, dialled)
+                };
+                self.successor = Some((None, Box::pin(dial)));
+            }
+            PingOrder::Ping => {
+                let current = self.current.as_mut().filter(|one| one.sent.is_none())?;
+                current.sent = Some(Instant::now());
+                current.pings.send_ping();
+            }
+            PingOrder::CheckAck => {
+                let socket = match &self.current {
+                    Some(current) => &current.socket,
+                    None => self.successor.as_ref()?.0.as_ref()?,
+                };
+                let is_acknowledged = !socket.ack_state()?.has_unacknowledged;
+                return is_acknowledged.then_some(PingEvent::Acknowledged);
+            }
+            PingOrder::Dial => {
+                let dial = timeout(DIAL_TIMEOUT, net.connect(self.endpoint.addr()));
+                self.dials.push(Box::pin(async {
+                    match dial.await {
+                        Ok(Ok(_)) => true,
+                        // A lack of descriptors or ports is no evidence against the path.
+                        Ok(Err(error)) => matches!((&error).into(), ConnectionError::Local(_)),
+                        Err(_) => false,
+                    }
+                }));
+            }
+        }
+        None
+    }
+
+    fn handle_answer(&mut self, is_answered: bool) -> Option<PingEvent> {
+        if !is_answered {
+            self.current = None;
+            return Some(PingEvent::Closed);
+        }
+        let current = self.current.as_mut()?;
+        let (took, before) = (current.sent.take()?.elapsed(), current.retransmissions);
+        if took >= MIN_RETRANSMISSION_TIME {
+            current.retransmissions = current.socket.retransmissions();
+        }
+        Some(PingEvent::Answered {
+            took,
+            was_retransmitted: current.retransmissions > before,
+        })
+    }
+
+    fn handle_progress(&mut self, progress: Progress) -> PingEvent {
+        self.successor = None;
+        match progress {
+            Progress::Dial(request, Ok((stream, rtt))) => {
+                let socket = SharedStream(Arc::new(Mutex::new(stream)));
+                let handshake =
+                    (self.world.prober).open_for_pings(Box::new(socket.clone()), request);
+                let kept = socket.clone();
+                let phase = async { Progress::Handshake(kept, handshake.await) };
+                self.successor = Some((Some(socket), Box::pin(phase)));
+                PingEvent::Dialled { rtt }
+            }
+            Progress::Handshake(socket, Ok((certificate, pings))) => {
+                self.current = pings.map(|pings| Connection {
+                    pings,
+                    sent: None,
+                    retransmissions: socket.retransmissions(),
+                    socket,
+                });
+                PingEvent::Connected {
+                    certificate,
+                    has_http2: self.current.is_some(),
+                }
+            }
+            Progress::Dial(_, Err(outcome)) | Progress::Handshake(_, Err(outcome)) => {
+                PingEvent::ConnectFailed(outcome)
+            }
+        }
+    }
+}
+
+/// Lets the task ask the kernel about a stream that the libraries of TLS and HTTP/2 own.
+#[derive(Clone)]
+struct SharedStream(Arc<Mutex<Box<dyn Stream>>>);
+
+impl SharedStream {
+    fn retransmissions(&self) -> u32 {
+        self.ack_state().map_or(0, |acks| acks.retransmissions)
+    }
+}
+
+impl Stream for SharedStream {
+    fn reset_on_drop(&mut self) {
+        self.0.lock().reset_on_drop();
+    }
+
+    fn ack_state(&self) -> Option<AckState> {
+        self.0.lock().ack_state()
+    }
+}
+
+impl AsyncRead for SharedStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for SharedStream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.lock()).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_shutdown(cx)
+    }
+}

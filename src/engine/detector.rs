@@ -1,0 +1,242 @@
+//! The failure detector: decides when the established connections of an endpoint are evicted.
+//!
+//! Each node pings each endpoint once in each *interval* of a second ([`pinger`](super::pinger)). A
+//! hang, a power loss, starvation and packet loss all show as late pings. The healthy apiservers
+//! are measured at the same time, so one of them can serve as a *reference*. A reference shows that
+//! the fault is not this node's own, and that clients have somewhere better to go.
+//!
+//! | the endpoint is | if | and a reference | evicted are |
+//! |---|---|---|---|
+//! | dead | a ping has been unanswered for 5 intervals | was good in 4 of the last 5 | all connections that have received nothing meanwhile |
+//! | without etcd | its check of etcd has failed for 4.5 s | was good in 4 of the last 5, and had etcd meanwhile | connections with HTTP/2 |
+//! | degraded | 5 of the last 10 intervals were late, including the last | was good in 29 of the last 30 | connections with HTTP/2 |
+//! | cut off | neither a ping nor a dial was acknowledged in 7 intervals | is not needed | connections with HTTP/2 that have received nothing meanwhile |
+//!
+//! An apiserver's check of etcd takes 2 s to fail, so the code waits for only 2.5 s more. An eviction is
+//! repeated after each interval while its row holds. New connections avoid such an endpoint sooner.
+//!
+//! A client with HTTP/2 reconnects and resumes its watches. Other clients, such as `kubectl exec`,
+//! lose their work, so they are evicted only from an endpoint that serves nothing.
+//!
+//! With client-go's defaults, a leader loses its lease about 10 s after its apiserver fails. The
+//! first ping follows the fault within a second, so a dead endpoint is left after 4.6 to 5.6 s. A
+//! pause of 3 s, as in a live migration, makes at most four intervals late, and evicts nothing.
+//!
+//! docs/design/decisions/0022-one-failure-detector.md has the alternatives and the measurements.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Moment;
+
+/// The number of bad intervals that make a fault.
+const FAULT_INTERVALS: u32 = 5;
+/// A degraded apiserver still works, so clients leave it only for an apiserver that has been almost
+/// faultless for this number of intervals. They therefore cannot move in circles during an overload.
+const FAULTLESS_INTERVALS: u32 = 30;
+/// After 6.2 s without an ack, the kernel retransmits next at 12.6 s. A new connection works as soon
+/// as the path does, which is in time for a leader.
+const CUT_OFF_INTERVALS: u32 = 7;
+/// A load balancer stops using an apiserver that answers no dials within this number of intervals.
+const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
+/// Slightly less than the time for which the ping of a dead endpoint has been unanswered.
+const QUIET_TIME: Duration = Duration::from_millis(4_500);
+/// When etcd returns for all apiservers, they report that at times that are up to this far apart.
+pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
+
+/// What the pings of one endpoint have shown in one interval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Interval {
+    /// All answers arrived in time.
+    Good,
+    /// An answer was late, or the kernel had to retransmit a ping.
+    Late,
+    /// A ping is overdue. The endpoint's kernel has acknowledged it, so the process is at fault.
+    Unanswered,
+    /// A ping is overdue, has no ack, and no dial was answered.
+    Unreachable,
+    /// There is no connection for pings. That says nothing about other connections: an apiserver
+    /// that shuts down closes its port first, and a full conntrack table stops only new flows.
+    Unmeasured,
+}
+
+/// The recent intervals of one endpoint.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// One bit for each interval. Bit 0 is the newest interval.
+    good: u32,
+    late: u32,
+    /// The number of intervals for which the current ping has been overdue.
+    unanswered: u32,
+    /// The number of the newest of those intervals that were [`Interval::Unreachable`].
+    unreachable: u32,
+    /// [`None`] if the newest interval has shown nothing.
+    newest: Option<Interval>,
+}
+
+impl History {
+    /// Adds an interval. This node is `offline` if all remote endpoints are unreachable, and the
+    /// interval then counts only towards `cut off`. Otherwise a harmless gap would disqualify all
+    /// references for 30 intervals, and the endpoint that returns last would be dead.
+    pub(super) fn push(&mut self, interval: Option<Interval>, offline: bool) {
+        self.newest = interval;
+        let Some(interval) = interval else {
+            return;
+        };
+        (self.unanswered, self.unreachable) = match interval {
+            Interval::Good | Interval::Late | Interval::Unmeasured => (0, 0),
+            Interval::Unanswered => (self.unanswered.saturating_add(1), 0),
+            Interval::Unreachable => (
+                self.unanswered.saturating_add(1),
+                self.unreachable.saturating_add(1),
+            ),
+        };
+        if !offline {
+            let is_late = !matches!(interval, Interval::Good | Interval::Unmeasured);
+            self.good = self.good << 1 | u32::from(interval == Interval::Good);
+            self.late = self.late << 1 | u32::from(is_late);
+        }
+    }
+
+    /// The ping or a dial was answered, or the connection has ended.
+    pub(super) fn end_silence(&mut self) {
+        (self.unanswered, self.unreachable) = (0, 0);
+    }
+
+    pub(super) fn unanswered(&self) -> u32 {
+        self.unanswered
+    }
+
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.unreachable > 0
+    }
+
+    pub(super) fn late_of_last(&self, intervals: u32) -> u32 {
+        (self.late & ((1 << intervals) - 1)).count_ones()
+    }
+
+    /// Whether the newest interval was good, and at most one of the last `intervals` was not.
+    fn is_good_for(&self, intervals: u32) -> bool {
+        let good = (self.good & ((1 << intervals) - 1)).count_ones();
+        self.newest == Some(Interval::Good) && good + 1 >= intervals
+    }
+}
+
+/// What the detector knows about one endpoint.
+#[derive(Clone, Debug)]
+pub(super) struct Evidence {
+    pub(super) history: History,
+    pub(super) is_load_balancer: bool,
+    /// The endpoint is an apiserver that is ready and gets new connections.
+    pub(super) is_reference: bool,
+    /// The period in which the apiserver is known to have passed its check of etcd.
+    pub(super) with_etcd: Option<RangeInclusive<Moment>>,
+    /// The period in which the apiserver is known to have failed that check.
+    pub(super) without_etcd: Option<RangeInclusive<Moment>>,
+}
+
+/// The order to reset established connections. The proxy and the pods get the same order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Eviction {
+    pub reason: ResetReason,
+    /// Reset the connections with HTTP/2 that have received nothing for this time.
+    pub quiet_time_of_http2: Duration,
+    /// The same for all other connections; [`None`] if they stay.
+    pub quiet_time_of_others: Option<Duration>,
+}
+
+/// Why the proxy resets an established connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ResetReason {
+    Dead,
+    WithoutEtcd,
+    Degraded,
+    CutOff,
+    /// Not an eviction: see [`moves`](super::moves).
+    Moved,
+}
+
+impl ResetReason {
+    pub const ALL: [ResetReason; 5] = [
+        ResetReason::Dead,
+        ResetReason::WithoutEtcd,
+        ResetReason::Degraded,
+        ResetReason::CutOff,
+        ResetReason::Moved,
+    ];
+
+    /// The name in logs and metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ResetReason::Dead => "dead",
+            ResetReason::WithoutEtcd => "without_etcd",
+            ResetReason::Degraded => "degraded",
+            ResetReason::CutOff => "cut_off",
+            ResetReason::Moved => "moved",
+        }
+    }
+}
+
+/// Decides whether the connections of `endpoint` are evicted now. `others` are all other endpoints.
+pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Eviction> {
+    let history = &endpoint.history;
+    let references = |intervals| {
+        let all = others.iter();
+        all.filter(move |other| other.is_reference && other.history.is_good_for(intervals))
+    };
+
+    // The pings through a load balancer end at one apiserver, and its other connections end at
+    // others. Its own kernel and its silence while all apiservers answer are all that it shows.
+    let may_be_backend = |other: &&Evidence| {
+        !other.is_load_balancer
+            && other.history.unanswered > 0
+            && other.history.unreachable < LOAD_BALANCER_CHECK_INTERVALS
+    };
+    let is_excused =
+        endpoint.is_load_balancer && !history.is_unreachable() && others.iter().any(may_be_backend);
+    let is_dead = history.unanswered >= FAULT_INTERVALS
+        && history.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
+        && !is_excused
+        && references(FAULT_INTERVALS).next().is_some();
+
+    // While etcd stalls for all apiservers, no reference has etcd in the middle of the fault.
+    let is_without_etcd = !endpoint.is_load_balancer
+        && endpoint.without_etcd.as_ref().is_some_and(|lost| {
+            let mut periods = references(FAULT_INTERVALS).flat_map(|other| &other.with_etcd);
+            periods.any(|had| {
+                let first = *had.start().max(lost.start());
+                first <= *had.end() && first + ETCD_SKEW <= *lost.end()
+            })
+        });
+
+    let is_degraded = !endpoint.is_load_balancer
+        && history.newest.is_some()
+        && history.late_of_last(1) == 1
+        && history.late_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
+        && references(FAULTLESS_INTERVALS).next().is_some();
+
+    let is_cut_off = history.unreachable >= CUT_OFF_INTERVALS;
+
+    let reason = if is_dead {
+        ResetReason::Dead
+    } else if is_without_etcd {
+        ResetReason::WithoutEtcd
+    } else if is_degraded {
+        ResetReason::Degraded
+    } else if is_cut_off {
+        ResetReason::CutOff
+    } else {
+        return None;
+    };
+    Some(Eviction {
+        reason,
+        quiet_time_of_http2: if is_without_etcd || is_degraded {
+            Duration::ZERO
+        } else {
+            QUIET_TIME
+        },
+        quiet_time_of_others: is_dead.then_some(QUIET_TIME),
+    })
+}

@@ -1,0 +1,166 @@
+//! The set of endpoints: a pure function of the configuration, the Service's list, gossip, and the
+//! learnt addresses.
+//!
+//! Where the Service `kubernetes` lists apiservers, all other discovered addresses are *last resorts*.
+//! An apiserver whose etcd was emptied passes every check, and so does a relay that a stolen key has
+//! announced. A lower rank would not suffice, because the proxy falls back on every upstream. A last
+//! resort is still monitored: the list cannot be read while all listed apiservers are down, and
+//! gossip may then be the only way to a new control plane.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::event::{ApiserverState, Configuration, LeftOut, MemberRecord, Role};
+use super::policy::{MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER};
+use super::selection::is_load_balancer;
+use super::{Endpoint, NodeId, Source};
+
+/// All that decides which endpoints there are.
+#[derive(Debug, Default)]
+pub(super) struct Inputs {
+    pub(super) configuration: Configuration,
+    /// The addresses at which other nodes reach this node's own apiserver.
+    pub(super) advertised: Vec<Endpoint>,
+    /// A connection to one of these would return to this agent as another client, in a loop.
+    pub(super) own_listeners: BTreeSet<Endpoint>,
+    pub(super) records: BTreeMap<NodeId, MemberRecord>,
+    /// The core members that gossip hears now.
+    pub(super) live: BTreeSet<NodeId>,
+    /// The verified addresses that gossip named when one of them was last ready, in this run or an
+    /// earlier run. They stay if gossip fails.
+    pub(super) learnt: BTreeSet<Endpoint>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Membership {
+    pub(super) entries: BTreeMap<Endpoint, Entry>,
+    /// The addresses that a source names in vain.
+    pub(super) left_out: BTreeMap<Endpoint, (Source, LeftOut)>,
+}
+
+/// What the sources say about one endpoint.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Entry {
+    /// Sorted.
+    pub(super) sources: Vec<Source>,
+    /// The name that the certificate must cover, if it is not the cluster's usual name.
+    pub(super) server_name: Option<String>,
+    /// The addresses by which the Service lists the apiserver, or did so until recently.
+    pub(super) service_addresses: Vec<Endpoint>,
+    pub(super) is_last_resort: bool,
+    /// The status of the apiserver's own node, while gossip hears that node.
+    pub(super) status: Option<ApiserverState>,
+}
+
+impl Entry {
+    pub(super) fn is_local(&self) -> bool {
+        self.sources.contains(&Source::Local)
+    }
+
+    pub(super) fn is_load_balancer(&self) -> bool {
+        is_load_balancer(&self.sources)
+    }
+
+    pub(super) fn is_configured(&self) -> bool {
+        self.sources.iter().any(|source| source.is_configured())
+    }
+}
+
+impl Inputs {
+    pub(super) fn membership(&self) -> Membership {
+        let mut membership = Membership::default();
+        for one in &self.configuration.endpoints {
+            if let Some(entry) = self.add(&mut membership, one.endpoint, one.source) {
+                entry.server_name = entry.server_name.take().or(one.server_name.clone());
+            }
+        }
+
+        // A new node may have the address of the node that it replaces, and there may be more records
+        // than capacity. The live node that has started last comes first.
+        let mut records = Vec::from_iter(self.records.values());
+        records.retain(|record| record.role == Role::ControlPlane);
+        records
+            .sort_by_key(|record| Reverse((self.live.contains(&record.node), record.generation)));
+        for record in records {
+            let status = record
+                .apiserver
+                .filter(|_| self.live.contains(&record.node));
+            for endpoint in record.endpoints.iter().take(MAX_ENDPOINTS_PER_MEMBER) {
+                if let Some(entry) = self.add(&mut membership, *endpoint, Source::Gossip) {
+                    entry.status = entry.status.or(status);
+                }
+            }
+        }
+        for endpoint in &self.learnt {
+            if !membership.entries.contains_key(endpoint) {
+                self.add(&mut membership, *endpoint, Source::Cache);
+            }
+        }
+
+        self.apply_list(&mut membership.entries);
+        membership
+    }
+
+    fn add<'m>(
+        &self,
+        membership: &'m mut Membership,
+        endpoint: Endpoint,
+        source: Source,
+    ) -> Option<&'m mut Entry> {
+        let Membership { entries, left_out } = membership;
+        let networks = &self.configuration.allowed_networks;
+        let is_allowed = networks.is_empty()
+            || networks
+                .iter()
+                .any(|one| one.contains(&endpoint.addr().ip()));
+        let is_new = !entries.contains_key(&endpoint);
+        let obstacle = if self.own_listeners.contains(&endpoint) {
+            Some(LeftOut::OwnListener)
+        } else if source.is_configured() || !is_new {
+            None
+        } else if self.advertised.contains(&endpoint) {
+            // This node reaches its own apiserver at the configured address.
+            return None;
+        } else if !is_allowed {
+            Some(LeftOut::NotAllowed)
+        } else if entries.len() >= MAX_ENDPOINTS && source != Source::Service {
+            Some(LeftOut::TooMany)
+        } else {
+            None
+        };
+        if let Some(obstacle) = obstacle {
+            left_out.entry(endpoint).or_insert((source, obstacle));
+            return None;
+        }
+        left_out.remove(&endpoint);
+        let entry = entries.entry(endpoint).or_default();
+        if let Err(place) = entry.sources.binary_search(&source) {
+            entry.sources.insert(place, source);
+        }
+        Some(entry)
+    }
+
+    fn apply_list(&self, entries: &mut BTreeMap<Endpoint, Entry>) {
+        let from = |source| {
+            let all = self.configuration.endpoints.iter();
+            BTreeSet::from_iter(
+                all.filter(|one| one.source == source)
+                    .map(|one| one.endpoint),
+            )
+        };
+        let (listed, departed) = (from(Source::Service), from(Source::Departed));
+        for (endpoint, entry) in entries {
+            let mut addresses = BTreeSet::from([*endpoint]);
+            if entry.is_local() {
+                addresses.extend(&self.advertised);
+            }
+            let is_chosen =
+                |source: &Source| matches!(source, Source::Static | Source::LoadBalancer);
+            entry.is_last_resort = !listed.is_empty()
+                && listed.is_disjoint(&addresses)
+                && !entry.sources.iter().any(is_chosen);
+            addresses.retain(|one| listed.contains(one) || departed.contains(one));
+            entry.service_addresses = Vec::from_iter(addresses);
+        }
+    }
+}

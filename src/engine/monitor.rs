@@ -1,0 +1,448 @@
+//! All that this node measures of one endpoint, and the health state that follows.
+//!
+//! | state | if |
+//! |---|---|
+//! | `down` | two consecutive new connections failed, the certificate was rejected, or a ping has been unanswered for three intervals |
+//! | `suspect` | one new connection failed, or a ping is overdue |
+//! | `unverified` | the certificate or the readiness is unknown |
+//! | `not-ready` | `/readyz` fails, or the certificate is outside its validity period |
+//! | `ready` | otherwise |
+//!
+//! A health state affects new connections only. The [detector](super::detector) decides about
+//! established connections.
+//!
+//! Probes and connections for pings each cost the apiserver a TLS handshake. One token bucket limits
+//! both, whatever asks for them: at most ten in any minute.
+
+use std::time::Duration;
+
+use super::detector::{Eviction, Evidence};
+use super::event::{
+    ApiserverState, Certificate, Effect, HealthState, PingEvent, PingOrder, ProbeLimits,
+    ProbeOutcome, ProbeRequest, ProbeResult,
+};
+use super::jitter::Jitter;
+use super::latency::Latency;
+use super::membership::Entry;
+use super::pinger::Pinger;
+use super::readiness::Readiness;
+use super::selection::{Candidate, Distance, Score};
+use super::{Endpoint, EndpointTag, Moment};
+
+const MAX_HANDSHAKE_BURST: u32 = 5;
+const TIME_PER_HANDSHAKE: Duration = Duration::from_secs(12);
+/// The time between two probes of an apiserver whose node does not report that it is ready.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// The same if its node does report that. These probes only show that new connections work.
+const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
+/// The unit of all short pauses between two attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A failed endpoint is tried again after half the time for which it has failed, up to this limit.
+/// That spreads the handshakes of all nodes when an apiserver returns.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
+/// A check of etcd can hold `/readyz` for 4 s, so probes of this node's own apiserver overlap.
+const MAX_OWN_PROBES: u32 = 10;
+
+/// What a monitor needs to know about the other endpoints.
+#[derive(Clone, Copy)]
+pub(super) struct Context {
+    pub(super) has_answering_endpoint: bool,
+    pub(super) has_ready_apiserver: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Monitor {
+    pub(super) endpoint: Endpoint,
+    /// The tag by which other nodes know the endpoint.
+    pub(super) tag: EndpointTag,
+    pub(super) entry: Entry,
+    /// Since when no source names the endpoint. It is still monitored while it has connections.
+    pub(super) retired: Option<Moment>,
+    /// The established connections of this node's proxy.
+    pub(super) connections: u32,
+    pub(super) pinger: Pinger,
+    pub(super) readiness: Readiness,
+    pub(super) latency: Latency,
+    /// [`None`] before the first handshake.
+    pub(super) certificate: Option<Certificate>,
+    pub(super) failure: Option<Failure>,
+    /// The eviction that is in force.
+    pub(super) eviction: Option<Eviction>,
+    pub(super) last_evicted: Option<Moment>,
+    /// The state in the last notice.
+    pub(super) logged_state: HealthState,
+    /// The score in the last ranking; [`None`] if the endpoint got no new connections.
+    pub(super) score: Option<Score>,
+    last_probe: Option<Moment>,
+    next_probe: Moment,
+    pending_probes: u32,
+    /// When the token bucket for handshakes is full again.
+    refilled: Moment,
+    jitter: Jitter,
+}
+
+/// Consecutive new connections that have failed.
+#[derive(Debug)]
+pub(super) struct Failure {
+    /// How the last connection failed.
+    pub(super) outcome: ProbeOutcome,
+    /// Errors of this node itself do not count.
+    count: u32,
+    first: Moment,
+    last: Moment,
+    backoff: Duration,
+}
+
+impl Monitor {
+    pub(super) fn new(endpoint: Endpoint, tag: EndpointTag, entry: Entry, seed: u64) -> Monitor {
+        Monitor {
+            endpoint,
+            tag,
+            entry,
+            retired: None,
+            connections: 0,
+            pinger: Pinger::default(),
+            readiness: Readiness::default(),
+            latency: Latency::default(),
+            certificate: None,
+            failure: None,
+            eviction: None,
+            last_evicted: None,
+            logged_state: HealthState::Unverified,
+            score: None,
+            last_probe: None,
+            next_probe: Moment::START,
+            pending_probes: 0,
+            refilled: Moment::START,
+            jitter: Jitter::new(seed ^ u64::from(tag.0)),
+        }
+    }
+
+    pub(super) fn state(&self) -> HealthState {
+        let history = &self.pinger.history;
+        if self.failures() >= 2 || self.is_rejected() || history.unanswered() >= 3 {
+            HealthState::Down
+        } else if self.failures() > 0 || history.unanswered() > 0 {
+            HealthState::Suspect
+        } else if !self.is_verified() || self.readiness.state().is_none() {
+            HealthState::Unverified
+        } else if !self.is_ready() || self.is_expired() {
+            HealthState::NotReady
+        } else {
+            HealthState::Ready
+        }
+    }
+
+    /// A slow apiserver still works. It gets new connections only if all apiservers are slow.
+    pub(super) fn is_slow(&self) -> bool {
+        self.pinger.history.late_of_last(10) >= 3
+    }
+
+    pub(super) fn failures(&self) -> u32 {
+        self.failure.as_ref().map_or(0, |failure| failure.count)
+    }
+
+    pub(super) fn is_verified(&self) -> bool {
+        matches!(
+            self.certificate,
+            Some(Certificate::Valid | Certificate::Expired)
+        )
+    }
+
+    pub(super) fn is_expired(&self) -> bool {
+        self.certificate == Some(Certificate::Expired)
+    }
+
+    fn is_rejected(&self) -> bool {
+        self.certificate == Some(Certificate::Rejected)
+    }
+
+    fn is_ready(&self) -> bool {
+        (self.readiness.state()).is_some_and(|state| !state.is_failing())
+    }
+
+    pub(super) fn is_readiness_unknown(&self) -> bool {
+        self.readiness.state() == Some(ApiserverState::ReadinessUnknown)
+    }
+
+    /// Whether this node's own connections reach an apiserver of this cluster, ready or not.
+    pub(super) fn is_answering(&self) -> bool {
+        self.is_verified() && self.failures() == 0 && self.state() != HealthState::Down
+    }
+
+    /// Whether a client's bytes may go there. The operator has chosen a configured address, so such an
+    /// endpoint need not be verified first.
+    pub(super) fn is_trusted(&self) -> bool {
+        self.is_verified() || self.entry.is_configured() && !self.is_rejected()
+    }
+
+    /// Whether the monitor needs the remaining steps of this interval.
+    pub(super) fn is_busy(&self, context: Context) -> bool {
+        let probes_own_apiserver =
+            self.entry.is_local() && (self.pending_probes > 0 || self.readiness.is_checking_etcd());
+        let retries_soon = self.failure.is_some() && !context.has_answering_endpoint;
+        self.pinger.awaited_rtt().is_some() || probes_own_apiserver || retries_soon
+    }
+
+    /// `has_loss`: a ping of this node was retransmitted recently.
+    pub(super) fn evidence(&self, now: Moment, has_loss: bool) -> Evidence {
+        let is_load_balancer = self.entry.is_load_balancer();
+        // This node's own apiserver answers without a network. Only `/readyz` shows that it works, and
+        // it cannot show whether this node's link or another's loses packets.
+        let is_unproven = self.entry.is_local() && (self.is_readiness_unknown() || has_loss);
+        let is_ready = self.is_ready() && !is_unproven;
+        Evidence {
+            history: self.pinger.history,
+            is_load_balancer,
+            is_reference: is_ready
+                && self.score.is_some()
+                && self.failures() == 0
+                && !is_load_balancer,
+            with_etcd: self.readiness.with_etcd(now),
+            without_etcd: self.readiness.without_etcd(now),
+        }
+    }
+
+    pub(super) fn candidate(&self) -> Candidate {
+        let state = self.state();
+        let is_readiness_unknown = state == HealthState::Ready && self.is_readiness_unknown();
+        // The band has no hysteresis across a change of state, nor while peers influence the round trip.
+        let last = self.score.filter(|last| {
+            (last.state, last.is_readiness_unknown) == (state, is_readiness_unknown)
+                && self.latency.is_settled()
+        });
+        let has_timed_out = self.failure.as_ref().is_some_and(|failure| {
+            matches!(
+                failure.outcome,
+                ProbeOutcome::DialTimedOut | ProbeOutcome::HandshakeTimedOut
+            )
+        });
+        Candidate {
+            endpoint: self.endpoint,
+            state,
+            is_answering: self.is_answering(),
+            is_readiness_unknown,
+            is_silent: has_timed_out || self.pinger.history.unanswered() > 0,
+            is_slow: self.is_slow(),
+            sources: self.entry.sources.clone(),
+            rtt: self.latency.estimate(),
+            own_rtt: self.latency.own_estimate(),
+            was_ranked: last.is_some_and(|last| last.distance != Distance::Unmeasured),
+            was_near: last.is_some_and(|last| last.distance == Distance::Near),
+        }
+    }
+
+    /// The status that this node gossips about its own apiserver; [`None`] while it is unknown.
+    pub(super) fn status(&self) -> Option<ApiserverState> {
+        if self.state() == HealthState::Down {
+            return Some(ApiserverState::Down);
+        }
+        self.readiness.state()
+    }
+
+    /// Brings the next probe forward, as far as the token bucket allows.
+    pub(super) fn trigger_probe(&mut self) {
+        // All nodes would probe at the moment at which a silence ends.
+        if self.pending_probes == 0 && self.pinger.history.unanswered() == 0 {
+            self.next_probe = Moment::START;
+        }
+    }
+
+    /// The CA, the server name or the token has changed, so the endpoint is examined anew.
+    pub(super) fn reverify(&mut self) {
+        self.pinger.expire_connection();
+        (self.next_probe, self.refilled) = (Moment::START, Moment::START);
+        if let Some(failure) = &mut self.failure {
+            failure.backoff = Duration::ZERO;
+        }
+    }
+
+    /// Starts the connection for pings and the probe, if they are due.
+    pub(super) fn start_checks(
+        &mut self,
+        now: Moment,
+        context: Context,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(failure) = &self.failure {
+            let mut pause = failure.backoff;
+            if !context.has_answering_endpoint {
+                pause = pause.min(RETRY_DELAY);
+            }
+            if now < failure.last + pause {
+                return;
+            }
+        }
+        let is_load_balancer = self.entry.is_load_balancer();
+        if self.pinger.wants_connection(now, is_load_balancer) && self.take_token(now, 0) {
+            self.pinger.is_connecting = true;
+            let order = PingOrder::Connect(self.request(ProbeLimits::OF_PINGS));
+            effects.push(Effect::Ping(self.endpoint, order));
+        }
+        // One token is left for the pings, because a failover depends on them.
+        if self.is_probe_due(now, context) && self.take_token(now, 1) {
+            self.pending_probes += 1;
+            self.last_probe = Some(now);
+            let interval = self.probe_interval(context);
+            self.next_probe = now + interval.mul_f64(1.0 - self.jitter.next() / 5.0);
+            effects.push(Effect::Probe(self.request(ProbeLimits::OF_PROBES)));
+        }
+    }
+
+    fn is_probe_due(&mut self, now: Moment, context: Context) -> bool {
+        // A probe would add nothing to what the pings show.
+        if !self.pinger.is_connected() || self.pinger.history.unanswered() > 0 {
+            return false;
+        }
+        if self.entry.is_local() {
+            let is_due = self.last_probe.is_none_or(|last| now >= last + RETRY_DELAY);
+            return is_due && self.pending_probes < MAX_OWN_PROBES;
+        }
+        if self.pending_probes > 0 || self.pinger.is_connecting {
+            return false;
+        }
+        // All nodes may shorten their interval at the same moment, so each draws a new phase.
+        let interval = self.probe_interval(context);
+        if self.next_probe > now + interval {
+            self.next_probe = now + interval.mul_f64(self.jitter.next());
+        }
+        now >= self.next_probe || self.failure.is_some()
+    }
+
+    fn probe_interval(&self, context: Context) -> Duration {
+        let is_spare = self.entry.is_load_balancer() && context.has_ready_apiserver;
+        if self.readiness.state() == Some(ApiserverState::Ready)
+            && (self.readiness.is_reported() || is_spare)
+        {
+            RARE_PROBE_INTERVAL
+        } else {
+            PROBE_INTERVAL
+        }
+    }
+
+    fn request(&self, limits: ProbeLimits) -> ProbeRequest {
+        ProbeRequest {
+            endpoint: self.endpoint,
+            server_name: self.entry.server_name.clone(),
+            limits,
+        }
+    }
+
+    /// Whether the token bucket has more than `reserve` tokens. It is stored as the moment at which it
+    /// is full again. This node's own apiserver has no limit, because it is probed for all nodes.
+    pub(super) fn has_token(&self, now: Moment, reserve: u32) -> bool {
+        self.refilled.since(now) <= (MAX_HANDSHAKE_BURST - reserve - 1) * TIME_PER_HANDSHAKE
+    }
+
+    fn take_token(&mut self, now: Moment, reserve: u32) -> bool {
+        let has_token = self.has_token(now, reserve);
+        if has_token && !self.entry.is_local() {
+            self.refilled = self.refilled.max(now) + TIME_PER_HANDSHAKE;
+        }
+        has_token
+    }
+
+    pub(super) fn handle_ping_event(&mut self, now: Moment, event: PingEvent) {
+        match event {
+            PingEvent::Dialled { rtt } => {
+                self.latency.add_sample(rtt);
+                self.pinger.handle_dialled(rtt);
+            }
+            PingEvent::Connected {
+                certificate,
+                has_http2,
+            } => {
+                // Another process may have the address now.
+                if !self.pinger.is_connected() && !self.readiness.is_reported() {
+                    self.next_probe = Moment::START;
+                }
+                (self.pinger).handle_connected(now, has_http2, self.jitter.next());
+                (self.certificate, self.failure) = (Some(certificate), None);
+            }
+            PingEvent::ConnectFailed(outcome) => {
+                self.pinger.handle_connect_failed();
+                self.record_failure(now, now, outcome);
+            }
+            PingEvent::Answered {
+                took,
+                was_retransmitted,
+            } => {
+                if self.pinger.handle_answer(took, was_retransmitted) {
+                    self.latency.add_sample(took);
+                }
+            }
+            PingEvent::Acknowledged => self.pinger.handle_ack(),
+            PingEvent::PathWorks => self.pinger.handle_path_works(self.jitter.next()),
+            PingEvent::Closed => self.pinger.handle_closed(),
+        }
+    }
+
+    pub(super) fn handle_probe_result(&mut self, now: Moment, probe: ProbeResult) {
+        self.pending_probes = self.pending_probes.saturating_sub(1);
+        let (code, certificate) = match probe.outcome.clone() {
+            ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
+            ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),
+            ProbeOutcome::Unverified { code, reason } => (code, Certificate::Unverifiable(reason)),
+            // The handshake has succeeded, so the process works, but something that it needs does not.
+            ProbeOutcome::AnswerTimedOut if self.is_expired() => (503, Certificate::Expired),
+            ProbeOutcome::AnswerTimedOut => (503, Certificate::Valid),
+            outcome => return self.record_failure(now, probe.sent, outcome),
+        };
+        let state = match code {
+            200 => ApiserverState::Ready,
+            401 | 403 => ApiserverState::ReadinessUnknown,
+            _ if probe.has_lost_etcd => ApiserverState::WithoutEtcd,
+            429 | 500 | 503 => ApiserverState::NotReady,
+            _ => return self.record_failure(now, probe.sent, probe.outcome),
+        };
+        (self.certificate, self.failure) = (Some(certificate), None);
+        if code == 500 && !probe.has_lost_etcd {
+            self.readiness.record_other_failed_check();
+        }
+        self.record_readiness(now, probe.sent, state);
+        // Without a status, only further probes can confirm a fault or show its end.
+        if state != ApiserverState::Ready && !self.readiness.is_reported() {
+            let pause = now.since(self.readiness.since()).max(4 * RETRY_DELAY);
+            self.next_probe = self.next_probe.min(now + pause);
+        }
+    }
+
+    fn record_readiness(&mut self, now: Moment, sent: Moment, state: ApiserverState) {
+        if self.entry.is_local() {
+            self.readiness.record_own_probe(now, state);
+        } else {
+            self.readiness.record_probe(now, sent, state);
+        }
+    }
+
+    fn record_failure(&mut self, now: Moment, sent: Moment, outcome: ProbeOutcome) {
+        use ProbeOutcome::{DialTimedOut, LocalError, NotTls, Refused, Unreachable};
+        // These attempts have not cost the apiserver a handshake.
+        if matches!(
+            outcome,
+            Refused | DialTimedOut | Unreachable(_) | LocalError(_)
+        ) {
+            self.refilled = self.refilled - TIME_PER_HANDSHAKE;
+        }
+        match outcome {
+            // The next process at this address will not be ready at first.
+            Refused => self.record_readiness(now, sent, ApiserverState::Down),
+            // A configured endpoint may be a load balancer that shows an error page for a moment.
+            NotTls if self.entry.is_configured() => {}
+            NotTls | ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) => {
+                self.certificate = Some(Certificate::Rejected);
+            }
+            _ => {}
+        }
+
+        let first = self.failure.as_ref().map_or(now, |failure| failure.first);
+        let longest = (now.since(first) / 2).clamp(RETRY_DELAY, MAX_RETRY_DELAY);
+        self.failure = Some(Failure {
+            count: (self.failures()).saturating_add(u32::from(!matches!(outcome, LocalError(_)))),
+            outcome,
+            first,
+            last: now,
+            backoff: longest.mul_f64(1.0 - self.jitter.next() / 2.0),
+        });
+    }
+}

@@ -1,0 +1,325 @@
+//! Pings one endpoint, and turns the answers into [`Interval`]s for the [detector](super::detector).
+//!
+//! A ping is an HTTP/2 PING frame on a connection that carries nothing else. It needs no
+//! credentials, writes no audit line, and costs an apiserver about 50 µs. Every node can therefore
+//! ping every apiserver every second, at any cluster size.
+//!
+//! - One ping is outstanding at a time, so an overloaded apiserver gets fewer pings.
+//! - A ping is late after 0.5 s plus the path's round trip, or if the kernel retransmits it.
+//! - The ClientHello of a new connection counts as that connection's first ping.
+//! - While a ping has no ack, each interval makes a bare TCP dial. The kernel's backoff would
+//!   otherwise stretch a gap of 3 s to more than 6 s.
+//! - One ping a second measures packet loss too slowly. After a retransmitted ping was answered, all
+//!   apiservers get four pings in each of the next five intervals.
+//!
+//! Time is counted in the [steps](Schedule) that the agent has run, and is not read from a clock. A
+//! pause of this node therefore makes no ping late.
+
+use std::time::Duration;
+
+use super::detector::{History, Interval};
+use super::event::PingOrder;
+use super::policy::PING_INTERVAL;
+use super::{Beat, Moment};
+
+/// The time that an answer may take beside the path's round trip.
+const LATE_AFTER: Duration = Duration::from_millis(500);
+/// The time between two steps of an interval.
+const STEP: Duration = Duration::from_millis(128);
+/// The steps that can send a ping. One more step closes the interval.
+const PING_STEPS: u32 = 4;
+/// The intervals with a ping in each step that follow a retransmission.
+const FAST_INTERVALS: u32 = 5;
+/// An apiserver closes a connection without requests after 90 s, in spite of pings. The successor is
+/// opened first, so that no interval is unmeasured.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(85);
+/// Without HTTP/2, only the handshakes of new connections measure the endpoint.
+const HTTP1_CONNECTION_LIFETIME: Duration = Duration::from_secs(20);
+/// A ping that has waited this long is retransmitted too rarely to measure a path that works again.
+const MAX_BACKOFF: Duration = Duration::from_secs(7);
+
+/// The steps of the intervals, which all endpoints share.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    beat: Beat,
+    /// The number of the next step. Step 0 opens an interval.
+    step: u32,
+    due: Moment,
+    /// When `due` was set.
+    planned_at: Moment,
+    fast_intervals: u32,
+}
+
+/// One step of an interval.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Step {
+    number: u32,
+    /// The time since the previous step, without any time for which the agent was late.
+    elapsed: Duration,
+    is_fast: bool,
+}
+
+impl Step {
+    pub(super) fn closes_interval(self) -> bool {
+        self.number == PING_STEPS
+    }
+}
+
+impl Schedule {
+    pub(super) fn new(beat: Beat) -> Schedule {
+        Schedule {
+            beat,
+            step: 0,
+            due: beat.next(Moment::START, PING_INTERVAL),
+            planned_at: Moment::START,
+            fast_intervals: 0,
+        }
+    }
+
+    pub(super) fn due(&self) -> Moment {
+        self.due
+    }
+
+    /// The step that is due, if any. `path_rtt` is the longest round trip of an outstanding ping.
+    pub(super) fn take_step(&mut self, now: Moment, path_rtt: Duration) -> Option<Step> {
+        if now < self.due {
+            return None;
+        }
+        let step = Step {
+            number: self.step,
+            elapsed: self.due.since(self.planned_at),
+            is_fast: self.fast_intervals > 0,
+        };
+        if step.closes_interval() {
+            self.fast_intervals = self.fast_intervals.saturating_sub(1);
+            self.await_next_interval(now);
+            return Some(step);
+        }
+        self.step += 1;
+        (self.planned_at, self.due) = (now, now + STEP);
+        if self.step == PING_STEPS {
+            self.due += path_rtt.min(3 * STEP);
+        }
+        Some(step)
+    }
+
+    /// Skips the remaining steps, so that an idle agent wakes up once in each interval. Returns
+    /// whether that has closed an interval.
+    pub(super) fn close_early(&mut self, now: Moment) -> bool {
+        let may_close = self.step > 0 && self.fast_intervals == 0;
+        if may_close {
+            self.await_next_interval(now);
+        }
+        may_close
+    }
+
+    pub(super) fn measure_loss(&mut self) {
+        self.fast_intervals = FAST_INTERVALS;
+    }
+
+    pub(super) fn measures_loss(&self) -> bool {
+        self.fast_intervals > 0
+    }
+
+    fn await_next_interval(&mut self, now: Moment) {
+        (self.step, self.planned_at, self.due) = (0, now, self.beat.next(now, PING_INTERVAL));
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Pinger {
+    pub(super) history: History,
+    connection: Option<Connection>,
+    /// A new connection is under way.
+    pub(super) is_connecting: bool,
+    outstanding: Option<Ping>,
+    /// What the answers since the last interval have shown: `Good` or `Late`.
+    answers: Option<Interval>,
+    /// The round trip of the last TCP handshake, or of a quicker ping since. It must not follow the
+    /// apiserver's own delay upwards, or a slow apiserver would never be late.
+    path_rtt: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Connection {
+    has_http2: bool,
+    replace_at: Moment,
+}
+
+#[derive(Debug, Default)]
+struct Ping {
+    waited: Duration,
+    is_acknowledged: bool,
+    /// A dial of this interval has connected.
+    path_works: bool,
+    /// The path works again, but the next retransmission is far off. A new connection measures sooner.
+    is_abandoned: bool,
+    /// The ping has already made an interval late, so its answer does not count again.
+    is_counted: bool,
+    /// The ping was still outstanding at the first step of this interval, and counts for it too.
+    spans_interval: bool,
+}
+
+impl Pinger {
+    pub(super) fn is_connected(&self) -> bool {
+        self.connection.is_some()
+    }
+
+    pub(super) fn lacks_http2(&self) -> bool {
+        self.connection.is_some_and(|one| !one.has_http2)
+    }
+
+    /// The path's round trip, if a ping is outstanding.
+    pub(super) fn awaited_rtt(&self) -> Option<Duration> {
+        self.outstanding.as_ref().map(|_| self.path_rtt)
+    }
+
+    /// A load balancer is never degraded and never a reference, so its loss is not measured.
+    pub(super) fn step(&mut self, step: Step, is_load_balancer: bool) -> Vec<PingOrder> {
+        let is_fast = step.is_fast && !is_load_balancer;
+        let mut orders = Vec::new();
+        if let Some(ping) = &mut self.outstanding {
+            ping.waited += step.elapsed;
+            ping.spans_interval |= step.number == 0;
+            if !ping.is_acknowledged && !step.closes_interval() {
+                orders.push(PingOrder::CheckAck);
+            }
+            if !ping.is_acknowledged && step.number == 0 {
+                ping.path_works = false;
+                orders.push(PingOrder::Dial);
+            }
+        } else if self.connection.is_some_and(|one| one.has_http2)
+            && (step.number == 0 || is_fast && !step.closes_interval())
+        {
+            self.outstanding = Some(Ping::default());
+            orders.push(PingOrder::Ping);
+        }
+        orders
+    }
+
+    /// Ends the interval, and returns what it has shown; [`None`] if it has shown nothing.
+    pub(super) fn close_interval(&mut self) -> Option<Interval> {
+        let answers = self.answers.take();
+        match &mut self.outstanding {
+            Some(ping) if ping.waited >= LATE_AFTER + self.path_rtt => {
+                (ping.is_counted, ping.spans_interval) = (true, false);
+                if ping.is_acknowledged {
+                    Some(Interval::Unanswered)
+                } else if ping.path_works {
+                    // The ping only waits for its next retransmission.
+                    None
+                } else {
+                    Some(Interval::Unreachable)
+                }
+            }
+            Some(_) => answers,
+            None => match self.connection {
+                Some(connection) if connection.has_http2 => answers,
+                Some(_) => answers.or(Some(Interval::Good)),
+                // The previous agent has handed over a silence, and this agent's dials fail too.
+                None if self.history.unanswered() > 0 => Some(Interval::Unreachable),
+                None => Some(Interval::Unmeasured),
+            },
+        }
+    }
+
+    /// Whether a new connection should be opened, to replace the current one if there is any.
+    pub(super) fn wants_connection(&self, now: Moment, is_load_balancer: bool) -> bool {
+        if self.is_connecting {
+            return false;
+        }
+        let Some(connection) = self.connection else {
+            return true;
+        };
+        match &self.outstanding {
+            // Another connection through a load balancer may reach another apiserver. Handshakes
+            // with a hung apiserver would only pile up.
+            Some(ping) if ping.is_counted && ping.is_acknowledged => {
+                is_load_balancer && self.history.unanswered() > 1
+            }
+            Some(ping) if ping.is_counted => ping.is_abandoned,
+            _ => now >= connection.replace_at,
+        }
+    }
+
+    /// Makes the connection due for its replacement.
+    pub(super) fn expire_connection(&mut self) {
+        if let Some(connection) = &mut self.connection {
+            connection.replace_at = Moment::START;
+        }
+    }
+
+    /// The dial of a new connection has connected, and its ClientHello is under way.
+    pub(super) fn handle_dialled(&mut self, rtt: Duration) {
+        self.path_rtt = rtt;
+        if self.connection.is_none_or(|one| !one.has_http2) {
+            self.outstanding = Some(Ping::default());
+        }
+    }
+
+    /// `random` is between 0 and 1. It spreads the handshakes of nodes that have connected together.
+    pub(super) fn handle_connected(&mut self, now: Moment, has_http2: bool, random: f64) {
+        let lifetime = if has_http2 {
+            CONNECTION_LIFETIME
+        } else {
+            HTTP1_CONNECTION_LIFETIME
+        };
+        self.is_connecting = false;
+        self.connection = Some(Connection {
+            has_http2,
+            replace_at: now + lifetime.mul_f64(1.0 - random / 5.0),
+        });
+        self.handle_answer(self.path_rtt, false);
+    }
+
+    pub(super) fn handle_connect_failed(&mut self) {
+        self.is_connecting = false;
+        if self.connection.is_none_or(|one| !one.has_http2) {
+            self.handle_closed();
+        }
+    }
+
+    pub(super) fn handle_closed(&mut self) {
+        self.connection = None;
+        if self.outstanding.take().is_some() {
+            self.history.end_silence();
+        }
+    }
+
+    /// Returns whether the answer was in time.
+    pub(super) fn handle_answer(&mut self, took: Duration, was_retransmitted: bool) -> bool {
+        self.history.end_silence();
+        self.path_rtt = self.path_rtt.min(took);
+        let ping = self.outstanding.take().unwrap_or_default();
+        if ping.is_counted {
+            // The process was slow in this interval too, unless the kernel's backoff was the cause.
+            if ping.spans_interval && ping.is_acknowledged && !was_retransmitted {
+                self.answers = Some(Interval::Late);
+            }
+            return false;
+        }
+        if was_retransmitted || ping.waited >= LATE_AFTER + self.path_rtt {
+            self.answers = Some(Interval::Late);
+            return false;
+        }
+        self.answers.get_or_insert(Interval::Good);
+        true
+    }
+
+    pub(super) fn handle_ack(&mut self) {
+        if let Some(ping) = &mut self.outstanding {
+            ping.is_acknowledged = true;
+        }
+    }
+
+    /// `random` is between 0 and 1. It spreads the handshakes of all nodes after a gap.
+    pub(super) fn handle_path_works(&mut self, random: f64) {
+        if let Some(ping) = &mut self.outstanding
+            && !ping.is_acknowledged
+        {
+            ping.path_works = true;
+            ping.is_abandoned |= ping.waited >= MAX_BACKOFF && random < 0.3;
+            self.history.end_silence();
+        }
+    }
+}

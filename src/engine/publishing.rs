@@ -1,0 +1,106 @@
+//! Decides when this node passes its [`LocalHealth`] to gossip.
+//!
+//! | change | published | reason |
+//! |---|---|---|
+//! | the status of this node's own apiserver | [`MIN_STATUS_INTERVAL`] after the last such change | each change is a signed record, which is pushed to all nodes |
+//! | the health state of an endpoint | at once | gossip limits the rate of Reports and pushes |
+//! | a number of connections; a round trip, considerably | [`NUMBERS_INTERVAL`] after the last publication | these numbers change all the time |
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::event::{HealthState, LocalHealth, Observation};
+use super::monitor::Monitor;
+use super::policy::MAX_OBSERVATIONS;
+use super::{Endpoint, Moment};
+
+const MIN_STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const NUMBERS_INTERVAL: Duration = Duration::from_secs(10);
+/// A round trip has changed considerably if it differs by more than this factor.
+const CHANGE_FACTOR: f64 = 1.5;
+
+#[derive(Debug, Default)]
+pub(super) struct Publisher {
+    published: LocalHealth,
+    /// From when a changed status may be published.
+    status_due: Moment,
+    /// From when changed round trips and numbers of connections may be published.
+    numbers_due: Moment,
+}
+
+impl Publisher {
+    /// What has to be published now, if anything.
+    pub(super) fn update(
+        &mut self,
+        now: Moment,
+        monitors: &BTreeMap<Endpoint, Monitor>,
+    ) -> Option<LocalHealth> {
+        let (last, health) = (&self.published, local_health(monitors));
+        if last.apiserver != health.apiserver {
+            if now < self.status_due {
+                return None;
+            }
+            self.status_due = now + MIN_STATUS_INTERVAL;
+        } else if !has_state_change(last, &health, monitors.len() <= MAX_OBSERVATIONS)
+            && (now < self.numbers_due || !has_considerable_change(last, &health))
+        {
+            return None;
+        }
+        self.numbers_due = now + NUMBERS_INTERVAL;
+        self.published = health.clone();
+        Some(health)
+    }
+}
+
+fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
+    let mut nearest = Vec::from_iter(monitors.values());
+    nearest.sort_by_cached_key(|one| {
+        let rtt = one.latency.estimate().unwrap_or(Duration::MAX);
+        (one.state() == HealthState::Down, rtt, one.tag)
+    });
+    let observe = |one: &&Monitor| Observation {
+        endpoint: one.tag,
+        // The round trip to this node's own apiserver says nothing about the path of any other node.
+        rtt: one.latency.own_estimate().filter(|_| !one.entry.is_local()),
+        state: one.state(),
+        connections: one.connections,
+    };
+    let local = monitors.values().find(|one| one.entry.is_local());
+    LocalHealth {
+        apiserver: local.and_then(Monitor::status),
+        observations: nearest.iter().take(MAX_OBSERVATIONS).map(observe).collect(),
+    }
+}
+
+/// Whether the health state of an endpoint has changed. Unless the observations cover all endpoints
+/// (`is_complete`), noise decides which endpoints are among them, so a newcomer is no change.
+fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool) -> bool {
+    health.observations.iter().any(|observation| {
+        let previous = last
+            .observations
+            .iter()
+            .find(|previous| previous.endpoint == observation.endpoint);
+        previous.map_or(is_complete, |previous| previous.state != observation.state)
+    })
+}
+
+fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
+    let differs = |one: f64, two: f64| one.max(two) > one.min(two) * CHANGE_FACTOR;
+    // An unmeasured round trip differs from every measured round trip.
+    let seconds = |observation: &Observation| {
+        observation
+            .rtt
+            .map_or(f64::MAX, |rtt| rtt.as_secs_f64().max(1e-4))
+    };
+    last.observations.len() != health.observations.len()
+        || health.observations.iter().any(|observation| {
+            last.observations
+                .iter()
+                .find(|previous| previous.endpoint == observation.endpoint)
+                .is_none_or(|previous| {
+                    // Most nodes have only a few connections, so each one counts for the cluster view.
+                    observation.connections != previous.connections
+                        || differs(seconds(observation), seconds(previous))
+                })
+        })
+}

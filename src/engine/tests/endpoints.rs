@@ -1,0 +1,114 @@
+//! Which endpoints there are, and which of them get clients.
+
+use super::*;
+
+impl Harness {
+    /// Gossip brings the record of a live control-plane node.
+    fn announce(&mut self, number: u8, status: ApiserverState) {
+        let name = format!("cp-{number}");
+        let node = NodeId::of(&name);
+        self.handle(Event::Record(MemberRecord {
+            node,
+            name,
+            generation: 1,
+            version: 1,
+            role: Role::ControlPlane,
+            agent: AgentState::Running,
+            apiserver: Some(status),
+            endpoints: vec![apiserver(number)],
+        }));
+        let live = self.engine.inputs.records.keys().copied().collect();
+        self.handle(Event::LiveMembers(live));
+    }
+}
+
+#[test]
+fn without_a_list_the_apiservers_of_gossip_come_first() {
+    let mut node = Harness::new(&[]);
+    node.announce(1, ApiserverState::Ready);
+    node.run_for(secs(1));
+    assert!(node.engine.routing.best().eq([apiserver(1)]));
+}
+
+#[test]
+fn an_unlisted_apiserver_gets_clients_only_while_all_others_fail() {
+    let mut node = Harness::new(&[1]);
+    node.announce(2, ApiserverState::Ready);
+    node.configure(Source::Departed, &[3]);
+    node.run_for(secs(5));
+    assert_eq!(node.eligible(), [1, LOAD_BALANCER]);
+
+    node.set(1, Server::Refusing);
+    node.run_for(secs(5));
+    assert_eq!(node.eligible(), [1, LOAD_BALANCER]);
+
+    node.set(LOAD_BALANCER, Server::Refusing);
+    node.run_for(secs(5));
+    assert_eq!(node.eligible(), [1, 2, 3, LOAD_BALANCER]);
+
+    node.set(LOAD_BALANCER, Server::Status(200));
+    node.run_for(secs(15));
+    assert_eq!(node.eligible(), [1, LOAD_BALANCER]);
+}
+
+#[test]
+fn connections_leave_an_apiserver_that_stays_unlisted() {
+    let mut node = Harness::new(&[1, 2]);
+    node.handle(Event::Connections([(apiserver(2), 50)].into()));
+    node.configure(Source::Departed, &[2]);
+    node.configure(Source::Service, &[1]);
+    let is_move = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Move { .. }));
+    node.run_for(secs(30));
+    assert_eq!(node.count(is_move), 0, "it may only be shutting down");
+    node.run_for(secs(60));
+    assert!(node.count(is_move) > 0);
+}
+
+#[test]
+fn a_status_applies_at_once_and_a_probe_corrects_it() {
+    let mut node = Harness::new(&[1, 2]);
+    node.announce(1, ApiserverState::NotReady);
+    assert!(node.engine.routing.best().eq([apiserver(2)]));
+    node.run_for(secs(60));
+    assert_eq!(node.engine.routing.best().count(), 2);
+}
+
+#[test]
+fn learnt_addresses_outlast_gossip_until_it_names_others() {
+    let mut node = Harness::new(&[]);
+    node.announce(1, ApiserverState::Ready);
+    node.run_for(secs(1));
+    node.handle(Event::RecordExpired(NodeId::of("cp-1")));
+    node.run_for(secs(600));
+    assert_eq!(node.eligible(), [1, LOAD_BALANCER]);
+    node.announce(2, ApiserverState::Ready);
+    node.run_for(secs(10));
+    assert_eq!(node.eligible(), [2, LOAD_BALANCER]);
+    assert_eq!(
+        node.count(|effect| *effect == Effect::ForgetEndpoint(apiserver(1))),
+        1
+    );
+}
+
+#[test]
+fn own_listeners_and_other_networks_are_left_out() {
+    let mut node = Harness::unstarted(&[]);
+    node.configuration.allowed_networks = vec!["10.0.0.0/30".parse().unwrap()];
+    node.handle(Event::OwnListeners([apiserver(2)].into()));
+    node.configure(Source::Service, &[1, 2, 4]);
+    node.run_for(secs(1));
+    assert_eq!(node.eligible(), [1, LOAD_BALANCER]);
+    let reasons = node.engine.left_out().values().map(|(_, reason)| *reason);
+    assert!(reasons.eq([LeftOut::OwnListener, LeftOut::NotAllowed]));
+}
+
+#[test]
+fn gossip_cannot_add_endpoints_without_limit() {
+    let mut node = Harness::new(&[1]);
+    for number in 10..=255 {
+        node.announce(number, ApiserverState::Ready);
+    }
+    node.run_for(secs(10));
+    assert_eq!(node.engine.explain().len(), policy::MAX_ENDPOINTS);
+    assert!(node.engine.routing.best().eq([apiserver(1)]));
+}

@@ -1,0 +1,245 @@
+//! When connections are evicted, and what the checks cost.
+
+use super::*;
+
+/// Promise 2.
+const FAILOVER_TIME: Duration = Duration::from_secs(8);
+
+#[test]
+fn the_proxy_and_the_pods_leave_a_dead_apiserver_together() {
+    for fault in [Server::Hung, Server::Silent] {
+        let mut node = Harness::new(&[1, 2]);
+        node.set(1, fault);
+        node.run_for(FAILOVER_TIME);
+        let (at, reason) = node.first_eviction().unwrap();
+        assert_eq!(reason, ResetReason::Dead);
+        let of_pods = node.effects.iter().find_map(|(at, effect)| match effect {
+            Effect::UpdatePodOrders(orders) if !orders.evicted.is_empty() => Some((*at, orders)),
+            _ => None,
+        });
+        let (pods_at, orders) = of_pods.unwrap();
+        assert_eq!((pods_at, &orders.targets), (at, &[apiserver(2)].into()));
+    }
+}
+
+#[test]
+fn a_hang_evicts_nothing_without_a_ready_reference() {
+    for other in [Server::Hung, Server::Status(500), Server::Refusing] {
+        let mut node = Harness::unstarted(&[1, 2]);
+        node.set(2, other);
+        node.run_for(secs(60));
+        node.set(1, Server::Hung);
+        node.run_for(secs(60));
+        let leaves =
+            |effect: &Effect| matches!(effect, Effect::Reset(from, _) if *from == apiserver(1));
+        assert_eq!(node.count(leaves), 0, "{other:?}");
+    }
+}
+
+#[test]
+fn with_evictions_off_they_are_logged_and_new_connections_still_move() {
+    let mut node = Harness::new(&[1, 2]);
+    node.configuration.evicts = false;
+    node.configure(Source::Service, &[1, 2]);
+    node.set(1, Server::Hung);
+    node.run_for(secs(30));
+    let is_logged = |effect: &Effect| {
+        matches!(
+            effect,
+            Effect::Notice(Notice::EvictionBegan {
+                is_dry_run: true,
+                ..
+            })
+        )
+    };
+    assert_eq!((node.first_eviction(), node.count(is_logged)), (None, 1));
+    assert!(node.engine.routing.best().eq([apiserver(2)]));
+    let orders = &node.engine.pod_orders;
+    assert!(orders.evicted.is_empty() && orders.avoided.contains(&apiserver(1)));
+}
+
+#[test]
+fn a_pause_of_this_node_makes_no_ping_late() {
+    let mut node = Harness::new(&[1, 2]);
+    for _ in 0..10 {
+        // The node stops right after it has sent its pings, and sees its timer before the answers.
+        node.run_for(node.engine.next_deadline().since(node.now));
+        node.now += secs(7);
+        node.handle(Event::Wake);
+        node.run_for(secs(1));
+    }
+    let is_news = |(at, effect): &(Moment, Effect)| {
+        *at > Moment::START + secs(60)
+            && matches!(effect, Effect::Notice(Notice::HealthChanged { .. }))
+    };
+    assert!(!node.effects.iter().any(is_news));
+}
+
+#[test]
+fn a_gap_in_the_network_does_not_delay_the_next_failover() {
+    let mut node = Harness::new(&[1, 2]);
+    node.is_cut_off = true;
+    node.run_for(secs(3));
+    node.is_cut_off = false;
+    node.run_for(secs(1));
+    assert_eq!(node.first_eviction(), None);
+    node.set(1, Server::Hung);
+    node.run_for(FAILOVER_TIME);
+    assert!(node.first_eviction().is_some());
+}
+
+#[test]
+fn the_apiserver_that_returns_last_after_a_gap_is_not_dead() {
+    let mut node = Harness::new(&[1, 2]);
+    node.is_cut_off = true;
+    node.run_for(secs(30));
+    node.is_cut_off = false;
+    node.set(1, Server::Silent);
+    node.run_for(secs(3));
+    let is_dead = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Evict(one)) if one.reason == ResetReason::Dead);
+    assert_eq!(node.count(is_dead), 0);
+}
+
+#[test]
+fn pods_are_evicted_without_a_target_only_when_the_node_is_cut_off() {
+    let mut node = Harness::new(&[1, 2]);
+    node.is_cut_off = true;
+    node.run_for(secs(5));
+    assert_eq!(node.engine.pod_orders, PodOrders::default());
+    node.run_for(secs(3));
+    let orders = &node.engine.pod_orders;
+    assert_eq!((orders.evicted.len(), orders.targets.len()), (2, 0));
+}
+
+#[test]
+fn the_next_agent_continues_a_hang_where_the_previous_one_stopped() {
+    for fault in [Server::Hung, Server::Silent] {
+        let mut old = Harness::new(&[1, 2]);
+        old.set(1, fault);
+        old.run_for(secs(4));
+        let mut new = Harness::unstarted(&[]);
+        new.set(1, fault);
+        new.handle(Event::Inherited(old.engine.histories()));
+        new.configure(Source::Service, &[1, 2]);
+        new.run_for(secs(4));
+        assert!(new.first_eviction().is_some(), "{fault:?}");
+    }
+}
+
+#[test]
+fn without_http2_a_hang_is_still_found() {
+    let mut node = Harness::unstarted(&[]);
+    node.set(1, Server::WithoutHttp2);
+    node.set(2, Server::WithoutHttp2);
+    node.configure(Source::Service, &[1, 2]);
+    node.run_for(secs(60));
+    assert!(node.engine.explain()[0].lacks_http2);
+    node.set(1, Server::Hung);
+    node.run_for(secs(30));
+    assert!(node.first_eviction().is_some());
+}
+
+/// Any local user can make ClientHellos fail.
+#[test]
+fn failures_of_clients_cause_few_handshakes_and_no_eviction() {
+    let mut node = Harness::new(&[1, 2]);
+    node.effects.clear();
+    for _ in 0..6_000 {
+        node.handle(Event::ClientFailed(apiserver(1)));
+        node.run_for(Duration::from_millis(10));
+    }
+    let handshakes = node.count(|effect| match effect {
+        Effect::Probe(request) | Effect::Ping(_, PingOrder::Connect(request)) => {
+            request.endpoint == apiserver(1)
+        }
+        _ => false,
+    });
+    assert!((3..=10).contains(&handshakes), "{handshakes}");
+    assert_eq!(node.first_eviction(), None);
+}
+
+#[test]
+fn the_same_events_give_the_same_effects() {
+    let [first, second] = [(); 2].map(|()| {
+        let mut node = Harness::new(&[1, 2, 3]);
+        node.set(1, Server::Silent);
+        node.run_for(secs(200));
+        node.effects
+    });
+    assert_eq!(first, second);
+}
+
+#[test]
+fn slow_apiservers_still_rank_above_the_load_balancer_and_an_unready_apiserver() {
+    let mut node = Harness::unstarted(&[1, 2, 3]);
+    node.set(1, Server::Lossy);
+    node.set(2, Server::Lossy);
+    node.set(3, Server::Status(500));
+    node.run_for(secs(20));
+    assert!(node.engine.routing.best().eq([1, 2].map(apiserver)));
+    assert_eq!(node.engine.pod_orders.targets, [1, 2].map(apiserver).into());
+
+    node.set(2, Server::Status(200));
+    node.run_for(secs(20));
+    assert!(node.engine.routing.best().eq([apiserver(2)]));
+    assert_eq!(node.engine.pod_orders.targets, [apiserver(2)].into());
+}
+
+#[test]
+fn loss_on_the_link_of_a_control_plane_node_evicts_nothing() {
+    let mut node = Harness::unstarted(&[1, 2, 3]);
+    node.configure(Source::Local, &[1]);
+    node.run_for(secs(60));
+    for remote in [2, 3, LOAD_BALANCER] {
+        node.set(remote, Server::Lossy);
+    }
+    node.run_for(secs(60));
+    assert_eq!(node.first_eviction(), None);
+}
+
+#[test]
+fn a_cut_off_node_spares_the_connections_that_already_work_again() {
+    let mut node = Harness::new(&[1, 2]);
+    node.is_cut_off = true;
+    node.run_for(FAILOVER_TIME);
+    let evicted = &node.engine.pod_orders.evicted;
+    assert!(!evicted.is_empty() && evicted.values().all(|quiet| !quiet.is_zero()));
+}
+
+#[test]
+fn without_gossip_a_hang_finds_an_apiserver_that_has_just_become_ready() {
+    for wait in 120..150 {
+        let mut node = Harness::unstarted(&[1, 2]);
+        node.set(2, Server::Status(500));
+        node.run_for(secs(wait));
+        node.set(2, Server::Status(200));
+        node.set(1, Server::Hung);
+        node.run_for(FAILOVER_TIME);
+        assert!(node.first_eviction().is_some(), "after {wait} s");
+    }
+}
+
+#[test]
+fn an_eviction_that_pauses_is_logged_once() {
+    let mut node = Harness::new(&[1, 2]);
+    for _ in 0..20 {
+        node.set(1, Server::Lossy);
+        node.run_for(secs(4));
+        node.set(1, Server::Status(200));
+        node.run_for(secs(2));
+    }
+    let is_logged =
+        |effect: &Effect| matches!(effect, Effect::Notice(Notice::EvictionBegan { .. }));
+    assert_eq!(node.count(is_logged), 1);
+}
+
+#[test]
+fn an_apiserver_that_leaves_the_service_to_shut_down_keeps_its_connections() {
+    let mut node = Harness::new(&[1, 2]);
+    node.set(1, Server::Status(500));
+    node.handle(Event::Connections([(apiserver(1), 3)].into()));
+    node.configure(Source::Departed, &[1]);
+    node.configure(Source::Service, &[2]);
+    node.run_for(secs(180));
+    assert_eq!(node.count(|effect| matches!(effect, Effect::Reset(..))), 0);
+}
