@@ -106,9 +106,6 @@ control_plane_fault() {
     each "$workers ${unprotected-}" expose_leader
     exposed=$(each "$workers" apiservers_of_leaders | grep -c "$victim")
     for node in $workers ${unprotected-}; do lost[$node]=$(lost_leases "$node") lists[$node]=$(count_events listed "$node"); done
-    # For 30 s after an apiserver was emptied, the clients of the next one wait by design.
-    sleep $((${turn_ends-0} > SECONDS ? turn_ends - SECONDS : 0))
-    turn_ends=$((SECONDS + 8 + 30))
     eval "$2"
     # A leader gives up after at most 12 s.
     sleep 20
@@ -140,11 +137,35 @@ filter_port() {
     on "$victim" "iptables -t raw $1 PREROUTING -p tcp --dport 6443 -j DROP; iptables -t raw $1 OUTPUT -p tcp --sport 6443 -j DROP"
 }
 
-slow() { control_plane_fault "An apiserver under load runs for 20 ms in each 400 ms" starve_apiserver end_starvation; }
+two-hangs() {
+    control_plane_fault "Two apiservers hang, 15 s apart" \
+        'on $victim pkill -STOP -x kube-apiserver; sleep 15; on $(another_than $victim) pkill -STOP -x kube-apiserver' \
+        'each "$control_planes" on pkill -CONT -x kube-apiserver'
+}
 
+another_than() { tr ' ' '\n' <<<"$control_planes" | grep -vm1 "$1"; }
+
+restart-in-hang() {
+    control_plane_fault "The agents restart 2 s into a hang" \
+        'on $victim pkill -STOP -x kube-apiserver; sleep 2; each "$workers" on systemctl restart prismesh' 'on $victim pkill -CONT -x kube-apiserver'
+}
+
+network-gap() { control_plane_fault "The workers have no network for 8 s" 'set_worker_links down; sleep 8; set_worker_links' true; }
+
+set_worker_links() { for node in $workers ${unprotected-}; do links "$node" all "$@"; done; }
+
+slow() { control_plane_fault "An apiserver under load runs for 20 ms in each 400 ms" 'starve_apiserver 0.38' end_starvation; }
+
+stalls() { control_plane_fault "An apiserver under load stalls for 3 s, again and again" 'starve_apiserver 3' end_starvation; }
+
+# starve_apiserver SECONDS: the apiserver runs for 20 ms after each pause of this length.
 starve_apiserver() {
-    on "$victim" 'systemd-run --quiet --collect --unit starvation --property RuntimeMaxSec=60 \
-        bash -c "while kill -STOP $(pgrep -x kube-apiserver); do sleep 0.38; kill -CONT $(pgrep -x kube-apiserver); sleep 0.02; done"'
+    # Clients leave a slow apiserver only for one that has been faultless for 30 s.
+    sleep 30
+    local process
+    process=$(on "$victim" pgrep -x kube-apiserver)
+    on "$victim" "systemd-run --quiet --collect --unit starvation --property RuntimeMaxSec=60 \
+        bash -c 'while kill -STOP $process; do sleep $1; kill -CONT $process; sleep 0.02; done'"
     on lb "systemd-run --quiet --collect --unit load --property RuntimeMaxSec=60 --property StandardOutput=null \
         curl --silent --insecure --http1.1 --parallel --parallel-immediate --parallel-max 100 \
         --cert /shared/admin.crt --key /shared/admin.key 'https://$(address "$victim"):6443/metrics?[1-5000]'"

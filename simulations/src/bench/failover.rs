@@ -67,8 +67,8 @@ pub(super) async fn run(
             None => cluster.apiserver_addrs(),
         };
         let _writer = keep_changing_widget(&cluster, &writers, secs(1)).await?;
-        let blocked = trial
-            .blocks_udp
+        let blocked = options
+            .block_udp
             .then(|| PacketFilter::start(None, &format!("{UDP} drop")));
         let _blocked = blocked.transpose()?;
         let mut deployments = Vec::new();

@@ -53,6 +53,9 @@ pub struct Options {
     /// Add another build of prismesh. May be repeated
     #[arg(long, value_name = "PROGRAM")]
     compare: Vec<PathBuf>,
+    /// In `failover`, drop all UDP from before the start of the balancers
+    #[arg(long)]
+    block_udp: bool,
     /// The size of the cluster in `idle`
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u8).range(4..=200))]
     nodes: u8,

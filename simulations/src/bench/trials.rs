@@ -24,8 +24,6 @@ pub(super) struct Trial {
     pub(super) seconds: u64,
     /// The nodes that have clients.
     pub(super) clients: &'static [usize],
-    /// Whether UDP is blocked, from before the start of the balancers.
-    pub(super) blocks_udp: bool,
     /// Whether the nodes keep opening connections, whose failures a balancer can notice.
     pub(super) has_requests: bool,
 }
@@ -72,13 +70,14 @@ pub(super) fn all() -> Vec<Trial> {
         trial("an apiserver is killed").at(0, Server(Killed, FIRST)),
         trial("an apiserver is unreachable").at(0, Server(Unreachable, FIRST)),
         trial("an apiserver hangs").at(0, hang),
-        trial("an apiserver hangs, and UDP is blocked")
+        trial("an apiserver hangs, and the nodes are quiet")
             .at(0, hang)
-            .without_udp(),
-        trial("an apiserver hangs, UDP is blocked, and the nodes are quiet")
-            .at(0, hang)
-            .without_udp()
             .without_requests(),
+        trial("two apiservers hang, 15 s apart")
+            .at(0, hang)
+            .at(15, Server(Suspended, &[Apiserver(1)]))
+            .observed_for(35),
+        trial("an apiserver stalls for 3 s, again and again").at(0, starved(0, 3_000, 1)),
         trial("an apiserver runs for 20 ms in each 400 ms").at(0, starved(0, 400, 100)),
         trial("two apiservers are starved, 15 s apart")
             .at(0, starved(0, 400, 100))
@@ -114,6 +113,15 @@ pub(super) fn all() -> Vec<Trial> {
             .observed_for(50),
         trial("an apiserver pauses for 3 s").during(0..3, hang),
         trial("no apiserver is reachable for 5 s").during(0..5, Server(Unreachable, APISERVERS)),
+        trial("no network for 3 s")
+            .during(0..3, Server(Unreachable, APISERVERS))
+            .during(0..3, Server(Unreachable, &[LoadBalancer]))
+            .during(0..3, Blocked(UDP)),
+        // As with a full conntrack table.
+        trial("no new flow passes for two minutes")
+            .during(0..120, Blocked("tcp flags syn"))
+            .without_requests()
+            .observed_for(135),
         trial("no network for 8 s")
             .during(0..8, Server(Unreachable, APISERVERS))
             .during(0..8, Server(Unreachable, &[LoadBalancer]))
@@ -123,6 +131,7 @@ pub(super) fn all() -> Vec<Trial> {
         trial("the balancer is restarted 2 s into a hang")
             .at(0, hang)
             .at(2, BalancersRestarted),
+        trial("the balancer on the node pauses for 7 s").during(0..7, BalancersFrozen),
         // Each balancer gets the supervision of prismesh's unit: `RestartSec` is 1 s, and
         // `WatchdogSec` and `TimeoutAbortSec` are 6 s together.
         trial("the balancer on the node is killed").during(0..1, BalancersKilled),
@@ -139,7 +148,6 @@ fn trial(name: &'static str) -> Trial {
         // A leader loses its lease at most 12 s after a fault has begun.
         seconds: 20,
         clients: &[0, 1, 2, 3, 4],
-        blocks_udp: false,
         has_requests: true,
     }
 }
@@ -163,11 +171,6 @@ impl Trial {
 
     fn with_clients_on(self, clients: &'static [usize]) -> Trial {
         Trial { clients, ..self }
-    }
-
-    fn without_udp(mut self) -> Trial {
-        self.blocks_udp = true;
-        self
     }
 
     fn without_requests(mut self) -> Trial {

@@ -104,8 +104,6 @@ policies() {
     recover
 }
 
-another_than() { tr ' ' '\n' <<<"$control_planes" | grep -vm1 "$1"; }
-
 pod_resets() { on "$1" prismesh status --json | jq -e .pods.resets; }
 
 # cuts_nothing TITLE COMMANDS
@@ -194,7 +192,8 @@ leaders_dial_cluster_ip() {
 }
 
 installation=${1-package}
-(($# > 1)) || set -- "$installation" control power-loss hang slow etcd-stopped policies pause etcd-frozen shutdown prismesh-fails unknown-apiserver
+(($# > 1)) || set -- "$installation" control power-loss hang two-hangs restart-in-hang network-gap slow stalls etcd-stopped \
+    policies pause etcd-frozen shutdown prismesh-fails unknown-apiserver
 create_cluster "$workers $unprotected"
 start_networks
 shift
