@@ -285,6 +285,9 @@ impl Engine {
     }
 
     fn handle_ping_event(&mut self, endpoint: Endpoint, event: PingEvent) {
+        if matches!(event, PingEvent::PathWorks) {
+            (self.monitors.values_mut()).for_each(|one| one.pinger.handle_end_of_gap());
+        }
         let Some(monitor) = self.monitors.get_mut(&endpoint) else {
             return;
         };

@@ -360,6 +360,10 @@ impl Monitor {
                 (self.certificate, self.failure) = (Some(certificate), None);
             }
             PingEvent::ConnectFailed(outcome) => {
+                // An apiserver that shuts down closes its port, and still serves its connections.
+                if outcome == ProbeOutcome::Refused && !self.pinger.is_connected() {
+                    self.pinger.history.end_silence();
+                }
                 self.pinger.handle_connect_failed();
                 self.record_failure(now, now, outcome);
             }

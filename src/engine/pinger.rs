@@ -235,7 +235,7 @@ impl Pinger {
             // Another connection through a load balancer may reach another apiserver. Handshakes
             // with a hung apiserver would only pile up.
             Some(ping) if ping.is_counted && ping.is_acknowledged => {
-                is_load_balancer && self.history.unanswered() > 1
+                ping.is_abandoned || is_load_balancer && self.history.unanswered() > 1
             }
             Some(ping) if ping.is_counted => ping.is_abandoned,
             _ => now >= connection.replace_at,
@@ -309,6 +309,13 @@ impl Pinger {
     pub(super) fn handle_ack(&mut self) {
         if let Some(ping) = &mut self.outstanding {
             ping.is_acknowledged = true;
+        }
+    }
+
+    /// A gap in the network has ended. It may have held back the answer to an acknowledged ping.
+    pub(super) fn handle_end_of_gap(&mut self) {
+        if let Some(ping) = &mut self.outstanding {
+            ping.is_abandoned |= ping.is_acknowledged && ping.waited >= MAX_BACKOFF;
         }
     }
 

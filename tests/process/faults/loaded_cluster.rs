@@ -430,12 +430,12 @@ impl LoadedCluster {
             .all(|state| state != "ready" && state != NO_ANSWER)
     }
 
-    /// Whether an apiserver has this state on all nodes.
+    /// Whether an apiserver has this state on all nodes. " or " separates several states.
     pub(crate) async fn has_state_everywhere(&self, apiserver: usize, state: &str) -> bool {
         self.states(apiserver)
             .await
             .iter()
-            .all(|actual| actual == state)
+            .all(|actual| state.split(" or ").any(|state| actual == state))
     }
 
     /// The state of an apiserver on each node with an agent.

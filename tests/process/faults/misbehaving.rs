@@ -60,7 +60,8 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
     (
         "answers /readyz with 404",
         |options, _| options.readyz_status = 404,
-        "down",
+        // A node that has the status `down` from gossip does not probe at once.
+        "down or not-ready",
     ),
     (
         "answers /readyz with 500",
