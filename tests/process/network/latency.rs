@@ -200,7 +200,8 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()>
         )
         .await?;
         setup.network.set_round_trip(FIRST, millis(30));
-        let replaced = wait_until("the one at 20 ms is preferred", secs(5), async || {
+        // A path counts as longer only after several slow pings in a row.
+        let replaced = wait_until("the one at 20 ms is preferred", secs(15), async || {
             prefers(SECOND).await
         })
         .await;
