@@ -116,9 +116,13 @@ async fn pending_requests_are_answered_after_an_apiserver_closes_its_port() -> R
     let slow = tokio::spawn(async move { pending.get("/slow?ms=11000").await });
     sleep(millis(500)).await;
     apiserver.terminate()?;
-    agent
-        .wait_for_state(env.endpoint(11), "down", secs(5))
-        .await?;
+    // Without gossip, only a new connection shows the closed port.
+    let is_down = async || {
+        let _ = RawClient::connect(&env, &agent).await;
+        let upstream = agent.upstream(env.endpoint(11)).await;
+        upstream.is_ok_and(|one| one.is_some_and(|one| one["state"] == "down"))
+    };
+    agent.wait_until("it is down", secs(5), is_down).await?;
     ensure!(slow.await?? == "late, and answered");
     check_all_kept(&mut clients, &agent).await
 }
@@ -250,6 +254,12 @@ async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> R
     let mut like_exec = [RawClient::connect(&env, &agent).await?];
     let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
     let _other = start_fallback(&env, &agent).await?;
+    let of_other = env.agent().node("other", 32).gossip(env.keyring());
+    let _of_other = of_other
+        .seed(31)
+        .apiserver(12)
+        .start_ready(&[11, 12])
+        .await?;
     apiserver.write_line(&serde_json::to_string(&(Fault::EtcdLost, true))?)?;
     let end = timeout(allowed(secs(8)), http2.read_to_end(&mut Vec::new())).await;
     ensure!(matches!(end, Ok(Err(_))), "{end:?}\n{}", agent.log());

@@ -88,17 +88,10 @@ async fn check_drops_are_reported(agent: &Agent, reason: &str) -> Result<()> {
 async fn a_closed_log_pipe_only_costs_log_lines() -> Result<()> {
     let env = TestEnv::new().await?;
     let (path, reader) = create_fifo(&env)?;
-    let (mut apiservers, agent) = start(&env, &format!("exec 2>{}", path.display())).await?;
+    let (apiservers, mut agent) = start(&env, &format!("exec 2>{}", path.display())).await?;
     drop(reader);
-    apiservers[0].kill();
-    agent
-        .wait_for_state(env.endpoint(11), "down", TIMEOUT)
-        .await?;
+    agent.process.signal(Signal::HUP)?;
     check_drops_are_reported(&agent, "Broken pipe").await?;
-    apiservers[0] = env.start_apiserver(11).await?;
-    agent
-        .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
-        .await?;
     check_unaffected(&env, agent, apiservers).await
 }
 

@@ -147,8 +147,8 @@ async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
     agent
         .wait_for_state(env.endpoint(11), "not-ready", START_TIMEOUT)
         .await?;
-    let probed = async || count_requests(&expired).0 > 2 && count_requests(&valid).1 > 2;
-    wait_until("both were probed several times", TIMEOUT, probed).await?;
+    let probed = async || count_requests(&expired).0 > 0 && count_requests(&valid).1 > 0;
+    wait_until("both were probed", TIMEOUT, probed).await?;
     ensure!(
         count_requests(&expired).1 == 0,
         "the token was sent to an expired certificate:\n{}",

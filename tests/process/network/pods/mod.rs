@@ -16,6 +16,7 @@ const POD: &str = "cni-1";
 /// `begin` makes the first apiserver fail, for as long as its result lives.
 async fn check_fault<T>(
     network: Network,
+    calm: Duration,
     begin: impl FnOnce(&mut Node) -> Result<T>,
 ) -> Result<()> {
     let mut node = Node::new(network).await?;
@@ -32,6 +33,7 @@ async fn check_fault<T>(
         start_watch(&host.with_addr(first)).await?,
     ];
 
+    sleep(calm).await;
     let began = Instant::now();
     let _fault = begin(&mut node)?;
     for watcher in &moving {
@@ -51,14 +53,14 @@ async fn check_fault<T>(
 
 #[test]
 fn a_pod_leaves_an_apiserver_that_hangs() -> Result<()> {
-    in_namespace_as_root(check_fault(Network::Routed, |node| {
+    in_namespace_as_root(check_fault(Network::Routed, secs(0), |node| {
         node.apiservers[0].suspend()
     }))
 }
 
 #[test]
 fn a_pod_behind_a_bridge_leaves_an_apiserver_without_etcd() -> Result<()> {
-    in_namespace_as_root(check_fault(Network::Bridge, |node| {
+    in_namespace_as_root(check_fault(Network::Bridge, secs(0), |node| {
         node.set_fault(0, Fault::EtcdLost, true)
     }))
 }
@@ -69,19 +71,22 @@ fn a_pod_is_reset_although_conntrack_does_not_translate() -> Result<()> {
     if Need::Root.is_missing() {
         return Ok(());
     }
-    in_namespace_as_root(check_fault(Network::Untracked, |node| {
+    in_namespace_as_root(check_fault(Network::Untracked, secs(0), |node| {
         node.apiservers[0].suspend()
     }))
 }
 
 #[test]
 fn a_pod_leaves_a_machine_without_power() -> Result<()> {
-    in_namespace_as_root(check_fault(Network::Routed, |node| node.cut_power()))
+    in_namespace_as_root(check_fault(Network::Routed, secs(0), |node| {
+        node.cut_power()
+    }))
 }
 
+/// Promise 2: another apiserver must have been healthy for 30 s.
 #[test]
 fn a_pod_with_ipv6_leaves_a_starved_apiserver() -> Result<()> {
-    in_namespace_as_root(check_fault(Network::RoutedIpv6, |node| {
+    in_namespace_as_root(check_fault(Network::RoutedIpv6, secs(30), |node| {
         Starvation::start(&node.apiservers[0], millis(5), millis(1_500))
     }))
 }
@@ -292,6 +297,9 @@ fn pods_that_are_not_found_or_cannot_be_reset_are_named() -> Result<()> {
         node.add_pod(POD, 2)?;
         let watcher = start_watch(&node.client(Some(POD))?).await?;
         let warning = "but not reset, such as the pod 10.0.2.2";
+        // The search for pods takes up to 10 s, and a new pod gets as long to start.
+        let has_begun = async || agent.check_note(warning).await.is_ok();
+        wait_until("the warning begins", 2 * START_TIMEOUT, has_begun).await?;
         agent.wait_for_verdict("protected", warning).await?;
 
         // The warning ends with its cause, also after the two visits that each new pod gets.

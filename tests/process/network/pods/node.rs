@@ -66,8 +66,8 @@ pub(super) struct Node {
     pub(super) apiservers: Vec<Process>,
     pub(super) settings: AgentBuilder,
     pub(super) etc: Etc,
-    /// With another node in gossip, the agent knows that its cluster is small.
-    _core_member: Agent,
+    /// The agents of the first and the third apiserver, which gossip their readiness.
+    _core_members: Vec<Agent>,
 }
 
 impl Node {
@@ -119,10 +119,6 @@ impl Node {
 
         let env = TestEnv::new().await?;
         env.create_keyring()?;
-        let core = env.agent().node("cp", 11).gossip(env.keyring());
-        let core = (core.flag("--apiserver", third.to_string()))
-            .flag("--local-apiserver", third.to_string());
-        let core = with_own_user(&env, core)?;
         let mut settings = (env.agent().gossip(env.keyring()).seed(11))
             .flag("--steer-pods", cluster_ip.to_string());
         let mut apiservers = Vec::new();
@@ -131,11 +127,18 @@ impl Node {
             apiservers.push(start_apiserver(&env, index, address, cluster_ip.ip()).await?);
             settings = settings.flag("--service-endpoint", address.to_string());
         }
+        let mut core_members = Vec::new();
+        for (name, host, apiserver) in [("cp-1", 11, first), ("cp-3", 13, third)] {
+            let core = env.agent().node(name, host).gossip(env.keyring()).seed(11);
+            let core = (core.flag("--apiserver", apiserver.to_string()))
+                .flag("--local-apiserver", apiserver.to_string());
+            core_members.push(with_own_user(&env, core)?.start().await?);
+        }
         let etc = Etc::mount(env.dir())?;
         shell("mount -t tmpfs -o mode=755 none /var/lib; mkdir /etc/prismesh")?;
         Ok(Node {
             settings: with_own_user(&env, settings)?,
-            _core_member: core.start().await?,
+            _core_members: core_members,
             env,
             network,
             apiservers,
@@ -154,12 +157,11 @@ impl Node {
                 .wait_for_state(address, "ready", START_TIMEOUT)
                 .await?;
         }
-        // Until then the agent probes as rarely as in the largest cluster.
         let knows_size = async || {
             agent
                 .status()
                 .await
-                .is_ok_and(|status| status["cluster_size"] == 2)
+                .is_ok_and(|status| status["cluster_size"] == 3)
         };
         agent
             .wait_until("gossip works", START_TIMEOUT, knows_size)
