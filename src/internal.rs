@@ -23,50 +23,28 @@ pub mod config {
 
 pub mod engine {
     pub use crate::engine::{
-        Effect, Endpoint, EndpointTag, Engine, EngineSettings, Event, Moment, NodeId, Routing,
-        Source, Upstream, band,
+        Effect, Endpoint, EndpointTag, Engine, EngineSettings, Event, Moment, Routing, Source,
+        Upstream, band,
     };
 
     pub mod event {
         pub use crate::engine::event::{
-            AgentState, ApiserverState, Certificate, Configured, Effect, Event, Eviction,
-            HealthState, History, LocalHealth, MemberRecord, Notice, Observation, PodOrders,
-            ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetOrder, ResetReason,
-            ResetResult, Role,
+            ApiserverState, Certificate, Configured, Effect, Event, Eviction, HealthState, History,
+            LocalHealth, MemberRecord, Notice, Observation, PodOrders, ProbeLimits, ProbeOutcome,
+            ProbeRequest, ProbeResult, ResetOrder, ResetReason, ResetResult, Role,
         };
     }
 
     pub mod policy {
-        pub use crate::engine::policy::{
-            CLIENT_KEEPALIVE_IDLE, CLIENT_WAIT_TIMEOUT, COUNTED_NODES_PER_ADDRESS,
-            MAX_NODES_PER_ADDRESS,
-        };
+        pub use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, CLIENT_WAIT_TIMEOUT};
     }
 }
 
 pub mod gossip {
-    pub use crate::gossip::{
-        DEAD_MEMBER_GRACE, DropReason, Gossip, INTERVAL, Keyring, LocalState, SavedState, Seeds,
-        Settings,
-    };
-
-    pub mod crypto {
-        pub use crate::gossip::crypto::{
-            DatagramCipher, DatagramKind, KeyId, Keyring, MAX_DATAGRAM, MAX_PLAINTEXT, open_file,
-            seal_file,
-        };
-    }
-
-    pub mod fuzz {
-        pub use crate::gossip::fuzz::{Receiver, cache, item};
-    }
-
-    pub mod wire {
-        pub use crate::gossip::wire::{
-            AgentInfo, Cookie, CoreMessage, EncodedObservation, FORMAT, Item, ItemError,
-            MAX_SAMPLE, Record, Report, SignedItem, UNSET, Update, View, decode_item,
-        };
-    }
+    pub use crate::engine::verdict::Level;
+    pub use crate::gossip::crypto::{Cipher, Keyring, Kind};
+    pub use crate::gossip::fuzz::receive as fuzz;
+    pub use crate::gossip::message::{Record, Report, Update, decode, encode};
 }
 
 pub mod names {

@@ -53,7 +53,7 @@ pub enum Unavailable {
     NotYetProtected(String),
     #[error("gossip does not run on this node")]
     NoGossip,
-    /// With the names of the core members.
+    /// With the names of the control-plane nodes.
     #[error("a worker does not know all nodes; ask a control-plane node [{}]", .0.join(", "))]
     NotCore(Vec<String>),
 }

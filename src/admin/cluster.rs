@@ -11,7 +11,7 @@ use crate::engine::event::HealthState;
 /// Maximum number of names of a group.
 const MAX_NAMES: usize = 5;
 
-/// The whole cluster, as one core member sees it.
+/// The whole cluster, as one control-plane node sees it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ClusterView {
     pub cluster: String,

@@ -6,7 +6,7 @@
 //! | `/readyz` | whether an apiserver answers. For people and alerts: a restart of the agent does not help here |
 //! | `/metrics` | metrics for Prometheus |
 //! | `/status` | JSON, for the command line |
-//! | `/cluster.json` | the [`cluster::ClusterView`], on a core member |
+//! | `/cluster.json` | the [`cluster::ClusterView`], on a control-plane node |
 //! | `/cluster` | a page that shows the same. Its files are in `src/admin/page` |
 //!
 //! No request changes anything.

@@ -7,17 +7,18 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
+use crate::engine::event::{ApiserverState, HealthState, Role};
 pub(crate) use crate::engine::redirect::RedirectState;
 use crate::engine::verdict::{Finding, Verdict};
 use crate::engine::{Endpoint, Source};
+use crate::gossip::Peer;
 
 /// A node, the endpoints that it knows and the other nodes that it knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub node: String,
     pub role: Role,
-    /// Whether the node is a core member, which knows all other nodes.
+    /// Whether the node gossips as a control-plane node, and so knows all other nodes.
     pub core: bool,
     pub cluster: String,
     /// The number of nodes in the cluster, this one included, as far as this node knows.
@@ -28,18 +29,18 @@ pub(crate) struct Status {
     /// The name that the certificates of apiservers must cover.
     pub server_name: String,
     pub admin: SocketAddr,
-    /// The address at which other nodes reach this node's gossip; [`None`] when gossip is off.
+    /// The address of this node's gossip; [`None`] when gossip is off.
     pub gossip: Option<SocketAddr>,
     pub seeds: Vec<String>,
     /// The ids of the node's gossip keys, the key in use first.
     pub keys: Vec<String>,
-    /// Whether no core member answers this node.
+    /// Whether this node has no live peer.
     pub isolated: bool,
     /// Seconds since the agent started.
     pub started_s_ago: f64,
     /// All known endpoints, the best first.
     pub upstreams: Vec<UpstreamStatus>,
-    /// The other nodes. Only a core member lists workers.
+    /// The other nodes. Only a control-plane node lists workers.
     pub peers: Vec<PeerStatus>,
     /// The addresses whose clients the configuration leads to this agent.
     #[serde(default)]
@@ -181,35 +182,40 @@ impl fmt::Display for PodStatus {
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PeerStatus {
-    /// The node's short id, a hash of its name.
-    pub node: String,
     pub name: String,
     pub role: Role,
-    pub core: bool,
-    /// Whether the node's agent runs or is about to stop.
-    pub agent: AgentState,
-    /// What the node reports of its own apiserver; [`None`] for a worker, and for a node that is
-    /// not live.
-    pub apiserver: Option<ApiserverState>,
     /// The address of the node's gossip.
     pub address: SocketAddr,
     pub alive: bool,
-    /// The round trip to the node in milliseconds.
-    pub rtt_ms: Option<f64>,
-    /// Seconds since this node last received something from the peer.
-    pub last_heard_s: Option<f64>,
-    /// The start counter of the node's gossip.
-    pub generation: u64,
-    /// The addresses at which the node's apiserver is reached, as the node reports them.
-    pub endpoints: Vec<Endpoint>,
-    /// The agent's version, if known.
-    pub version: Option<String>,
-    /// The ids of the node's keys, if known. The first key is the key in use.
-    pub keys: Vec<String>,
-    /// Whether a worker holds the full keyring, which it does not need.
-    pub full_keyring: Option<bool>,
-    /// The node's connections to all endpoints, as the node reports them.
-    pub connections: Option<u32>,
     /// Seconds since a node that is not live was last heard.
     pub away_s: Option<f64>,
+    /// What a live control-plane node reports of its own apiserver.
+    pub apiserver: Option<ApiserverState>,
+    /// The addresses of that apiserver.
+    pub endpoints: Vec<Endpoint>,
+    pub version: String,
+    /// The ids of the node's keys, the key in use first.
+    pub keys: Vec<String>,
+    pub full_keyring: bool,
+    /// The connections of a live node to all endpoints.
+    pub connections: Option<u32>,
+}
+
+impl From<Peer<'_>> for PeerStatus {
+    fn from(peer: Peer<'_>) -> PeerStatus {
+        let (record, alive) = (peer.record, peer.away.is_none());
+        PeerStatus {
+            name: record.name.clone(),
+            role: record.role.unwrap_or(Role::Worker),
+            address: peer.address,
+            alive,
+            away_s: peer.away.map(|time| time.as_secs_f64()),
+            apiserver: record.status.filter(|_| alive),
+            endpoints: record.endpoints.clone(),
+            version: record.version.clone(),
+            keys: record.keys.iter().map(ToString::to_string).collect(),
+            full_keyring: record.has_full_keyring,
+            connections: alive.then(|| record.observations.iter().map(|one| one.connections).sum()),
+        }
+    }
 }

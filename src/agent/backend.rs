@@ -11,7 +11,6 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::ca::CaStatus;
-use super::cache::PeerCache;
 use super::cluster_view;
 use super::counters::Counters;
 use super::driver::{Command, EngineStatus};
@@ -25,7 +24,7 @@ use crate::config::{Config, Listen, is_roots_file};
 use crate::engine::event::{HealthState, Role};
 use crate::engine::verdict::{Finding, Level};
 use crate::engine::{Explanation, Moment, Routing};
-use crate::gossip::{Gossip, MemberStatus};
+use crate::gossip::Gossip;
 use crate::names::Unresolved;
 use crate::proxy::Proxy;
 use crate::support::metrics::{Metrics, label_values};
@@ -136,7 +135,6 @@ pub(super) struct AdminBackend {
     pub(super) verdict_wanted: Notify,
     pub(super) rejections: Arc<admin::Rejections>,
     pub(super) store: Arc<RetryingStore>,
-    pub(super) cache: Arc<PeerCache>,
     pub(super) names_task: Arc<Supervised>,
     pub(super) admin_task: Arc<Supervised>,
 }
@@ -190,15 +188,24 @@ impl AdminBackend {
         })
     }
 
+    /// The ids of this node's keys, and the other nodes: control-plane nodes first, and then by name.
+    fn keys_and_peers(&self) -> (Vec<String>, Vec<PeerStatus>) {
+        let Some(gossip) = self.gossip.get() else {
+            return Default::default();
+        };
+        gossip.survey(|mut survey| {
+            (survey.peers).sort_by_key(|one| (!one.record.is_control_plane(), &one.record.name));
+            let keys = survey.own.keys.iter().map(ToString::to_string).collect();
+            (keys, survey.peers.into_iter().map(Into::into).collect())
+        })
+    }
+
     /// The tasks that restart after a panic.
     pub(super) fn supervised(&self) -> impl Iterator<Item = &Supervised> {
         let gossip = self.gossip.get().map(Gossip::task);
-        gossip.into_iter().chain([
-            &*self.names_task,
-            &*self.admin_task,
-            &self.store.task,
-            &self.cache.task,
-        ])
+        gossip
+            .into_iter()
+            .chain([&*self.names_task, &*self.admin_task, &self.store.task])
     }
 }
 
@@ -242,6 +249,7 @@ impl admin::Backend for AdminBackend {
             let pods = self.conditions.lock().root.pods;
             // The answer must not wait for a disk, so only a caller that asks again sees a newer report.
             self.verdict_wanted.notify_one();
+            let (keys, peers) = self.keys_and_peers();
             Ok(Status {
                 node: config.node.clone(),
                 role: role(&config),
@@ -263,30 +271,15 @@ impl admin::Backend for AdminBackend {
                     .flat_map(|gossip| &gossip.seeds)
                     .map(ToString::to_string)
                     .collect(),
-                keys: self
-                    .gossip
-                    .get()
-                    .into_iter()
-                    .flat_map(Gossip::key_ids)
-                    .map(|id| id.to_string())
-                    .collect(),
-                isolated: self
-                    .gossip
-                    .get()
-                    .is_some_and(|gossip| gossip.stats().isolated.get() > 0),
+                keys,
+                isolated: self.gossip.get().and_then(Gossip::isolation).is_some(),
                 started_s_ago: self.world.clock.now().since(Moment::START).as_secs_f64(),
                 upstreams: engine
                     .endpoints
                     .into_iter()
                     .map(|upstream| upstream_status(upstream, &*self.world.prober))
                     .collect(),
-                peers: self
-                    .gossip
-                    .get()
-                    .into_iter()
-                    .flat_map(Gossip::members)
-                    .map(peer_status)
-                    .collect(),
+                peers,
                 redirects: self.conditions.lock().redirects.clone(),
                 pods,
                 verdict,
@@ -299,15 +292,16 @@ impl admin::Backend for AdminBackend {
             let gossip = self.gossip.get().ok_or(Unavailable::NoGossip)?;
             let config = self.config.load_full();
             if !config.is_core() {
-                let names = gossip.members().into_iter().map(|member| member.name);
+                let names = self.keys_and_peers().1.into_iter().map(|peer| peer.name);
                 return Err(Unavailable::NotCore(names.collect()));
             }
             let engine = self.engine_status().await?;
             let verdict = self.verdict(&engine);
             gossip.set_verdict(verdict.level);
             let (timeline, now) = (self.timeline.lock(), self.world.clock.now());
-            let mut view = gossip
-                .survey(|survey| cluster_view::build(survey, &engine.endpoints, &timeline, now));
+            let mut view = gossip.survey(|survey| {
+                cluster_view::build(&config.cluster, &survey, &engine.endpoints, &timeline, now)
+            });
             // Gossip carries only levels. This node's reason is often that of the others too.
             if verdict.level != Level::Protected {
                 let text = format!("{} is {}", config.node, verdict.headline());
@@ -364,32 +358,5 @@ fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamSt
         best: upstream.best,
         eligible: upstream.eligible,
         readiness_unknown: upstream.readiness_unknown,
-    }
-}
-
-fn peer_status(member: MemberStatus) -> PeerStatus {
-    PeerStatus {
-        node: member.node.to_string(),
-        name: member.name,
-        role: member.role,
-        core: member.core,
-        agent: member.agent,
-        apiserver: member.apiserver,
-        address: member.address,
-        alive: member.alive,
-        rtt_ms: member.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
-        last_heard_s: member.last_heard_s,
-        generation: member.generation,
-        endpoints: member.endpoints,
-        version: member.info.as_ref().map(|info| info.version.clone()),
-        keys: member
-            .info
-            .iter()
-            .flat_map(|info| &info.keys)
-            .map(ToString::to_string)
-            .collect(),
-        full_keyring: member.info.as_ref().map(|info| info.full_keyring),
-        connections: member.connections,
-        away_s: member.last_heard_s.filter(|_| !member.alive),
     }
 }

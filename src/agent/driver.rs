@@ -8,9 +8,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use tracing::{error, info, warn};
 
-use super::cache::PeerCache;
 use super::counters::Counters;
 use super::endpoints;
+use super::learnt::Learnt;
 use super::own_listeners::OwnListeners;
 use super::pings::Pings;
 use super::policy_engine::PolicyEngine;
@@ -20,10 +20,9 @@ use crate::engine::event::{
     Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PodOrders, ProbeOutcome,
     ProbeRequest, ProbeResult, ResetReason,
 };
-use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
 use crate::gossip::crypto::Keyring;
-use crate::gossip::{self, Gossip, LocalState};
+use crate::gossip::{self, Gossip, News};
 use crate::names::Resolved;
 use crate::proxy::Proxy;
 use crate::support::mutex::Mutex;
@@ -46,6 +45,8 @@ pub(super) enum Command {
     TrustChanged,
     /// Start gossip, which could not start with the agent.
     StartGossip(Arc<dyn DatagramSocket>, Keyring),
+    /// Use the addresses that an earlier run has learnt.
+    Restore(Learnt),
 }
 
 /// The engine's knowledge, for the admin port.
@@ -62,7 +63,7 @@ pub(super) struct EngineStatus {
 pub(super) struct Inputs {
     /// The results of probes and pings.
     pub(super) checks: mpsc::Receiver<Event>,
-    pub(super) gossip_events: mpsc::Receiver<Event>,
+    pub(super) news: watch::Receiver<News>,
     pub(super) proxy_events: mpsc::Receiver<Event>,
     pub(super) resolved: watch::Receiver<Resolved>,
     pub(super) commands: mpsc::Receiver<Command>,
@@ -80,13 +81,12 @@ pub(super) struct Driver {
     pub(super) proxy: Proxy,
     /// Empty while gossip is off or cannot start yet.
     pub(super) gossip: Arc<OnceLock<Gossip>>,
-    pub(super) gossip_events: mpsc::Sender<Event>,
-    pub(super) cache: Arc<PeerCache>,
+    pub(super) news: watch::Sender<News>,
+    pub(super) learnt: watch::Sender<Learnt>,
     pub(super) counters: Arc<Counters>,
     pub(super) timeline: Arc<Mutex<Timeline>>,
     /// What this node published last.
-    pub(super) published: LocalState,
-    pub(super) seeds: watch::Sender<gossip::Seeds>,
+    pub(super) published: LocalHealth,
 }
 
 impl Driver {
@@ -99,7 +99,10 @@ impl Driver {
             let deadline = self.world.clock.instant(self.engine.next_deadline());
             let event = tokio::select! {
                 Some(event) = self.inputs.checks.recv() => event,
-                Some(event) = self.inputs.gossip_events.recv() => event,
+                Ok(()) = self.inputs.news.changed() => {
+                    self.follow_news();
+                    continue;
+                }
                 Some(event) = self.inputs.proxy_events.recv() => event,
                 Ok(()) = self.inputs.resolved.changed() => {
                     self.configure_endpoints();
@@ -135,72 +138,75 @@ impl Driver {
                 });
             }
             Command::ListHistories(reply) => _ = reply.send(self.engine.inner().histories()),
-            Command::TrustChanged => self.dispatch(Event::TrustChanged),
+            Command::TrustChanged => {
+                let ca = self.world.prober.ca_fingerprints();
+                if !ca.is_empty() {
+                    self.learnt.send_modify(|learnt| learnt.ca = ca);
+                }
+                self.dispatch(Event::TrustChanged);
+            }
             Command::Configure(config, keyring) => {
                 self.config = config;
                 if let (Some(gossip), Some(keyring)) = (self.gossip.get(), keyring) {
-                    self.cache.set_keyring(keyring.clone());
-                    gossip.set_keyring(keyring);
+                    gossip.set_keyring(&keyring);
                 }
                 self.configure_endpoints();
             }
             Command::StartGossip(socket, keyring) => self.start_gossip(socket, keyring),
+            Command::Restore(learnt) => {
+                self.dispatch(Event::Cached(Vec::from_iter(learnt.apiservers)));
+                if let Some(gossip) = self.gossip.get() {
+                    gossip.add_contacts(&learnt.peers);
+                }
+            }
         }
     }
 
     /// Starts gossip, unless it runs already.
     pub(super) fn start_gossip(&mut self, socket: Arc<dyn DatagramSocket>, keyring: Keyring) {
         self.gossip.get_or_init(|| {
-            self.cache.set_keyring(keyring.clone());
             let config = &self.config;
-            let given = config.gossip.as_ref();
             let settings = gossip::Settings {
                 cluster: config.cluster.clone(),
                 name: config.node.clone(),
-                core: config.is_core(),
-                socket,
-                advertise: given.and_then(|gossip| gossip.advertise),
                 apiservers: config.apiservers.clone(),
+                advertise: config.gossip.as_ref().and_then(|gossip| gossip.advertise),
                 keyring,
-                seeds: self.seeds.subscribe(),
-                allow_reports: given
-                    .map(|gossip| gossip.allow_cidrs.clone())
-                    .unwrap_or_default(),
-                names_per_address: given.map_or(policy::COUNTED_NODES_PER_ADDRESS, |gossip| {
-                    gossip.names_per_address
-                }),
-                dead_member_grace: gossip::DEAD_MEMBER_GRACE,
-                state_dir: config.state_dir.clone(),
-                saved: self.cache.gossip.clone(),
             };
-            Gossip::start(
-                &self.world,
-                settings,
-                self.published.clone(),
-                self.gossip_events.clone(),
-            )
+            let gossip = Gossip::start(&self.world, socket, settings, self.news.clone());
+            gossip.publish(self.published.clone());
+            gossip.add_contacts(&self.learnt.borrow().peers);
+            gossip
         });
+        self.configure_seeds();
+    }
+
+    fn follow_news(&mut self) {
+        let news = self.inputs.news.borrow_and_update().clone();
+        (self.timeline.lock()).set_size(self.world.clock.now(), news.cluster_size);
+        // During an outage, the file keeps the addresses that worked before.
+        if !news.records.is_empty() {
+            self.learnt
+                .send_modify(|learnt| learnt.peers = news.addresses);
+        }
+        self.dispatch(Event::Priors(news.peer_rtts));
+        self.dispatch(Event::Records(news.records));
+    }
+
+    fn configure_seeds(&self) {
+        let (Some(gossip), Some(settings)) = (self.gossip.get(), &self.config.gossip) else {
+            return;
+        };
+        let resolved = self.inputs.resolved.borrow();
+        let addresses = settings.seeds.iter().filter_map(|seed| resolved.get(seed));
+        let addresses = addresses.flatten().copied().collect();
+        gossip.set_seeds((!settings.seeds.is_empty()).then_some(addresses));
     }
 
     /// Passes on the configured seeds and endpoints, with the addresses that their names have now.
     fn configure_endpoints(&mut self) {
+        self.configure_seeds();
         let resolved = self.inputs.resolved.borrow().clone();
-        let names = self.config.gossip.iter().flat_map(|gossip| &gossip.seeds);
-        let addrs = names
-            .clone()
-            .filter_map(|seed| resolved.get(seed))
-            .flatten()
-            .copied()
-            .collect();
-        let seeds = gossip::Seeds {
-            configured: names.count() > 0,
-            addrs,
-        };
-        self.seeds.send_if_modified(|before| {
-            let changed = *before != seeds;
-            *before = seeds;
-            changed
-        });
         self.proxy
             .set_redirected(endpoints::redirected(&self.config, &resolved));
         self.dispatch(Event::Configured(Configuration {
@@ -274,9 +280,6 @@ impl Driver {
 
     fn step(&mut self, event: Event) {
         match &event {
-            Event::ClusterSize(size) => {
-                self.timeline.lock().set_size(self.world.clock.now(), *size);
-            }
             Event::ProbeFinished(probe) => {
                 self.counters.count_probe(probe.endpoint, &probe.outcome);
             }
@@ -301,7 +304,10 @@ impl Driver {
             }
             Effect::ReleaseClients => self.proxy.release_clients(),
             Effect::Publish(health) => self.publish(health),
-            Effect::SaveEndpoints(endpoints) => self.cache.save_endpoints(endpoints),
+            Effect::SaveEndpoints(endpoints) => {
+                self.learnt
+                    .send_modify(|learnt| learnt.apiservers = endpoints);
+            }
             Effect::ForgetEndpoint(endpoint) => {
                 self.counters.forget(endpoint);
                 self.timeline.lock().forget(endpoint);
@@ -345,9 +351,9 @@ impl Driver {
     }
 
     fn publish(&mut self, health: LocalHealth) {
-        self.published.health = health;
+        self.published = health;
         if let Some(gossip) = self.gossip.get() {
-            gossip.publish(self.published.health.clone());
+            gossip.publish(self.published.clone());
         }
     }
 }

@@ -98,7 +98,10 @@ pub(super) fn named_by(event: &Event) -> Vec<Endpoint> {
         Event::Configured(all) => all.endpoints.iter().map(|one| one.endpoint).collect(),
         Event::Cached(endpoints) => endpoints.clone(),
         Event::Inherited(histories) => histories.iter().map(|(endpoint, _)| *endpoint).collect(),
-        Event::Record(record) => record.endpoints.clone(),
+        Event::Records(records) => records
+            .iter()
+            .flat_map(|one| one.endpoints.clone())
+            .collect(),
         _ => Vec::new(),
     }
 }

@@ -17,26 +17,25 @@ use tracing::{error, info};
 
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
-use crate::engine::event::{AgentState, LocalHealth, PodOrders};
+use crate::engine::event::{LocalHealth, PodOrders};
 use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing};
 use crate::gossip::crypto::Keyring;
-use crate::gossip::{self, LocalState};
 use crate::names::Names;
 use crate::proxy::handover::Handover;
 use crate::proxy::{DRAIN_TIMEOUT, Proxy};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{Ended, Essential, Supervised};
-use crate::world::{DISK_TIMEOUT, DatagramSocket, Listener, World};
+use crate::world::{DatagramSocket, Listener, World};
 
 mod backend;
 mod ca;
-mod cache;
 pub(crate) mod cluster_view;
 mod counters;
 mod driver;
 mod endpoints;
 mod handover;
 mod heartbeat;
+mod learnt;
 pub(crate) mod log;
 pub(crate) mod logging;
 mod metrics;
@@ -61,16 +60,15 @@ mod verdict;
 use backend::{Addresses, AdminBackend, Conditions, WaitingFor, role};
 pub use ca::CaStatus;
 pub(crate) use ca::copy_path as ca_copy_path;
-use cache::PeerCache;
 use counters::Counters;
 use driver::{Command, Driver, Inputs};
+use learnt::Learnt;
 use own_listeners::{BoundListener, OwnListeners};
 use pings::Pings;
 use policy_engine::PolicyEngine;
 use retrying_store::RetryingStore;
 
-/// Capacity of each queue to the driver. While a queue is full, gossip waits, and the proxy drops
-/// observations.
+/// Capacity of each queue to the driver. While its queue is full, the proxy drops observations.
 const QUEUE_CAPACITY: usize = 1024;
 
 /// A running agent.
@@ -81,14 +79,13 @@ pub struct Agent {
     resolved_hosts: watch::Sender<Vec<HostPort>>,
     backend: Arc<AdminBackend>,
     driver_ended: Ended,
-    cache_task: AbortOnDropHandle<()>,
     /// Empty until the admin port is bound.
     admin_task: OnceLock<AbortOnDropHandle<()>>,
     /// Leads to the engine.
     events: mpsc::Sender<Event>,
     pod_orders: watch::Receiver<PodOrders>,
     names: Names,
-    _tasks: [AbortOnDropHandle<()>; 2],
+    _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
 /// The sockets that an agent serves. The sockets are already bound, so that no address can fail
@@ -131,14 +128,14 @@ impl Agent {
         let retrying = AbortOnDropHandle::new(tokio::spawn(store.clone().keep_retrying()));
         let (routing, routing_updates) = watch::channel(Arc::new(Routing::default()));
         let (proxy_events_in, proxy_events) = mpsc::channel(QUEUE_CAPACITY);
-        let (gossip_events_in, gossip_events) = mpsc::channel(QUEUE_CAPACITY);
+        let news = watch::Sender::default();
         let (commands, commands_out) = mpsc::channel(QUEUE_CAPACITY);
         let (checks_in, checks) = mpsc::channel(QUEUE_CAPACITY);
         let (resolved_hosts, targets) = watch::channel(hosts_to_resolve(&config));
         let names = Names::start(world.resolver.clone(), targets);
         let inputs = Inputs {
             checks,
-            gossip_events,
+            news: news.subscribe(),
             proxy_events,
             resolved: names.resolved.clone(),
             commands: commands_out,
@@ -153,13 +150,9 @@ impl Agent {
         );
         let (gossip, counters) = (Arc::new(OnceLock::new()), Arc::new(Counters::default()));
         let timeline = Arc::new(Mutex::default());
-        let cache = Arc::new(PeerCache::new(
-            store.clone(),
-            &config.state_dir,
-            &config.cluster,
-        ));
-        let cache_task =
-            AbortOnDropHandle::new(tokio::spawn(cache.clone().run(gossip_events_in.clone())));
+        let (learnt, learnt_task) = start_learnt(&config, world, commands.clone());
+        let mut tasks = vec![retrying];
+        tasks.extend(learnt_task);
         let config = Arc::new(config);
         let mut driver = Driver {
             engine: wrap_engine(Engine::new(engine_settings(&config, world))),
@@ -170,28 +163,26 @@ impl Agent {
             pings: Pings {
                 world: world.clone(),
                 counters: counters.clone(),
-                events: checks_in,
+                events: checks_in.clone(),
                 tasks: BTreeMap::new(),
             },
             routing,
             pod_orders: watch::Sender::default(),
             proxy: proxy.clone(),
             gossip: gossip.clone(),
-            gossip_events: gossip_events_in.clone(),
-            cache: cache.clone(),
+            news,
+            learnt,
             counters: counters.clone(),
             timeline: timeline.clone(),
-            published: first_publication(&config),
-            seeds: watch::Sender::new(gossip::Seeds::default()),
+            published: LocalHealth::default(),
         };
         if let Some((socket, keyring)) = sockets.gossip {
             driver.start_gossip(socket.into(), keyring);
         }
         let pod_orders = driver.pod_orders.subscribe();
         let (essential, driver_ended) = Essential::new();
-        let driver = AbortOnDropHandle::new(tokio::spawn(
-            essential.run("the engine's driver", driver.run()),
-        ));
+        let driver = essential.run("the engine's driver", driver.run());
+        tasks.push(AbortOnDropHandle::new(tokio::spawn(driver)));
         log_start(&config, &addresses);
         let backend = Arc::new(AdminBackend {
             addresses,
@@ -208,7 +199,6 @@ impl Agent {
             verdict_wanted: Notify::new(),
             rejections: Arc::default(),
             store,
-            cache,
             names_task: names.task.clone(),
             admin_task: Arc::new(Supervised::new("admin")),
         });
@@ -216,12 +206,11 @@ impl Agent {
             resolved_hosts,
             backend,
             driver_ended,
-            cache_task,
             admin_task: OnceLock::new(),
-            events: gossip_events_in,
+            events: checks_in,
             pod_orders,
             names,
-            _tasks: [driver, retrying],
+            _tasks: tasks,
         };
         if let Some(listener) = sockets.admin {
             agent.start_admin(listener);
@@ -309,7 +298,7 @@ impl Agent {
 
     /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes.
     /// Cancelling `force` ends the drain at once.
-    pub async fn stop(mut self, force: CancellationToken) {
+    pub async fn stop(self, force: CancellationToken) {
         let leave = async {
             if let Some(gossip) = self.backend.gossip.get() {
                 tokio::select! {
@@ -319,16 +308,14 @@ impl Agent {
             }
         };
         tokio::join!(self.backend.proxy.stop(DRAIN_TIMEOUT, force.clone()), leave);
-        force.run_until_cancelled(self.close_cache()).await;
     }
 
     /// Stops without ending a connection. [`Agent::take_over`] of the next agent continues them.
-    pub async fn hand_over(mut self) -> Handover {
+    pub async fn hand_over(self) -> Handover {
         // Whatever takes time comes before the pause.
         if let Some(gossip) = self.backend.gossip.get() {
             gossip.leave().await;
         }
-        self.close_cache().await;
         let histories = self.backend.ask_in_time(Command::ListHistories).await;
         Handover {
             histories: histories.unwrap_or_default(),
@@ -352,17 +339,33 @@ impl Agent {
         // Fails only after the driver has ended, which ends the process.
         let _ = self.events.send(Event::Inherited(histories)).await;
     }
-
-    async fn close_cache(&mut self) {
-        self.backend.cache.close();
-        let _ = tokio::time::timeout(DISK_TIMEOUT, &mut self.cache_task).await;
-    }
 }
 
 impl Drop for Agent {
     fn drop(&mut self) {
         self.backend.proxy.close_now();
     }
+}
+
+/// Reads and writes the file of learnt addresses, unless gossip is off.
+fn start_learnt(
+    config: &Config,
+    world: &World,
+    driver: mpsc::Sender<Command>,
+) -> (watch::Sender<Learnt>, Option<AbortOnDropHandle<()>>) {
+    let learnt = watch::Sender::new(Learnt {
+        cluster: config.cluster.clone(),
+        ca: world.prober.ca_fingerprints(),
+        ..Learnt::default()
+    });
+    if config.gossip.is_none() {
+        return (learnt, None);
+    }
+    let path = config.state_dir.join(state_files::LEARNT);
+    // The send fails only after the driver has ended.
+    let restore = async move |found| _ = driver.send(Command::Restore(found)).await;
+    let task = learnt::follow(world.store.clone(), path, learnt.clone(), restore);
+    (learnt, Some(AbortOnDropHandle::new(tokio::spawn(task))))
 }
 
 fn addresses(
@@ -413,16 +416,6 @@ fn engine_settings(config: &Config, world: &World) -> EngineSettings {
         discovers: config.gossip.is_some() || !config.service_endpoints.is_empty(),
         seed: rand::random(),
         beat: world.clock.beat,
-    }
-}
-
-/// What this node publishes before its first probe has ended.
-fn first_publication(config: &Config) -> LocalState {
-    LocalState {
-        role: role(config),
-        agent: AgentState::Running,
-        endpoints: config.apiservers.clone(),
-        health: LocalHealth::default(),
     }
 }
 

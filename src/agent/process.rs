@@ -130,7 +130,6 @@ pub async fn run(
         clock,
     };
     let (sockets, late) = bind(&config, keyring.clone(), &mut inherited, &heartbeat)?;
-    let has_gossip = sockets.gossip.is_some();
     for socket in inherited.take_rest() {
         warn!(%socket, "closed an inherited socket: no setting names it. Set its FileDescriptorName=, or configure its address");
     }
@@ -168,7 +167,7 @@ pub async fn run(
     let reloads = agent.resolved_hosts.subscribe();
     let served = tokio::select! {
         never = super::pods::run(agent.backend.clone(), agent.pod_orders(), reloads) => match never {},
-        served = process.serve(&mut signals, files, has_gossip) => served,
+        served = process.serve(&mut signals, files) => served,
         never = &mut heartbeats => match never {},
     };
     let stop =
@@ -295,14 +294,9 @@ fn describe(keyring: Option<&Keyring>) -> String {
 impl Process<'_> {
     /// Serves until a signal asks to stop, or a task without which the agent is of no use has
     /// ended.
-    async fn serve(
-        &self,
-        signals: &mut Signals,
-        files: FileState,
-        has_gossip: bool,
-    ) -> Result<Stop, StartError> {
+    async fn serve(&self, signals: &mut Signals, files: FileState) -> Result<Stop, StartError> {
         tokio::select! {
-            () = self.follow_endpoints(has_gossip) => Ok(Stop::Drain),
+            () = self.follow_names() => Ok(Stop::Drain),
             stop = self.follow_signals(signals) => Ok(stop),
             () = self.follow_files(files) => Ok(Stop::HandOver),
             () = self.feed_watchdog() => Ok(Stop::Drain),
@@ -322,16 +316,9 @@ impl Process<'_> {
         }
     }
 
-    /// Lets the agent know its endpoints even if gossip or DNS does not work from the start, and
-    /// keeps them for the next start. Never completes.
-    async fn follow_endpoints(&self, has_gossip: bool) {
-        let cache = &self.agent.backend.cache;
-        let read = async {
-            if self.agent.config().gossip.is_some() {
-                cache.read_unsealed(has_gossip, &self.agent.events).await;
-            }
-        };
-        tokio::join!(read, cache.write_unsealed(), follow_names(self.agent));
+    /// Lets the agent know its endpoints even if DNS does not work from the start. Never completes.
+    async fn follow_names(&self) {
+        follow_names(self.agent).await;
         std::future::pending::<()>().await;
     }
 

@@ -1,4 +1,4 @@
-//! The files of the state directory that are not sealed, such as the last good CA. Only their
+//! The files of the state directory, such as the last good CA. Only their
 //! owner and mode show that the agent wrote them.
 
 use std::io;
@@ -13,14 +13,12 @@ pub(super) const STARTED: &str = "started";
 pub(super) const NAMES: &str = "names";
 /// The last good CA.
 pub(super) const CA: &str = "ca-in-force";
-/// The peer cache, which is sealed.
-pub(super) const PEERS: &str = "peers";
-/// The copy of its endpoints: JSON with the name of the cluster, its size, and the endpoints.
-pub(super) const ENDPOINTS: &str = "endpoints";
+/// The addresses that gossip has taught, as JSON.
+pub(super) const LEARNT: &str = "learnt.json";
 /// The copy of a CA can have a longer encoding than the original.
 const MAX_COPY: usize = 2 * MAX_FILE_BYTES;
 
-/// Reads a file of the state directory that is not sealed. Fails if another user could have chosen
+/// Reads a file of the state directory. Fails if another user could have chosen
 /// its content.
 pub(super) async fn read(path: &Path) -> io::Result<Vec<u8>> {
     let (found, content) = real::Files.read_with_access(path, MAX_COPY).await?;
@@ -37,10 +35,9 @@ pub(super) async fn write(store: &dyn Store, path: &Path, bytes: &[u8]) {
     }
 }
 
-/// Removes what earlier agents have learnt about their cluster. The generation of gossip stays,
-/// because the node may return to that cluster.
+/// Removes what earlier agents have learnt about their cluster.
 pub(super) async fn forget_cluster(directory: &Path) -> io::Result<()> {
-    for name in [CA, NAMES, PEERS, ENDPOINTS] {
+    for name in [CA, NAMES, LEARNT] {
         match real::Files.remove(&directory.join(name)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

@@ -65,10 +65,10 @@ impl AdminBackend {
         let config = self.config.load();
         let of_parts = self.findings_of_parts(engine);
         let isolation = self.gossip.get().and_then(Gossip::isolation);
-        let port = config.gossip.as_ref().map(|one| one.listen.addr.port());
-        let isolated = isolation
-            .zip(port)
-            .map(|(reason, port)| WithoutGossip::Isolated { reason, port });
+        let isolated = isolation.map(|found| WithoutGossip::Isolated {
+            observation: found.observation,
+            remedy: found.remedy,
+        });
 
         let conditions = self.conditions.lock();
         let mut findings = conditions.findings();
@@ -90,7 +90,7 @@ impl AdminBackend {
     }
 
     fn findings_of_parts(&self, engine: &EngineStatus) -> Vec<Finding> {
-        let mut all = Vec::from_iter(self.gossip.get().and_then(Gossip::name_conflict));
+        let mut all = Vec::new();
         for reason in self.missing_addresses() {
             all.push(Finding::degraded(
                 reason,

@@ -10,7 +10,6 @@ use tracing_subscriber::EnvFilter;
 
 use super::error::{InvalidValue, quoted};
 use super::types::{ConfiguredEndpoint, Host, HostPort, LogFormat};
-use crate::engine::policy::MAX_NODES_PER_ADDRESS;
 
 /// Maximum length of a cluster's ID, in bytes.
 const MAX_CLUSTER_LENGTH: usize = 64;
@@ -276,19 +275,6 @@ pub(super) fn max_connections(text: &str) -> Result<usize, InvalidValue> {
     number.ok_or_else(|| InvalidValue::new(problem(), "write a whole number, 1 or more"))
 }
 
-pub(super) fn names_per_address(text: &str) -> Result<usize, InvalidValue> {
-    let number = digits(text)
-        .and_then(|text| text.parse().ok())
-        .filter(|number| (1..=MAX_NODES_PER_ADDRESS).contains(number));
-    let problem = || format!("{} is not a number of nodes at one address", quoted(text));
-    number.ok_or_else(|| {
-        InvalidValue::new(
-            problem(),
-            format!("write a whole number from 1 to {MAX_NODES_PER_ADDRESS}"),
-        )
-    })
-}
-
 pub(super) fn boolean(text: &str) -> Result<bool, InvalidValue> {
     text.parse().map_err(|_| {
         InvalidValue::new(
@@ -455,16 +441,6 @@ mod tests {
             "99999999999999999999999",
         ] {
             assert!(max_connections(bad).is_err(), "{bad:?}");
-        }
-        assert_eq!(
-            (
-                names_per_address("1").unwrap(),
-                names_per_address("256").unwrap()
-            ),
-            (1, 256)
-        );
-        for bad in ["0", "257", "-1", "+1", "four", ""] {
-            assert!(names_per_address(bad).is_err(), "{bad:?}");
         }
         assert_eq!(
             (boolean("true").unwrap(), boolean("false").unwrap()),

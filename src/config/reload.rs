@@ -117,7 +117,6 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
     let advertise = |config: &Config| config.gossip.as_ref().and_then(|gossip| gossip.advertise);
     // If gossip is turned on or off, only `gossip-listen` is named, and not every setting of
     // gossip.
-    let both = old.gossip.as_ref().zip(new.gossip.as_ref());
     let changed = [
         ("cluster", old.cluster != new.cluster),
         ("node", old.node != new.node && !old.is_unnamed()),
@@ -125,14 +124,6 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
         ("admin", old.admin != new.admin),
         ("gossip-listen", gossip_listen(old) != gossip_listen(new)),
         ("gossip-advertise", advertise(old) != advertise(new)),
-        (
-            "gossip-allow-cidrs",
-            both.is_some_and(|(old, new)| old.allow_cidrs != new.allow_cidrs),
-        ),
-        (
-            "gossip-names-per-address",
-            both.is_some_and(|(old, new)| old.names_per_address != new.names_per_address),
-        ),
         ("apiservers", old.apiservers != new.apiservers),
         (
             "local-apiserver",

@@ -37,7 +37,7 @@ pub struct Settings {
     /// file descriptors allows.
     #[arg(long, value_name = "N", help_heading = "This node")]
     pub max_connections: Option<String>,
-    /// Directory for what must survive a restart: the peer cache and the generation.
+    /// Directory for what must survive a restart, such as the addresses that gossip has taught.
     #[arg(long, value_name = "DIR", help_heading = "This node")]
     pub state_dir: Option<String>,
 
@@ -45,7 +45,7 @@ pub struct Settings {
     /// then.
     #[arg(long, value_name = "IP:PORT|off", help_heading = "Gossip")]
     pub gossip_listen: Option<String>,
-    /// Where other nodes send gossip to this node. For machines with several networks. Default:
+    /// Where other nodes send gossip to this control-plane node. For machines with several networks. Default:
     /// determined from the routes.
     #[arg(long, value_name = "IP:PORT", help_heading = "Gossip")]
     pub gossip_advertise: Option<String>,
@@ -57,18 +57,6 @@ pub struct Settings {
     /// gossip is off.
     #[arg(long, value_name = "FILE", help_heading = "Gossip")]
     pub keyring: Option<String>,
-    /// Networks of the nodes. Reports from elsewhere are answered but do not count. For core
-    /// members. Default: any.
-    #[arg(
-        long = "gossip-allow-cidr",
-        value_name = "CIDR",
-        help_heading = "Gossip"
-    )]
-    pub gossip_allow_cidrs: Option<Vec<String>>,
-    /// Nodes behind one address that count towards the cluster's size. Raise it where many share a
-    /// NAT. For core members. Default: 4.
-    #[arg(long, value_name = "N", help_heading = "Gossip")]
-    pub gossip_names_per_address: Option<String>,
     /// Networks that endpoints from gossip or the Service must be in. Default: any address that a
     /// node may announce.
     #[arg(long = "allow-cidr", value_name = "CIDR", help_heading = "Gossip")]

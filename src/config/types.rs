@@ -48,7 +48,7 @@ pub struct Config {
     pub allow_cidrs: Vec<IpNet>,
     /// Maximum number of client connections. [`None`]: derived from the limit of descriptors.
     pub max_connections: Option<usize>,
-    /// Directory of the generation and the peer cache.
+    /// Directory for what must survive a restart.
     pub state_dir: PathBuf,
     pub log_format: LogFormat,
     /// A `tracing` filter.
@@ -62,7 +62,7 @@ impl Config {
         [&self.service_endpoints[..], &self.former_service_endpoints].concat()
     }
 
-    /// Whether this node is a core member of gossip, which signs a record about its apiserver.
+    /// Whether this node gossips as a control-plane node, which signs a record about its apiserver.
     pub fn is_core(&self) -> bool {
         !self.apiservers.is_empty()
     }
@@ -101,12 +101,8 @@ pub struct GossipConfig {
     pub seeds: Vec<HostPort>,
     /// The file with the keys.
     pub keyring: PathBuf,
-    /// This node is a core member.
+    /// This node gossips as a control-plane node.
     pub is_core: bool,
-    /// Networks whose Reports count. Empty: any.
-    pub allow_cidrs: Vec<IpNet>,
-    /// How many nodes behind one address count towards the cluster's size.
-    pub names_per_address: usize,
 }
 
 /// A host and a port other than 0.

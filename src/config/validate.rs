@@ -217,7 +217,6 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
                    or turn gossip off with --gossip-listen off";
         ConfigError::new("keyring", "not set, and gossip needs its keys", fix)
     })?;
-    let names_per_address = given.optional("gossip-names-per-address", parse::names_per_address)?;
     let gossip = GossipConfig {
         listen: Listen {
             addr,
@@ -227,8 +226,6 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
         seeds,
         keyring,
         is_core: !given.values("apiservers").is_empty(),
-        allow_cidrs: given.list("gossip-allow-cidrs", parse::network)?,
-        names_per_address: names_per_address.unwrap_or(policy::COUNTED_NODES_PER_ADDRESS),
     };
     check_seeds_can_answer(given, &gossip)?;
     Ok(Some(gossip))

@@ -1,89 +1,10 @@
-//! Identifiers of nodes and endpoints, and the sources of endpoints.
+//! Endpoints, their sources and their health states.
 
-use std::cmp::Ordering;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-
-/// A node's short id: eight characters of a-z and 2-7, hashed from its name.
-///
-/// Ids make up most of a gossip digest, so they must be short. The full name is in the node's
-/// record.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(try_from = "[u8; 8]")]
-pub struct NodeId([u8; 8]);
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not a node id: eight characters of a-z and 2-7 are expected")]
-pub struct ParseNodeIdError;
-
-impl NodeId {
-    const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
-
-    /// The id of the node with this name: 40 bits of its SHA-256, in base 32.
-    pub fn of(name: &str) -> NodeId {
-        let hash = Sha256::digest(name.as_bytes());
-        let bits = hash[..5]
-            .iter()
-            .fold(0_u64, |bits, byte| (bits << 8) | u64::from(*byte));
-        let mut id = [0; 8];
-        for (position, character) in id.iter_mut().enumerate() {
-            *character = Self::ALPHABET[(bits >> (35 - 5 * position) & 31) as usize];
-        }
-        NodeId(id)
-    }
-
-    pub fn as_str(&self) -> &str {
-        std::str::from_utf8(&self.0).unwrap_or_default()
-    }
-}
-
-/// Alphabetical order. The bytes are compared as one number for speed, because many maps are keyed
-/// by node ids.
-impl Ord for NodeId {
-    fn cmp(&self, other: &NodeId) -> Ordering {
-        u64::from_be_bytes(self.0).cmp(&u64::from_be_bytes(other.0))
-    }
-}
-
-impl PartialOrd for NodeId {
-    fn partial_cmp(&self, other: &NodeId) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl FromStr for NodeId {
-    type Err = ParseNodeIdError;
-
-    fn from_str(text: &str) -> Result<NodeId, ParseNodeIdError> {
-        let id: [u8; 8] = text.as_bytes().try_into().map_err(|_| ParseNodeIdError)?;
-        id.try_into()
-    }
-}
-
-impl TryFrom<[u8; 8]> for NodeId {
-    type Error = ParseNodeIdError;
-
-    fn try_from(id: [u8; 8]) -> Result<NodeId, ParseNodeIdError> {
-        let is_valid = id.iter().all(|it| matches!(it, b'a'..=b'z' | b'2'..=b'7'));
-        is_valid.then_some(NodeId(id)).ok_or(ParseNodeIdError)
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl fmt::Debug for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
 
 /// One `ip:port` where a kube-apiserver may answer. An IPv4 address is never stored as mapped into
 /// IPv6.
@@ -148,7 +69,7 @@ pub enum Source {
     Static,
     /// An apiserver that the Service `kubernetes` lists.
     Service,
-    /// An apiserver in the record of a core member.
+    /// An apiserver in the record of a control-plane node.
     Gossip,
     /// The load balancer in the configuration.
     LoadBalancer,

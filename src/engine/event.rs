@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub use super::detector::{Eviction, History, ResetReason};
 pub use super::endpoint::HealthState;
 use super::selection::Score;
-use super::{Endpoint, EndpointTag, Moment, NodeId, Routing, Source};
+use super::{Endpoint, EndpointTag, Moment, Routing, Source};
 
 /// One thing that happened. An event with a set or a map replaces the previous event of its kind.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,20 +27,10 @@ pub enum Event {
     /// The recent intervals that the previous agent has handed over with its connections.
     Inherited(Vec<(Endpoint, History)>),
 
-    /// The new or changed record of another core member.
-    Record(MemberRecord),
-    /// The record of this core member has expired.
-    RecordExpired(NodeId),
-    /// This core member is gone.
-    NodeRemoved {
-        node: NodeId,
-    },
-    /// The other core members that gossip hears now.
-    LiveMembers(BTreeSet<NodeId>),
+    /// The records of the other control-plane nodes that gossip hears now.
+    Records(Vec<MemberRecord>),
     /// The median round trips of other nodes.
     Priors(BTreeMap<EndpointTag, Duration>),
-    /// The number of live nodes, including this one. The driver shows it, and the engine ignores it.
-    ClusterSize(u32),
 
     Ping(Endpoint, PingEvent),
     ProbeFinished(ProbeResult),
@@ -70,7 +60,7 @@ pub enum Effect {
     ReleaseClients,
     /// Pass this to gossip, in place of what was published before.
     Publish(LocalHealth),
-    /// Write these addresses to the peer cache for the next start.
+    /// Keep these addresses for the next start.
     SaveEndpoints(BTreeSet<Endpoint>),
     /// The endpoint is no longer known: close its connection for pings, and drop its counters.
     ForgetEndpoint(Endpoint),
@@ -99,24 +89,12 @@ pub struct Configured {
     pub server_name: Option<String>,
 }
 
-/// The parts of a core member's record that the engine needs.
+/// The parts of a control-plane node's record that the engine needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
-    /// The node that signed the record.
-    pub node: NodeId,
-    pub name: String,
-    /// Start counter of the node's gossip. A record of a higher generation is newer, whatever its
-    /// version is.
-    pub generation: u64,
-    /// Counter of the record's changes within a generation.
-    pub version: u64,
-    pub role: Role,
-    pub agent: AgentState,
-    /// The state of the node's own apiserver; [`None`] for a worker, and before the node's first
-    /// probe.
-    pub apiserver: Option<ApiserverState>,
-    /// Addresses at which other nodes reach the node's apiserver, without those that a record may
-    /// not name.
+    /// The state of the node's own apiserver; [`None`] before the node's first probe.
+    pub status: Option<ApiserverState>,
+    /// The addresses at which other nodes reach that apiserver.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -136,14 +114,6 @@ impl Role {
             Role::Worker => "worker",
         }
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum AgentState {
-    Running,
-    /// About to stop. This says nothing about the node's apiserver.
-    Leaving,
 }
 
 /// The state of an apiserver. As the *status* in a record, it is what the apiserver's own node finds.

@@ -7,13 +7,12 @@
 //! resort is still monitored: the list cannot be read while all listed apiservers are down, and
 //! gossip may then be the only way to a new control plane.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::event::{ApiserverState, Configuration, LeftOut, MemberRecord, Role};
-use super::policy::{MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER};
+use super::event::{ApiserverState, Configuration, LeftOut, MemberRecord};
+use super::policy::MAX_ENDPOINTS;
 use super::selection::is_load_balancer;
-use super::{Endpoint, NodeId, Source};
+use super::{Endpoint, Source};
 
 /// All that decides which endpoints there are.
 #[derive(Debug, Default)]
@@ -23,11 +22,9 @@ pub(super) struct Inputs {
     pub(super) advertised: Vec<Endpoint>,
     /// A connection to one of these would return to this agent as another client, in a loop.
     pub(super) own_listeners: BTreeSet<Endpoint>,
-    pub(super) records: BTreeMap<NodeId, MemberRecord>,
-    /// The core members that gossip hears now.
-    pub(super) live: BTreeSet<NodeId>,
-    /// The verified addresses that gossip named when one of them was last ready, in this run or an
-    /// earlier run. They stay if gossip fails.
+    pub(super) records: Vec<MemberRecord>,
+    /// The verified addresses that gossip has named, in this run or an earlier run. They stay if gossip
+    /// fails.
     pub(super) learnt: BTreeSet<Endpoint>,
 }
 
@@ -75,19 +72,10 @@ impl Inputs {
             }
         }
 
-        // A new node may have the address of the node that it replaces, and there may be more records
-        // than capacity. The live node that has started last comes first.
-        let mut records = Vec::from_iter(self.records.values());
-        records.retain(|record| record.role == Role::ControlPlane);
-        records
-            .sort_by_key(|record| Reverse((self.live.contains(&record.node), record.generation)));
-        for record in records {
-            let status = record
-                .apiserver
-                .filter(|_| self.live.contains(&record.node));
-            for endpoint in record.endpoints.iter().take(MAX_ENDPOINTS_PER_MEMBER) {
+        for record in &self.records {
+            for endpoint in &record.endpoints {
                 if let Some(entry) = self.add(&mut membership, *endpoint, Source::Gossip) {
-                    entry.status = entry.status.or(status);
+                    entry.status = entry.status.or(record.status);
                 }
             }
         }

@@ -17,7 +17,7 @@
 //!
 //! [`redirect`], [`sweep`], [`ownership`] and [`verdict`] stand beside [`Engine`], and have their own drivers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 mod detector;
@@ -43,7 +43,7 @@ mod tests;
 pub(crate) mod time;
 pub(crate) mod verdict;
 
-pub use endpoint::{Endpoint, EndpointTag, NodeId, Source};
+pub use endpoint::{Endpoint, EndpointTag, Source};
 pub use event::{Effect, Event};
 pub(crate) use explain::Explanation;
 pub use selection::{Routing, Upstream, band};
@@ -72,7 +72,7 @@ const EVICTION_LOG_PAUSE: Duration = Duration::from_secs(30);
 pub struct EngineSettings {
     /// The addresses at which other nodes reach this node's apiserver; empty on workers.
     pub advertised: Vec<Endpoint>,
-    /// Whether gossip, the peer cache or the Service can name apiservers.
+    /// Whether gossip or the Service can name apiservers.
     pub discovers: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
@@ -182,11 +182,7 @@ impl Engine {
             Event::Configured(configuration) => self.change(|it| it.configuration = configuration),
             Event::OwnListeners(addresses) => self.change(|it| it.own_listeners = addresses),
             Event::Cached(endpoints) => self.change(|it| it.learnt.extend(endpoints)),
-            Event::Record(record) => self.change(|it| _ = it.records.insert(record.node, record)),
-            Event::RecordExpired(node) | Event::NodeRemoved { node } => {
-                self.change(|it| _ = it.records.remove(&node));
-            }
-            Event::LiveMembers(nodes) => self.change(|it| it.live = nodes),
+            Event::Records(records) => self.change(|it| it.records = records),
             Event::Inherited(histories) => self.inherit(histories),
             Event::Priors(rtts) => {
                 self.peer_rtts = rtts;
@@ -219,7 +215,7 @@ impl Engine {
                     self.log(Notice::ConnectionsReset(result));
                 }
             }
-            Event::Wake | Event::ClusterSize(_) => {}
+            Event::Wake => {}
         }
     }
 
@@ -374,6 +370,7 @@ impl Engine {
             let to = monitor.state();
             let from = std::mem::replace(&mut monitor.logged_state, to);
             if from != to {
+                monitor.state_since = self.now;
                 self.effects.push(Effect::Notice(Notice::HealthChanged {
                     endpoint: monitor.endpoint,
                     from,
@@ -548,16 +545,25 @@ impl Engine {
         self.moves.update(self.now, &to_leave, &mut self.effects);
     }
 
-    /// Replaces the learnt addresses by those that gossip names, once one of those is ready.
+    /// Learns the verified addresses that gossip names. An address is forgotten when it has been down
+    /// for a while, and only if the control plane is known to be elsewhere.
     fn learn_addresses(&mut self) {
-        let mut named = Vec::from_iter(self.monitors.values());
-        named.retain(|one| one.retired.is_none() && one.entry.sources.contains(&Source::Gossip));
-        if !named.iter().any(|one| one.state() == HealthState::Ready) {
-            return;
+        let is_named =
+            |one: &Monitor| one.retired.is_none() && one.entry.sources.contains(&Source::Gossip);
+        let mut learnt = self.inputs.learnt.clone();
+        if (self.monitors.values())
+            .any(|one| (is_named(one) || one.entry.is_local()) && one.state() == HealthState::Ready)
+        {
+            learnt.retain(|endpoint| {
+                self.monitors.get(endpoint).is_some_and(|one| {
+                    let is_gone = one.state() == HealthState::Down
+                        && self.now >= one.state_since + policy::SILENT_MEMBER_TIME;
+                    one.retired.is_none() && (is_named(one) || !is_gone)
+                })
+            });
         }
-        // An apiserver that is down during this node's start must still be known at the next start.
-        named.retain(|one| one.is_verified() || self.inputs.learnt.contains(&one.endpoint));
-        let learnt = BTreeSet::from_iter(named.iter().map(|one| one.endpoint));
+        let verified = (self.monitors.values()).filter(|one| is_named(one) && one.is_verified());
+        learnt.extend(verified.map(|one| one.endpoint));
         if learnt != self.inputs.learnt {
             self.effects.push(Effect::SaveEndpoints(learnt.clone()));
             self.change(|inputs| inputs.learnt = learnt);

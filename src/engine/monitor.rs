@@ -71,6 +71,7 @@ pub(super) struct Monitor {
     pub(super) last_evicted: Option<Moment>,
     /// The state in the last notice.
     pub(super) logged_state: HealthState,
+    pub(super) state_since: Moment,
     /// The score in the last ranking; [`None`] if the endpoint got no new connections.
     pub(super) score: Option<Score>,
     last_probe: Option<Moment>,
@@ -109,6 +110,7 @@ impl Monitor {
             eviction: None,
             last_evicted: None,
             logged_state: HealthState::Unverified,
+            state_since: Moment::START,
             score: None,
             last_probe: None,
             next_probe: Moment::START,

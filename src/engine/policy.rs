@@ -77,11 +77,10 @@ pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 
 // The cluster.
 
-/// Default number of nodes at one address that count towards the cluster's size.
-pub const COUNTED_NODES_PER_ADDRESS: usize = 4;
-/// Nodes at one address that a core member stores.
-pub const MAX_NODES_PER_ADDRESS: usize = 256;
-/// Endpoints that one core member's record may name.
+/// A control-plane node that has been silent for this time is forgotten, and so is a learnt address
+/// that has been down for as long. A machine reboots within this time.
+pub(crate) const SILENT_MEMBER_TIME: Duration = Duration::from_mins(10);
+/// Endpoints that one control-plane node's record may name.
 pub(crate) const MAX_ENDPOINTS_PER_MEMBER: usize = 8;
 /// Addresses in `service-endpoints`. Half of [`MAX_ENDPOINTS`] remains for other sources.
 pub(crate) const MAX_SERVICE_ENDPOINTS: usize = 32;
@@ -117,7 +116,7 @@ pub(crate) const BAND_LEAVE_SHARE: f64 = 0.2;
 
 // What this node publishes.
 
-/// Endpoints whose observations a node publishes, the nearest first. They must fit into one Report.
+/// Endpoints whose observations a node publishes, the nearest first. They must fit into one report.
 pub(crate) const MAX_OBSERVATIONS: usize = 16;
 
 // The redirect.

@@ -20,7 +20,7 @@ use super::selection::is_load_balancer;
 /// In ascending order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Level {
+pub enum Level {
     /// Clients keep the API if the load balancer or an apiserver fails.
     Protected,
     /// The protection is incomplete, is unconfirmed, or may not survive the next change.
@@ -159,7 +159,7 @@ pub(crate) struct Facts<'a> {
 /// Why gossip does not work although it is configured.
 pub(crate) enum WithoutGossip {
     NoKeys(String),
-    Isolated { reason: String, port: u16 },
+    Isolated { observation: String, remedy: String },
 }
 
 /// For each redirected address, whether its clients reach the agent. An address that this node has
@@ -251,13 +251,12 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
             WithoutGossip::NoKeys(reason) => Finding::new(
                 level,
                 format!("{effect} while {reason}"),
-                "the keyring arrives by itself once prismesh runs on a control-plane node, unless you have set `keyring`",
+                "the keyring arrives by itself once prismesh runs on a control-plane node, unless you have set `keyring`. \
+                 Behind NAT, set `apiservers` on that node",
             ),
-            WithoutGossip::Isolated { reason, port } => Finding::new(
-                level,
-                format!("{effect} without gossip on UDP port {port}: {reason}"),
-                format!("allow UDP port {port} to and from the control-plane nodes"),
-            ),
+            WithoutGossip::Isolated { observation, remedy } => {
+                Finding::new(level, format!("{effect} without gossip: {observation}"), remedy)
+            }
         });
     }
 
@@ -470,14 +469,14 @@ mod tests {
     #[test]
     fn without_gossip_only_the_services_list_keeps_a_node_protected() {
         for (source, level, reason) in [
-            (Service, Protected, "later without gossip on UDP port 7447"),
+            (Service, Protected, "later without gossip: nothing arrives"),
             (Gossip, Degraded, "stay unknown"),
         ] {
             let facts = Facts {
                 endpoints: &[known(source, Ready)],
                 without_gossip: Some(WithoutGossip::Isolated {
-                    reason: "nothing arrives".to_owned(),
-                    port: 7447,
+                    observation: "nothing arrives".to_owned(),
+                    remedy: "check that UDP port 7447 is open".to_owned(),
                 }),
                 ..Facts::default()
             };

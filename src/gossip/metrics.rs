@@ -1,67 +1,69 @@
 //! The metrics of gossip.
 
-use super::exchange::workers_with_full_keyring;
-use super::{DropReason, Gossip};
+use super::Gossip;
+use super::stats::{DropReason, Stats};
 use crate::support::metrics::{Kind, Metrics};
 
 /// Adds the metrics of gossip, with their initial values if it has not started yet.
 pub(crate) fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>) {
-    let (stats, members) = gossip
-        .map(|gossip| (gossip.stats(), gossip.members()))
-        .unwrap_or_default();
-    let live = 1 + members.iter().filter(|member| member.alive).count();
+    let (mut live, mut full_keyrings, mut has_duplicate_name) = (1_u64, 0_u64, false);
+    let (mut stats, mut is_isolated, mut is_control_plane) = (Stats::default(), false, false);
+    if let Some(gossip) = gossip {
+        stats = gossip.task.protocol.lock().stats;
+        gossip.survey(|survey| {
+            (is_isolated, is_control_plane) = (survey.is_isolated, survey.own.is_control_plane());
+            for peer in survey.peers.iter().filter(|peer| peer.away.is_none()) {
+                live += 1;
+                let record = peer.record;
+                full_keyrings += u64::from(record.has_full_keyring && !record.is_control_plane());
+                has_duplicate_name |= peer.has_duplicate_name;
+            }
+        });
+    }
+
     metrics.gauge(
         "prismesh_gossip_members",
         "Live nodes that this node gossips with, itself included",
-        live as u64,
+        live,
     );
     let directions = |received, sent| [(["in".to_owned()], received), (["out".to_owned()], sent)];
-    let datagrams = directions(stats.datagrams_in.get(), stats.datagrams_out.get());
     metrics.add(
         Kind::Counter,
         "prismesh_gossip_datagrams_total",
         "Datagrams received and sent",
         ["direction"],
-        datagrams,
+        directions(stats.received.datagrams, stats.sent.datagrams),
     );
-    let bytes = directions(stats.bytes_in.get(), stats.bytes_out.get());
     metrics.add(
         Kind::Counter,
         "prismesh_gossip_bytes_total",
         "Bytes of payload received and sent",
         ["direction"],
-        bytes,
+        directions(stats.received.bytes, stats.sent.bytes),
     );
-    let dropped =
-        DropReason::ALL.map(|reason| ([reason.as_str().to_owned()], stats.dropped(reason)));
+    let reasons = DropReason::ALL.map(|reason| [reason.as_str().to_owned()]);
     metrics.add(
         Kind::Counter,
         "prismesh_gossip_dropped_total",
-        "Datagrams, messages and items dropped",
+        "Datagrams dropped",
         ["reason"],
-        dropped,
+        reasons.into_iter().zip(stats.dropped),
     );
-    let conflict = stats.name_conflict.get() > 0;
     metrics.gauge(
         "prismesh_gossip_name_conflict",
-        "1 if another machine uses this node's name",
-        conflict,
+        "1 if two of the nodes that this node knows have the same name",
+        has_duplicate_name,
     );
-    let isolated = stats.isolated.get() > 0;
     metrics.gauge(
         "prismesh_gossip_isolated",
-        "1 if no core member gives this node full answers",
-        isolated,
+        "1 if this node has no live peer",
+        is_isolated,
     );
-    let holders = gossip
-        .and_then(|gossip| workers_with_full_keyring(&gossip.state.exchange()))
-        .map(|workers| ([], workers as u64));
-    let help = "Workers that hold the full keyring, which they do not need. Core members only";
     metrics.add(
         Kind::Gauge,
         "prismesh_gossip_workers_with_full_keyring",
-        help,
+        "Workers that hold the full keyring, which they do not need. Control-plane nodes only",
         [],
-        holders,
+        is_control_plane.then_some(([], full_keyrings)),
     );
 }

@@ -1,201 +1,140 @@
-//! Gossip: how a node finds the apiservers when nothing outside the cluster answers.
+//! Gossip: how a node learns where the apiservers are, and whether they are ready, without the API.
 //!
-//! Gossip therefore does not depend on DNS (seeds arrive resolved), on any seed (known addresses
-//! are stored and asked again), on the time of day, or on chitchat's task (which is restarted).
+//! Each node has one [`Record`] about itself, and never passes on the record of another node.
 //!
-//! *Core members*, the control planes, gossip with each other by chitchat, and each signs a record
-//! about itself. *Workers* send a [`Report`](wire::Report) to every core member every few seconds
-//! and get an [`Update`](wire::Update). What a node believes about a control plane is therefore
-//! signed by a holder of the full keyring, whichever node delivered the record.
+//! 1. Every few seconds, each node sends its record to each control-plane node, in a *report*.
+//! 2. A control-plane node answers with an *update*: its own record, which it signs together with the
+//!    report's nonce. A worker answers with a *referral*: the addresses of control-plane nodes.
+//! 3. A node believes a record only while the signer keeps answering. A node that has gone therefore
+//!    disappears by itself, and a recorded update is worthless.
+//! 4. When the status of its apiserver changes, a control-plane node *pushes* an update to all nodes
+//!    that report to it. The answer to the next report repairs a lost push.
+//! 5. Control-plane nodes find each other with chitchat, and name each other in their records.
 //!
-//! ```text
-//!   Gossip (the handle) ──calls──▶ exchange (the protocol) ──outbox──▶ engine::Event
-//!                                     ▲
-//!                                     ▼
-//!               UDP socket ◀──▶ node (the task) ◀──▶ core (chitchat)
-//! ```
+//! | module | holds |
+//! |---|---|
+//! | [`message`] | the formats |
+//! | [`protocol`] | the five rules, as a state machine |
+//! | [`contacts`] | the nodes to which this node reports, and their signed records |
+//! | [`reporters`] | the nodes that report to this control-plane node |
+//! | [`membership`] | chitchat |
+//! | [`cookies`], [`crypto`] | the protection against replays, amplification and forgery |
+//! | [`task`] | the socket and the clock |
 //!
-//! No thread is blocked, and all timers are tokio's, so a paused clock drives everything.
+//! No rule depends on the time of day or on a stored counter. If gossip fails, a node loses news, and
+//! never an endpoint that works.
 
-mod codec;
-mod core;
+mod contacts;
+mod cookies;
 pub(crate) mod crypto;
-mod exchange;
-#[doc(hidden)]
 pub(crate) mod fuzz;
 mod isolation;
+mod membership;
+pub(crate) mod message;
 mod metrics;
-mod node;
+mod peers;
 pub(crate) mod ping;
-mod state;
-pub(crate) mod stats;
-#[cfg(test)]
-mod testing;
+mod protocol;
+mod reporters;
+mod stats;
+mod task;
 #[cfg(test)]
 mod tests;
-mod types;
-pub(crate) mod wire;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use self::crypto::KeyId;
-pub use self::crypto::Keyring;
-use self::exchange::{Exchange, ExchangeConfig};
-pub(crate) use self::exchange::{Survey, SurveyedNode};
+pub(crate) use self::crypto::Keyring;
+pub(crate) use self::isolation::Isolation;
+pub(crate) use self::message::Record;
 pub(crate) use self::metrics::add_metrics;
-use self::state::{GossipState, TaskSignal};
-pub use self::stats::DropReason;
-pub(crate) use self::stats::Stats;
-pub use self::types::{DEAD_MEMBER_GRACE, INTERVAL, LocalState, SavedState, Seeds, Settings};
-pub(crate) use self::types::{MemberStatus, SavedWorker};
-use crate::engine::Event;
+pub(crate) use self::peers::{Peer, Survey};
+use self::protocol::Protocol;
+pub(crate) use self::protocol::{News, Settings};
+use self::task::Task;
 use crate::engine::event::LocalHealth;
-use crate::engine::verdict::{Finding, Level};
-use crate::support::mutex::Mutex;
+use crate::engine::verdict::Level;
 use crate::support::supervise::Supervised;
-use crate::world::World;
+use crate::world::{DatagramSocket, World};
 
-/// Maximum time of [`Gossip::leave`].
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A handle on gossip, cheap to clone. Gossip ends when the last handle is dropped.
-///
-/// The methods change the state of the protocol directly, and then wake the task, which sends what
-/// is due.
-#[derive(Clone)]
-pub struct Gossip {
-    /// Unbounded: only the agent sends signals, and few.
-    signals: mpsc::UnboundedSender<TaskSignal>,
-    state: Arc<GossipState>,
+/// The handle of gossip, which ends when the handle is dropped.
+pub(crate) struct Gossip {
+    task: Arc<Task>,
+    running: AbortOnDropHandle<()>,
 }
 
 impl Gossip {
-    /// Starts gossip and returns at once. If this node has no address yet, gossip waits for an
-    /// address.
-    pub fn start(
+    pub(crate) fn start(
         world: &World,
+        socket: Arc<dyn DatagramSocket>,
         settings: Settings,
-        local: LocalState,
-        events: mpsc::Sender<Event>,
+        news: watch::Sender<News>,
     ) -> Gossip {
-        let Settings {
-            cluster,
-            name,
-            core,
-            names_per_address,
-            allow_reports,
-            keyring,
-            ..
-        } = settings.clone();
-        let config = ExchangeConfig {
-            cluster,
-            name,
-            core,
-            names_per_address,
-            allow_reports,
-        };
-        let mut exchange = Exchange::new(Instant::now(), config, keyring, local, rand::make_rng());
-        exchange.report_at_beats(world.clock);
-        let state = Arc::new(GossipState {
-            stats: exchange.stats(),
-            exchange: Mutex::new(exchange),
-            isolated: Mutex::default(),
-            task: Supervised::new("gossip"),
-            budget: Arc::default(),
+        let task = Arc::new(Task::new(world.clone(), socket, &settings, news));
+        let running = AbortOnDropHandle::new(tokio::spawn(task.clone().keep_running(settings)));
+        Gossip { task, running }
+    }
+
+    /// Replaces the seeds. [`None`] if none is configured, and empty if none has an address now.
+    pub(crate) fn set_seeds(&self, seeds: Option<BTreeSet<SocketAddr>>) {
+        self.change(|protocol, now| protocol.contacts.set_seeds(now, seeds));
+    }
+
+    /// Adds the addresses of control-plane nodes that an earlier run has learnt.
+    pub(crate) fn add_contacts(&self, addresses: &BTreeSet<SocketAddr>) {
+        self.change(|protocol, now| protocol.contacts.add(now, addresses));
+    }
+
+    pub(crate) fn publish(&self, health: LocalHealth) {
+        self.change(|protocol, now| {
+            protocol.change_record(now, |own| {
+                (own.status, own.observations) = (health.apiserver, health.observations);
+            });
         });
-        let (signals, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(node::keep_running(
-            world.clone(),
-            settings,
-            Arc::clone(&state),
-            receiver,
-            events,
-        ));
-        Gossip { signals, state }
     }
 
-    /// Passes this node's health to other nodes. If the state of its apiserver has changed, a core
-    /// member signs and pushes a new record at once. If that state or the health state of an
-    /// endpoint has changed, the next Reports are sent early.
-    pub fn publish(&self, health: LocalHealth) {
-        self.state.exchange().publish(Instant::now(), health);
-        self.signal(TaskSignal::Changed);
-    }
-
-    /// Passes this node's verdict to the core members, if it has changed.
     pub(crate) fn set_verdict(&self, level: Level) {
-        if self.state.exchange().set_verdict(Instant::now(), level) {
-            self.signal(TaskSignal::Changed);
-        }
+        self.change(|protocol, now| protocol.change_record(now, |own| own.verdict = Some(level)));
     }
 
-    /// With the same keys as before, nothing is signed or sent.
-    pub(crate) fn set_keyring(&self, keyring: Keyring) {
-        if self.state.exchange().set_keyring(Instant::now(), keyring) {
-            self.signal(TaskSignal::KeysChanged);
-        }
+    pub(crate) fn set_keyring(&self, keyring: &Keyring) {
+        self.change(|protocol, now| protocol.set_keyring(now, keyring));
     }
 
-    /// Publishes that this agent leaves, waits two intervals so that the other nodes hear it, and
-    /// ends gossip.
-    pub async fn leave(&self) {
-        self.state.exchange().leave(Instant::now());
-        self.signal(TaskSignal::Leave);
-        let _ = timeout(LEAVE_TIMEOUT, self.signals.closed()).await;
+    /// Ends gossip. A control-plane node first asks all nodes to report again, so that its next agent
+    /// knows where to push.
+    pub(crate) async fn leave(&self) {
+        self.running.abort();
+        self.task.protocol.lock().push_last(Instant::now());
+        self.task.send_all().await;
     }
 
-    /// The other nodes that this node knows: on a core member all nodes, on a worker the core
-    /// members.
-    pub fn members(&self) -> Vec<MemberStatus> {
-        exchange::members(&self.state.exchange(), Instant::now())
-    }
-
-    /// Lends what all nodes say of themselves. `read` must not call this handle.
+    /// Lends the records of all known nodes. `read` must not call this handle.
     pub(crate) fn survey<T>(&self, read: impl FnOnce(Survey<'_>) -> T) -> T {
-        let exchange = self.state.exchange();
-        read(Survey::new(&exchange, &exchange.info(), Instant::now()))
+        read(self.task.protocol.lock().survey(Instant::now()))
     }
 
-    /// The ids of this node's keys, the primary key first.
-    pub fn key_ids(&self) -> Vec<KeyId> {
-        self.state.exchange().info().keys
+    /// [`None`] unless this node has had no live peer for a while.
+    pub(crate) fn isolation(&self) -> Option<Isolation> {
+        self.task.protocol.lock().isolation.current().cloned()
     }
 
-    pub fn stats(&self) -> Arc<Stats> {
-        Arc::clone(&self.state.stats)
+    /// The address that this control-plane node gives to the others.
+    pub(crate) fn advertised(&self) -> Option<SocketAddr> {
+        self.task.protocol.lock().contacts.own_address
     }
 
-    /// Why this node is isolated, if it is.
-    pub(crate) fn isolation(&self) -> Option<String> {
-        self.state.isolated.lock().as_ref().map(ToString::to_string)
+    pub(crate) fn task(&self) -> &Supervised {
+        &self.task.supervised
     }
 
-    pub(crate) fn name_conflict(&self) -> Option<Finding> {
-        self.state.exchange().name_conflict()
-    }
-
-    #[cfg(test)]
-    fn notes(&self) -> Vec<String> {
-        let findings = self.name_conflict().map(|one| one.to_string());
-        self.isolation().into_iter().chain(findings).collect()
-    }
-
-    pub fn task(&self) -> &Supervised {
-        &self.state.task
-    }
-
-    /// The address that other nodes use for this node; [`None`] while it has none.
-    pub fn advertised(&self) -> Option<SocketAddr> {
-        self.state.exchange().me().addr
-    }
-
-    fn signal(&self, signal: TaskSignal) {
-        // Fails only if gossip has ended.
-        let _ = self.signals.send(signal);
+    fn change(&self, change: impl FnOnce(&mut Protocol, Instant)) {
+        change(&mut self.task.protocol.lock(), Instant::now());
+        self.task.wake.notify_one();
     }
 }

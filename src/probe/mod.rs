@@ -201,6 +201,10 @@ impl Prober for TlsProber {
         certificate.and_then(inspection::names).unwrap_or_default()
     }
 
+    fn ca_fingerprints(&self) -> BTreeSet<String> {
+        self.state.lock().trust.ca_fingerprints()
+    }
+
     fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
         let state = self.state.lock();
         state

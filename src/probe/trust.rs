@@ -1,5 +1,6 @@
 //! Which servers a probe trusts, and which credentials it sends.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
+use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -203,6 +205,14 @@ impl Trust {
             return None;
         };
         Some(crate::config::to_pem(&ca.certificates))
+    }
+
+    pub(super) fn ca_fingerprints(&self) -> BTreeSet<String> {
+        let CaState::Loaded(ca) = &self.ca else {
+            return BTreeSet::new();
+        };
+        let fingerprint = |certificate| format!("{:x}", Sha256::digest(certificate));
+        ca.certificates.iter().map(fingerprint).collect()
     }
 
     /// Why the CA that is or was configured could not be read. A CA that was loaded before stays in

@@ -264,26 +264,20 @@ async fn owner_of_peer(stream: &TcpStream) -> anyhow::Result<u32> {
 #[cfg(test)]
 pub(crate) mod testing {
     use crate::admin::{PeerStatus, Status};
-    use crate::engine::event::{AgentState, Role};
+    use crate::engine::event::Role;
 
     /// A live node without further details.
     pub(crate) fn peer(name: &str, role: Role) -> PeerStatus {
         PeerStatus {
-            node: format!("id-{name}"),
             name: name.to_owned(),
             role,
-            core: role == Role::ControlPlane,
-            agent: AgentState::Running,
             apiserver: None,
             address: "10.0.0.1:7447".parse().unwrap(),
             alive: true,
-            rtt_ms: None,
-            last_heard_s: None,
-            generation: 7,
             endpoints: Vec::new(),
-            version: None,
+            version: "0.1.0".to_owned(),
             keys: Vec::new(),
-            full_keyring: None,
+            full_keyring: false,
             connections: None,
             away_s: None,
         }

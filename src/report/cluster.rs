@@ -193,7 +193,7 @@ mod tests {
     fn the_verdict_comes_first_then_apiservers_then_findings() {
         let mut cluster = Cluster::new(3, 3);
         cluster.set_state(1, HealthState::Down);
-        cluster.nodes[4].observations[1].state = HealthState::Ready;
+        cluster.nodes[4].record.observations[1].state = HealthState::Ready;
         cluster.nodes[5].away = Some(Duration::from_secs(900));
         assert_eq!(
             text(&cluster.view()).to_string(),
@@ -220,10 +220,10 @@ problem  No gossip from 1 node: isolated or stopped. If intended, give --nodes N
             |name: &str| format!("kubernetes-production-main-{name}.eu-central-1.example.com");
         let mut cluster = Cluster::new(5, 3);
         for node in &mut cluster.nodes {
-            node.info.name = long(&node.info.name);
+            node.record.name = long(&node.record.name);
         }
         cluster.set_state(1, HealthState::Down);
-        cluster.nodes[6].observations[1].state = HealthState::Ready;
+        cluster.nodes[6].record.observations[1].state = HealthState::Ready;
         let text = text(&cluster.view()).to_string();
         for (name, times) in [("cp-1", 1), ("cp-2", 3), ("cp-5", 1), ("worker-2", 1)] {
             assert_eq!(text.matches(&long(name)).count(), times, "{name}: {text}");
@@ -235,7 +235,7 @@ problem  No gossip from 1 node: isolated or stopped. If intended, give --nodes N
         for (apiservers, suffix) in [(3, 0), (5, 30), (5, 48), (16, 0), (16, 240)] {
             let mut cluster = troubled(apiservers, 5_000);
             for node in &mut cluster.nodes {
-                node.info.name += &"x".repeat(suffix);
+                node.record.name += &"x".repeat(suffix);
             }
             let text = text(&cluster.view()).to_string();
             assert!(text.lines().count() < 24, "{text}");

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::admin::{PeerStatus, Status};
-use crate::engine::event::{AgentState, ApiserverState};
+use crate::engine::event::{ApiserverState, Role};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print_json};
 use crate::report::table::{NONE, duration, optional, table};
@@ -49,14 +49,15 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
     } else {
         peer.keys.join(",")
     };
-    let full = if peer.full_keyring == Some(true) {
+    // A worker does not need the full keyring.
+    let full = if peer.full_keyring && peer.role == Role::Worker {
         " full"
     } else {
         ""
     };
     let tone = match (peer.alive, peer.apiserver) {
         (false, _) | (_, Some(ApiserverState::Down)) => Tone::Bad,
-        (_, None | Some(ApiserverState::Ready)) if peer.agent != AgentState::Leaving => Tone::Good,
+        (_, None | Some(ApiserverState::Ready)) => Tone::Good,
         _ => Tone::Warning,
     };
     [
@@ -64,7 +65,7 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
         peer.role.as_str().into(),
         peer.address.into(),
         tone.paint(state(peer)),
-        optional(peer.version.as_ref()).into(),
+        (&peer.version).into(),
         (keys + full).into(),
         optional(peer.connections).into(),
     ]
@@ -72,16 +73,10 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
 
 /// The state of a live node, or for how long it has been away.
 fn state(peer: &PeerStatus) -> String {
-    let is_leaving = peer.agent == AgentState::Leaving;
+    if let Some(seconds) = peer.away_s {
+        return format!("away {}", duration(seconds));
+    }
     match peer.apiserver {
-        _ if !peer.alive => {
-            let gone = if is_leaving { "left" } else { "away" };
-            peer.away_s.map_or_else(
-                || gone.to_owned(),
-                |seconds| format!("{gone} {}", duration(seconds)),
-            )
-        }
-        _ if is_leaving => "leaving".to_owned(),
         Some(ApiserverState::Ready) => "ready".to_owned(),
         Some(ApiserverState::NotReady) => "not ready".to_owned(),
         Some(ApiserverState::WithoutEtcd) => "without etcd".to_owned(),
@@ -94,11 +89,10 @@ fn state(peer: &PeerStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::event::Role;
     use crate::report::admin::testing;
 
     #[test]
-    fn a_node_that_is_gone_is_away_or_left_with_the_time_since() {
+    fn a_node_that_is_gone_is_away_with_the_time_since() {
         let core = || testing::peer("cp", Role::ControlPlane);
         let away = PeerStatus {
             alive: false,
@@ -106,40 +100,19 @@ mod tests {
             ..core()
         };
         assert_eq!(state(&away), "away 5 min");
-        let left = PeerStatus {
-            agent: AgentState::Leaving,
-            away_s: Some(5_000_000.0),
-            ..away
-        };
-        assert_eq!(state(&left), "left 58 d");
-        assert_eq!(
-            state(&PeerStatus {
-                away_s: None,
-                ..left
-            }),
-            "left"
-        );
         let ready = PeerStatus {
             apiserver: Some(ApiserverState::Ready),
             ..core()
         };
         assert_eq!(state(&ready), "ready");
-        assert_eq!(
-            state(&PeerStatus {
-                agent: AgentState::Leaving,
-                ..ready
-            }),
-            "leaving"
-        );
         assert_eq!(state(&testing::peer("w", Role::Worker)), "live");
     }
 
     #[test]
     fn the_table_has_the_documented_columns() {
         let worker = PeerStatus {
-            version: Some("0.1.0".to_owned()),
             keys: vec!["0a1b2c3d".to_owned()],
-            full_keyring: Some(true),
+            full_keyring: true,
             connections: Some(4),
             ..testing::peer("w", Role::Worker)
         };
@@ -150,7 +123,7 @@ mod tests {
         assert_eq!(
             text(&testing::status(vec![core, worker])).to_string(),
             "NAME  ROLE           ADDRESS        STATE  VERSION  KEYS           CONNS\n\
-             cp    control-plane  10.0.0.1:7447  ready  -        -              -\n\
+             cp    control-plane  10.0.0.1:7447  ready  0.1.0    -              -\n\
              w     worker         10.0.0.1:7447  live   0.1.0    0a1b2c3d full  4\n"
         );
     }

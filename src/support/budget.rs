@@ -16,7 +16,7 @@ use crate::support::mutex::Mutex;
 /// Work is paid for after this many times its duration, so it gets a fifth of the thread.
 const PRICE: u32 = 5;
 /// Work may be this far ahead of its payment. That allows 0.2 s of work without a pause, in which a
-/// core member pushes to 5,000 workers.
+/// control-plane node pushes to 5,000 workers.
 const CREDIT: Duration = Duration::from_secs(1);
 /// Caps the debt, because a process that is suspended in the middle of its work seems to work.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
@@ -63,7 +63,7 @@ impl Budget {
     }
 
     /// The time from now until the next pause is work.
-    pub(crate) fn begin(&self) {
+    fn begin(&self) {
         self.0.lock().working_since = Some(Instant::now());
     }
 

@@ -3,7 +3,7 @@
 //!
 //! | task | after its end or a panic |
 //! |---|---|
-//! | [`Supervised`]: gossip, name resolution, admin port, state directory, peer cache, watch over connections | it restarts after a pause |
+//! | [`Supervised`]: gossip, name resolution, admin port, state directory, watch over connections | it restarts after a pause |
 //! | [`Essential`]: the engine's driver, the accept loops | the process ends with the reason |
 //! | one client's connection, one probe | only that connection or probe ends |
 
@@ -117,7 +117,7 @@ pub(crate) async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, P
 
 /// A task that restarts when it ends, and the record of its failures.
 #[derive(Debug)]
-pub struct Supervised {
+pub(crate) struct Supervised {
     name: &'static str,
     restarts: AtomicU64,
     panics: AtomicU64,
@@ -136,7 +136,7 @@ struct History {
 impl Supervised {
     /// The record of a task that starts now. The name appears in the log, in `status` and in
     /// metrics.
-    pub fn new(name: &'static str) -> Supervised {
+    pub(crate) fn new(name: &'static str) -> Supervised {
         let history = Mutex::new(History {
             started: Instant::now(),
             failures: 0,
@@ -151,14 +151,14 @@ impl Supervised {
     }
 
     /// Runs `work` until it returns, and again after each panic.
-    pub async fn run<F: Future<Output = ()>>(&self, mut work: impl FnMut() -> F) {
+    pub(crate) async fn run<F: Future<Output = ()>>(&self, mut work: impl FnMut() -> F) {
         while let Err(reason) = catch_panic(work()).await {
             self.panicked(&reason).await;
         }
     }
 
     /// Records a panic of the task, and completes when the task may restart.
-    pub async fn panicked(&self, panic: impl Display) {
+    pub(crate) async fn panicked(&self, panic: impl Display) {
         self.count_panic();
         sleep(self.failed(&panic)).await;
         self.restarted();
@@ -166,7 +166,7 @@ impl Supervised {
 
     /// Records the end of the task, and returns the backoff before its restart. Only the first of
     /// several failures in a row is logged as an error.
-    pub fn failed(&self, reason: &dyn Display) -> Duration {
+    pub(crate) fn failed(&self, reason: &dyn Display) -> Duration {
         let (now, reason) = (Instant::now(), reason.to_string());
         let mut history = self.history.lock();
         if now >= history.started + MAX_RESTART_DELAY {
@@ -195,7 +195,7 @@ impl Supervised {
     }
 
     /// Records that the task restarts now.
-    pub fn restarted(&self) {
+    pub(crate) fn restarted(&self) {
         self.restarts.fetch_add(1, Ordering::Relaxed);
         self.history.lock().started = Instant::now();
     }
@@ -205,21 +205,21 @@ impl Supervised {
         self.panics.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         self.name
     }
 
-    pub fn restarts(&self) -> u64 {
+    pub(crate) fn restarts(&self) -> u64 {
         self.restarts.load(Ordering::Relaxed)
     }
 
     /// How often the task, or a part of it, has panicked.
-    pub fn panics(&self) -> u64 {
+    pub(crate) fn panics(&self) -> u64 {
         self.panics.load(Ordering::Relaxed)
     }
 
     /// A sentence for the operator, if the task failed within the last ten minutes.
-    pub fn note(&self) -> Option<String> {
+    pub(crate) fn note(&self) -> Option<String> {
         let history = self.history.lock();
         let (at, reason) = history
             .last_failure

@@ -139,15 +139,6 @@ pub trait DatagramSocket: Send + Sync {
         self.send(to, bytes)
     }
 
-    /// Gives each of these senders, and no others, a receive buffer of its own, which floods from
-    /// other addresses cannot fill.
-    ///
-    /// # Errors
-    /// Some of the senders still share the common buffer.
-    fn reserve_buffers(&self, _senders: &BTreeSet<SocketAddr>) -> io::Result<()> {
-        Ok(())
-    }
-
     /// Receives one datagram, truncated to `buffer`. Cancel-safe.
     ///
     /// # Errors
@@ -316,6 +307,11 @@ pub trait Prober: Send + Sync {
 
     /// The DNS names and addresses in the endpoint's last certificate; empty if it is unknown.
     fn certificate_names(&self, _endpoint: Endpoint) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
+
+    /// The SHA-256 fingerprints of the CA's certificates; empty if no CA is in force.
+    fn ca_fingerprints(&self) -> BTreeSet<String> {
         BTreeSet::new()
     }
 

@@ -13,7 +13,6 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Instant;
 
 use super::{
     BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, PingHandshake, Prober,
@@ -184,27 +183,6 @@ impl Store for Disk {
         } else {
             Ok(())
         }))
-    }
-}
-
-/// The time of day: tokio's time after a date that the test sets.
-pub(crate) struct Wall {
-    began: Instant,
-    pub(crate) date: Mutex<Duration>,
-}
-
-impl WallClock for Wall {
-    fn now(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + *self.date.lock().unwrap() + self.began.elapsed()
-    }
-}
-
-impl Default for Wall {
-    fn default() -> Wall {
-        Wall {
-            began: Instant::now(),
-            date: Mutex::new(Duration::from_secs(1_800_000_000)),
-        }
     }
 }
 

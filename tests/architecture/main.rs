@@ -82,8 +82,8 @@ const RESERVED: [Reserved; 8] = [
     Reserved {
         names: &["bincode"],
         folder: "src/",
-        except: &["src/gossip/codec.rs"],
-        advice: "this library is unmaintained; use src/gossip/codec.rs, so that it can be replaced there",
+        except: &["src/gossip/message.rs"],
+        advice: "this library is unmaintained; use src/gossip/message.rs, so that it can be replaced there",
     },
     Reserved {
         names: &["prismesh"],

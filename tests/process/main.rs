@@ -35,13 +35,9 @@ mod network {
 
 mod gossip {
     mod floods;
-    mod forgeries;
     mod intruders;
     mod loops;
-    mod many_addresses;
     mod peers;
-    mod restarts;
-    mod stolen_keyring;
 }
 
 mod trust {

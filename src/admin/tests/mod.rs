@@ -12,8 +12,8 @@ use super::cluster::ClusterView;
 use super::connections::MAX_CONNECTIONS;
 use super::status::{PeerStatus, UpstreamStatus};
 use super::*;
-use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
-use crate::engine::{Endpoint, NodeId, Source};
+use crate::engine::event::{ApiserverState, HealthState, Role};
+use crate::engine::{Endpoint, Source};
 use crate::support::metrics::Kind;
 use crate::world::BoxFuture;
 use crate::world::testing::{Plain, compute_for};
@@ -135,23 +135,17 @@ fn a_status() -> Status {
         redirects: Vec::new(),
         pods: None,
         peers: vec![PeerStatus {
-            core: true,
-            node: NodeId::of("control-1").to_string(),
             name: "control-1".to_owned(),
             role: Role::ControlPlane,
-            agent: AgentState::Running,
-            apiserver: Some(ApiserverState::Ready),
             address: "10.0.0.1:7447".parse().unwrap(),
             alive: true,
-            rtt_ms: None,
-            last_heard_s: Some(0.2),
-            generation: 7,
-            endpoints: vec![endpoint()],
-            version: None,
-            keys: Vec::new(),
-            full_keyring: None,
-            connections: Some(3),
             away_s: None,
+            apiserver: Some(ApiserverState::Ready),
+            endpoints: vec![endpoint()],
+            version: "0.1.0".to_owned(),
+            keys: Vec::new(),
+            full_keyring: true,
+            connections: None,
         }],
         verdict: crate::engine::verdict::Verdict::default(),
     }

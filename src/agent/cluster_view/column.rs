@@ -15,7 +15,7 @@ pub(super) struct Column<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ColumnKind {
-    /// A core member announces the apiserver, so all nodes should know it.
+    /// A control-plane node announces the apiserver, so all nodes should know it.
     Announced,
     /// Other nodes need not know the apiserver.
     Unannounced,

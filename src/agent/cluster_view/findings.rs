@@ -11,7 +11,7 @@ use crate::engine::Source;
 use crate::engine::event::HealthState;
 use crate::engine::policy::MAX_OBSERVATIONS;
 use crate::engine::verdict::Level;
-use crate::gossip::{Survey, SurveyedNode};
+use crate::gossip::{Peer, Survey};
 
 /// Why nodes are in a group. The findings have this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,9 +22,9 @@ enum Trait {
     NoApiserver,
     /// Whether the nodes find the apiserver in this column ready.
     Finds(usize, bool),
-    CoreAway,
+    ControlPlaneAway,
     WorkerAway,
-    Namesake,
+    DuplicateName,
     OtherVersion,
     OtherKeys,
 }
@@ -37,34 +37,30 @@ pub(super) struct Findings<'a> {
 
 impl<'a> Findings<'a> {
     pub(super) fn new(survey: &'a Survey<'a>, columns: &'a [Column<'a>]) -> Findings<'a> {
-        let mut groups: BTreeMap<Trait, Nodes> = BTreeMap::new();
-        for node in &survey.nodes {
-            let reason = match node.away {
-                None => continue,
-                _ if node.is_core => Trait::CoreAway,
-                _ => Trait::WorkerAway,
-            };
-            groups.entry(reason).or_default().add(node.name, false);
-        }
         Findings {
             survey,
             columns,
-            groups,
+            groups: BTreeMap::new(),
         }
     }
 
     /// Takes a node, and the state in which the node finds each column.
-    pub(super) fn add(&mut self, node: &SurveyedNode<'_>, states: &[Option<HealthState>]) {
-        if node.away.is_some() {
-            return;
-        }
+    pub(super) fn add(&mut self, node: &Peer<'_>, states: &[Option<HealthState>]) {
+        let (record, is_worker) = (node.record, !node.record.is_control_plane());
         let mut add = |reason| {
             let group = self.groups.entry(reason).or_default();
-            group.add(node.name, !node.is_core);
+            group.add(&record.name, is_worker && node.away.is_none());
         };
+        if node.away.is_some() {
+            return add(if is_worker {
+                Trait::WorkerAway
+            } else {
+                Trait::ControlPlaneAway
+            });
+        }
         // Only readiness is compared: in a large cluster, a failed apiserver is `down` for some
         // nodes and `suspect` for the nodes that have not probed it yet.
-        let names_all = node.observations.len() < MAX_OBSERVATIONS;
+        let names_all = record.observations.len() < MAX_OBSERVATIONS;
         let votes = (states.iter().enumerate()).filter_map(|(place, state)| {
             match (self.columns[place].kind, state) {
                 (ColumnKind::LoadBalancer, _) => None,
@@ -76,39 +72,36 @@ impl<'a> Findings<'a> {
         });
         if votes.clone().any(|(_, is_ready)| is_ready) {
             votes.for_each(|(place, is_ready)| add(Trait::Finds(place, is_ready)));
-        } else if node.verdict == Some(Level::Protected) {
+        } else if record.verdict == Some(Level::Protected) {
             // Observations travel at once, and the verdict may follow some seconds later.
             add(Trait::NoApiserver);
         }
-        if node.has_namesake {
-            add(Trait::Namesake);
+        if node.has_duplicate_name {
+            add(Trait::DuplicateName);
         }
-        match node.verdict {
+        match record.verdict {
             Some(Level::Protected) => {}
             Some(Level::Degraded) => add(Trait::Degraded),
             Some(Level::Unprotected) => add(Trait::Unprotected),
             None => add(Trait::NoVerdict),
         }
-        if let Some((theirs, own)) = node.info.zip(self.survey.nodes[0].info) {
-            if theirs.version != own.version {
-                add(Trait::OtherVersion);
-            }
-            if theirs.keys != own.keys {
-                add(Trait::OtherKeys);
-            }
+        if record.version != self.survey.own.version {
+            add(Trait::OtherVersion);
+        }
+        if record.keys != self.survey.own.keys {
+            add(Trait::OtherKeys);
         }
     }
 
     pub(super) fn finish(self) -> Vec<Finding> {
-        let Survey { awaited, .. } = *self.survey;
         let mut all = Vec::new();
         if self.survey.is_isolated {
             all.push(Finding::problem(
                 "This node is isolated; see `prismesh status`",
             ));
         }
-        if awaited > 0 {
-            let text = format!("This agent has just started, and awaits {}", count(awaited));
+        if self.survey.is_starting {
+            let text = "This agent has just started, and may not know all nodes yet";
             all.push(Finding {
                 absent_workers: true,
                 ..Finding::problem(text)
@@ -148,6 +141,15 @@ impl<'a> Findings<'a> {
             Some(best) if state != HealthState::Ready => {
                 (true, sentence(name, state, &best.reason))
             }
+            Some(best)
+                if column.kind == ColumnKind::Unannounced
+                    && best.sources.contains(&Source::Service) =>
+            {
+                (
+                    true,
+                    format!("No gossip from the node of {name}, which the Service lists"),
+                )
+            }
             Some(_) => return None,
         };
         Some(Finding {
@@ -178,13 +180,13 @@ impl<'a> Findings<'a> {
                     count(others)
                 )
             }
-            Trait::CoreAway => format!("No gossip from {nodes} of the control plane"),
+            Trait::ControlPlaneAway => format!("No gossip from {nodes} of the control plane"),
             Trait::WorkerAway => {
                 format!("No gossip from {nodes}: isolated or stopped. If intended, give --nodes N")
             }
-            Trait::Namesake => format!("Two machines share the name of {nodes}; set `node`"),
+            Trait::DuplicateName => format!("Two machines share the name of {nodes}; set `node`"),
             Trait::OtherVersion => {
-                let own = &self.survey.nodes[0].info?.version;
+                let own = &self.survey.own.version;
                 format!("Another version than this node's {own} on {nodes}")
             }
             Trait::OtherKeys => format!("Other keys than this node's on {nodes}"),

@@ -10,6 +10,7 @@ pub(crate) mod tests;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use self::column::{Column, ColumnKind, sentence};
 use self::findings::Findings;
@@ -17,34 +18,44 @@ use super::timeline::Timeline;
 use crate::admin::cluster::{Apiserver, Change, ClusterView, Nodes, Opinion, OpinionKind};
 use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, EndpointTag, Explanation, Moment, Source};
-use crate::gossip::{Survey, SurveyedNode};
+use crate::gossip::{Peer, Survey};
 
 /// Up to so many nodes each have an opinion of their own. Of more nodes, so many different
 /// opinions are kept.
 const MAX_OPINIONS: usize = 12;
 
 pub(super) fn build(
-    mut survey: Survey<'_>,
+    cluster: &str,
+    survey: &Survey<'_>,
     known: &[Explanation],
     timeline: &Timeline,
     now: Moment,
 ) -> ClusterView {
-    remove_departed(&mut survey, known);
-    let survey = &survey;
-    let columns = columns(survey, known);
+    let mut nodes = vec![Peer {
+        record: survey.own,
+        address: SocketAddr::from(([0; 4], 0)),
+        away: None,
+        has_duplicate_name: false,
+    }];
+    nodes.extend(&survey.peers);
+    remove_departed(&mut nodes, known);
+    let columns = columns(&nodes, known);
     let places: BTreeMap<EndpointTag, usize> = (columns.iter().enumerate())
         .flat_map(|(place, column)| column.endpoints.iter().map(move |one| (one.tag(), place)))
         .collect();
-    let mut nodes: Vec<_> = survey.nodes.iter().collect();
     let is_small = nodes.len() <= MAX_OPINIONS;
     if is_small {
-        nodes.sort_by_key(|node| (!node.is_core, node.name));
+        nodes.sort_by_key(|node| (!node.record.is_control_plane(), &node.record.name));
     }
     let (mut findings, mut opinions) = (Findings::new(survey, &columns), Vec::new());
     let mut states = vec![None; columns.len()];
     for node in &nodes {
-        let observed = (node.observations.iter().filter(|_| node.away.is_none()))
-            .filter_map(|seen| Some((*places.get(&seen.endpoint)?, seen)));
+        let observed = (node
+            .record
+            .observations
+            .iter()
+            .filter(|_| node.away.is_none()))
+        .filter_map(|seen| Some((*places.get(&seen.endpoint)?, seen)));
         states.fill(None);
         for (place, seen) in observed.clone() {
             states[place] = Some(seen.state.min(states[place].unwrap_or(seen.state)));
@@ -64,13 +75,13 @@ pub(super) fn build(
     let ready = direct.clone().filter(|one| one.state == HealthState::Ready);
     let live_nodes = nodes.iter().filter(|node| node.away.is_none()).count();
     let view = ClusterView {
-        cluster: survey.cluster.to_owned(),
-        node: survey.nodes[0].name.to_owned(),
+        cluster: cluster.to_owned(),
+        node: survey.own.name.clone(),
         summary: format!(
             "{} of {} apiservers ready, {live_nodes} of {} nodes live",
             ready.count(),
             direct.count(),
-            survey.nodes.len() + survey.awaited
+            nodes.len()
         ),
         live_nodes,
         changes: changes(&apiservers, timeline, now),
@@ -82,9 +93,9 @@ pub(super) fn build(
     view.judged()
 }
 
-/// Removes the silent control-plane nodes that the Service does not list. Without a list, nothing
-/// shows that a node has left the cluster.
-fn remove_departed(survey: &mut Survey<'_>, known: &[Explanation]) {
+/// Removes the silent control-plane nodes that are neither listed nor recently departed. Without a list, they
+/// stay until gossip forgets them.
+fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     let is_listed = |one: &Explanation| {
         one.sources.contains(&Source::Service) || one.sources.contains(&Source::Departed)
     };
@@ -92,23 +103,29 @@ fn remove_departed(survey: &mut Survey<'_>, known: &[Explanation]) {
         return;
     }
     // A new node may have the address of the node that it replaces.
-    let live = survey.nodes.iter().filter(|node| node.away.is_none());
-    let taken: Vec<Endpoint> = live.flat_map(|node| node.endpoints.clone()).collect();
+    let live = nodes.iter().filter(|node| node.away.is_none());
+    let taken: Vec<Endpoint> = live
+        .flat_map(|node| node.record.endpoints.clone())
+        .collect();
     let present: Vec<Endpoint> = known
         .iter()
         .filter(|one| is_listed(one) || one.state <= HealthState::NotReady)
         .map(|one| one.endpoint)
         .filter(|endpoint| !taken.contains(endpoint))
         .collect();
-    survey.nodes.retain(|node| {
-        !node.is_core
+    nodes.retain(|node| {
+        !node.record.is_control_plane()
             || node.away.is_none()
-            || node.endpoints.iter().any(|one| present.contains(one))
+            || node
+                .record
+                .endpoints
+                .iter()
+                .any(|one| present.contains(one))
     });
 }
 
 /// Each address is in one column.
-fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>> {
+fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> {
     let mut columns: Vec<Column<'_>> = Vec::new();
     let mut add = |name: &str, kind, mut endpoints: Vec<Endpoint>| {
         endpoints.retain(|one| !columns.iter().any(|other| other.endpoints.contains(one)));
@@ -127,18 +144,25 @@ fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>>
             .filter(move |one| one.sources.contains(&source));
         named.map(|one| one.endpoint)
     };
-    let me = &survey.nodes[0];
+    let me = nodes[0].record;
     let own = from(Source::Local).chain(me.endpoints.iter().copied());
     let own_kind = match me.endpoints.is_empty() {
         true => ColumnKind::Unannounced,
         false => ColumnKind::Announced,
     };
-    add(me.name, own_kind, own.collect());
+    add(&me.name, own_kind, own.collect());
     // A new node may have the address of the node that it replaces.
-    let mut core: Vec<_> = survey.nodes.iter().filter(|node| node.is_core).collect();
+    let mut core: Vec<_> = nodes
+        .iter()
+        .filter(|node| node.record.is_control_plane())
+        .collect();
     core.sort_by_key(|node| node.away);
     for node in core {
-        add(node.name, ColumnKind::Announced, node.endpoints.clone());
+        add(
+            &node.record.name,
+            ColumnKind::Announced,
+            node.record.endpoints.clone(),
+        );
     }
     add(
         "load balancer",
@@ -165,7 +189,7 @@ fn columns<'a>(survey: &Survey<'_>, known: &'a [Explanation]) -> Vec<Column<'a>>
 /// Adds a node to the group that has its opinion. In a small cluster each node is a group.
 fn join<'o>(
     opinions: &'o mut Vec<Opinion>,
-    node: &SurveyedNode<'_>,
+    node: &Peer<'_>,
     states: &[Option<HealthState>],
     is_small: bool,
 ) -> &'o mut Opinion {
@@ -192,9 +216,10 @@ fn join<'o>(
             connections: vec![0; width],
         }),
     };
-    opinion
-        .nodes
-        .add(node.name, !node.is_core && node.away.is_none());
+    opinion.nodes.add(
+        &node.record.name,
+        !node.record.is_control_plane() && node.away.is_none(),
+    );
     opinion
 }
 

@@ -445,12 +445,6 @@ fn an_address_that_other_nodes_cannot_use_is_not_announced() {
         good(&format!("{ours} --seed 127.0.0.1:7448"));
         good(&format!("{ours} --seed localhost:7448"));
     }
-    let nodes = good(
-        "--gossip-allow-cidr 10.0.0.0/8 --gossip-allow-cidr fd00::/8 --gossip-names-per-address 9",
-    )
-    .gossip
-    .unwrap();
-    assert_eq!((nodes.allow_cidrs.len(), nodes.names_per_address), (2, 9));
     let nine: String = (1..=9)
         .map(|host| format!("--apiserver 10.0.0.{host}:6443 "))
         .collect();
@@ -603,8 +597,6 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--gossip-advertise 10.0.0.1:1",
         "--seed x:1",
         "--keyring /token",
-        "--gossip-allow-cidr 10.0.0.0/8",
-        "--gossip-names-per-address 9",
         "--allow-cidr 10.0.0.0/8",
         "--apiserver 10.0.0.1:1",
         "--apiserver 10.0.0.9:9 --local-apiserver 10.0.0.1:1",

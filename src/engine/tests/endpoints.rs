@@ -5,20 +5,12 @@ use super::*;
 impl Harness {
     /// Gossip brings the record of a live control-plane node.
     fn announce(&mut self, number: u8, status: ApiserverState) {
-        let name = format!("cp-{number}");
-        let node = NodeId::of(&name);
-        self.handle(Event::Record(MemberRecord {
-            node,
-            name,
-            generation: 1,
-            version: 1,
-            role: Role::ControlPlane,
-            agent: AgentState::Running,
-            apiserver: Some(status),
+        let mut records = self.engine.inputs.records.clone();
+        records.push(MemberRecord {
+            status: Some(status),
             endpoints: vec![apiserver(number)],
-        }));
-        let live = self.engine.inputs.records.keys().copied().collect();
-        self.handle(Event::LiveMembers(live));
+        });
+        self.handle(Event::Records(records));
     }
 }
 
@@ -74,15 +66,20 @@ fn a_status_applies_at_once_and_a_probe_corrects_it() {
 }
 
 #[test]
-fn learnt_addresses_outlast_gossip_until_it_names_others() {
+fn a_learnt_address_stays_until_it_is_down_and_has_a_successor() {
     let mut node = Harness::new(&[]);
     node.announce(1, ApiserverState::Ready);
     node.run_for(secs(1));
-    node.handle(Event::RecordExpired(NodeId::of("cp-1")));
-    node.run_for(secs(600));
-    assert_eq!(node.eligible(), [1, LOAD_BALANCER]);
+    node.handle(Event::Records(Vec::new()));
+    node.set(1, Server::Refusing);
+    node.run_for(secs(1_000));
+    node.set(1, Server::Status(200));
+    node.run_for(secs(20));
     node.announce(2, ApiserverState::Ready);
-    node.run_for(secs(10));
+    node.run_for(secs(1_000));
+    assert_eq!(node.eligible(), [1, 2, LOAD_BALANCER]);
+    node.set(1, Server::Refusing);
+    node.run_for(secs(1_000));
     assert_eq!(node.eligible(), [2, LOAD_BALANCER]);
     assert_eq!(
         node.count(|effect| *effect == Effect::ForgetEndpoint(apiserver(1))),

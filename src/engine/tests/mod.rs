@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::event::*;
-use super::{Beat, Endpoint, Engine, EngineSettings, Moment, NodeId, Source, policy};
+use super::{Beat, Endpoint, Engine, EngineSettings, Moment, Source, policy};
 
 mod endpoints;
 mod evictions;

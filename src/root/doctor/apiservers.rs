@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, none_of, skipped, warning};
-use crate::engine::Endpoint;
 use crate::engine::event::HealthState;
 use crate::probe::{Inspection, Trust};
 use crate::report::status::named;
@@ -24,9 +23,8 @@ const LOCAL_NAMES: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 /// By the endpoint's address and node.
 type Inspections = BTreeMap<String, Inspection>;
 
-/// `announced` are the apiservers that the seeds have named.
-pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
-    let (found, failures) = inspect_all(facts, announced).await;
+pub(super) async fn check(facts: &Facts) -> Category {
+    let (found, failures) = inspect_all(facts).await;
     let inspected = Inspected {
         facts,
         found: &found,
@@ -86,20 +84,15 @@ impl Inspected<'_> {
     }
 }
 
-async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, Vec<String>) {
+async fn inspect_all(facts: &Facts) -> (Inspections, Vec<String>) {
     let (mut found, mut failures) = (Inspections::new(), Vec::new());
     let (Some(config), Some(trust)) = (&facts.config, &facts.trust) else {
         return (found, failures);
     };
 
-    // A running agent knows more endpoints than the seeds have named.
-    let known = match &facts.status {
-        Some(status) => status.upstreams.iter().map(|one| one.endpoint).collect(),
-        None => announced,
-    };
     let mut server_names: BTreeMap<SocketAddr, Option<&str>> = BTreeMap::new();
-    for endpoint in known {
-        server_names.insert(endpoint.addr(), None);
+    for upstream in facts.status.iter().flat_map(|status| &status.upstreams) {
+        server_names.insert(upstream.endpoint.addr(), None);
     }
     for addr in config
         .all_service_endpoints()

@@ -1,6 +1,5 @@
 //! Checks of the way to the other nodes, and of their keys and versions.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use futures_util::future::join_all;
@@ -9,23 +8,19 @@ use super::Facts;
 use super::diagnosis::{Category, Finding, Level, none_of, skipped, warning};
 use crate::admin::PeerStatus;
 use crate::config::{Config, HostPort};
-use crate::engine::Endpoint;
-use crate::gossip::Keyring;
-use crate::gossip::crypto::MAX_DATAGRAM;
-use crate::gossip::ping::{Size, ping};
+use crate::engine::event::Role;
+use crate::gossip::{Keyring, ping};
 use crate::root::resolve::resolve;
 use crate::support::text::list;
 use crate::world::real::RealDatagram;
 
-/// What a node answered to a small and to a large datagram.
+/// Whether a node has answered.
 struct Answers {
     addr: SocketAddr,
-    small: bool,
-    large: Option<Vec<Endpoint>>,
+    has_answered: bool,
 }
 
-/// Also returns the apiservers that the seeds have named.
-pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
+pub(super) async fn check(facts: &Facts) -> Category {
     let mut names: Vec<&HostPort> = Vec::new();
     if let Some(config) = &facts.config
         && let Some(gossip) = &config.gossip
@@ -35,7 +30,11 @@ pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
     let addrs = join_all(names.iter().copied().map(resolve)).await;
     let mut core_addrs = Vec::new();
     if let Some(status) = &facts.status {
-        for peer in status.peers.iter().filter(|peer| peer.core) {
+        for peer in status
+            .peers
+            .iter()
+            .filter(|peer| peer.role == Role::ControlPlane)
+        {
             core_addrs.push(peer.address);
         }
     }
@@ -56,11 +55,6 @@ pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
         ),
         ("seeds", "the seeds answer", seeds_answer(facts, &seeds)),
         (
-            "mtu",
-            "the largest datagrams pass",
-            mtu(seeds.iter().chain(&core)),
-        ),
-        (
             "udp",
             "UDP passes to all control-plane nodes and back",
             udp(facts, &core),
@@ -76,12 +70,7 @@ pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
             versions(facts),
         ),
     ];
-    let announced = seeds
-        .into_iter()
-        .filter_map(|answers| answers.large)
-        .flatten()
-        .collect();
-    (Category::new("gossip", checks), announced)
+    Category::new("gossip", checks)
 }
 
 async fn ask(config: &Config, keyring: &Keyring, addrs: Vec<SocketAddr>) -> Vec<Answers> {
@@ -89,17 +78,8 @@ async fn ask(config: &Config, keyring: &Keyring, addrs: Vec<SocketAddr>) -> Vec<
 }
 
 async fn ask_one(config: &Config, keyring: &Keyring, addr: SocketAddr) -> Answers {
-    let cluster = &config.cluster;
-    let (small, large) = tokio::join!(
-        ping(&RealDatagram, keyring, cluster, addr, Size::Smallest),
-        ping(&RealDatagram, keyring, cluster, addr, Size::Largest)
-    );
-    Answers {
-        addr,
-        // Where a large datagram passes, a small datagram was only lost by chance.
-        small: small.is_some() || large.is_some(),
-        large,
-    }
+    let has_answered = ping::answers(&RealDatagram, keyring, &config.cluster, addr).await;
+    Answers { addr, has_answered }
 }
 
 fn seed_names(facts: &Facts, names: &[&HostPort], addrs: &[Vec<SocketAddr>]) -> Finding {
@@ -133,7 +113,7 @@ fn seeds_answer(facts: &Facts, seeds: &[Answers]) -> Finding {
     }
     let silent: Vec<SocketAddr> = seeds
         .iter()
-        .filter(|answers| !answers.small && !facts.may_be_removed(answers.addr.ip()))
+        .filter(|answers| !answers.has_answered && !facts.may_be_removed(answers.addr.ip()))
         .map(|answers| answers.addr)
         .collect();
     let problem = format!(
@@ -146,23 +126,6 @@ fn seeds_answer(facts: &Facts, seeds: &[Answers]) -> Finding {
     } else {
         Err(warning(problem))
     }
-}
-
-fn mtu<'a>(all: impl Iterator<Item = &'a Answers>) -> Finding {
-    let passes: BTreeMap<_, _> = all
-        .filter(|answers| answers.small)
-        .map(|one| (one.addr, one.large.is_some()))
-        .collect();
-    if passes.is_empty() {
-        return Err(skipped("no node answers"));
-    }
-    let failing = passes.iter().filter(|(_, passes)| !**passes);
-    none_of(
-        Level::Error,
-        failing.map(|(addr, _)| {
-            format!("{addr} answers small datagrams, but not those of {MAX_DATAGRAM} bytes")
-        }),
-    )
 }
 
 /// The agent's own state counts too: a firewall may treat its port differently from that of this
@@ -178,16 +141,27 @@ fn udp(facts: &Facts, core: &[Answers]) -> Finding {
     if facts.keyring.is_none() {
         return Err(skipped("needs a keyring"));
     }
-    if !status.peers.iter().any(|peer| peer.core) {
+    if !status
+        .peers
+        .iter()
+        .any(|peer| peer.role == Role::ControlPlane)
+    {
         return Err(skipped("no other control-plane node is known"));
     }
 
     let mut problems = Vec::new();
-    for peer in status.peers.iter().filter(|peer| peer.core) {
+    for peer in status
+        .peers
+        .iter()
+        .filter(|peer| peer.role == Role::ControlPlane)
+    {
         let PeerStatus { name, address, .. } = peer;
         if !peer.alive {
             problems.push(format!("the agent does not hear {name} at {address}"));
-        } else if core.iter().any(|one| one.addr == *address && !one.small) {
+        } else if core
+            .iter()
+            .any(|one| one.addr == *address && !one.has_answered)
+        {
             problems.push(format!(
                 "{name} is live, but does not answer this machine at {address}"
             ));
@@ -237,9 +211,7 @@ fn versions(facts: &Facts) -> Finding {
     let own = &facts.status()?.version;
     let mut versions = vec![("this command", env!("CARGO_PKG_VERSION"))];
     for peer in &facts.peers {
-        if let Some(version) = &peer.version {
-            versions.push((&peer.name, version));
-        }
+        versions.push((&peer.name, &peer.version));
     }
     let mut problems = Vec::new();
     for (name, version) in versions {
@@ -254,8 +226,7 @@ fn versions(facts: &Facts) -> Finding {
     Ok(own.clone())
 }
 
-/// Skips a comparison with other nodes on a worker, whose agent knows neither their keys nor their
-/// versions.
+/// Skips a comparison with other nodes on a worker, whose agent knows only the control plane.
 fn knows_all_nodes(facts: &Facts) -> Finding {
     let status = facts.status()?;
     if status.core || status.gossip.is_none() {

@@ -73,8 +73,8 @@ pub(crate) async fn examine(sources: &Sources) -> Diagnosis {
     let service = service::check(&mut facts, &AdminClient::new(sources.clone())).await;
     // A firewall may have rules for single users.
     let assumed = as_service();
-    let (gossip, announced) = gossip::check(&facts).await;
-    let apiservers = apiservers::check(&facts, announced).await;
+    let gossip = gossip::check(&facts).await;
+    let apiservers = apiservers::check(&facts).await;
     drop(assumed);
     let clients = clients::check(&facts).await;
     let categories = vec![configuration, service, gossip, apiservers, clients];

@@ -43,7 +43,7 @@ pub(super) async fn wait() -> Result<Verdict> {
     Ok(agent_status().await?.verdict)
 }
 
-/// Whether waiting could neither remove a finding nor add one about gossip. A core member may be
+/// Whether waiting could neither remove a finding nor add one about gossip. A control-plane node may be
 /// the first node.
 fn is_complete(status: &Status) -> bool {
     status.verdict.findings.is_empty()

@@ -32,7 +32,7 @@ pub(crate) enum Key {
     /// Waits in each step until all live nodes have followed, and names those that have not. Nodes
     /// that are off follow when they return. Run the command again to continue after an interruption.
     Rotate(Rotate),
-    /// Print the reader keyring, for all nodes that are not core members. It is secret too.
+    /// Print the reader keyring, for workers. It is secret too.
     Reader(KeyringFile),
     /// Print the IDs of the keys in a keyring, the one in use first.
     List {

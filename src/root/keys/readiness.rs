@@ -28,8 +28,13 @@ pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
             "this node is isolated, so it does not know the keys of other nodes".to_owned(),
         );
     }
+    // An agent that has just started hears the cluster's size from the other control-plane nodes.
+    let (known, size) = (1 + status.peers.len(), status.cluster_size);
+    if known < size as usize {
+        return Some(format!("this node has heard only {known} of {size} nodes"));
+    }
     let own = (!status.keys.is_empty() && status.keys != keys).then_some(status.node.as_str());
-    // A rotation removes the endpoints of a control-plane node that misses a step.
+    // A control-plane node that misses a step can no longer report the status of its apiserver.
     let is_behind = |peer: &&PeerStatus| {
         (peer.alive || status.answering_endpoint(peer).is_some()) && peer.keys != keys
     };

@@ -90,7 +90,7 @@ pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>
         }
         return Ok(None);
     };
-    // A core member keeps the copy from which it can repair a forged Secret.
+    // A control-plane node keeps the copy from which it can repair a forged Secret.
     if full_keyring().is_some() {
         shared.keyring(sealing_key(node)?.as_ref())?;
     }

@@ -329,7 +329,7 @@ impl Watcher<'_> {
             ));
         }
         store::check_can_change(secret, &SecretStore::new(client, &self.node.access).name)?;
-        // Only a core member can tell that the workers get other keys than the core.
+        // Only a control-plane node can tell that the workers get other keys than it has.
         if let Some(shared) = usable.context("the Secret is rejected")?
             && let Ok(Some(key)) = store::sealing_key(self.node)
             && let Ok(Some(repaired)) = store::repaired(secret, &key)

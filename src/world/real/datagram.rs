@@ -8,17 +8,12 @@
 //! A socket bound to a wildcard address learns the destination address of each datagram
 //! (`IP_PKTINFO`), so that the reply can use that address as its source. A stateful firewall drops
 //! a reply from any other address.
-//!
-//! Chosen senders get a connected socket each, whose receive buffer a flood from other addresses
-//! cannot fill. On a machine with several addresses, that works only if the sender uses the bound
-//! address, or the source address of the route to that sender.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd as _;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, ready};
 
 use nix::sys::socket::sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo, RxqOvfl};
@@ -30,12 +25,10 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use super::netlink::has_local_route;
-use super::socket_table::udp_sockets_at;
-use crate::support::mutex::Mutex;
 use crate::world::address::{covers, dialable, wildcard_for};
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
-/// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds
+/// Room for the reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds
 /// about 100 full datagrams.
 const RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
@@ -119,11 +112,6 @@ pub struct RealDatagramSocket {
     v6: bool,
     /// The kernel's count of dropped datagrams when it was last read (`SO_RXQ_OVFL`).
     overflowed: AtomicU32,
-    /// More sockets on the same port, each connected to one sender. The kernel delivers that
-    /// sender's datagrams there.
-    reserved: Mutex<BTreeMap<SocketAddr, RealDatagramSocket>>,
-    /// Counts polls, to read the sockets round-robin.
-    turn: AtomicUsize,
 }
 
 impl RealDatagramSocket {
@@ -148,7 +136,6 @@ impl RealDatagramSocket {
     /// Takes over a bound socket, for example from the service manager.
     pub fn from_std(socket: std::net::UdpSocket) -> io::Result<RealDatagramSocket> {
         socket.set_nonblocking(true)?;
-        SockRef::from(&socket).set_reuse_port(false)?;
         // The kernel caps the size at `net.core.rmem_max`.
         let _ = SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER);
         let bound = socket.local_addr()?;
@@ -166,38 +153,7 @@ impl RealDatagramSocket {
             socket: UdpSocket::from_std(socket)?,
             v6: bound.is_ipv6(),
             overflowed: AtomicU32::new(0),
-            reserved: Mutex::default(),
-            turn: AtomicUsize::new(0),
         })
-    }
-
-    /// Opens one more socket on this port, which receives only from `sender`. `SO_REUSEPORT` would
-    /// admit any process of the same user, so this socket and the `others` on the port have that
-    /// option only during the call of `bind`. Fails if a process has used that moment.
-    fn connected_to(
-        &self,
-        sender: SocketAddr,
-        others: &BTreeMap<SocketAddr, RealDatagramSocket>,
-    ) -> io::Result<RealDatagramSocket> {
-        let (common, addr) = (SockRef::from(&self.socket), self.socket.local_addr()?);
-        let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
-        if self.v6 {
-            socket.set_only_v6(common.only_v6()?)?;
-        }
-        let share = |is_on| {
-            let all = others.values().chain([self]);
-            all.map(|other| SockRef::from(&other.socket).set_reuse_port(is_on))
-                .fold(socket.set_reuse_port(is_on), Result::and)
-        };
-        let bound = share(true).and_then(|()| socket.bind(&addr.into()));
-        share(false).and(bound)?;
-        socket.connect(&self.to_own_family(sender).into())?;
-        if udp_sockets_at(addr) > others.len() + 2 {
-            return Err(io::Error::other(
-                "another process of this user has bound the gossip port, and can take datagrams: find it with `ss -uap`",
-            ));
-        }
-        RealDatagramSocket::from_std(socket.into())
     }
 
     fn poll_receive(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<Received>> {
@@ -210,8 +166,6 @@ impl RealDatagramSocket {
                 Err(error)
                     if error.kind() == io::ErrorKind::WouldBlock
                         || is_about_earlier_datagram(&error) => {}
-                // On a connected socket anyone can cause many other errors, by ICMP messages.
-                Err(_) if self.socket.peer_addr().is_ok() => {}
                 result => return Poll::Ready(result),
             }
         }
@@ -324,39 +278,8 @@ impl DatagramSocket for RealDatagramSocket {
         })
     }
 
-    fn reserve_buffers(&self, senders: &BTreeSet<SocketAddr>) -> io::Result<()> {
-        let mut reserved = self.reserved.lock();
-        reserved.retain(|sender, _| senders.contains(sender));
-        let mut result = Ok(());
-        for sender in senders {
-            if !reserved.contains_key(sender) {
-                result = result.and(
-                    self.connected_to(*sender, &reserved)
-                        .map(|socket| drop(reserved.insert(*sender, socket))),
-                );
-            }
-        }
-        result
-    }
-
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
-        Box::pin(poll_fn(move |cx| {
-            let reserved = self.reserved.lock();
-            let count = reserved.len() + 1;
-            // Each poll begins with another socket, so that a flood on one socket cannot starve the
-            // others.
-            let first = self.turn.fetch_add(1, Ordering::Relaxed) % count;
-            let sockets = reserved
-                .values()
-                .chain([self])
-                .cycle()
-                .skip(first)
-                .take(count);
-            sockets
-                .map(|socket| socket.poll_receive(cx, buffer))
-                .find(Poll::is_ready)
-                .unwrap_or(Poll::Pending)
-        }))
+        Box::pin(poll_fn(move |cx| self.poll_receive(cx, buffer)))
     }
 }
 
@@ -431,81 +354,6 @@ mod tests {
             overflowed > 0 && received + overflowed == sent,
             "{received} and {overflowed}"
         );
-    }
-
-    #[tokio::test]
-    async fn a_flood_does_not_displace_a_sender_with_a_reserved_buffer() {
-        let socket = RealDatagram
-            .bind((Ipv4Addr::UNSPECIFIED, 0).into())
-            .await
-            .expect("binds");
-        let addr = SocketAddr::from((
-            Ipv4Addr::LOCALHOST,
-            socket.local_addr().expect("bound").port(),
-        ));
-        let [flood, member] = [(); 2].map(|()| std::net::UdpSocket::bind(LOCAL).expect("binds"));
-        socket
-            .reserve_buffers(&[member.local_addr().expect("bound")].into())
-            .expect("reserved");
-        assert!(
-            RealDatagram.bind(addr).await.is_err(),
-            "a second agent finds the port in use"
-        );
-        for _ in 0..20_000 {
-            flood.send_to(&[7; 1_000], addr).expect("sent");
-        }
-        member.send_to(&[7; 999], addr).expect("sent");
-        let mut lengths = BTreeSet::new();
-        for _ in 0..2 {
-            lengths.insert(
-                socket
-                    .receive(&mut [0; 1_000])
-                    .await
-                    .expect("received")
-                    .length,
-            );
-        }
-        assert_eq!(lengths, [999, 1_000].into());
-    }
-
-    #[tokio::test]
-    async fn no_socket_of_the_same_user_can_share_the_port() {
-        let socket = RealDatagramSocket::bind((Ipv4Addr::UNSPECIFIED, 0).into()).expect("binds");
-        let port = socket.local_addr().expect("bound").port();
-        let mut members = BTreeSet::new();
-        // A socket cannot connect to the broadcast address.
-        for (ip, is_reserved) in [
-            ([127, 0, 0, 2], true),
-            ([127, 0, 0, 3], true),
-            ([255; 4], false),
-        ] {
-            members.insert(SocketAddr::from((ip, 7447)));
-            assert_eq!(socket.reserve_buffers(&members).is_ok(), is_reserved);
-            for ip in [[0; 4], [127, 0, 0, 1], [127, 0, 0, 9]] {
-                let other = Socket::new(Domain::IPV4, Type::DGRAM, None).expect("a socket");
-                other.set_reuse_port(true).expect("set");
-                other.set_reuse_address(true).expect("set");
-                assert!(other.bind(&SocketAddr::from((ip, port)).into()).is_err());
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn a_socket_that_has_slipped_onto_the_port_is_reported() {
-        let socket = RealDatagramSocket::bind(LOCAL.into()).expect("binds");
-        let other = Socket::new(Domain::IPV4, Type::DGRAM, None).expect("a socket");
-        for socket in [&other, &SockRef::from(&socket.socket)] {
-            socket.set_reuse_port(true).expect("set");
-        }
-        let addr = socket.local_addr().expect("bound");
-        other.bind(&addr.into()).expect("binds");
-        let members = [SocketAddr::from(([127, 0, 0, 2], 7447))].into();
-        // The table can omit a socket while other sockets come and go.
-        let is_reported = (0..100).any(|_| {
-            socket.reserve_buffers(&BTreeSet::new()).expect("freed");
-            socket.reserve_buffers(&members).is_err()
-        });
-        assert!(is_reported);
     }
 
     #[tokio::test]

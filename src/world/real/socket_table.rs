@@ -54,11 +54,6 @@ pub(crate) fn listening_users(addr: SocketAddr) -> BTreeSet<u32> {
     found.into_values().collect()
 }
 
-/// The number of UDP sockets that share this address, in any process.
-pub(super) fn udp_sockets_at(addr: SocketAddr) -> usize {
-    sockets_at(Protocol::Udp, addr).len()
-}
-
 fn sockets_at(protocol: Protocol, addr: SocketAddr) -> BTreeMap<u64, u32> {
     sockets(protocol, |local, _| {
         covers(local, addr) || covers(addr, local)

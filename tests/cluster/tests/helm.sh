@@ -78,7 +78,7 @@ rollout() {
     follow cp-1 containers#protect-pods-too
     each "$protected" is_protected pods
     all_have_keys "$keys"
-    on worker-1 ls "/proc/$(agent_of worker-1)/root/"{$marker,${marker%/*}/peers} >/dev/null
+    on worker-1 ls "/proc/$(agent_of worker-1)/root/"{$marker,${marker%/*}/learnt.json} >/dev/null
 }
 
 restart_pods() {

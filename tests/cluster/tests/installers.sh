@@ -36,8 +36,8 @@ becomes() { within 90 prints "^$2: .*${3-}" findings_of "$1"; }
 # has_keyring MACHINE full|reader: the other machines' gossip with cp-1 shows which keyring they have.
 has_keyring() {
     case $2 in
-        full) prints "$1 .* full" on cp-1 prismesh peers ;;
-        reader) prints "$1 " on cp-1 prismesh peers && lacks "$1 .* full" on cp-1 prismesh peers ;;
+        full) prints "$1 +control-plane " on cp-1 prismesh peers ;;
+        reader) prints "$1 +worker " on cp-1 prismesh peers && lacks "$1 .* full" on cp-1 prismesh peers ;;
     esac
 }
 

@@ -29,7 +29,7 @@ follow cp-2 automation#enable-a-node-before-it-joins "JOIN='${join#kubeadm join 
 has_keyring cp-2 reader
 join_node cp-2
 has_keyring cp-2 full
-within 120 prints 'cp-2 .* full' on cp-1 prismesh peers
+within 120 prints '^cp-2 +control-plane ' on cp-1 prismesh peers
 within 120 ready_apiservers worker-1 2
 gets_verdict cp-2 protected
 prints ^unchanged: on cp-2 prismesh enable

@@ -22,10 +22,9 @@ use crate::time::{POLL_INTERVAL, START_TIMEOUT, TIMEOUT, allowed, is_strict, wai
 pub const CLUSTER: &str = "lab";
 const DEFAULT_HOST: u8 = 31;
 /// The settings whose value is a list. The flag of each has the singular.
-const LISTS: [&str; 9] = [
+const LISTS: [&str; 8] = [
     "listen",
     "seeds",
-    "gossip-allow-cidrs",
     "allow-cidrs",
     "apiservers",
     "load-balancers",

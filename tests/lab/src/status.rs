@@ -56,8 +56,6 @@ pub struct OtherNode {
     pub name: String,
     /// `control-plane` or `worker`.
     pub role: String,
-    /// State of the node's agent.
-    pub agent: String,
     /// State of the node's apiserver, as the node's own agent reports it.
     pub apiserver: Option<String>,
     /// Whether gossip considers the node live.
@@ -88,14 +86,6 @@ impl Status {
             .filter(|peer| peer.role == CONTROL_PLANE && counts(peer))
             .count();
         others + usize::from(self.role == CONTROL_PLANE)
-    }
-
-    /// Whether a node is unknown, not live, or fulfils `condition`.
-    pub fn is_gone_or(&self, name: &str, condition: impl Fn(&OtherNode) -> bool) -> bool {
-        self.peers
-            .iter()
-            .filter(|peer| peer.name == name)
-            .all(|peer| !peer.alive || condition(peer))
     }
 
     /// Whether the agent's first redirect is active.

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use prismesh::internal::gossip::crypto::Keyring;
+use prismesh::internal::gossip::Keyring;
 
 use super::{Directory, error_line, out};
 

@@ -11,8 +11,8 @@ const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"pro
 "findings":[{"level":"degraded","reason":"no CA","remedy":"set one"}]},"upstreams":[
 {"endpoint":"10.0.0.11:6443","state":"ready","reason":"","sources":["gossip","load_balancer"],"rtt_ms":0.4123,"peer_rtt_ms":0.52,"connections":3,"best":true,"eligible":true},
 {"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","eligible":false,"sources":["cache"],"rtt_ms":null,"connections":0,"best":false}],
-"peers":[{"node":"abcdefgh","name":"cp1","core":true,"generation":1,"endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
-{"node":"zzzzzzzz","name":"w2","core":false,"generation":1,"endpoints":[],"keys":[],"role":"worker","agent":"leaving","apiserver":null,"address":"10.0.0.21:7447","alive":false,"rtt_ms":null,"last_heard_s":null}]}"#;
+"peers":[{"name":"cp1","endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","version":"0.1.0","full_keyring":true,"apiserver":"ready","address":"10.0.0.11:7447","alive":true,"new":1},
+{"name":"w2","endpoints":[],"keys":[],"role":"worker","version":"0.1.0","full_keyring":false,"address":"10.0.0.21:7447","alive":false,"away_s":30.0}]}"#;
 
 #[test]
 fn status_lists_endpoints_by_rank() {
@@ -36,9 +36,9 @@ verdict  degraded: no CA; set one
 fn peers_lists_the_other_nodes() {
     let shown = out(&Directory::new().run(&format!("peers --admin {}", admin("200 OK", STATUS))));
     let expected = "\
-NAME  ROLE           ADDRESS         STATE
-cp1   control-plane  10.0.0.11:7447  ready
-w2    worker         10.0.0.21:7447  left
+NAME  ROLE           ADDRESS         STATE      VERSION
+cp1   control-plane  10.0.0.11:7447  ready      0.1.0
+w2    worker         10.0.0.21:7447  away 30 s  0.1.0
 The cluster has about 5 nodes. Run this on a control-plane node to see all.
 ";
     assert_eq!(shown, expected);

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::watcher::Watcher;
-use prismesh::internal::engine::event::{HealthState, Observation};
-use prismesh::internal::engine::{Endpoint, NodeId};
-use prismesh::internal::gossip::wire::{AgentInfo, Report};
+use prismesh::internal::engine::Endpoint;
+use prismesh::internal::engine::event::{HealthState, Observation, Role};
+use prismesh::internal::gossip::{Cipher, Level, Record};
 use serde_json::Value;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::support::attacker::{Attacker, read_keyring};
+use crate::support::attacker::{CLUSTER, Impostor, read_keyring};
 use crate::support::browser::Browser;
 use crate::support::*;
 
@@ -157,51 +158,46 @@ async fn the_view_names_each_fault_and_wait_ends_with_the_last() -> Result<()> {
 
 const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)><script>alert(2)</script>";
 
-/// Makes `cp-1` hear of 5,000 more workers. Some of them disagree, and one has a hostile name.
-async fn add_workers(env: &TestEnv, cluster: &Cluster) -> Result<()> {
+/// Lets 5,000 more workers report to `cp-1`, each every 20 s, until the result is dropped. Some of them
+/// disagree, and one has a hostile name.
+fn add_workers(env: &TestEnv, cluster: &Cluster) -> Result<AbortOnDropHandle<Result<()>>> {
     let keyring = read_keyring(&cluster.lab.keyring())?;
-    let to = cluster.lab.gossip_addr(lab::cluster::FIRST_NODE_HOST);
-    for host in 100..125 {
-        let mut attacker = Attacker::bind(env, host, &keyring).await?;
-        let has_cookie = async || attacker.exchange(to, Vec::new()).await.is_ok();
-        wait_until("a cookie arrives", TIMEOUT, has_cookie).await?;
-        for number in (0..200).map(|number| usize::from(host - 100) * 200 + number) {
-            let seen = cluster
-                .apiserver_addrs()
-                .into_iter()
-                .zip([97, 1_009, 2_003]);
-            let seen = seen.map(|(addr, period)| Observation {
+    let mut workers = Vec::new();
+    for number in 0..5_000_u16 {
+        let apiservers = cluster.apiserver_addrs().into_iter();
+        let seen = apiservers
+            .zip([97, 1_009, 2_003])
+            .map(|(addr, period)| Observation {
                 endpoint: Endpoint::from(addr).tag(),
-                rtt: None,
+                rtt: Some(millis(1)),
                 state: [HealthState::Down, HealthState::Ready][usize::from(number % period > 0)],
                 connections: u32::from(number % period > 0),
             });
-            let seen: Vec<_> = seen.collect();
-            let name = match number {
+        let record = Record {
+            name: match number {
                 0 => HOSTILE_NAME.to_owned(),
                 _ => format!("node-{number}"),
-            };
-            attacker.node = NodeId::of(&name);
-            let info = AgentInfo {
-                name,
-                version: env!("CARGO_PKG_VERSION").to_owned(),
-                keys: keyring.key_ids(),
-                full_keyring: false,
-            };
-            // 200 workers share this socket, so their pushes can displace an answer.
-            let is_answered = async || {
-                let report = Report {
-                    info: Some(info.clone()),
-                    // The code of "protected".
-                    verdict: 10,
-                    ..attacker.report(&seen, Vec::new())
-                };
-                matches!(timeout(secs(1), attacker.ask(to, &report)).await, Ok(Ok(_)))
-            };
-            wait_until("a Report is answered", TIMEOUT, is_answered).await?;
-        }
+            },
+            role: Some(Role::Worker),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            keys: keyring.key_ids(),
+            verdict: Some(Level::Protected),
+            observations: seen.collect(),
+            ..Record::default()
+        };
+        workers.push(Impostor::new(env.subnet.addr(100, 10_000 + number), record));
     }
-    Ok(())
+    let to = cluster.lab.gossip_addr(lab::cluster::FIRST_NODE_HOST);
+    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+        let cipher = Cipher::new(&keyring, CLUSTER);
+        let mut pace = tokio::time::interval(millis(4));
+        loop {
+            for worker in &mut workers {
+                pace.tick().await;
+                worker.report(&cipher, to).await?;
+            }
+        }
+    })))
 }
 
 #[tokio::test]
@@ -250,7 +246,8 @@ async fn the_page_follows_faults_in_a_browser() -> Result<()> {
     browser.wait_for_text("No gossip from 1 node").await?;
     browser.photograph(&pictures, "nodes").await?;
 
-    add_workers(&env, &cluster).await?;
+    let _workers = add_workers(&env, &cluster)?;
+    sleep(secs(20)).await;
     browser.wait_for_text("of 5006 nodes live").await?;
     browser.wait_for_text(HOSTILE_NAME).await?;
     browser
@@ -260,6 +257,11 @@ async fn the_page_follows_faults_in_a_browser() -> Result<()> {
     let text = wait_for(&cluster, false, &["of 5006 nodes live"]).await?;
     ensure!(text.lines().count() < 24, "{text}");
     print_measurement(&text);
+    let pid = cluster.process(Target::Node(0))?.pid();
+    let (began, used) = (Instant::now(), lab::procfs::cpu(pid)?);
+    sleep(secs(20)).await;
+    let share = (lab::procfs::cpu(pid)? - used).div_duration_f64(began.elapsed());
+    print_measurement(&format!("with the page open, cp-1 uses {share:.3} cores"));
     for path in ["/cluster.json", "/status"] {
         let began = Instant::now();
         let bytes = lab::status::admin_page(cluster.nodes[0].settings.admin, path)

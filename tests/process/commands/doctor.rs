@@ -76,7 +76,6 @@ async fn a_healthy_node_passes_and_each_check_is_documented() -> Result<()> {
         "agent",
         "ports",
         "seeds",
-        "mtu",
         "udp",
         "reachable",
         "trust",
@@ -143,13 +142,13 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
             "no answer",
         ),
         (
-            node().set_flag("--ca", other_ca),
+            node().endpoint(11).set_flag("--ca", other_ca),
             "trust",
             "error",
             "not signed",
         ),
         (
-            node().flag("--server-name", "other"),
+            node().endpoint(11).flag("--server-name", "other"),
             "trust",
             "error",
             "valid for kubernetes",

@@ -7,15 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use chitchat::{ChitchatId, Serializable as _};
 use lab::{procfs, stats::quantile};
-use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind};
-use prismesh::internal::gossip::wire::{CoreMessage, UNSET, Update};
+use prismesh::internal::gossip::{Cipher, Kind, Record, encode};
 use socket2::{Domain, Socket, Type};
 
 use crate::lifecycle::admin_port::check_liveness;
-use crate::support::attacker::{Attacker, CLUSTER, read_keyring, reader_keyring};
-use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent};
+use crate::support::attacker::{CLUSTER, Impostor, read_keyring};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER};
 use crate::support::*;
 
 /// A flood has used up what the budget had saved after this time.
@@ -49,13 +47,9 @@ impl Drop for Flood {
     }
 }
 
-fn datagrams(
-    socket: &UdpSocket,
-    to: SocketAddr,
-    mut next: impl FnMut() -> Vec<u8> + Send + 'static,
-) -> Result<Step> {
+fn datagrams(socket: &UdpSocket, to: SocketAddr, bytes: Vec<u8>) -> Result<Step> {
     let socket = socket.try_clone()?;
-    Ok(Box::new(move || drop(socket.send_to(&next(), to))))
+    Ok(Box::new(move || drop(socket.send_to(&bytes, to))))
 }
 
 /// Does not wait for the handshake.
@@ -106,35 +100,6 @@ fn held_connections(to: SocketAddr, bytes: Vec<u8>) -> Step {
     })
 }
 
-/// ACKs of chitchat in the name of `sender`, each in one datagram, with so many blocks of 16 KiB.
-fn core_messages(
-    cipher: DatagramCipher,
-    sender: SocketAddr,
-    blocks: usize,
-) -> Result<impl FnMut() -> Vec<u8> + Send> {
-    let block = |bytes: &[u8]| {
-        let bytes = zstd::bulk::compress(bytes, 19)?;
-        anyhow::Ok([&[1][..], &u16::try_from(bytes.len())?.to_le_bytes(), &bytes].concat())
-    };
-    let id = ChitchatId::new("invented", 1, sender).serialize_to_vec();
-    let member = block(&[&[0][..], &id, &[0; 16]].concat())?;
-    let versions = block(&[2, 0, 0, 0, 0, 0, 0, 0, 0].repeat(1_820))?.repeat(blocks);
-    let mut message = CoreMessage {
-        sender,
-        sequence: u64::MAX / 2,
-        record: Vec::new(),
-        message: [&[0x53, 0xb0, 0, 2][..], &member, &versions, &[0]].concat(),
-    };
-    ensure!(message.message.len() < 65_000, "it is too long to be read");
-    let mut seal = move || {
-        message.sequence += 1;
-        let compressed = zstd::bulk::compress(&message.encode()?, 1).ok()?;
-        let fragment = [&[2, 0, 0, 0, 0, 0, 1][..], &compressed].concat();
-        cipher.seal(DatagramKind::Core, &fragment)
-    };
-    Ok(move || seal().unwrap_or_default())
-}
-
 struct Figures {
     /// From the dial of a client to the first byte of the apiserver.
     median: Duration,
@@ -178,51 +143,42 @@ fn measure(agent: &Agent, span: Duration) -> Result<Figures> {
     })
 }
 
-/// The floods of the gossip port come from the address of a core member, which no limit for one
-/// address restricts.
 async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, Step)>> {
     let (env, worker, core) = (&cluster.env, &cluster.worker, &cluster.control_plane);
     let (to_worker, to_core) = (env.gossip_addr(WORKER), env.gossip_addr(CONTROL_PLANE));
-    let second = control_plane_agent(env, "second", 43, 11).start().await?;
-    for agent in [worker, core] {
-        let knows = async || (agent.status().await).is_ok_and(|s| s.to_string().contains("second"));
-        wait_until("the second core member is known", TIMEOUT, knows).await?;
-    }
-    drop(second);
-    let member = UdpSocket::bind(env.gossip_addr(43))?;
-    let mut attacker = Attacker::bind(env, 100, &reader_keyring(env)?).await?;
-    attacker.exchange(to_core, Vec::new()).await?;
-    let genuine = attacker.exchange(to_core, Vec::new()).await?;
-    let push = |item: &[u8]| {
-        let push = Update {
-            echo: UNSET,
-            view: Vec::new(),
-            items: vec![item.to_vec(); 1_000 / (item.len() + 1)],
-            ..genuine.clone()
-        };
-        let push = (attacker.cipher).seal(DatagramKind::Update, &push.encode()?)?;
-        Some(move || push.clone())
-    };
-    let old = push(&genuine.view).context("it fits")?;
-    // The signature of a view, with a body of one byte.
-    let forged = push(&genuine.view[..71]).context("it fits")?;
-    let keyring = read_keyring(&env.keyring())?;
-    let messages = |blocks| {
-        let cipher = DatagramCipher::new(&keyring, CLUSTER);
-        let messages = core_messages(cipher, member.local_addr()?, blocks)?;
-        datagrams(&member, to_core, messages)
+    let cipher = Cipher::new(&read_keyring(&env.keyring())?, CLUSTER);
+    let (socket, mut record) = (UdpSocket::bind(env.gossip_addr(43))?, Record::default());
+    record.name = "impostor".to_owned();
+    let mut impostor = Impostor::new(env.gossip_addr(44), record);
+    let mut push = impostor.report(&cipher, to_core).await?;
+    (push.nonce, push.serial) = (None, u64::MAX);
+    // A signature that only the whole verification can reject.
+    let signed = cipher
+        .seal(None, Kind::Update, b"")
+        .ok()
+        .context("it fits")?;
+    let signature = cipher.open(&signed).ok().context("it opens")?.signature;
+    let forged = cipher.encrypt(None, Kind::Update, &[encode(&push), signature].concat());
+    let request = cipher.seal(None, Kind::Report, &[0; 1_000]);
+    let (Ok(forged), Ok(request)) = (forged, request) else {
+        anyhow::bail!("a datagram is too long");
     };
     let get = |path| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").into_bytes();
     let admin = |bytes, is_patient| requests(core.admin, bytes, is_patient);
     let held = |bytes| held_connections(core.admin, bytes);
     let long_head = format!("GET /healthz HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(99)).into_bytes();
-    let junk = datagrams(&member, to_worker, || vec![1; 1_200])?;
     Ok(vec![
-        ("junk", worker, junk),
-        ("old items", worker, datagrams(&member, to_worker, old)?),
-        ("forgeries", worker, datagrams(&member, to_worker, forged)?),
-        ("largest core messages", core, messages(63)?),
-        ("bombs", core, messages(1_000)?),
+        (
+            "junk",
+            worker,
+            datagrams(&socket, to_worker, vec![1; 1_200])?,
+        ),
+        ("forgeries", worker, datagrams(&socket, to_worker, forged)?),
+        (
+            "replayed reports",
+            core,
+            datagrams(&socket, to_core, request)?,
+        ),
         ("pipelining", core, admin(get("/healthz").repeat(20), true)),
         ("/metrics", core, admin(get("/metrics").repeat(20), true)),
         ("/status", core, admin(get("/status").repeat(20), true)),
@@ -280,28 +236,5 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
         }
     }
     ensure!(missed.is_empty(), "{missed:?}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "load: needs an optimised build and an idle machine"]
-async fn a_flooded_worker_learns_a_new_apiserver_and_fails_over_to_it() -> Result<()> {
-    let mut cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
-    let (_, _, forgeries) = floods(&cluster).await?.swap_remove(2);
-    let (env, worker) = (&cluster.env, &cluster.worker);
-    let _flood = Flood::start(forgeries);
-    sleep(secs(2)).await;
-    let _apiserver = env.start_apiserver(12).await?;
-    let _third = control_plane_agent(env, "third", 44, 12).start().await?;
-    let learnt = worker.wait_for_state(env.endpoint(12), "ready", secs(10));
-    let learnt = learnt.await?;
-    worker.check_all_stayed_ready().await?;
-    cluster.apiserver.suspend()?;
-    ensure!(env.serving_apiserver(worker).await? == "api-12");
-    let down = worker.wait_for_state(env.endpoint(11), "down", TIMEOUT);
-    print_measurement(&format!(
-        "ready after {learnt:?}, down after {:?}",
-        down.await?
-    ));
     Ok(())
 }

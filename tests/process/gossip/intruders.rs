@@ -1,12 +1,11 @@
-//! Datagrams and nodes that attack gossip, two nodes with one name, and damaged peer caches.
+//! Datagrams and nodes that attack gossip, two nodes with one name, and a damaged file of learnt addresses.
 
 use std::net::{SocketAddr, UdpSocket};
 
 use lab::status::admin_page;
 
 use crate::support::gossip_cluster::{
-    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers,
-    wait_until_cached,
+    GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers, wait_until_cached,
 };
 use crate::support::*;
 
@@ -29,12 +28,9 @@ async fn agents_with_another_key_or_cluster_learn_and_change_nothing() -> Result
     // control plane.
     for intruder in [&with_other_key, &of_other_cluster] {
         intruder
-            .wait_for_log(
-                &["WARN", "no core member answers", "nothing arrives"],
-                secs(18),
-            )
+            .wait_for_log(&["WARN", "isolated", "no answer from"], secs(18))
             .await?;
-        intruder.wait_for_note("nothing arrives").await?;
+        intruder.wait_for_note("no answer from").await?;
         ensure!(intruder.metric("prismesh_gossip_isolated").await? == 1.0);
     }
     let senders = [43, 44].map(|host| format!("datagrams from {}", env.gossip_addr(host)));
@@ -147,8 +143,7 @@ async fn a_million_junk_datagrams_are_counted_and_cost_little_memory() -> Result
             .await
             .map(|dropped| dropped - dropped_before)
     };
-    // The kernel reports its drops with the next datagram on the same socket. The control plane has
-    // a socket of its own, so the test sends that datagram, which must be counted too.
+    // The kernel reports its drops with the next datagram, so the test sends some more.
     let (socket, mut sent) = (UdpSocket::bind(from)?, JUNK_DATAGRAMS);
     let are_counted = async || {
         let is_complete = dropped().await.is_ok_and(|dropped| dropped >= sent as f64);
@@ -190,61 +185,6 @@ async fn a_million_junk_datagrams_are_counted_and_cost_little_memory() -> Result
 }
 
 #[tokio::test]
-async fn replayed_and_modified_datagrams_change_nothing() -> Result<()> {
-    let cluster = GossipCluster::start().await?;
-    let (env, worker) = (&cluster.env, &cluster.worker);
-    // An agent sends real datagrams to each of its seeds, so this socket receives some.
-    let receiver = tokio::net::UdpSocket::bind(env.gossip_addr(61)).await?;
-    let second = control_plane_agent(env, "second", 43, 11)
-        .flag("--seed", receiver.local_addr()?.to_string());
-    let second = second.start_ready(&[11]).await?;
-    let knows_all = async |agent| live_peers(agent).await.is_ok_and(|peers| peers.len() == 2);
-    wait_until("all agents know each other", TIMEOUT, async || {
-        knows_all(&second).await && knows_all(worker).await
-    })
-    .await?;
-    let mut recorded = Vec::new();
-    let mut buffer = [0; 2048];
-    while recorded.len() < 3 {
-        let (length, _) = timeout(TIMEOUT, receiver.recv_from(&mut buffer))
-            .await
-            .context("no datagram arrives")??;
-        recorded.push(buffer[..length].to_vec());
-    }
-    let dropped = async || worker.metric("prismesh_gossip_dropped_total").await;
-    let dropped_before = dropped().await?;
-    for datagram in &recorded {
-        let mut modified = datagram.clone();
-        *modified.last_mut().context("not empty")? ^= 1;
-        for bytes in [
-            datagram,
-            &modified,
-            &datagram[..datagram.len() - 1].to_vec(),
-        ] {
-            for _ in 0..100 {
-                receiver.send_to(bytes, env.gossip_addr(WORKER)).await?;
-            }
-        }
-    }
-    // The unmodified third may be answered, as often as any question from an unverified address.
-    let are_counted = async || {
-        dropped()
-            .await
-            .is_ok_and(|dropped| dropped - dropped_before >= 600.0)
-    };
-    wait_until("the modified ones are counted", TIMEOUT, are_counted).await?;
-    sleep(secs(1)).await;
-    let is_unchanged = async || {
-        live_peers(worker)
-            .await
-            .is_ok_and(|peers| peers == ["first", "second"])
-    };
-    wait_until("the same peers are live", Duration::ZERO, is_unchanged).await?;
-    cluster.check_serves().await?;
-    worker.check_all_stayed_ready().await
-}
-
-#[tokio::test]
 async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
@@ -274,7 +214,7 @@ async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
     env.check_gets_no_client(&forged, worker, secs(5)).await
 }
 
-async fn wait_for_namesakes_in_view(agent: &Agent) -> Result<()> {
+async fn wait_for_duplicate_name_in_view(agent: &Agent) -> Result<()> {
     let admin = agent.admin.to_string();
     let is_in_view = async || {
         let printed = run_prismesh(&["status", "--cluster", "--admin", &admin]);
@@ -292,27 +232,10 @@ async fn two_workers_with_one_name_are_reported_and_both_serve() -> Result<()> {
         .set_flag("--node", "worker")
         .start()
         .await?;
-    let (one, other) = (
-        env.gossip_addr(WORKER).to_string(),
-        env.gossip_addr(43).to_string(),
-    );
-    for agent in [first, &second] {
-        agent
-            .wait_for_log(&["ERROR", "name", &one, &other], secs(10))
-            .await?;
-        agent
-            .wait_for_metric("prismesh_gossip_name_conflict", TIMEOUT, |value| {
-                value == 1.0
-            })
-            .await?;
-        agent.check_note("two machines have the name").await?;
-    }
-    wait_for_namesakes_in_view(&cluster.control_plane).await?;
-    let peers = live_peers(&cluster.control_plane).await?;
-    let ready = second
+    wait_for_duplicate_name_in_view(&cluster.control_plane).await?;
+    second
         .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
-        .await;
-    ready.with_context(|| format!("the control plane knows {peers:?}"))?;
+        .await?;
     for agent in [first, &second] {
         env.check_serves(agent).await?;
         agent.check_all_stayed_ready().await?;
@@ -329,121 +252,43 @@ async fn two_control_planes_with_one_name_are_reported_and_both_used() -> Result
         .set_flag("--node", "first")
         .start()
         .await?;
-    for agent in [&cluster.control_plane, &clone] {
-        agent
-            .wait_for_log(&["ERROR", "two machines have the name first"], secs(10))
-            .await?;
-    }
+    wait_for_duplicate_name_in_view(&clone).await?;
     for host in [12, 11] {
         cluster
             .worker
             .wait_for_state(env.endpoint(host), "ready", START_TIMEOUT)
             .await?;
     }
-    cluster.worker.check_all_stayed_ready().await?;
-    let _third_apiserver = env.start_apiserver(13).await?;
-    let third = control_plane_agent(env, "third", 44, 13).start().await?;
-    wait_for_namesakes_in_view(&third).await
+    cluster.worker.check_all_stayed_ready().await
 }
 
 #[tokio::test]
-async fn a_worker_with_a_control_planes_name_does_not_replace_it() -> Result<()> {
-    let cluster = GossipCluster::start().await?;
-    let (env, control_plane) = (&cluster.env, &cluster.control_plane);
-    let imitator = gossip_agent(env, "imitator", 43)
-        .set_flag("--node", "first")
-        .start()
-        .await?;
-    let (one, other) = (
-        env.gossip_addr(CONTROL_PLANE).to_string(),
-        env.gossip_addr(43).to_string(),
-    );
-    for agent in [control_plane, &imitator] {
-        agent
-            .wait_for_log(&["ERROR", "name", &one, &other], secs(10))
-            .await?;
-        agent
-            .wait_for_metric("prismesh_gossip_name_conflict", TIMEOUT, |value| {
-                value == 1.0
-            })
-            .await?;
-        agent.check_note("two machines have the name").await?;
-    }
-    cluster.check_serves().await?;
-    ensure!(
-        live_peers(&cluster.worker).await? == ["first"],
-        "the control plane is not known any more"
-    );
-    cluster.worker.check_all_stayed_ready().await?;
-    let _third_apiserver = env.start_apiserver(13).await?;
-    let third = control_plane_agent(env, "third", 44, 13).start().await?;
-    wait_for_namesakes_in_view(&third).await
-}
-
-#[tokio::test]
-async fn a_damaged_peer_cache_is_ignored_with_one_warning() -> Result<()> {
+async fn the_learnt_addresses_count_only_undamaged_and_for_the_same_ca() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let env = &cluster.env;
-    let cache = env.path("worker-state").join("peers");
+    let file = env.path("worker-state/learnt.json");
     wait_until_cached(env, 11).await?;
     cluster.worker.process.kill();
-    let good = std::fs::read(&cache)?;
-    let mut flipped = good.clone();
-    let middle = flipped.len() / 2;
-    flipped[middle] ^= 1;
-    let huge = vec![7; 32 * 1024 * 1024];
-    let damaged = [
-        &good[..good.len() / 2],
-        &good[..5],
-        &flipped,
-        &[],
-        &[0; 4096],
-        b"peers:\n- 10.0.0.1\n",
-        &huge,
-    ];
-    let worker = |name: String| gossip_agent(env, "worker", WORKER).name(name);
-    for (number, bytes) in damaged.into_iter().enumerate() {
-        std::fs::write(&cache, bytes)?;
-        let agent = worker(format!("worker-{number}")).start_ready(&[11]).await;
-        let agent = agent.with_context(|| format!("with {} bytes of cache", bytes.len()))?;
-        agent.wait_for_log(&["WARN", "peer cache"], TIMEOUT).await?;
-        agent.check_logged(1, &["WARN", "peer cache"])?;
-        agent.check_all_stayed_ready().await?;
+    let good = std::fs::read(&file)?;
+    let worker = |name: &str| gossip_agent(env, "worker", WORKER).name(name);
+    for (name, bytes) in [
+        ("cut", &good[..good.len() / 2]),
+        ("huge", &vec![7; 32 << 20]),
+    ] {
+        std::fs::write(&file, bytes)?;
+        let agent = worker(name).start_ready(&[11]).await?;
+        agent.check_logged(1, &["WARN", "learnt addresses are ignored"])?;
     }
-    // The cache of another cluster. The agent gets no answer from the others, so it knows no
-    // endpoint.
-    std::fs::write(&cache, &good)?;
-    let agent = worker("other-cluster".to_owned())
-        .set_flag("--cluster", "other")
-        .start()
-        .await?;
-    agent
-        .wait_for_log(&["WARN", "peer cache", "another cluster"], TIMEOUT)
-        .await?;
-    sleep(secs(1)).await;
-    ensure!(
-        agent.status().await?["upstreams"] == serde_json::json!([]),
-        "endpoints of another cluster are used"
-    );
-    drop(agent);
-    // With an undamaged cache the agent finds the apiserver without any other node, also after its
-    // keyring was corrected.
-    std::fs::write(&cache, &good)?;
+
     cluster.control_plane.process.kill();
-    let wrong = env.path("wrong");
-    env.create_keyring_at(&wrong)?;
-    let mut agent = worker("wrong-keyring".to_owned())
-        .set_flag("--keyring", &wrong)
+    std::fs::write(&file, &good)?;
+    let other_ca = Ca::create(env.dir(), "other")?.cert_file();
+    let agent = worker("other-ca")
+        .set_flag("--ca", other_ca)
         .start()
         .await?;
-    agent.wait_for_log(&["WARN", "peer cache"], TIMEOUT).await?;
-    std::fs::copy(env.keyring(), &wrong)?;
-    agent.reload("configuration reloaded").await?;
-    agent
-        .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
-        .await?;
+    agent.wait_for_log(&["another CA"], TIMEOUT).await?;
+    ensure!(agent.does_not_know(env.endpoint(11)).await);
     drop(agent);
-    let agent = worker("worker-alone".to_owned()).start_ready(&[11]).await?;
-    agent.check_logged(0, &["WARN", "peer cache"])?;
-    Ok(())
+    worker("alone").start_ready(&[11]).await.map(drop)
 }

@@ -23,8 +23,6 @@ const HOUR: i64 = 3600;
 const REACTION_TIME: Duration = secs(4);
 /// Enough watches for both apiservers.
 const WATCHES: usize = 6;
-/// A worker and a core member exchange datagrams every 4 s, with a jitter of a fifth.
-const MAX_GOSSIP_AGE_S: f64 = 6.0;
 
 /// The machine's clock with an offset in seconds.
 #[derive(Default)]
@@ -103,18 +101,13 @@ impl ShiftedAgent {
         std::mem::take(&mut *self.notices.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether gossip has recently received something from a live node with this name.
+    /// Whether gossip knows a live node with this name.
     async fn hears(&self, name: &str) -> Result<bool> {
         let status: Value = serde_json::from_str(&admin_page(self.agent.admin, "/status").await?)?;
         let peers = status["peers"].as_array().context("a list of peers")?;
-        let is_recent = |peer: &Value| {
-            peer["last_heard_s"]
-                .as_f64()
-                .is_some_and(|age| age < MAX_GOSSIP_AGE_S)
-        };
         Ok(peers
             .iter()
-            .any(|peer| peer["name"] == name && peer["alive"] == true && is_recent(peer)))
+            .any(|peer| peer["name"] == name && peer["alive"] == true))
     }
 
     fn client(&self, env: &TestEnv, path: &str) -> Result<Client> {

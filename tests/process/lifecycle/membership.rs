@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::commands::doctor::{checks, expect};
-use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, live_peers};
 use crate::support::raw_client::{check_all_kept, connect_nine};
 use crate::support::*;
 
@@ -80,12 +80,12 @@ impl Node {
 }
 
 /// Waits until an agent lists the node once, as live and with this role, and its view agrees.
-async fn wait_for_role(observer: &Agent, is_core: bool) -> Result<()> {
+async fn wait_for_role(observer: &Agent, role: &str) -> Result<()> {
     let has_role = async || {
         let status = observer.status().await.unwrap_or_default();
         let peers = status["peers"].as_array().into_iter().flatten();
         let entries: Vec<_> = peers.filter(|peer| peer["name"] == "node").collect();
-        matches!(entries[..], [peer] if peer["alive"] == true && peer["core"] == is_core)
+        matches!(entries[..], [peer] if peer["alive"] == true && peer["role"] == role)
     };
     observer
         .wait_until("the new role", START_TIMEOUT, has_role)
@@ -97,7 +97,7 @@ async fn wait_for_role(observer: &Agent, is_core: bool) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_worker_becomes_a_core_member_and_a_worker_again() -> Result<()> {
+async fn a_worker_becomes_a_control_plane_node_and_a_worker_again() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, [full, reader, _]) = (&cluster.env, cluster.keyrings()?);
     let mut node = Node::new(env)?;
@@ -110,7 +110,7 @@ async fn a_worker_becomes_a_core_member_and_a_worker_again() -> Result<()> {
     node.write_keyring(&full)?;
     node.settings["apiservers"] = json!([env.endpoint(12)]);
     node.restart(&mut agent).await?;
-    wait_for_role(&cluster.control_plane, true).await?;
+    wait_for_role(&cluster.control_plane, "control-plane").await?;
     let worker = &cluster.worker;
     worker
         .wait_for_state(env.endpoint(12), "ready", START_TIMEOUT)
@@ -121,10 +121,14 @@ async fn a_worker_becomes_a_core_member_and_a_worker_again() -> Result<()> {
     node.write_keyring(&reader)?;
     node.settings["apiservers"] = json!([]);
     node.restart(&mut agent).await?;
-    wait_for_role(&cluster.control_plane, false).await?;
-    let is_forgotten = async || worker.does_not_know(env.endpoint(12)).await;
+    wait_for_role(&cluster.control_plane, "worker").await?;
+    let is_worker = async || {
+        live_peers(worker)
+            .await
+            .is_ok_and(|peers| peers == ["first"])
+    };
     worker
-        .wait_until("the apiserver is forgotten", START_TIMEOUT, is_forgotten)
+        .wait_until("the record is gone", START_TIMEOUT, is_worker)
         .await?;
     agent.reload(RELOADED).await?;
     check_all_kept(&mut clients, &agent).await
@@ -141,7 +145,7 @@ async fn a_node_that_leaves_forgets_its_cluster() -> Result<()> {
     let mut agent = node.manager.agent.start_ready(&[11]).await?;
     let _clients = connect_nine(env, &agent).await?;
     let state = env.path("node-state");
-    let files = ["ca-in-force", "endpoints", "names", "peers"].map(|name| state.join(name));
+    let files = ["ca-in-force", "learnt.json", "names"].map(|name| state.join(name));
     let is_stored = async || files.iter().all(|file| file.exists());
     agent
         .wait_until("the state is stored", TIMEOUT, is_stored)

@@ -55,11 +55,12 @@ impl Setup {
         setup.env.check_serves(&agent).await?;
         let is_stored = async || {
             let state = |name| setup.env.path("worker-state").join(name).exists();
-            ["ca-in-force", "endpoints", "peers"].into_iter().all(state)
+            state("ca-in-force")
         };
         agent
             .wait_until("the state is stored", TIMEOUT, is_stored)
             .await?;
+        gossip_cluster::wait_until_cached(&setup.env, 11).await?;
         agent.stop().await?;
         Ok(setup)
     }
@@ -201,7 +202,6 @@ async fn the_cached_endpoints_are_used_without_the_keyring() -> Result<()> {
             .check_file("reader", damage, waiting, "keyring-file")
             .await?;
     }
-    // A keyring of another cluster does not open the peer cache.
     setup.control_plane.process.kill();
     DELETE(&setup.env.path("reader"))?;
     setup.env.create_keyring_at(&setup.env.path("reader"))?;
@@ -242,9 +242,12 @@ async fn the_state_directory_holds_no_secret() -> Result<()> {
 #[tokio::test]
 async fn no_single_file_of_the_state_directory_is_needed() -> Result<()> {
     let mut setup = Setup::start(no_settings).await?;
-    setup.control_plane.process.kill();
     let (state, kept) = (setup.env.path("worker-state"), setup.env.path("kept"));
-    for name in ["started", "ca-in-force", "peers", "endpoints", "generation"] {
+    for name in ["learnt.json", "started", "ca-in-force"] {
+        // Only gossip can replace the learnt addresses.
+        if name == "started" {
+            setup.control_plane.process.kill();
+        }
         for damage in [DELETE, GARBLE] {
             let path = state.join(name);
             fs::copy(&path, &kept)?;

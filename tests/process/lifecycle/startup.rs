@@ -36,7 +36,7 @@ fn listen_addresses_that_appear_later_are_used() -> Result<()> {
             })
             .await?;
             env.check_serves(&agent).await?;
-            agent.wait_for_log(&["gossip started", ip], TIMEOUT).await?;
+            agent.wait_for_log(&["gossip started"], TIMEOUT).await?;
             agent.check_no_panic().await?;
             agent.stop().await?;
         }

@@ -2,10 +2,6 @@
 
 use std::path::PathBuf;
 
-use prismesh::internal::engine::Endpoint;
-use prismesh::internal::gossip::crypto::open_file;
-
-use super::attacker::{CLUSTER, read_keyring};
 use crate::support::*;
 
 /// Host number of the first control-plane node, whose name is `first`.
@@ -90,18 +86,12 @@ pub(crate) async fn live_peers(agent: &Agent) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Waits until the peer cache of the worker holds the apiserver on a host. The file begins with its
-/// endpoints.
+/// Waits until the worker's file of learnt addresses has the apiserver on a host.
 pub(crate) async fn wait_until_cached(env: &TestEnv, host: u8) -> Result<()> {
-    let keyring = read_keyring(&env.keyring())?;
     let is_cached = async || {
-        let file = std::fs::read(env.path("worker-state/peers")).unwrap_or_default();
-        let stored: Vec<Endpoint> = open_file(&file, &keyring, CLUSTER).unwrap_or_default();
-        stored
-            .iter()
-            .any(|endpoint| endpoint.addr() == env.endpoint(host))
+        let file = std::fs::read_to_string(env.path("worker-state/learnt.json"));
+        file.is_ok_and(|text| text.contains(&env.endpoint(host).to_string()))
     };
-    wait_until("the endpoint is in the cache", TIMEOUT, is_cached)
-        .await
-        .map(drop)
+    wait_until("the endpoint is in the file", TIMEOUT, is_cached).await?;
+    Ok(())
 }

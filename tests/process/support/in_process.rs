@@ -10,7 +10,7 @@ use prismesh::internal::agent::policy_engine::PolicyEngine;
 use prismesh::internal::agent::{Agent, Sockets};
 use prismesh::internal::config::{Config, Sources};
 use prismesh::internal::engine::Engine;
-use prismesh::internal::gossip::crypto::Keyring;
+use prismesh::internal::gossip::Keyring;
 use prismesh::internal::names::SystemResolver;
 use prismesh::internal::probe::{PreviousCa, TlsProber, Trust};
 use prismesh::internal::world::real::{

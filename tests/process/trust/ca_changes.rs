@@ -345,7 +345,7 @@ async fn endpoints_outside_allow_cidrs_get_no_new_clients() -> Result<()> {
     agent
         .wait_for_state(outside, "ready", START_TIMEOUT)
         .await?;
-    let cache = env.path("worker-state/peers");
+    let cache = env.path("worker-state/learnt.json");
     wait_until("the cache is written", TIMEOUT, async || cache.exists()).await?;
     sleep(secs(6)).await;
     agent.process.kill();

@@ -328,10 +328,9 @@ async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Resu
     let (state, target) = (shared.path("state"), shared.path("target"));
     fs::create_dir(&state)?;
     fs::write(&target, "precious\n")?;
-    for file in ["peers", "generation"] {
-        symlink(&target, state.join(file))?;
-        lchown(state.join(file), Some(OTHER), Some(OTHER))?;
-    }
+    let link = state.join("ca-in-force");
+    symlink(&target, &link)?;
+    lchown(&link, Some(OTHER), Some(OTHER))?;
     let keyring = shared.create_keyring("keyring", (ROOT, ROOT, 0o600))?;
     let agent = env
         .agent()
@@ -344,8 +343,7 @@ async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Resu
             failing == 1.0
         })
         .await?;
-    let generation = state.join("generation").display().to_string();
-    agent.wait_for_note(&generation).await?;
+    agent.wait_for_note(&link.display().to_string()).await?;
     ensure!(fs::read(&target)? == b"precious\n");
     agent.check_no_panic().await
 }

@@ -1,23 +1,19 @@
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::*;
 use crate::engine::event::HealthState::{Down, NotReady, Ready, Suspect};
-use crate::engine::event::{Notice, Observation};
-use crate::engine::verdict::Level::{self, Degraded, Protected, Unprotected};
-use crate::gossip::KeyId;
-use crate::gossip::wire::AgentInfo;
+use crate::engine::event::{Notice, Observation, Role};
+use crate::engine::verdict::Level::{Degraded, Protected, Unprotected};
+use crate::gossip::Record;
+use crate::gossip::crypto::KeyId;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Node {
-    pub(crate) info: AgentInfo,
+    /// Has one observation for each apiserver.
+    pub(crate) record: Record,
     pub(crate) away: Option<Duration>,
-    /// One for each apiserver.
-    pub(crate) observations: Vec<Observation>,
-    endpoints: Vec<Endpoint>,
-    verdict: Option<Level>,
-    has_namesake: bool,
+    has_duplicate_name: bool,
 }
 
 /// What `cp-1` knows, ten minutes after its start.
@@ -25,7 +21,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     known: Vec<Explanation>,
     timeline: Timeline,
-    awaited: usize,
+    is_starting: bool,
     is_isolated: bool,
 }
 
@@ -48,17 +44,22 @@ impl Cluster {
         let observations: Vec<_> = (0..apiservers)
             .map(|at| seen(endpoint(at), Ready))
             .collect();
-        let node = |name, endpoints| Node {
-            info: AgentInfo {
+        let node = |name, endpoints: Vec<Endpoint>| Node {
+            record: Record {
                 name,
+                role: Some(if endpoints.is_empty() {
+                    Role::Worker
+                } else {
+                    Role::ControlPlane
+                }),
                 version: "0.1.0".to_owned(),
-                ..AgentInfo::default()
+                observations: observations.clone(),
+                endpoints,
+                verdict: Some(Protected),
+                ..Record::default()
             },
             away: None,
-            observations: observations.clone(),
-            endpoints,
-            verdict: Some(Protected),
-            has_namesake: false,
+            has_duplicate_name: false,
         };
         let core = (0..apiservers).map(|at| node(format!("cp-{}", at + 1), vec![endpoint(at)]));
         let workers = (1..=workers).map(|number| node(format!("worker-{number}"), Vec::new()));
@@ -67,7 +68,7 @@ impl Cluster {
             nodes: core.chain(workers).collect(),
             known: (0..apiservers).map(gossiped).collect(),
             timeline: Timeline::default(),
-            awaited: 0,
+            is_starting: false,
             is_isolated: false,
         }
     }
@@ -76,29 +77,26 @@ impl Cluster {
     pub(crate) fn set_state(&mut self, apiserver: usize, state: HealthState) {
         self.known[apiserver].state = state;
         for node in &mut self.nodes {
-            node.observations[apiserver].state = state;
+            node.record.observations[apiserver].state = state;
         }
     }
 
     pub(crate) fn view(&self) -> ClusterView {
-        let nodes = self.nodes.iter().map(|node| SurveyedNode {
-            name: &node.info.name,
-            is_core: !node.endpoints.is_empty(),
-            endpoints: node.endpoints.clone(),
+        let peers = self.nodes[1..].iter().map(|node| Peer {
+            record: &node.record,
+            address: endpoint(0).addr(),
             away: node.away,
-            observations: &node.observations,
-            info: Some(&node.info),
-            verdict: node.verdict,
-            has_namesake: node.has_namesake,
+            has_duplicate_name: node.has_duplicate_name,
         });
         let survey = Survey {
-            cluster: "test",
-            nodes: nodes.collect(),
-            awaited: self.awaited,
+            own: &self.nodes[0].record,
+            peers: peers.collect(),
+            is_starting: self.is_starting,
             is_isolated: self.is_isolated,
         };
         build(
-            survey,
+            "test",
+            &survey,
             &self.known,
             &self.timeline,
             Moment::START + 10 * MINUTE,
@@ -131,11 +129,11 @@ pub(crate) fn troubled(apiservers: usize, workers: usize) -> Cluster {
         match number % 20 {
             0 => node.away = Some(MINUTE),
             1 => node.away = Some(10 * MINUTE),
-            2 => node.verdict = [None, Some(Degraded), Some(Unprotected)][number % 3],
-            3 => node.info.version = number.to_string(),
-            4 => node.info.keys.push(KeyId([1; 4])),
+            2 => node.record.verdict = [None, Some(Degraded), Some(Unprotected)][number % 3],
+            3 => node.record.version = number.to_string(),
+            4 => node.record.keys.push(KeyId([1; 4])),
             5 => {
-                for (place, seen) in node.observations.iter_mut().enumerate() {
+                for (place, seen) in node.record.observations.iter_mut().enumerate() {
                     seen.state = [Ready, NotReady, Suspect, Down][(number / 20) >> (2 * place) & 3];
                 }
             }
@@ -159,24 +157,24 @@ fn a_cluster_of_live_and_protected_nodes_is_all_right() {
 fn suspect_and_down_are_no_disagreement() {
     let mut cluster = Cluster::new(3, 3);
     cluster.set_state(1, Down);
-    cluster.nodes[4].observations[1].state = Suspect;
+    cluster.nodes[4].record.observations[1].state = Suspect;
     cluster.check(false, &["cp-2 is down: the reason []"]);
 }
 
 #[test]
 fn the_minority_disagrees_also_if_it_is_this_node() {
     let mut cluster = Cluster::new(2, 2);
-    cluster.nodes[3].observations[1].state = Down;
+    cluster.nodes[3].record.observations[1].state = Down;
     let worker = "cp-2 is not ready for 1 node, unlike for 3 nodes [worker-2] reported";
     cluster.check(false, &[worker]);
-    cluster.nodes[2].observations[1].state = Down;
+    cluster.nodes[2].record.observations[1].state = Down;
     let tie = "cp-2 is not ready for 2 nodes, unlike for 2 nodes [worker-1 worker-2] reported";
     cluster.check(false, &[tie]);
 
     cluster.set_state(1, Ready);
     (
         cluster.known[1].state,
-        cluster.nodes[0].observations[1].state,
+        cluster.nodes[0].record.observations[1].state,
     ) = (Down, Down);
     let own = "cp-2 is not ready for 1 node, unlike for 3 nodes [cp-1]";
     cluster.check(false, &["cp-2 is down: the reason []", own]);
@@ -186,7 +184,7 @@ fn the_minority_disagrees_also_if_it_is_this_node() {
 fn workers_cannot_change_the_state_of_an_apiserver_or_invent_one() {
     let mut cluster = Cluster::new(1, 50);
     for node in &mut cluster.nodes[1..] {
-        node.observations = vec![seen(endpoint(0), Down), seen(endpoint(99), Ready)];
+        node.record.observations = vec![seen(endpoint(0), Down), seen(endpoint(99), Ready)];
     }
     let view = cluster.view();
     assert!(view.apiservers.len() == 1 && view.apiservers[0].state == Ready);
@@ -211,7 +209,7 @@ fn a_silent_worker_is_a_problem_unless_it_is_not_expected() {
 #[test]
 fn absent_workers_are_no_problem_if_the_expected_nodes_are_live() {
     let mut cluster = Cluster::new(2, 2);
-    (cluster.nodes[2].away, cluster.awaited) = (Some(MINUTE), 1);
+    (cluster.nodes[2].away, cluster.is_starting) = (Some(MINUTE), true);
     let is_all_right = |cluster: &Cluster, nodes| cluster.view().expecting(Some(nodes)).all_right;
     assert_eq!(
         [2, 3, 4].map(|nodes| is_all_right(&cluster, nodes)),
@@ -227,15 +225,18 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
     cluster
         .known
         .push(Explanation::example(endpoint(9), Source::Static, Ready));
-    cluster.nodes[0].observations.push(seen(endpoint(9), Ready));
+    cluster.nodes[0]
+        .record
+        .observations
+        .push(seen(endpoint(9), Ready));
     cluster.check(true, &[]);
-    cluster.nodes[3].observations.remove(1);
+    cluster.nodes[3].record.observations.remove(1);
     let lacking = "cp-2 is not ready for 1 node, unlike for 3 nodes [worker-2] reported";
     cluster.check(false, &[lacking]);
 
-    // A Report has no room for all apiservers.
+    // A report has no room for all apiservers.
     let mut cluster = Cluster::new(crate::engine::policy::MAX_OBSERVATIONS + 1, 1);
-    cluster.nodes[1].observations.pop();
+    cluster.nodes[1].record.observations.pop();
     cluster.check(true, &[]);
 }
 
@@ -255,7 +256,7 @@ fn a_dead_apiserver_that_has_left_the_service_is_a_note() {
 #[test]
 fn two_workers_with_one_name_are_a_problem() {
     let mut cluster = Cluster::new(1, 1);
-    cluster.nodes[1].has_namesake = true;
+    cluster.nodes[1].has_duplicate_name = true;
     let clones = "Two machines share the name of 1 node; set `node` [worker-1] reported";
     cluster.check(false, &[clones]);
 }
@@ -263,7 +264,8 @@ fn two_workers_with_one_name_are_a_problem() {
 #[test]
 fn a_replaced_control_plane_node_leaves_its_address_to_its_successor() {
     let mut cluster = Cluster::new(3, 0);
-    (cluster.nodes[1].away, cluster.nodes[1].endpoints) = (Some(60 * MINUTE), vec![endpoint(2)]);
+    (cluster.nodes[1].away, cluster.nodes[1].record.endpoints) =
+        (Some(60 * MINUTE), vec![endpoint(2)]);
     let away = "No gossip from 1 node of the control plane [cp-2]";
     cluster.check(false, &[away]);
     let names: Vec<_> = cluster
@@ -303,6 +305,15 @@ fn a_control_plane_node_that_is_silent_and_unlisted_leaves_the_view() {
 }
 
 #[test]
+fn a_listed_apiserver_whose_node_is_unknown_is_a_problem() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.nodes.remove(1);
+    cluster.known[1].sources = vec![Source::Service];
+    let text = "No gossip from the node of 10.0.0.1:6443, which the Service lists []";
+    cluster.check(false, &[text]);
+}
+
+#[test]
 fn each_node_that_is_not_protected_is_a_problem() {
     for (verdict, text) in [
         (
@@ -316,7 +327,7 @@ fn each_node_that_is_not_protected_is_a_problem() {
         (None, "No verdict yet from 1 node"),
     ] {
         let mut cluster = Cluster::new(1, 2);
-        cluster.nodes[2].verdict = verdict;
+        cluster.nodes[2].record.verdict = verdict;
         cluster.check(false, &[&format!("{text} [worker-2] reported")]);
         assert!(!cluster.view().expecting(Some(3)).all_right);
     }
@@ -325,8 +336,8 @@ fn each_node_that_is_not_protected_is_a_problem() {
 #[test]
 fn other_versions_and_keys_are_problems() {
     let mut cluster = Cluster::new(2, 1);
-    cluster.nodes[1].info.version = "0.2.0".to_owned();
-    cluster.nodes[2].info.keys.push(KeyId([1; 4]));
+    cluster.nodes[1].record.version = "0.2.0".to_owned();
+    cluster.nodes[2].record.keys.push(KeyId([1; 4]));
     let version = "Another version than this node's 0.1.0 on 1 node [cp-2]";
     let keys = "Other keys than this node's on 1 node [worker-1] reported";
     cluster.check(false, &[version, keys]);
@@ -335,12 +346,12 @@ fn other_versions_and_keys_are_problems() {
 #[test]
 fn an_incomplete_view_is_not_all_right() {
     let mut cluster = Cluster::new(1, 0);
-    cluster.awaited = 2;
+    cluster.is_starting = true;
     cluster.check(
         false,
-        &["This agent has just started, and awaits 2 nodes []"],
+        &["This agent has just started, and may not know all nodes yet []"],
     );
-    (cluster.awaited, cluster.is_isolated) = (0, true);
+    (cluster.is_starting, cluster.is_isolated) = (false, true);
     cluster.check(false, &["This node is isolated; see `prismesh status` []"]);
 }
 
@@ -352,20 +363,29 @@ fn a_dead_load_balancer_is_a_note() {
         Source::LoadBalancer,
         Down,
     ));
-    cluster.nodes[1].observations.push(seen(endpoint(9), Ready));
-    cluster.nodes[2].observations.push(seen(endpoint(9), Down));
+    cluster.nodes[1]
+        .record
+        .observations
+        .push(seen(endpoint(9), Ready));
+    cluster.nodes[2]
+        .record
+        .observations
+        .push(seen(endpoint(9), Down));
     cluster.check(true, &["load balancer is down: the reason []"]);
 }
 
 #[test]
 fn an_apiserver_with_two_addresses_has_the_state_of_the_better_one() {
     let mut cluster = Cluster::new(2, 1);
-    cluster.nodes[1].endpoints.push(endpoint(9));
+    cluster.nodes[1].record.endpoints.push(endpoint(9));
     cluster
         .known
         .push(Explanation::example(endpoint(9), Source::Gossip, Down));
-    cluster.nodes[2].observations[1].state = Down;
-    cluster.nodes[2].observations.push(seen(endpoint(9), Ready));
+    cluster.nodes[2].record.observations[1].state = Down;
+    cluster.nodes[2]
+        .record
+        .observations
+        .push(seen(endpoint(9), Ready));
     cluster.check(true, &[]);
     let shares: Vec<_> = cluster
         .view()

@@ -5,9 +5,9 @@
 //! rotating a line rotates every key that depends on it:
 //!
 //! ```text
-//! secret ──┬── core secret      traffic between core members
+//! secret ──┬── core secret      chitchat among control-plane nodes
 //!          ├── signing seed     Ed25519; its verifying key ──┐
-//!          └── group secret     datagrams, peer cache ───────┴── reader part (64 bytes)
+//!          └── group secret     all other datagrams ─────────┴── reader part (64 bytes)
 //! ```
 //!
 //! A *reader* key is the reader part alone. Its holder can exchange datagrams with the cluster and
@@ -99,7 +99,7 @@ impl KeyKind {
         match self {
             KeyKind::Full => {
                 "# prismesh full keyring, one key a line: the first seals and signs, any opens and verifies.\n\
-                 # Keep it secret and on core members only: its holder can sign for every control plane.\n\
+                 # Keep it secret and on control-plane nodes only: its holder can sign for all of them.\n\
                  # All other nodes need what `prismesh key reader` prints.\n"
             }
             KeyKind::Reader => {
@@ -322,7 +322,7 @@ impl Keyring {
         })
     }
 
-    /// Reads the keyring file of one node. A core member signs what it says of itself, so a reader
+    /// Reads the keyring file of one node. A control-plane node signs what it says of itself, so a reader
     /// keyring is of no use to it.
     pub fn parse_for(file: &[u8], core: bool) -> Result<Keyring, KeyringError> {
         let keyring = Keyring::parse(file)?;

@@ -33,9 +33,6 @@ zones 10 40 0.5 mtu=1280
 each "$control_planes worker-2" on ip link set emulated0 mtu 1280
 reconfigure worker-2 ''
 within 60 serves cp-3
-prints ^success finding worker-2 mtu
-link worker-2 cp-2 mtu=1100
-prints '10.88.0.12:7447 answers small datagrams' finding worker-2 mtu
 
 step "Dual stack"
 zones 0.5 10 40

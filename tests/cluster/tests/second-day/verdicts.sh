@@ -37,7 +37,7 @@ verdicts() {
 
     step "A worker without UDP stays protected, but is a problem of the cluster unless it was deleted"
     on worker-1 iptables -I INPUT -p udp --sport 7447 -j DROP
-    within 60 has_verdict worker-1 protected 'slower.*UDP port 7447'
+    within 60 has_verdict worker-1 protected 'later without gossip: no answer from'
     on worker-1 'systemctl stop prismesh.socket prismesh; iptables -D INPUT -p udp --sport 7447 -j DROP'
     within 60 cluster_says '^Needs attention: .* 3 of 4 nodes live'
     within 15 cluster_says '^All right' --nodes 3

@@ -1,0 +1,140 @@
+//! The file in which the agent keeps what gossip has taught it, for a start during an outage.
+//!
+//! The file is plain JSON, because clients must be served without a keyring too. Its addresses are no
+//! secret, and an apiserver gets no client before its certificate is verified.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::config::access;
+use crate::engine::Endpoint;
+use crate::world::Store;
+
+const MAX_FILE_BYTES: usize = 16 << 10;
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Learnt {
+    /// The setting `cluster`.
+    pub(super) cluster: String,
+    /// The SHA-256 fingerprints of the CA's certificates. Empty if no CA was ever in force.
+    pub(super) ca: BTreeSet<String>,
+    pub(super) apiservers: BTreeSet<Endpoint>,
+    /// The gossip addresses of control-plane nodes.
+    pub(super) peers: BTreeSet<SocketAddr>,
+}
+
+impl Learnt {
+    /// While a CA is rotated, its bundle has the old and the new certificate.
+    fn is_of_same_cluster(&self, other: &Learnt) -> bool {
+        let is_unknown = self.ca.is_empty() || other.ca.is_empty();
+        self.cluster == other.cluster && (is_unknown || !self.ca.is_disjoint(&other.ca))
+    }
+}
+
+/// Passes the file's content to `restore`, and then writes each change of `learnt`. A slow disk
+/// delays nothing else.
+pub(super) async fn follow(
+    store: Arc<dyn Store>,
+    path: PathBuf,
+    learnt: watch::Sender<Learnt>,
+    restore: impl AsyncFnOnce(Learnt),
+) {
+    let mut written = match read(&*store, &path).await {
+        Ok(found) => found,
+        Err(error) => {
+            if error.kind() != io::ErrorKind::NotFound {
+                warn!(path = %path.display(), %error, "the learnt addresses are ignored");
+            }
+            Learnt::default()
+        }
+    };
+    if learnt.borrow().is_of_same_cluster(&written) {
+        learnt.send_modify(|current| {
+            current.apiservers.extend(&written.apiservers);
+            current.peers.extend(&written.peers);
+            if current.ca.is_empty() {
+                current.ca.clone_from(&written.ca);
+            }
+        });
+        restore(written.clone()).await;
+    } else if written != Learnt::default() {
+        info!(path = %path.display(), "the learnt addresses are ignored: they belong to another CA or `cluster`");
+    }
+
+    let mut changes = learnt.subscribe();
+    loop {
+        // A file that was ignored by mistake stays until there is something better.
+        let is_news =
+            |now: &Learnt| *now != written && !(now.apiservers.is_empty() && now.peers.is_empty());
+        let Ok(latest) = changes.wait_for(is_news).await.map(|latest| latest.clone()) else {
+            return;
+        };
+        let json = serde_json::to_vec_pretty(&latest).expect("strings and addresses");
+        // The agent's store reports and repeats a failed write.
+        let _ = store.write(&path, &json).await;
+        written = latest;
+        tokio::time::sleep(MIN_WRITE_INTERVAL).await;
+    }
+}
+
+/// Fails if another user could have chosen the content.
+async fn read(store: &dyn Store, path: &Path) -> io::Result<Learnt> {
+    access::state_directory(path, &store.access(path).await?, store.user())
+        .map_err(|invalid| io::Error::other(invalid.problem))?;
+    Ok(serde_json::from_slice(
+        &store.read(path, MAX_FILE_BYTES).await?,
+    )?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::state_files::LEARNT;
+    use crate::world::testing::{Disk, released_samples};
+
+    /// Starts with this file and CA. Returns the apiservers that the driver gets.
+    async fn restored(file: &[u8], ca: &[&str]) -> usize {
+        let disk = Arc::new(Disk::default());
+        disk.put(LEARNT, file.to_vec());
+        let learnt = watch::Sender::new(Learnt {
+            cluster: "sample".to_owned(),
+            ca: ca.iter().map(|one| (*one).to_owned()).collect(),
+            ..Learnt::default()
+        });
+        let mut count = 0;
+        let restore = async |found: Learnt| count = found.apiservers.len();
+        let task = follow(
+            disk.clone(),
+            Path::new("/state").join(LEARNT),
+            learnt,
+            restore,
+        );
+        let _ = tokio::time::timeout(Duration::from_mins(1), task).await;
+        if ca.len() < 2 {
+            assert_eq!(disk.file(LEARNT).unwrap(), file, "nothing new was learnt");
+        }
+        count
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn the_file_counts_only_with_the_same_ca() {
+        for release in released_samples() {
+            let file = std::fs::read(release.join(LEARNT)).unwrap();
+            assert_eq!(restored(&file, &["0123"]).await, 2);
+            assert_eq!(restored(&file, &["0123", "4567"]).await, 2, "a rotation");
+            assert_eq!(restored(&file, &[]).await, 2, "the CA cannot be read");
+            assert_eq!(restored(&file, &["4567"]).await, 0);
+            assert_eq!(restored(&file[..40], &["0123"]).await, 0, "damaged");
+        }
+    }
+}

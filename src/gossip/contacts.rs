@@ -1,0 +1,350 @@
+//! The addresses to which this node reports, and the signed records that have come from there.
+//!
+//! A *contact* is a seed, an address from an earlier run, or an address that another node has named.
+//! In each *round*, the node reports to the contacts that have answered as control-plane nodes. It
+//! tries the other contacts rarely, unless no control-plane node answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::message::{MAX_MEMBERS, Nonce, Referral, RoundTrip, Update};
+use super::peers::Sighting;
+use crate::engine::policy::SILENT_MEMBER_TIME;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+/// Some NATs forget a flow after 30 s of silence, and would then drop pushes.
+pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
+/// Between those limits, the interval follows the cluster's size, so that a control-plane node gets
+/// this number of reports each second.
+const REPORTS_PER_SECOND: u32 = 250;
+/// An unanswered report is repeated at each tick, up to this number of times in all.
+const ATTEMPTS: u8 = 5;
+/// Seeds are accepted beyond this number.
+const MAX_CONTACTS: usize = 64;
+
+/// The time between two rounds of a worker.
+pub(super) fn interval_for(cluster_size: u32) -> Duration {
+    Duration::from_secs((cluster_size / REPORTS_PER_SECOND).into())
+        .clamp(MIN_INTERVAL, MAX_INTERVAL)
+}
+
+pub(super) struct Contacts {
+    all: BTreeMap<SocketAddr, Contact>,
+    /// [`None`] if no seed is configured.
+    pub(super) seeds: Option<BTreeSet<SocketAddr>>,
+    /// The address by which other nodes name this control-plane node.
+    pub(super) own_address: Option<SocketAddr>,
+    pub(super) interval: Duration,
+    /// The number of live control-plane nodes at the last tick.
+    live_count: usize,
+    last_round: Instant,
+    next_round: Instant,
+}
+
+struct Contact {
+    identity: Identity,
+    /// The report that has no answer yet.
+    question: Option<Question>,
+    last_asked: Instant,
+    /// When the address was added, or last answered as a control-plane node.
+    last_useful: Instant,
+}
+
+/// What the last answer from an address has shown.
+pub(super) enum Identity {
+    Unknown,
+    Worker,
+    /// This node itself, or another address of a node that is known already.
+    Alias,
+    ControlPlane(Box<Member>),
+}
+
+/// What a control-plane node has signed.
+pub(super) struct Member {
+    pub(super) sighting: Sighting,
+    serial: u64,
+    pub(super) cluster_size: u32,
+    pub(super) round_trips: Vec<RoundTrip>,
+}
+
+struct Question {
+    nonce: Nonce,
+    attempts_left: u8,
+    /// The next attempt is sent at once, and not at the next tick.
+    is_due: bool,
+}
+
+impl Contact {
+    fn member(&self) -> Option<&Member> {
+        match &self.identity {
+            Identity::ControlPlane(member) => Some(member),
+            _ => None,
+        }
+    }
+
+    fn is_live(&self, now: Instant) -> bool {
+        self.member().is_some_and(|one| one.sighting.is_live(now))
+    }
+
+    fn ask(&mut self, now: Instant, attempts: u8) {
+        // The previous report was never answered.
+        if self.question.is_some() && self.member().is_none() {
+            self.identity = Identity::Unknown;
+        }
+        self.last_asked = now;
+        self.question = Some(Question {
+            nonce: rand::random(),
+            attempts_left: attempts,
+            is_due: true,
+        });
+    }
+}
+
+impl Contacts {
+    pub(super) fn new(now: Instant) -> Contacts {
+        Contacts {
+            all: BTreeMap::new(),
+            seeds: None,
+            own_address: None,
+            interval: MIN_INTERVAL,
+            live_count: 0,
+            last_round: now,
+            next_round: now + MIN_INTERVAL,
+        }
+    }
+
+    /// The control-plane nodes, including those that have been silent for a few minutes.
+    pub(super) fn members(&self) -> impl Iterator<Item = &Member> + Clone {
+        self.all.values().filter_map(Contact::member)
+    }
+
+    pub(super) fn live(&self, now: Instant) -> impl Iterator<Item = &Member> {
+        self.members().filter(move |one| one.sighting.is_live(now))
+    }
+
+    pub(super) fn identities(&self) -> impl Iterator<Item = (SocketAddr, &Identity)> {
+        (self.all.iter()).map(|(address, one)| (*address, &one.identity))
+    }
+
+    pub(super) fn set_seeds(&mut self, now: Instant, seeds: Option<BTreeSet<SocketAddr>>) {
+        let addresses = seeds.clone().unwrap_or_default();
+        self.seeds = seeds;
+        self.add(now, &addresses);
+    }
+
+    /// Reports to those of these addresses that are new.
+    pub(super) fn add<'a>(&mut self, now: Instant, new: impl IntoIterator<Item = &'a SocketAddr>) {
+        for &address in new {
+            if self.all.contains_key(&address) || Some(address) == self.own_address {
+                continue;
+            }
+            if self.all.len() >= MAX_CONTACTS && !self.make_room(now) && !self.is_seed(address) {
+                continue;
+            }
+            let mut contact = Contact {
+                identity: Identity::Unknown,
+                question: None,
+                last_asked: now,
+                last_useful: now,
+            };
+            contact.ask(now, ATTEMPTS);
+            self.all.insert(address, contact);
+        }
+    }
+
+    /// Removes the least useful contact. Seeds and live control-plane nodes stay.
+    fn make_room(&mut self, now: Instant) -> bool {
+        let spare = (self.all.iter())
+            .filter(|(address, one)| !self.is_seed(**address) && !one.is_live(now));
+        let worst = spare.min_by_key(|(_, one)| (one.member().is_some(), one.last_useful));
+        let Some((&address, _)) = worst else {
+            return false;
+        };
+        self.all.remove(&address);
+        true
+    }
+
+    fn is_seed(&self, address: SocketAddr) -> bool {
+        (self.seeds.as_ref()).is_some_and(|seeds| seeds.contains(&address))
+    }
+
+    /// Brings the next round forward. In a large cluster the nodes spread out, because they all
+    /// notice a fault at the same moment.
+    pub(super) fn report_soon(&mut self, now: Instant) {
+        let earliest = now.max(self.last_round + self.interval / 5);
+        let spread = (self.interval.saturating_sub(MIN_INTERVAL) / 5).mul_f64(rand::random());
+        self.next_round = self.next_round.min(earliest + spread);
+    }
+
+    /// Repeats unanswered reports, and starts a round if it is due. `interval` is the time until the
+    /// round after that.
+    pub(super) fn tick(&mut self, now: Instant, interval: Duration) {
+        for question in self.all.values_mut().flat_map(|one| &mut one.question) {
+            question.is_due = true;
+        }
+        // A node that was known by a virtual address may still answer at its own.
+        let live_count = self.live(now).count();
+        for contact in self.all.values_mut() {
+            if live_count < self.live_count && matches!(contact.identity, Identity::Alias) {
+                contact.ask(now, ATTEMPTS);
+            }
+        }
+        self.live_count = live_count;
+        if now < self.next_round {
+            return;
+        }
+        (self.last_round, self.interval) = (now, interval);
+        self.next_round = now + interval.mul_f64(rand::random_range(0.9..1.0));
+
+        let is_searching = self.live(now).next().is_none();
+        let seeds = self.seeds.clone().unwrap_or_default();
+        self.all.retain(|address, contact| {
+            if now < contact.last_useful + SILENT_MEMBER_TIME {
+                return true;
+            }
+            if contact.member().is_some() {
+                contact.identity = Identity::Unknown;
+            }
+            // A node that is cut off keeps all addresses, however long that lasts.
+            is_searching || seeds.contains(address)
+        });
+        for contact in self.all.values_mut() {
+            if contact.is_live(now) {
+                contact.ask(now, ATTEMPTS);
+            } else if is_searching
+                || contact.member().is_some()
+                || now >= contact.last_asked + MAX_INTERVAL
+            {
+                contact.ask(now, 1);
+            }
+        }
+    }
+
+    /// The receiver and the nonce of each report that must be sent now.
+    pub(super) fn take_due(&mut self) -> Vec<(SocketAddr, Nonce)> {
+        let mut due = Vec::new();
+        for (address, contact) in &mut self.all {
+            if let Some(question) = &mut contact.question
+                && question.is_due
+                && question.attempts_left > 0
+            {
+                question.is_due = false;
+                question.attempts_left -= 1;
+                due.push((*address, question.nonce));
+            }
+        }
+        due
+    }
+
+    /// The contact whose open report has this nonce. The source address of an answer proves nothing.
+    pub(super) fn asked_with(&self, nonce: Nonce) -> Option<SocketAddr> {
+        let mut all = self.all.iter();
+        let (address, _) =
+            all.find(|(_, one)| (one.question.as_ref()).is_some_and(|open| open.nonce == nonce))?;
+        Some(*address)
+    }
+
+    /// The contact for which this push is news. A push carries no nonce, so it can only change a
+    /// record that is live, and does not keep that record alive.
+    pub(super) fn behind(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
+        let member = self.live(now).find(|one| {
+            one.sighting.record.instance == push.record.instance && one.serial < push.serial
+        })?;
+        Some(member.sighting.address)
+    }
+
+    pub(super) fn handle_referral(&mut self, now: Instant, from: SocketAddr, referral: &Referral) {
+        if let Some(contact) = self.all.get_mut(&from) {
+            contact.identity = Identity::Worker;
+            // While a cluster starts, the worker may know more at the next attempt.
+            if !referral.members.is_empty() {
+                contact.question = None;
+            }
+        }
+        // Otherwise a thief could refer to itself without end.
+        if self.is_seed(from) {
+            self.add(now, referral.members.iter().take(MAX_MEMBERS));
+        }
+    }
+
+    /// Applies an answer whose signature is valid. `is_own`: this node has answered itself.
+    pub(super) fn handle_answer(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        answer: Update,
+        is_own: bool,
+    ) {
+        let is_known = self.live(now).any(|Member { sighting, .. }| {
+            sighting.record.instance == answer.record.instance && sighting.address != from
+        });
+        if is_own || is_known {
+            if let Some(contact) = self.all.get_mut(&from) {
+                (contact.identity, contact.question) = (Identity::Alias, None);
+            }
+            return;
+        }
+
+        self.follow_members(now, from, &answer);
+        let Some(contact) = self.all.get_mut(&from) else {
+            return;
+        };
+        let previous = contact.member().map(|one| &one.sighting);
+        let member = Member {
+            sighting: Sighting::new(now, self.next_round, from, answer.record, previous),
+            serial: answer.serial,
+            cluster_size: answer.cluster_size,
+            round_trips: answer.round_trips,
+        };
+        contact.identity = Identity::ControlPlane(Box::new(member));
+        (contact.question, contact.last_useful) = (None, now);
+    }
+
+    /// Applies a push whose signature is valid.
+    pub(super) fn handle_push(&mut self, now: Instant, from: SocketAddr, push: Update) {
+        self.follow_members(now, from, &push);
+        let Some(contact) = self.all.get_mut(&from) else {
+            return;
+        };
+        // An answer that is under way may be older than the push, so its nonce is replaced.
+        if push.is_last || contact.question.is_some() {
+            contact.question = Some(Question {
+                nonce: rand::random(),
+                attempts_left: ATTEMPTS,
+                is_due: false,
+            });
+        }
+        if let Identity::ControlPlane(member) = &mut contact.identity {
+            (member.sighting.record, member.serial) = (push.record, push.serial);
+        }
+    }
+
+    /// Reports at once to the control-plane nodes that have joined or returned.
+    fn follow_members(&mut self, now: Instant, from: SocketAddr, update: &Update) {
+        let known = self.all.get(&from).and_then(Contact::member);
+        let before = known.map(|one| one.sighting.record.members.clone());
+        self.handle_members(now, &before.unwrap_or_default(), &update.record.members);
+    }
+
+    /// A list of live control-plane nodes has changed from `before` to `members`.
+    pub(super) fn handle_members(
+        &mut self,
+        now: Instant,
+        before: &[SocketAddr],
+        members: &[SocketAddr],
+    ) {
+        for address in members.iter().filter(|one| !before.contains(one)) {
+            // A report that was sent just now may still be answered.
+            if let Some(contact) = self.all.get_mut(address)
+                && !contact.is_live(now)
+                && (contact.question.as_ref()).is_none_or(|open| open.attempts_left == 0)
+            {
+                contact.ask(now, ATTEMPTS);
+            }
+        }
+        self.add(now, members);
+    }
+}

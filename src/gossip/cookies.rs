@@ -1,0 +1,193 @@
+//! Cookies, which make a recorded request worthless. Reports and chitchat's messages are *requests*.
+//!
+//! ```text
+//! request:  cookie 16 | sequence number 8 | body
+//! retry:    cookie 16 | sequence number 8
+//! ```
+//!
+//! A cookie shows that the sender receives at its source address, like a token of QUIC (RFC 9000,
+//! section 8.1). A request without a valid cookie gets only a *retry*, with a new cookie. A retry is
+//! never longer than the request, so nobody can use a node to amplify traffic. The sequence number
+//! shows that a request is new, and an old request is dropped.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hmac::{Hmac, Mac as _};
+use sha2::Sha256;
+use tokio::time::Instant;
+
+use super::crypto::Kind;
+use super::reporters::MAX_NODES;
+use super::stats::DropReason;
+
+const COOKIE_LIFETIME: Duration = Duration::from_mins(10);
+const MAX_RECEIVERS: usize = 256;
+
+/// The front of a request, and the whole of a retry.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Header {
+    cookie: Cookie,
+    sequence: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Cookie {
+    /// Microseconds since the issuer's start. No two cookies have the same value.
+    issued: u64,
+    /// A keyed hash of `issued` and the address.
+    tag: [u8; 8],
+}
+
+impl Header {
+    pub(super) fn split(bytes: &[u8]) -> Option<(Header, &[u8])> {
+        let (issued, rest) = bytes.split_first_chunk()?;
+        let (tag, rest) = rest.split_first_chunk()?;
+        let (sequence, body) = rest.split_first_chunk()?;
+        let cookie = Cookie {
+            issued: u64::from_be_bytes(*issued),
+            tag: *tag,
+        };
+        let sequence = u64::from_be_bytes(*sequence);
+        Some((Header { cookie, sequence }, body))
+    }
+
+    pub(super) fn join(self, body: &[u8]) -> Vec<u8> {
+        let Header { cookie, sequence } = self;
+        let (issued, sequence) = (cookie.issued.to_be_bytes(), sequence.to_be_bytes());
+        [&issued, &cookie.tag, &sequence, body].concat()
+    }
+}
+
+/// The receiver's side: issues cookies, and admits each request once.
+pub(super) struct Issuer {
+    /// Keyed at random for each start.
+    hash: Hmac<Sha256>,
+    started: Instant,
+    last_issued: u64,
+    /// The cookie's time and the sequence number of the last request from each address. A sender that
+    /// restarts has other sequence numbers, but gets a later cookie.
+    admitted: BTreeMap<SocketAddr, (u64, u64)>,
+}
+
+impl Issuer {
+    pub(super) fn new(now: Instant) -> Issuer {
+        Issuer {
+            hash: Hmac::new_from_slice(&rand::random::<[u8; 32]>()).expect("any length will do"),
+            started: now,
+            last_issued: 0,
+            admitted: BTreeMap::new(),
+        }
+    }
+
+    /// The first request has no valid cookie, nor has the next request after a restart of the receiver.
+    pub(super) fn has_cookie(&self, now: Instant, from: SocketAddr, request: Header) -> bool {
+        let Cookie { issued, tag } = request.cookie;
+        let hash = self.hash_of(issued, from);
+        // A sender has two cookies if it reaches this node at two addresses. Only the newer one counts.
+        let newest = self.admitted.get(&from).map_or(0, |(issued, _)| *issued);
+        issued >= self.oldest(now).max(newest) && hash.verify_truncated_left(&tag).is_ok()
+    }
+
+    /// Admits a request with a valid cookie, unless it is older than the last one.
+    pub(super) fn admit(&mut self, from: SocketAddr, request: Header) -> Result<(), DropReason> {
+        let Header { cookie, sequence } = request;
+        match self.admitted.get(&from) {
+            Some(last) if (cookie.issued, sequence) <= *last => return Err(DropReason::Replayed),
+            None if self.admitted.len() >= MAX_NODES => return Err(DropReason::TableFull),
+            _ => {}
+        }
+        self.admitted.insert(from, (cookie.issued, sequence));
+        Ok(())
+    }
+
+    /// The retry for a request without a valid cookie.
+    pub(super) fn retry(&mut self, now: Instant, to: SocketAddr, request: Header) -> Header {
+        let issued = micros(now - self.started).max(self.last_issued + 1);
+        self.last_issued = issued;
+        let hash = self.hash_of(issued, to).finalize().into_bytes();
+        let tag = *hash.first_chunk().expect("SHA-256 has 32 bytes");
+        Header {
+            cookie: Cookie { issued, tag },
+            sequence: request.sequence,
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        let oldest = self.oldest(now);
+        self.admitted.retain(|_, (issued, _)| *issued >= oldest);
+    }
+
+    fn oldest(&self, now: Instant) -> u64 {
+        micros((now - self.started).saturating_sub(COOKIE_LIFETIME))
+    }
+
+    fn hash_of(&self, issued: u64, address: SocketAddr) -> Hmac<Sha256> {
+        let hash = self.hash.clone().chain_update(issued.to_be_bytes());
+        hash.chain_update(address.to_string())
+    }
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// The sender's side: keeps the cookie of each receiver.
+pub(super) struct Jar {
+    /// Begins at random, so that a retry from an earlier run matches no request.
+    sequence: u64,
+    receivers: BTreeMap<SocketAddr, Receiver>,
+}
+
+struct Receiver {
+    header: Header,
+    /// The last request, until it has been repeated once.
+    request: Option<(Kind, Vec<u8>)>,
+}
+
+impl Jar {
+    pub(super) fn new() -> Jar {
+        Jar {
+            sequence: rand::random::<u64>() >> 1,
+            receivers: BTreeMap::new(),
+        }
+    }
+
+    /// The plaintext of a new request.
+    pub(super) fn request(&mut self, to: SocketAddr, kind: Kind, body: Vec<u8>) -> Vec<u8> {
+        // A lost cookie costs only one retry.
+        if self.receivers.len() >= MAX_RECEIVERS {
+            self.receivers.clear();
+        }
+        self.sequence += 1;
+        let known = self.receivers.get(&to);
+        let header = Header {
+            cookie: known.map(|one| one.header.cookie).unwrap_or_default(),
+            sequence: self.sequence,
+        };
+        let plaintext = header.join(&body);
+        let receiver = Receiver {
+            header,
+            request: Some((kind, body)),
+        };
+        self.receivers.insert(to, receiver);
+        plaintext
+    }
+
+    /// Keeps the new cookie, and returns the request to repeat; [`None`] unless the retry answers the
+    /// last request.
+    pub(super) fn handle_retry(
+        &mut self,
+        from: SocketAddr,
+        retry: Header,
+    ) -> Option<(Kind, Vec<u8>)> {
+        let receiver = self.receivers.get_mut(&from)?;
+        if retry.sequence != receiver.header.sequence {
+            return None;
+        }
+        let (kind, body) = receiver.request.take()?;
+        receiver.header = retry;
+        Some((kind, retry.join(&body)))
+    }
+}

@@ -1,0 +1,170 @@
+//! Control-plane nodes find each other with chitchat, which spreads their addresses and heartbeats.
+//!
+//! They publish no values in chitchat, so each message fits into one datagram. A failure of chitchat
+//! only delays the news of a new control-plane node.
+
+use std::future::ready;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use chitchat::transport::{Socket, Transport};
+use chitchat::{
+    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable as _,
+    FailureDetectorConfig, Serializable as _, spawn_chitchat,
+};
+use tokio::sync::mpsc;
+
+use crate::engine::Beat;
+use crate::support::mutex::Mutex;
+use crate::world::BoxFuture;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// A dead member is in all messages for half of this time, and each restart leaves one behind.
+const DEAD_MEMBER_TIME: Duration = Duration::from_secs(30);
+/// chitchat keeps each member that it is told of, so it is restarted beyond this number.
+const MAX_KNOWN_MEMBERS: usize = 256;
+/// Further messages are dropped, as on a network.
+const QUEUE_CAPACITY: usize = 64;
+
+/// A message, with its sender or its receiver.
+type Addressed = (SocketAddr, ChitchatMessage);
+
+/// One run of chitchat, which ends when this is dropped.
+pub(super) struct Membership {
+    /// The address of this node.
+    pub(super) address: SocketAddr,
+    handle: ChitchatHandle,
+    incoming: mpsc::Sender<Addressed>,
+    outgoing: mpsc::Receiver<Addressed>,
+}
+
+impl Membership {
+    pub(super) async fn start(address: SocketAddr) -> anyhow::Result<Membership> {
+        let config = ChitchatConfig {
+            // The address names the member, and the keys are bound to the cluster. chitchat needs a
+            // new generation for each start, but does not compare generations.
+            chitchat_id: ChitchatId::new("", rand::random(), address),
+            cluster_id: String::new(),
+            gossip_interval: Beat::period(INTERVAL),
+            listen_addr: address,
+            seed_nodes: Vec::new(),
+            failure_detector_config: FailureDetectorConfig {
+                // A member is dead after about ten intervals without a heartbeat.
+                phi_threshold: 12.0,
+                sampling_window_size: 100,
+                initial_interval: INTERVAL,
+                dead_node_grace_period: DEAD_MEMBER_TIME,
+                ..FailureDetectorConfig::default()
+            },
+            marked_for_deletion_grace_period: DEAD_MEMBER_TIME,
+            catchup_callback: None,
+            extra_liveness_predicate: None,
+        };
+        let (incoming, received) = mpsc::channel(QUEUE_CAPACITY);
+        let (sent, outgoing) = mpsc::channel(QUEUE_CAPACITY);
+        let transport = QueueTransport(Mutex::new(Some(Queues { received, sent })));
+        Ok(Membership {
+            address,
+            handle: spawn_chitchat(config, Vec::new(), &transport).await?,
+            incoming,
+            outgoing,
+        })
+    }
+
+    /// The addresses of the other live members; [`None`] if chitchat must be restarted.
+    pub(super) async fn live_members(&self) -> Option<Vec<SocketAddr>> {
+        let chitchat = self.handle.chitchat().lock_owned().await;
+        if self.incoming.is_closed() || chitchat.node_states().len() > MAX_KNOWN_MEMBERS {
+            return None;
+        }
+        let mut members = Vec::from_iter(chitchat.live_nodes().map(|id| id.gossip_advertise_addr));
+        members.retain(|address| *address != self.address);
+        members.sort_unstable();
+        members.dedup();
+        Some(members)
+    }
+
+    /// Starts an exchange with a control-plane node that chitchat may not know.
+    pub(super) fn contact(&self, address: SocketAddr) {
+        // Fails only if chitchat has ended, which `live_members` reports.
+        let _ = self.handle.gossip(address);
+    }
+
+    /// Returns false if the message is malformed.
+    pub(super) fn receive(&self, from: SocketAddr, message: &[u8]) -> bool {
+        let Some(message) = decode(message) else {
+            return false;
+        };
+        let _ = self.incoming.try_send((from, message));
+        true
+    }
+
+    /// The next message to send; [`None`] if chitchat has ended. Cancel-safe.
+    pub(super) async fn next_message(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
+        loop {
+            let (to, message) = self.outgoing.recv().await?;
+            // The third message of an exchange carries only values.
+            if !matches!(message, ChitchatMessage::Ack { .. }) {
+                return Some((to, message.serialize_to_vec()));
+            }
+        }
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        self.handle.abort();
+    }
+}
+
+/// Accepts only messages without values, because chitchat would expand 20 bytes of those to 64 KiB.
+///
+/// ```text
+/// SYN:      magic 2 | version 1 | 0 | digest | cluster
+/// SYN-ACK:  magic 2 | version 1 | 1 | digest | blocks of values | 0
+/// digest:   count 2 | for each member: id | heartbeat and versions 24
+/// ```
+pub(super) fn decode(mut message: &[u8]) -> Option<ChitchatMessage> {
+    let ([.., kind], mut rest) = message.split_first_chunk::<4>()?;
+    for _ in 0..u16::deserialize(&mut rest).ok()? {
+        ChitchatId::deserialize(&mut rest).ok()?;
+        rest = rest.get(24..)?;
+    }
+    match (kind, rest) {
+        (0, _) | (1, [0]) => ChitchatMessage::deserialize(&mut message).ok(),
+        _ => None,
+    }
+}
+
+/// Gives chitchat two queues in place of a socket, so that its messages can be encrypted.
+struct QueueTransport(Mutex<Option<Queues>>);
+
+struct Queues {
+    received: mpsc::Receiver<Addressed>,
+    sent: mpsc::Sender<Addressed>,
+}
+
+impl Transport for QueueTransport {
+    fn open<'a: 'b, 'b>(&'a self, _: SocketAddr) -> BoxFuture<'b, anyhow::Result<Box<dyn Socket>>> {
+        let queues = self.0.lock().take().expect("chitchat opens one socket");
+        Box::pin(ready(Ok(Box::new(queues) as Box<dyn Socket>)))
+    }
+}
+
+impl Socket for Queues {
+    fn send<'a: 'b, 'b>(
+        &'a mut self,
+        to: SocketAddr,
+        message: ChitchatMessage,
+    ) -> BoxFuture<'b, anyhow::Result<()>> {
+        let _ = self.sent.try_send((to, message));
+        Box::pin(ready(Ok(())))
+    }
+
+    fn recv<'a: 'b, 'b>(&'a mut self) -> BoxFuture<'b, anyhow::Result<Addressed>> {
+        Box::pin(async {
+            let message = self.received.recv().await;
+            message.ok_or_else(|| anyhow::anyhow!("gossip has ended"))
+        })
+    }
+}

@@ -1,0 +1,258 @@
+//! The messages, and their encoding. This is the only user of bincode.
+//!
+//! Nodes of different versions must understand each other, so the format grows in these ways only:
+//!
+//! - Append a field to [`Record`], which is the last field of its messages, or to [`Referral`]. An older
+//!   build ignores the field. A newer build reads a missing field as zero, `false`, `None` or empty.
+//! - Append a variant to the list of a [`Code`]. An older build reads it as `None`.
+//!
+//! The limits in [`Record::is_valid`] cannot be raised, because an older build would drop the record.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::crypto::KeyId;
+use crate::engine::event::{ApiserverState, HealthState, Observation, Role};
+use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS};
+use crate::engine::verdict::Level;
+use crate::engine::{Endpoint, EndpointTag};
+
+/// The control-plane nodes that one message can name.
+pub(super) const MAX_MEMBERS: usize = 12;
+/// The round trips in one update.
+pub(super) const MAX_ROUND_TRIPS: usize = 8;
+/// As in DNS.
+const MAX_NAME_BYTES: usize = 253;
+const MAX_VERSION_BYTES: usize = 64;
+/// Limits the memory that a false length in a message can claim.
+const MAX_DECODED_BYTES: usize = 16 << 10;
+/// Zeros that stand for the fields that an older build does not send.
+const MISSING_FIELDS: [u8; 64] = [0; 64];
+
+/// Random bytes that tie an answer to one report.
+pub(super) type Nonce = [u8; 8];
+
+/// What a node says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Record {
+    /// Random for each start. It tells one node with two addresses from two nodes with one name.
+    pub instance: [u8; 8],
+    pub name: String,
+    #[serde(with = "code")]
+    pub role: Option<Role>,
+    pub version: String,
+    /// The primary key comes first.
+    pub keys: Vec<KeyId>,
+    pub has_full_keyring: bool,
+    #[serde(with = "code")]
+    pub verdict: Option<Level>,
+    #[serde(with = "observations")]
+    pub observations: Vec<Observation>,
+
+    // Only a control-plane node fills the next three fields, and they count only in a signed update.
+    /// Where other nodes reach the node's apiserver.
+    pub endpoints: Vec<Endpoint>,
+    /// [`None`] before the node's first probe of its apiserver.
+    #[serde(with = "code")]
+    pub status: Option<ApiserverState>,
+    /// The gossip addresses of the other control-plane nodes that are live in chitchat.
+    pub members: Vec<SocketAddr>,
+}
+
+/// What each node sends to each control-plane node every few seconds.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    pub nonce: Nonce,
+    /// The next report follows within this number of seconds.
+    pub interval_s: u8,
+    pub record: Record,
+}
+
+/// A control-plane node's answer to a report, or its push. It is always signed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Update {
+    /// The nonce of the report; [`None`] in a push.
+    pub nonce: Option<Nonce>,
+    /// Counts the changes that this instance has pushed.
+    pub serial: u64,
+    /// The agent stops. Its successor needs a report before it can push.
+    pub is_last: bool,
+    /// The number of live nodes.
+    pub cluster_size: u32,
+    /// The medians of nodes near the receiver. Empty in a push.
+    pub round_trips: Vec<RoundTrip>,
+    pub record: Record,
+}
+
+/// A worker's answer to a report. It is not signed, so it only says where to ask next.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Referral {
+    pub(super) nonce: Nonce,
+    pub(super) members: Vec<SocketAddr>,
+}
+
+/// The round trip to an endpoint, in five bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RoundTrip {
+    endpoint: [u8; 4],
+    /// On a logarithmic scale; [`u8::MAX`] if there is no measurement.
+    steps: u8,
+}
+
+impl Record {
+    pub(crate) fn is_control_plane(&self) -> bool {
+        self.role == Some(Role::ControlPlane)
+    }
+
+    /// Whether the record is small enough to keep, and its texts can be shown on a terminal.
+    pub(super) fn is_valid(&self) -> bool {
+        let is_printable = |text: &str| text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+        (1..=MAX_NAME_BYTES).contains(&self.name.len())
+            && self.version.len() <= MAX_VERSION_BYTES
+            && is_printable(&self.name)
+            && is_printable(&self.version)
+            && self.observations.len() <= MAX_OBSERVATIONS
+            && self.endpoints.len() <= MAX_ENDPOINTS_PER_MEMBER
+            && self.members.len() <= MAX_MEMBERS
+    }
+}
+
+impl RoundTrip {
+    /// The scale begins at 10 µs, and 254 steps of 6% reach 27 s.
+    const FIRST_STEP_S: f64 = 10e-6;
+    const STEP_FACTOR: f64 = 1.06;
+
+    pub(super) fn new(endpoint: EndpointTag, rtt: Option<Duration>) -> RoundTrip {
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "clamped just before"
+        )]
+        let steps = rtt.map_or(u8::MAX, |rtt| {
+            let steps = (rtt.as_secs_f64() / Self::FIRST_STEP_S).log(Self::STEP_FACTOR);
+            steps.round().clamp(0.0, 254.0) as u8
+        });
+        RoundTrip {
+            endpoint: endpoint.0.to_be_bytes(),
+            steps,
+        }
+    }
+
+    pub(super) fn endpoint(self) -> EndpointTag {
+        EndpointTag(u32::from_be_bytes(self.endpoint))
+    }
+
+    pub(super) fn rtt(self) -> Option<Duration> {
+        let seconds = Self::FIRST_STEP_S * Self::STEP_FACTOR.powi(self.steps.into());
+        (self.steps != u8::MAX).then(|| Duration::from_secs_f64(seconds))
+    }
+}
+
+pub fn encode(message: &impl Serialize) -> Vec<u8> {
+    bincode::serde::encode_to_vec(message, bincode::config::standard())
+        .expect("bincode can encode all types of this module")
+}
+
+/// [`None`] if the message is malformed.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let config = bincode::config::standard().with_limit::<MAX_DECODED_BYTES>();
+    let padded = [bytes, &MISSING_FIELDS].concat();
+    let (message, _) = bincode::serde::decode_from_slice(&padded, config).ok()?;
+    Some(message)
+}
+
+/// An enum that travels as one byte: its place in [`Code::ALL`], counted from 1.
+trait Code: Copy + PartialEq + 'static {
+    const ALL: &[Self];
+
+    fn to_code(value: Option<Self>) -> u8 {
+        let mut codes = (1..).zip(Self::ALL);
+        let found = codes.find(|(_, variant)| Some(**variant) == value);
+        found.map_or(0, |(code, _)| code)
+    }
+
+    fn from_code(code: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(code).checked_sub(1)?).copied()
+    }
+}
+
+impl Code for Role {
+    const ALL: &[Self] = &[Self::ControlPlane, Self::Worker];
+}
+
+impl Code for Level {
+    const ALL: &[Self] = &[Self::Protected, Self::Degraded, Self::Unprotected];
+}
+
+impl Code for ApiserverState {
+    const ALL: &[Self] = &[
+        Self::Ready,
+        Self::NotReady,
+        Self::Down,
+        Self::ReadinessUnknown,
+        Self::WithoutEtcd,
+    ];
+}
+
+impl Code for HealthState {
+    const ALL: &[Self] = &[
+        Self::Ready,
+        Self::NotReady,
+        Self::Unverified,
+        Self::Suspect,
+        Self::Down,
+    ];
+}
+
+mod code {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    use crate::gossip::message::Code;
+
+    pub(super) fn serialize<T: Code, S: Serializer>(
+        value: &Option<T>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        to.serialize_u8(T::to_code(*value))
+    }
+
+    pub(super) fn deserialize<'de, T: Code, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<T>, D::Error> {
+        u8::deserialize(from).map(T::from_code)
+    }
+}
+
+/// An observation is its round trip, its health state, and its number of connections.
+mod observations {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    use crate::engine::event::{HealthState, Observation};
+    use crate::gossip::message::{Code as _, RoundTrip};
+
+    pub(super) fn serialize<S: Serializer>(all: &[Observation], to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(all.iter().map(|one| {
+            let state = HealthState::to_code(Some(one.state));
+            let connections = u16::try_from(one.connections).unwrap_or(u16::MAX);
+            (RoundTrip::new(one.endpoint, one.rtt), state, connections)
+        }))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Vec<Observation>, D::Error> {
+        let all = Vec::<(RoundTrip, u8, u16)>::deserialize(from)?.into_iter();
+        let known = all.filter_map(|(round_trip, state, connections)| {
+            Some(Observation {
+                endpoint: round_trip.endpoint(),
+                rtt: round_trip.rtt(),
+                state: HealthState::from_code(state)?,
+                connections: connections.into(),
+            })
+        });
+        Ok(known.collect())
+    }
+}

@@ -1,0 +1,408 @@
+//! The protocol as a state machine: datagrams and ticks go in, and datagrams come out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::contacts::{Contacts, MAX_INTERVAL, Member, interval_for};
+use super::cookies::{Header, Issuer, Jar};
+use super::crypto::{Cipher, KeyId, Keyring, Kind, Opened};
+use super::isolation::IsolationWatch;
+use super::message::{self, MAX_MEMBERS, Record, Referral, Report, Update};
+use super::peers::{self, GRACE, Survey};
+use super::reporters::Reporters;
+use super::stats::{DropReason, Stats};
+use crate::engine::event::{MemberRecord, Role};
+use crate::engine::{Endpoint, EndpointTag};
+use crate::support::text::list;
+
+/// A push is not acknowledged. It is sent at once, and again at each of the next two ticks.
+const PUSH_REPEATS: u8 = 2;
+
+/// What gossip is started with.
+pub(crate) struct Settings {
+    pub(crate) cluster: String,
+    pub(crate) name: String,
+    /// Where other nodes reach this node's apiserver. Empty on a worker.
+    pub(crate) apiservers: Vec<SocketAddr>,
+    /// Where other nodes reach a control-plane node's gossip; [`None`] to take it from the routes.
+    pub(crate) advertise: Option<SocketAddr>,
+    pub(crate) keyring: Keyring,
+}
+
+/// What gossip tells the agent.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct News {
+    /// Of the other control-plane nodes that answer.
+    pub(crate) records: Vec<MemberRecord>,
+    /// The median round trips that other nodes report.
+    pub(crate) peer_rtts: BTreeMap<EndpointTag, Duration>,
+    /// The number of live nodes, including this one.
+    pub(crate) cluster_size: u32,
+    /// The gossip addresses of the control-plane nodes that have answered recently.
+    pub(crate) addresses: BTreeSet<SocketAddr>,
+}
+
+/// A datagram to send.
+pub(super) struct Transmit {
+    /// [`None`] lets the kernel choose.
+    pub(super) source: Option<IpAddr>,
+    pub(super) to: SocketAddr,
+    pub(super) datagram: Vec<u8>,
+}
+
+pub(super) struct Protocol {
+    cluster: String,
+    cipher: Cipher,
+    own: Record,
+    started: Instant,
+    /// Whether records may name loopback addresses, as in a cluster on one machine.
+    allows_loopback: bool,
+    /// Counts the changes of `own` that were pushed.
+    serial: u64,
+    push_repeats_left: u8,
+    /// The number of live nodes, including this one, at the last tick.
+    live_nodes: u32,
+    issuer: Issuer,
+    jar: Jar,
+    pub(super) contacts: Contacts,
+    /// Empty on a worker.
+    reporters: Reporters,
+    pub(super) isolation: IsolationWatch,
+    pub(super) stats: Stats,
+    outbox: Vec<Transmit>,
+    /// The messages that have arrived for chitchat, with their senders.
+    pub(super) for_chitchat: Vec<(SocketAddr, Vec<u8>)>,
+}
+
+impl Protocol {
+    pub(super) fn new(now: Instant, settings: &Settings, allows_loopback: bool) -> Protocol {
+        let role = match settings.apiservers[..] {
+            [] => Role::Worker,
+            _ => Role::ControlPlane,
+        };
+        Protocol {
+            cluster: settings.cluster.clone(),
+            cipher: Cipher::new(&settings.keyring, &settings.cluster),
+            own: Record {
+                instance: rand::random(),
+                name: settings.name.clone(),
+                role: Some(role),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                keys: settings.keyring.key_ids(),
+                has_full_keyring: settings.keyring.is_full(),
+                endpoints: Vec::from_iter(settings.apiservers.iter().map(|one| (*one).into())),
+                ..Record::default()
+            },
+            started: now,
+            allows_loopback,
+            serial: 0,
+            push_repeats_left: 0,
+            live_nodes: 1,
+            issuer: Issuer::new(now),
+            jar: Jar::new(),
+            contacts: Contacts::new(now),
+            reporters: Reporters::default(),
+            isolation: IsolationWatch::new(now),
+            stats: Stats::default(),
+            outbox: Vec::new(),
+            for_chitchat: Vec::new(),
+        }
+    }
+
+    /// Handles one datagram that has arrived `at` this address, and returns the answer to it.
+    pub(super) fn receive(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        at: Option<IpAddr>,
+        datagram: &[u8],
+    ) -> Option<Vec<u8>> {
+        let opened = match self.cipher.open(datagram) {
+            Ok(opened) => opened,
+            Err(error) => {
+                self.stats.count_drop(error.reason);
+                self.isolation.handle_unreadable(now, from, error);
+                return None;
+            }
+        };
+        let handled = match opened.kind {
+            Kind::Report | Kind::Chitchat => self.handle_request(now, from, at, &opened),
+            Kind::Retry => self.handle_retry(from, &opened).map(|()| None),
+            Kind::Referral => self.handle_referral(now, &opened).map(|()| None),
+            Kind::Update => self.handle_update(now, &opened).map(|()| None),
+        };
+        handled.unwrap_or_else(|reason| {
+            self.stats.count_drop(reason);
+            None
+        })
+    }
+
+    /// To be called about once a second.
+    pub(super) fn tick(&mut self, now: Instant) {
+        self.issuer.expire(now);
+        self.reporters.expire(now);
+        let peers = self.survey(now).peers.into_iter();
+        let live_peers = peers.filter(|peer| peer.away.is_none()).count();
+        self.live_nodes = u32::try_from(live_peers + 1).unwrap_or(u32::MAX);
+        (self.isolation).check(now, &self.own, &self.contacts, live_peers > 0);
+
+        // Control-plane nodes are few, so they keep the interval of a small cluster.
+        let reporting_nodes = match self.own.is_control_plane() {
+            true => 1,
+            false => self.cluster_size(now),
+        };
+        self.contacts.tick(now, interval_for(reporting_nodes));
+        if self.push_repeats_left > 0 {
+            self.push_repeats_left -= 1;
+            self.push(now, false);
+        }
+    }
+
+    /// Changes this node's record. Important changes do not wait for the next round.
+    pub(super) fn change_record(&mut self, now: Instant, change: impl FnOnce(&mut Record)) {
+        let before = self.own.clone();
+        change(&mut self.own);
+        let states = |record: &Record| {
+            let all = record.observations.iter();
+            BTreeMap::from_iter(all.map(|one| (one.endpoint, one.state)))
+        };
+        if self.own.verdict != before.verdict
+            || self.own.keys != before.keys
+            || states(&self.own) != states(&before)
+        {
+            self.contacts.report_soon(now);
+        }
+        if self.own.status != before.status || self.own.members != before.members {
+            self.serial += 1;
+            self.push_repeats_left = PUSH_REPEATS;
+            self.push(now, false);
+        }
+    }
+
+    pub(super) fn set_keyring(&mut self, now: Instant, keyring: &Keyring) {
+        if keyring.key_ids() != self.own.keys {
+            info!(keys = list(keyring.key_ids()), "gossip keys changed");
+        }
+        self.cipher = Cipher::new(keyring, &self.cluster);
+        self.change_record(now, |own| {
+            (own.keys, own.has_full_keyring) = (keyring.key_ids(), keyring.is_full());
+        });
+    }
+
+    /// Takes the other control-plane nodes that are live in chitchat.
+    pub(super) fn set_members(&mut self, now: Instant, mut members: Vec<SocketAddr>) {
+        let count = members.len() + 1;
+        members.truncate(MAX_MEMBERS);
+        if count > MAX_MEMBERS + 1 && members != self.own.members {
+            warn!(
+                count,
+                "too many control-plane nodes gossip: some may be known only from the Service's list"
+            );
+        }
+        (self.contacts).handle_members(now, &self.own.members, &members);
+        self.change_record(now, |own| own.members = members);
+    }
+
+    pub(super) fn push_last(&mut self, now: Instant) {
+        self.serial += 1;
+        self.push(now, true);
+    }
+
+    /// Queues a report, or a message of chitchat.
+    pub(super) fn request(&mut self, to: SocketAddr, kind: Kind, body: Vec<u8>) {
+        let plaintext = self.jar.request(to, kind, body);
+        self.queue(to, kind, &plaintext);
+    }
+
+    /// All datagrams that must be sent now.
+    pub(super) fn take_transmits(&mut self) -> Vec<Transmit> {
+        for (to, nonce) in self.contacts.take_due() {
+            let report = Report {
+                nonce,
+                interval_s: u8::try_from(self.contacts.interval.as_secs()).unwrap_or(u8::MAX),
+                record: self.own.clone(),
+            };
+            self.request(to, Kind::Report, message::encode(&report));
+        }
+        std::mem::take(&mut self.outbox)
+    }
+
+    pub(super) fn news(&self, now: Instant) -> News {
+        let mut news = News {
+            cluster_size: self.cluster_size(now),
+            addresses: (self.contacts.members().map(|one| one.sighting.address)).collect(),
+            ..News::default()
+        };
+        for member in self.contacts.live(now) {
+            let record = &member.sighting.record;
+            let mut endpoints = record.endpoints.clone();
+            endpoints.retain(|one| is_addressable(*one, self.allows_loopback));
+            news.records.push(MemberRecord {
+                status: record.status,
+                endpoints,
+            });
+            for round_trip in &member.round_trips {
+                if let Some(rtt) = round_trip.rtt() {
+                    news.peer_rtts.entry(round_trip.endpoint()).or_insert(rtt);
+                }
+            }
+        }
+        news
+    }
+
+    pub(super) fn survey(&self, now: Instant) -> Survey<'_> {
+        let members = self.contacts.members().map(|one| &one.sighting);
+        let interval = interval_for(self.cluster_size(now));
+        Survey {
+            own: &self.own,
+            peers: peers::distinct(now, &self.own, members.chain(self.reporters.workers())),
+            is_starting: now < self.started + interval + GRACE / 4,
+            is_isolated: self.isolation.current().is_some(),
+        }
+    }
+
+    /// A control-plane node counts for itself, unless it has just started.
+    fn cluster_size(&self, now: Instant) -> u32 {
+        let told = self.contacts.live(now).map(|one| one.cluster_size);
+        if self.own.is_control_plane() && now >= self.started + MAX_INTERVAL {
+            return self.live_nodes;
+        }
+        told.fold(self.live_nodes, u32::max)
+    }
+
+    fn handle_request(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        at: Option<IpAddr>,
+        opened: &Opened,
+    ) -> Result<Option<Vec<u8>>, DropReason> {
+        let (header, body) = Header::split(&opened.plaintext).ok_or(DropReason::Malformed)?;
+        if !self.issuer.has_cookie(now, from, header) {
+            let retry = self.issuer.retry(now, from, header).join(&[]);
+            return self.answer(opened.key, Kind::Retry, &retry);
+        }
+        self.issuer.admit(from, header)?;
+        if opened.kind == Kind::Chitchat {
+            self.for_chitchat.push((from, body.to_vec()));
+            return Ok(None);
+        }
+
+        let report = message::decode::<Report>(body).filter(|report| report.record.is_valid());
+        let report = report.ok_or(DropReason::Malformed)?;
+        let nonce = report.nonce;
+        if !self.own.is_control_plane() {
+            // This worker may be the only seed of a new control-plane node.
+            if report.record.is_control_plane() {
+                self.contacts.add(now, [&from]);
+            }
+            let mut known = Vec::from_iter(self.contacts.members());
+            known.sort_by_key(|Member { sighting, .. }| !sighting.is_live(now));
+            let addresses = known.iter().map(|one| one.sighting.address);
+            let members = addresses.take(MAX_MEMBERS).collect();
+            let referral = message::encode(&Referral { nonce, members });
+            return self.answer(opened.key, Kind::Referral, &referral);
+        }
+
+        if report.record.instance != self.own.instance {
+            self.reporters.insert(now, from, at, report)?;
+        }
+        let update = Update {
+            nonce: Some(nonce),
+            round_trips: self.reporters.round_trips_near(now, from),
+            ..self.update()
+        };
+        self.answer(opened.key, Kind::Update, &message::encode(&update))
+    }
+
+    fn handle_retry(&mut self, from: SocketAddr, opened: &Opened) -> Result<(), DropReason> {
+        let (retry, _) = Header::split(&opened.plaintext).ok_or(DropReason::Malformed)?;
+        let (kind, plaintext) = (self.jar.handle_retry(from, retry)).ok_or(DropReason::Replayed)?;
+        self.queue(from, kind, &plaintext);
+        Ok(())
+    }
+
+    fn handle_referral(&mut self, now: Instant, opened: &Opened) -> Result<(), DropReason> {
+        let referral: Referral = message::decode(&opened.plaintext).ok_or(DropReason::Malformed)?;
+        let contact = (self.contacts.asked_with(referral.nonce)).ok_or(DropReason::Replayed)?;
+        self.contacts.handle_referral(now, contact, &referral);
+        Ok(())
+    }
+
+    /// The signature is verified last, because that takes the most time.
+    fn handle_update(&mut self, now: Instant, opened: &Opened) -> Result<(), DropReason> {
+        let update = message::decode::<Update>(&opened.plaintext)
+            .filter(|update| update.record.is_valid())
+            .ok_or(DropReason::Malformed)?;
+        if let Some(nonce) = update.nonce {
+            let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
+            self.cipher.verify(opened)?;
+            let is_own = update.record.instance == self.own.instance;
+            self.contacts.handle_answer(now, contact, update, is_own);
+        } else if let Some(contact) = self.contacts.behind(now, &update) {
+            self.cipher.verify(opened)?;
+            self.contacts.handle_push(now, contact, update);
+        }
+        Ok(())
+    }
+
+    fn update(&self) -> Update {
+        Update {
+            serial: self.serial,
+            cluster_size: self.live_nodes,
+            record: self.own.clone(),
+            ..Update::default()
+        }
+    }
+
+    /// Sends the same datagram to all nodes that report to this node.
+    fn push(&mut self, now: Instant, is_last: bool) {
+        let update = Update {
+            is_last,
+            ..self.update()
+        };
+        let Ok(datagram) = (self.cipher).seal(None, Kind::Update, &message::encode(&update)) else {
+            return;
+        };
+        for (source, to) in self.reporters.flows(now) {
+            self.outbox.push(Transmit {
+                source,
+                to,
+                datagram: datagram.clone(),
+            });
+        }
+    }
+
+    /// An answer uses the key of its request, so that nodes at different steps of a rotation
+    /// understand each other.
+    fn answer(&self, key: KeyId, kind: Kind, body: &[u8]) -> Result<Option<Vec<u8>>, DropReason> {
+        self.cipher.seal(Some(key), kind, body).map(Some)
+    }
+
+    fn queue(&mut self, to: SocketAddr, kind: Kind, plaintext: &[u8]) {
+        match self.cipher.seal(None, kind, plaintext) {
+            Ok(datagram) => self.outbox.push(Transmit {
+                source: None,
+                to,
+                datagram,
+            }),
+            Err(reason) => self.stats.count_drop(reason),
+        }
+    }
+}
+
+/// Keeps a record from aiming the probes of a cluster at each node itself, or at the metadata service
+/// of a cloud. The engine applies `allow-cidrs`.
+fn is_addressable(endpoint: Endpoint, allows_loopback: bool) -> bool {
+    let (ip, port) = (endpoint.addr().ip(), endpoint.addr().port());
+    let is_special = match ip {
+        // 0.0.0.0/8 is "this network" (RFC 1122). Linux takes its first address for the machine itself.
+        IpAddr::V4(v4) => v4.octets()[0] == 0 || v4.is_link_local() || v4.is_broadcast(),
+        IpAddr::V6(v6) => v6.is_unspecified() || v6.is_unicast_link_local(),
+    };
+    port != 0 && !is_special && !ip.is_multicast() && (allows_loopback || !ip.is_loopback())
+}

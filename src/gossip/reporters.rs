@@ -1,0 +1,100 @@
+//! The nodes that report to this control-plane node.
+//!
+//! All workers share one key, so a report can be a lie. Reports decide only where pushes go, what the
+//! cluster view shows, and which round trips other nodes start with.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tokio::time::Instant;
+
+use super::contacts::MAX_INTERVAL;
+use super::message::{MAX_ROUND_TRIPS, Record, Report, RoundTrip};
+use super::peers::Sighting;
+use super::stats::DropReason;
+use crate::engine::event::HealthState;
+
+/// Kubernetes supports 5,000 nodes.
+pub(super) const MAX_NODES: usize = 16_384;
+/// A silent worker stays in the cluster view for this time.
+const AWAY_TIME: Duration = Duration::from_hours(1);
+/// The number of nodes whose round trips make a median.
+const SAMPLE_SIZE: usize = 5;
+
+#[derive(Default)]
+pub(super) struct Reporters(BTreeMap<SocketAddr, Sighting>);
+
+impl Reporters {
+    pub(super) fn insert(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        at: Option<IpAddr>,
+        report: Report,
+    ) -> Result<(), DropReason> {
+        let previous = self.0.get(&from);
+        if previous.is_none() && self.0.len() >= MAX_NODES {
+            return Err(DropReason::TableFull);
+        }
+        // These fields count only with a signature.
+        let record = Record {
+            endpoints: Vec::new(),
+            status: None,
+            members: Vec::new(),
+            ..report.record
+        };
+        let interval = Duration::from_secs(report.interval_s.into()).min(MAX_INTERVAL);
+        let mut sighting = Sighting::new(now, now + interval, from, record, previous);
+        sighting.local_address = at;
+        self.0.insert(from, sighting);
+        Ok(())
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        let is_full = self.0.len() >= MAX_NODES;
+        (self.0).retain(|_, one| one.is_live(now) || !is_full && now < one.last + AWAY_TIME);
+    }
+
+    /// The source and the destination for a push to each live node.
+    pub(super) fn flows(&self, now: Instant) -> impl Iterator<Item = (Option<IpAddr>, SocketAddr)> {
+        let live = self.0.values().filter(move |one| one.is_live(now));
+        live.map(|one| (one.local_address, one.address))
+    }
+
+    /// A node that claims to be a control-plane node is known by its signed record instead.
+    pub(super) fn workers(&self) -> impl Iterator<Item = &Sighting> + Clone {
+        self.0.values().filter(|one| !one.record.is_control_plane())
+    }
+
+    /// The median round trips of a few other nodes: of those in the same /24 or /64, if there are any.
+    pub(super) fn round_trips_near(&self, now: Instant, address: SocketAddr) -> Vec<RoundTrip> {
+        let is_other = |one: &&Sighting| one.address != address && one.is_live(now);
+        let prefix = match address.ip() {
+            IpAddr::V4(_) => 24,
+            IpAddr::V6(_) => 64,
+        };
+        let network = IpNet::new_assert(address.ip(), prefix);
+        let first = SocketAddr::new(network.network(), 0);
+        let last = SocketAddr::new(network.broadcast(), u16::MAX);
+        let near = self.0.range(first..=last).map(|(_, one)| one);
+        let mut sample = Vec::from_iter(near.filter(is_other).take(SAMPLE_SIZE));
+        if sample.is_empty() {
+            sample.extend(self.0.values().filter(is_other).take(SAMPLE_SIZE));
+        }
+
+        let mut rtts = Vec::new();
+        for seen in sample.iter().flat_map(|one| &one.record.observations) {
+            if seen.state != HealthState::Down {
+                rtts.extend(seen.rtt.map(|rtt| (seen.endpoint, rtt)));
+            }
+        }
+        rtts.sort_unstable();
+        let medians = rtts.chunk_by(|one, next| one.0 == next.0).map(|same| {
+            let (endpoint, rtt) = same[(same.len() - 1) / 2];
+            RoundTrip::new(endpoint, Some(rtt))
+        });
+        medians.take(MAX_ROUND_TRIPS).collect()
+    }
+}

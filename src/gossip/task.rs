@@ -1,0 +1,204 @@
+//! The task that connects the [`Protocol`] to the socket, the clock and chitchat.
+//!
+//! The task gets a limited [share of the thread](crate::support::budget), so a flood cannot stop the
+//! proxy. After a panic it restarts, and what was known stays known.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{info, warn};
+
+use super::crypto::{Kind, MAX_DATAGRAM};
+use super::membership::Membership;
+use super::protocol::{Protocol, Transmit};
+use super::stats::DropReason;
+use super::{News, Settings};
+use crate::support::budget::Budget;
+use crate::support::mutex::Mutex;
+use crate::support::supervise::Supervised;
+use crate::world::{DatagramSocket, Received, World};
+
+const TICK: Duration = Duration::from_secs(1);
+/// Keeps the task from spinning on a socket that fails.
+const RECEIVE_ERROR_PAUSE: Duration = Duration::from_millis(10);
+
+pub(super) struct Task {
+    world: World,
+    socket: Arc<dyn DatagramSocket>,
+    pub(super) protocol: Mutex<Protocol>,
+    /// The handle has changed the protocol.
+    pub(super) wake: Notify,
+    news: watch::Sender<News>,
+    budget: Budget,
+    pub(super) supervised: Supervised,
+}
+
+impl Task {
+    pub(super) fn new(
+        world: World,
+        socket: Arc<dyn DatagramSocket>,
+        settings: &Settings,
+        news: watch::Sender<News>,
+    ) -> Task {
+        let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+        let allows_loopback = socket.local_addr().is_ok_and(is_loopback)
+            || settings.advertise.is_some_and(is_loopback);
+        Task {
+            protocol: Mutex::new(Protocol::new(Instant::now(), settings, allows_loopback)),
+            world,
+            socket,
+            wake: Notify::new(),
+            news,
+            budget: Budget::default(),
+            supervised: Supervised::new("gossip"),
+        }
+    }
+
+    pub(super) async fn keep_running(self: Arc<Task>, settings: Settings) {
+        info!("gossip started");
+        let work = || self.budget.measure(self.run(&settings));
+        self.supervised.run(work).await;
+    }
+
+    async fn run(&self, settings: &Settings) {
+        // One byte more than the maximum, so that a longer datagram is recognised.
+        let mut buffer = vec![0; MAX_DATAGRAM + 1];
+        let mut membership: Option<Membership> = None;
+        let mut next_tick = Instant::now();
+        loop {
+            let from_chitchat =
+                OptionFuture::from(membership.as_mut().map(Membership::next_message));
+            tokio::select! {
+                received = self.socket.receive(&mut buffer) => {
+                    self.receive(received, &buffer, membership.as_ref()).await;
+                }
+                Some(Some((to, message))) = from_chitchat => {
+                    self.protocol.lock().request(to, Kind::Chitchat, message);
+                }
+                () = self.wake.notified() => {}
+                () = sleep_until(next_tick) => {
+                    next_tick = self.world.clock.next_beat(TICK);
+                    if !settings.apiservers.is_empty() {
+                        self.follow_membership(settings, &mut membership).await;
+                    }
+                    self.protocol.lock().tick(Instant::now());
+                }
+            }
+            let news = self.protocol.lock().news(Instant::now());
+            if *self.news.borrow() != news {
+                self.news.send_replace(news);
+            }
+            self.send_all().await;
+            self.budget.pause().await;
+        }
+    }
+
+    async fn receive(
+        &self,
+        received: io::Result<Received>,
+        buffer: &[u8],
+        membership: Option<&Membership>,
+    ) {
+        let Ok(received) = received else {
+            self.protocol.lock().stats.count_drop(DropReason::Receive);
+            return sleep(RECEIVE_ERROR_PAUSE).await;
+        };
+        let answer = {
+            let protocol = &mut *self.protocol.lock();
+            protocol.stats.count_received(&received);
+            let datagram = buffer.get(..received.length).unwrap_or(buffer);
+            let answer = protocol.receive(Instant::now(), received.from, received.at, datagram);
+            for (from, message) in protocol.for_chitchat.drain(..) {
+                if membership.is_some_and(|chitchat| !chitchat.receive(from, &message)) {
+                    protocol.stats.count_drop(DropReason::Malformed);
+                }
+            }
+            answer
+        };
+        // A stateful firewall drops an answer from another address than the request was sent to.
+        if let Some(answer) = answer {
+            self.send(received.at, received.from, &answer).await;
+        }
+    }
+
+    pub(super) async fn send_all(&self) {
+        let transmits = self.protocol.lock().take_transmits();
+        for Transmit {
+            source,
+            to,
+            datagram,
+        } in transmits
+        {
+            self.send(source, to, &datagram).await;
+            // A push to 5,000 nodes is too much for one turn.
+            self.budget.pause().await;
+        }
+    }
+
+    async fn send(&self, source: Option<IpAddr>, to: SocketAddr, datagram: &[u8]) {
+        let sent = match source {
+            Some(source) => self.socket.send_from(source, to, datagram).await,
+            None => self.socket.send(to, datagram).await,
+        };
+        let mut protocol = self.protocol.lock();
+        match sent {
+            Ok(()) => protocol.stats.count_sent(datagram.len()),
+            Err(error) => {
+                protocol.stats.count_drop(DropReason::Send);
+                (protocol.isolation).handle_send_error(Instant::now(), to, &error);
+            }
+        }
+    }
+
+    /// Keeps chitchat running at this node's current address, and passes its members to the protocol.
+    async fn follow_membership(&self, settings: &Settings, membership: &mut Option<Membership>) {
+        // There may be no address while the network comes up.
+        let Some(address) = self.own_address(settings) else {
+            return;
+        };
+        if membership.as_ref().is_none_or(|one| one.address != address) {
+            self.protocol.lock().contacts.own_address = Some(address);
+            *membership = Membership::start(address).await.ok();
+        }
+        let Some(chitchat) = membership else {
+            return;
+        };
+        let Some(members) = chitchat.live_members().await else {
+            warn!("chitchat has failed or knows too many members, and restarts");
+            *membership = None;
+            return;
+        };
+
+        let (now, mut protocol) = (Instant::now(), self.protocol.lock());
+        // That lets a node join through any seed, and heals a partition that chitchat has forgotten.
+        for member in protocol.contacts.live(now) {
+            if !members.contains(&member.sighting.address) {
+                chitchat.contact(member.sighting.address);
+            }
+        }
+        protocol.set_members(now, members);
+    }
+
+    /// The configured address, or the socket's address, or else the source address towards this node's
+    /// own apiserver.
+    fn own_address(&self, settings: &Settings) -> Option<SocketAddr> {
+        let bound = self.socket.local_addr().ok()?;
+        let (ip, port) = match settings.advertise {
+            Some(given) if given.port() != 0 => (given.ip(), given.port()),
+            Some(given) => (given.ip(), bound.port()),
+            None if !bound.ip().is_unspecified() => (bound.ip(), bound.port()),
+            None => {
+                let all = settings.apiservers.iter();
+                let mut reachable = all.filter(|one| one.is_ipv4() || bound.is_ipv6());
+                let source = |to: &SocketAddr| self.world.datagram.source_address_for(*to).ok();
+                (reachable.find_map(source)?, bound.port())
+            }
+        };
+        Some(SocketAddr::new(ip.to_canonical(), port))
+    }
+}

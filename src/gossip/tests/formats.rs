@@ -1,0 +1,154 @@
+//! Builds of different versions understand each other. `tests/samples` has what each release wrote.
+
+use std::fs;
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+
+use super::*;
+use crate::engine::event::{HealthState, Observation, Role};
+use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS};
+use crate::engine::{Endpoint, EndpointTag};
+use crate::gossip::cookies::Header;
+use crate::gossip::crypto::{Cipher, Kind, Opened};
+use crate::gossip::membership;
+use crate::gossip::message::{
+    MAX_MEMBERS, MAX_ROUND_TRIPS, Referral, Report, RoundTrip, Update, decode, encode,
+};
+use crate::world::testing::released_samples;
+
+fn keyring(release: &Path, name: &str) -> Keyring {
+    Keyring::parse(&fs::read(release.join(name)).unwrap()).unwrap()
+}
+
+fn datagrams(release: &Path) -> Vec<Opened> {
+    let cipher = Cipher::new(&keyring(release, "full-keyring"), CLUSTER);
+    let mut all = Vec::new();
+    for line in fs::read_to_string(release.join("datagrams"))
+        .unwrap()
+        .lines()
+    {
+        let opened = cipher.open(&BASE64_STANDARD.decode(line).unwrap()).unwrap();
+        assert_eq!(cipher.verify(&opened).is_ok(), opened.kind == Kind::Update);
+        all.push(opened);
+    }
+    all
+}
+
+/// Decodes a stored message. This build must also write the same bytes, followed at most by new
+/// fields, or the release could not read this build.
+fn decode_both_ways<T: serde::Serialize + serde::de::DeserializeOwned>(stored: &[u8]) -> T {
+    let message = decode(stored).unwrap();
+    assert!(encode(&message).starts_with(stored));
+    message
+}
+
+#[test]
+fn released_keyrings_have_the_same_keys() {
+    for release in released_samples() {
+        let [full, reader] = ["full-keyring", "reader-keyring"].map(|name| keyring(&release, name));
+        assert!(full.is_full() && !reader.is_full() && full.reader_text() == reader.reader_text());
+        let ids: String = full.key_ids().iter().map(|id| format!("{id}\n")).collect();
+        assert_eq!(ids, fs::read_to_string(release.join("key-ids")).unwrap());
+    }
+}
+
+#[test]
+fn released_datagrams_have_the_same_meaning_in_both_directions() {
+    for release in released_samples() {
+        let datagrams = datagrams(&release);
+        assert!(datagrams.iter().map(|one| one.kind).eq(Kind::ALL));
+        let body = |place: usize| Header::split(&datagrams[place].plaintext).unwrap().1;
+
+        let Report { record, .. } = decode_both_ways(body(0));
+        assert_eq!(
+            (&*record.name, record.role),
+            ("node-10", Some(Role::Worker))
+        );
+        let seen = record.observations[0];
+        assert_eq!((seen.state, seen.connections), (HealthState::Suspect, 2));
+        assert_eq!(seen.rtt.unwrap().as_millis(), 10);
+        let Update { record, .. } = decode_both_ways(&datagrams[1].plaintext);
+        assert_eq!(record.endpoints[0].to_string(), "10.0.0.1:6443");
+        assert_eq!(record.status, Some(ApiserverState::Ready));
+        assert_eq!(record.members, [at(2), at(3)]);
+        assert!(membership::decode(body(2)).is_some());
+        let referral: Referral = decode_both_ways(&datagrams[3].plaintext);
+        assert_eq!(referral.members, [at(1), at(2), at(3)]);
+        assert!(body(4).is_empty());
+    }
+}
+
+#[test]
+fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
+    let stored = datagrams(&released_samples()[0]).swap_remove(1).plaintext;
+    let update: Update = decode(&stored).unwrap();
+
+    let longer = [&stored[..], &encode(&("a new field", 7))].concat();
+    assert_eq!(decode(&longer), Some(update.clone()));
+
+    let status_at = stored.len() - encode(&update.record.members).len() - 1;
+    let mut expected = update;
+    expected.record.status = None;
+    let mut unknown_state = stored.clone();
+    unknown_state[status_at] = 99;
+    assert_eq!(decode(&unknown_state), Some(expected.clone()));
+
+    expected.record.members.clear();
+    assert_eq!(decode(&stored[..status_at]), Some(expected));
+}
+
+#[test]
+fn the_largest_update_fits_into_a_datagram() {
+    let address: SocketAddr = "[fd00::1]:65535".parse().unwrap();
+    let observation = Observation {
+        endpoint: EndpointTag(1),
+        rtt: None,
+        state: HealthState::Ready,
+        connections: u32::MAX,
+    };
+    let mut update = Update {
+        nonce: Some([1; 8]),
+        serial: u64::MAX,
+        cluster_size: u32::MAX,
+        round_trips: vec![RoundTrip::new(EndpointTag(1), None); MAX_ROUND_TRIPS],
+        ..Update::default()
+    };
+    let (record, keyring) = (&mut update.record, Keyring::random());
+    (record.name, record.version) = ("n".repeat(253), "v".repeat(64));
+    record.keys = keyring.key_ids().repeat(8);
+    record.observations = vec![observation; MAX_OBSERVATIONS];
+    record.endpoints = vec![Endpoint::from(address); MAX_ENDPOINTS_PER_MEMBER];
+    record.members = vec![address; MAX_MEMBERS];
+    let cipher = Cipher::new(&keyring, CLUSTER);
+    assert!(cipher.seal(None, Kind::Update, &encode(&update)).is_ok());
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+#[ignore = "writes the datagrams of a new release: see tests/samples/README.md"]
+async fn record_samples() {
+    let release = Path::new("tests/samples").join(env!("CARGO_PKG_VERSION"));
+    let mut lan = Lan::new();
+    lan.keyring = keyring(&release, "full-keyring");
+    let _cluster = lan.cluster().await;
+    let worker = lan.worker(10, &[9]);
+    worker.gossip.publish(LocalHealth {
+        apiserver: None,
+        observations: vec![Observation {
+            endpoint: Endpoint::from(at(1)).tag(),
+            rtt: Some(Duration::from_micros(10_500)),
+            state: HealthState::Suspect,
+            connections: 2,
+        }],
+    });
+    let packets = lan.record(sleep(secs(2))).await;
+    let cipher = Cipher::new(&lan.keyring, CLUSTER);
+    let mut text = String::new();
+    for (kind, from) in Kind::ALL.into_iter().zip([10, 1, 1, 9, 9]) {
+        let is_wanted =
+            |one: &&Packet| one.from == at(from) && cipher.open(&one.bytes).unwrap().kind == kind;
+        text += &BASE64_STANDARD.encode(&packets.iter().find(is_wanted).unwrap().bytes);
+        text += "\n";
+    }
+    fs::write(release.join("datagrams"), text).unwrap();
+}
