@@ -93,8 +93,8 @@ struct Task<'w> {
     current: Option<Connection>,
     /// The connection that is being opened. It has a socket once its dial has connected.
     successor: Option<(Option<SharedStream>, BoxFuture<'w, Progress>)>,
-    /// The bare dials. Each ends with whether the path works.
-    dials: FuturesUnordered<BoxFuture<'w, bool>>,
+    /// The bare dials. Each ends with what it has shown, if anything.
+    dials: FuturesUnordered<BoxFuture<'w, Option<PingEvent>>>,
 }
 
 struct Connection {
@@ -137,7 +137,7 @@ impl Task<'_> {
                 biased;
                 is_answered = answer => self.handle_answer(is_answered),
                 progress = progress => Some(self.handle_progress(progress)),
-                Some(works) = self.dials.next() => works.then_some(PingEvent::PathWorks),
+                Some(event) = self.dials.next() => event,
                 order = orders.recv() => self.carry_out(order?),
             };
             if event.is_some() {
@@ -172,11 +172,11 @@ impl Task<'_> {
             PingOrder::Dial => {
                 let dial = timeout(DIAL_TIMEOUT, net.connect(self.endpoint.addr()));
                 self.dials.push(Box::pin(async {
-                    match dial.await {
-                        Ok(Ok(_)) => true,
+                    match dial.await.ok()?.map_err(|error| (&error).into()) {
                         // A lack of descriptors or ports is no evidence against the path.
-                        Ok(Err(error)) => matches!((&error).into(), ConnectionError::Local(_)),
-                        Err(_) => false,
+                        Ok(_) | Err(ConnectionError::Local(_)) => Some(PingEvent::PathWorks),
+                        Err(ConnectionError::Refused) => Some(PingEvent::DialRefused),
+                        Err(_) => None,
                     }
                 }));
             }

@@ -113,7 +113,11 @@ impl History {
         self.unreachable > 0
     }
 
-    pub(super) fn late_of_last(&self, intervals: u32) -> u32 {
+    pub(super) fn is_slow(&self) -> bool {
+        self.late_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
+    }
+
+    fn late_of_last(&self, intervals: u32) -> u32 {
         (self.late & ((1 << intervals) - 1)).count_ones()
     }
 
@@ -214,7 +218,7 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
     let is_degraded = !endpoint.is_load_balancer
         && history.newest.is_some()
         && history.late_of_last(1) == 1
-        && history.late_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
+        && history.is_slow()
         && references(FAULTLESS_INTERVALS).next().is_some();
 
     let is_cut_off = history.unreachable >= CUT_OFF_INTERVALS;

@@ -167,7 +167,7 @@ pub enum PingOrder {
     Ping,
     /// Report [`PingEvent::Acknowledged`] if the outstanding ping or ClientHello has an ack.
     CheckAck,
-    /// Dial without sending anything, and report [`PingEvent::PathWorks`] if the dial connects.
+    /// Dial without sending anything, and report [`PingEvent::PathWorks`] or [`PingEvent::DialRefused`].
     Dial,
 }
 
@@ -189,6 +189,7 @@ pub enum PingEvent {
     },
     Acknowledged,
     PathWorks,
+    DialRefused,
     /// The current connection has ended.
     Closed,
 }

@@ -338,7 +338,7 @@ impl Engine {
             !remote.is_empty() && remote.iter().all(|one| *one == Interval::Unreachable);
         for (monitor, interval) in self.monitors.values_mut().zip(intervals) {
             let is_offline = is_offline && !monitor.entry.is_local();
-            monitor.pinger.history.push(interval, is_offline);
+            monitor.pinger.record(interval, is_offline);
         }
 
         // Waiting clients find out for themselves while the token bucket holds back the next attempt.
@@ -358,10 +358,13 @@ impl Engine {
 
     fn context(&self) -> Context {
         let all = || self.monitors.values();
+        let ready = || {
+            all().filter(|one| !one.entry.is_load_balancer() && one.state() == HealthState::Ready)
+        };
         Context {
             has_answering_endpoint: all().any(Monitor::is_answering),
-            has_ready_apiserver: all()
-                .any(|one| !one.entry.is_load_balancer() && one.state() == HealthState::Ready),
+            has_ready_apiserver: ready().next().is_some(),
+            has_calm_apiserver: ready().any(|one| one.is_calm(self.now)),
         }
     }
 

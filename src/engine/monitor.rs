@@ -40,6 +40,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A failed endpoint is tried again after half the time for which it has failed, up to this limit.
 /// That spreads the handshakes of all nodes when an apiserver returns.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
+/// An overloaded apiserver gets no probe until its pings have been in time for this long. Otherwise all
+/// nodes would probe whenever it answers a ping, and their handshakes would make clients time out.
+const CALM_TIME: Duration = Duration::from_secs(2);
 /// A check of etcd can hold `/readyz` for 4 s, so probes of this node's own apiserver overlap.
 const MAX_OWN_PROBES: u32 = 10;
 
@@ -48,6 +51,8 @@ const MAX_OWN_PROBES: u32 = 10;
 pub(super) struct Context {
     pub(super) has_answering_endpoint: bool,
     pub(super) has_ready_apiserver: bool,
+    /// An apiserver is ready, and is not overloaded.
+    pub(super) has_calm_apiserver: bool,
 }
 
 #[derive(Debug)]
@@ -76,6 +81,8 @@ pub(super) struct Monitor {
     pub(super) score: Option<Score>,
     last_probe: Option<Moment>,
     next_probe: Moment,
+    /// Until then, the apiserver counts as overloaded. The time differs between nodes.
+    calm_at: Moment,
     pending_probes: u32,
     /// When the token bucket for handshakes is full again.
     refilled: Moment,
@@ -114,6 +121,7 @@ impl Monitor {
             score: None,
             last_probe: None,
             next_probe: Moment::START,
+            calm_at: Moment::START,
             pending_probes: 0,
             refilled: Moment::START,
             jitter: Jitter::new(seed ^ u64::from(tag.0)),
@@ -137,7 +145,11 @@ impl Monitor {
 
     /// A slow apiserver still works. It gets new connections only if all apiservers are slow.
     pub(super) fn is_slow(&self) -> bool {
-        self.pinger.history.late_of_last(10) >= 3
+        self.pinger.history.is_slow()
+    }
+
+    pub(super) fn is_calm(&self, now: Moment) -> bool {
+        now >= self.calm_at
     }
 
     pub(super) fn failures(&self) -> u32 {
@@ -266,6 +278,9 @@ impl Monitor {
         context: Context,
         effects: &mut Vec<Effect>,
     ) {
+        if self.pinger.is_waiting_for_process() {
+            self.calm_at = now + CALM_TIME + MAX_RETRY_DELAY.mul_f64(self.jitter.next());
+        }
         if let Some(failure) = &self.failure {
             let mut pause = failure.backoff;
             if !context.has_answering_endpoint {
@@ -275,8 +290,12 @@ impl Monitor {
                 return;
             }
         }
-        let is_load_balancer = self.entry.is_load_balancer();
-        if self.pinger.wants_connection(now, is_load_balancer) && self.take_token(now, 0) {
+        // A new connection through a load balancer may reach another apiserver. That helps only if
+        // another one answers in time, or if the wait is longer than an overload can explain.
+        let patience = if context.has_calm_apiserver { 1 } else { 10 };
+        let has_other_backend =
+            self.entry.is_load_balancer() && self.pinger.history.unanswered() > patience;
+        if self.pinger.wants_connection(now, has_other_backend) && self.take_token(now, 0) {
             self.pinger.is_connecting = true;
             let order = PingOrder::Connect(self.request(ProbeLimits::OF_PINGS));
             effects.push(Effect::Ping(self.endpoint, order));
@@ -300,7 +319,7 @@ impl Monitor {
             let is_due = self.last_probe.is_none_or(|last| now >= last + RETRY_DELAY);
             return is_due && self.pending_probes < MAX_OWN_PROBES;
         }
-        if self.pending_probes > 0 || self.pinger.is_connecting {
+        if self.pending_probes > 0 || self.pinger.is_connecting || !self.is_calm(now) {
             return false;
         }
         // All nodes may shorten their interval at the same moment, so each draws a new phase.
@@ -379,6 +398,7 @@ impl Monitor {
             }
             PingEvent::Acknowledged => self.pinger.handle_ack(),
             PingEvent::PathWorks => self.pinger.handle_path_works(self.jitter.next()),
+            PingEvent::DialRefused => self.pinger.handle_refusal(self.jitter.next()),
             PingEvent::Closed => self.pinger.handle_closed(),
         }
     }
@@ -389,6 +409,10 @@ impl Monitor {
             ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
             ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),
             ProbeOutcome::Unverified { code, reason } => (code, Certificate::Unverifiable(reason)),
+            // The pings show the same, and will also show when it is over.
+            ProbeOutcome::HandshakeTimedOut if !self.is_calm(now) && !self.entry.is_local() => {
+                return;
+            }
             // The handshake has succeeded, so the process works, but something that it needs does not.
             ProbeOutcome::AnswerTimedOut if self.is_expired() => (503, Certificate::Expired),
             ProbeOutcome::AnswerTimedOut => (503, Certificate::Valid),

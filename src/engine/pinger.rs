@@ -154,6 +154,8 @@ struct Ping {
     path_works: bool,
     /// The path works again, but the next retransmission is far off. A new connection measures sooner.
     is_abandoned: bool,
+    /// The ping was outstanding while this node had no network.
+    spans_gap: bool,
     /// The ping has already made an interval late, so its answer does not count again.
     is_counted: bool,
     /// The ping was still outstanding at the first step of this interval, and counts for it too.
@@ -167,6 +169,11 @@ impl Pinger {
 
     pub(super) fn lacks_http2(&self) -> bool {
         self.connection.is_some_and(|one| !one.has_http2)
+    }
+
+    /// Whether a ping is overdue although the endpoint's kernel has acknowledged it.
+    pub(super) fn is_waiting_for_process(&self) -> bool {
+        (self.outstanding.as_ref()).is_some_and(|ping| ping.is_counted && ping.is_acknowledged)
     }
 
     /// The path's round trip, if a ping is outstanding.
@@ -223,8 +230,17 @@ impl Pinger {
         }
     }
 
+    /// Adds an interval to the history. This node `is_offline` if all remote endpoints are unreachable.
+    pub(super) fn record(&mut self, interval: Option<Interval>, is_offline: bool) {
+        self.history.push(interval, is_offline);
+        if let Some(ping) = &mut self.outstanding {
+            ping.spans_gap |= is_offline;
+        }
+    }
+
     /// Whether a new connection should be opened, to replace the current one if there is any.
-    pub(super) fn wants_connection(&self, now: Moment, is_load_balancer: bool) -> bool {
+    /// `has_other_backend`: a new connection may reach an apiserver that answers.
+    pub(super) fn wants_connection(&self, now: Moment, has_other_backend: bool) -> bool {
         if self.is_connecting {
             return false;
         }
@@ -232,10 +248,9 @@ impl Pinger {
             return true;
         };
         match &self.outstanding {
-            // Another connection through a load balancer may reach another apiserver. Handshakes
-            // with a hung apiserver would only pile up.
+            // Handshakes with a hung or overloaded apiserver would only pile up.
             Some(ping) if ping.is_counted && ping.is_acknowledged => {
-                ping.is_abandoned || is_load_balancer && self.history.unanswered() > 1
+                ping.is_abandoned || has_other_backend
             }
             Some(ping) if ping.is_counted => ping.is_abandoned,
             _ => now >= connection.replace_at,
@@ -316,6 +331,14 @@ impl Pinger {
     pub(super) fn handle_end_of_gap(&mut self) {
         if let Some(ping) = &mut self.outstanding {
             ping.is_abandoned |= ping.is_acknowledged && ping.waited >= MAX_BACKOFF;
+        }
+    }
+
+    /// A firewall that rejects packets refuses dials too. After a gap in the network, however, a refusal
+    /// shows that the path is back, and that the apiserver has begun to shut down meanwhile.
+    pub(super) fn handle_refusal(&mut self, random: f64) {
+        if self.outstanding.as_ref().is_some_and(|ping| ping.spans_gap) {
+            self.handle_path_works(random);
         }
     }
 

@@ -7,7 +7,7 @@ const FAILOVER_TIME: Duration = Duration::from_secs(8);
 
 #[test]
 fn the_proxy_and_the_pods_leave_a_dead_apiserver_together() {
-    for fault in [Server::Hung, Server::Silent] {
+    for fault in [Server::Hung, Server::Silent, Server::Rejecting] {
         let mut node = Harness::new(&[1, 2]);
         node.set(1, fault);
         node.run_for(FAILOVER_TIME);
@@ -90,14 +90,17 @@ fn a_gap_in_the_network_does_not_delay_the_next_failover() {
 
 #[test]
 fn the_apiserver_that_returns_last_after_a_gap_is_not_dead() {
-    let mut node = Harness::new(&[1, 2]);
-    node.is_cut_off = true;
-    node.run_for(secs(30));
-    node.is_cut_off = false;
-    node.set(1, Server::Silent);
-    node.run_for(secs(3));
-    let is_dead = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Evict(one)) if one.reason == ResetReason::Dead);
-    assert_eq!(node.count(is_dead), 0);
+    // The second has closed its port during the gap, and TCP's backoff keeps its connections silent.
+    for (late, lasts) in [(Server::Silent, secs(3)), (Server::Rejecting, secs(20))] {
+        let mut node = Harness::new(&[1, 2]);
+        node.is_cut_off = true;
+        node.run_for(secs(30));
+        node.is_cut_off = false;
+        node.set(1, late);
+        node.run_for(lasts);
+        let is_dead = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Evict(one)) if one.reason == ResetReason::Dead);
+        assert_eq!(node.count(is_dead), 0, "{late:?}");
+    }
 }
 
 #[test]

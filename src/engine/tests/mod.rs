@@ -36,6 +36,8 @@ enum Server {
     /// Loses all packets.
     Silent,
     Refusing,
+    /// Refuses dials, while its established connections get no ack.
+    Rejecting,
 }
 
 struct Harness {
@@ -157,7 +159,7 @@ impl Harness {
                 let outcome = ProbeOutcome::DialTimedOut;
                 report(request.limits.dial, PingEvent::ConnectFailed(outcome));
             }
-            (PingOrder::Connect(_), Server::Refusing) => {
+            (PingOrder::Connect(_), Server::Refusing | Server::Rejecting) => {
                 report(ROUND_TRIP, PingEvent::ConnectFailed(ProbeOutcome::Refused));
             }
             (PingOrder::Connect(_), _) => {
@@ -181,7 +183,8 @@ impl Harness {
                     },
                 );
             }
-            (_, Server::Silent | Server::Refusing) => {}
+            (PingOrder::Dial, Server::Rejecting) => report(ROUND_TRIP, PingEvent::DialRefused),
+            (_, Server::Silent | Server::Refusing | Server::Rejecting) => {}
             (PingOrder::CheckAck, _) => report(Duration::ZERO, PingEvent::Acknowledged),
             (PingOrder::Dial, _) => report(ROUND_TRIP, PingEvent::PathWorks),
         }
@@ -189,7 +192,9 @@ impl Harness {
 
     fn answer(&mut self, endpoint: Endpoint, answer: PingEvent) {
         match self.server(endpoint) {
-            Server::Hung | Server::Silent => self.postponed.push((endpoint, answer)),
+            Server::Hung | Server::Silent | Server::Rejecting => {
+                self.postponed.push((endpoint, answer));
+            }
             _ => (self.queue).push((self.now + ROUND_TRIP, Event::Ping(endpoint, answer))),
         }
     }
@@ -209,7 +214,7 @@ impl Harness {
             Server::WithoutHttp2 | Server::Lossy => status(200),
             Server::Hung => (request.limits.handshake, ProbeOutcome::HandshakeTimedOut),
             Server::Silent => (request.limits.dial, ProbeOutcome::DialTimedOut),
-            Server::Refusing => (ROUND_TRIP, ProbeOutcome::Refused),
+            Server::Refusing | Server::Rejecting => (ROUND_TRIP, ProbeOutcome::Refused),
         };
         let result = ProbeResult {
             endpoint: request.endpoint,
