@@ -96,7 +96,7 @@ fn run_isolated(options: &Options) -> Result<bool> {
 
 /// The name and the host number of each machine that a script may start.
 fn machines() -> impl Iterator<Item = (String, u8)> {
-    let control_planes = (1..=4).map(|number| (format!("cp-{number}"), 10 + number));
+    let control_planes = (1..=6).map(|number| (format!("cp-{number}"), 10 + number));
     let workers = (1..=MAX_WORKERS).map(|number| (format!("worker-{number}"), 20 + number));
     [("lb".to_owned(), 10)]
         .into_iter()
