@@ -200,6 +200,9 @@ impl Pinger {
         {
             self.outstanding = Some(Ping::default());
             orders.push(PingOrder::Ping);
+        } else if self.history.is_unreachable() && step.number == 0 {
+            // The previous agent has handed over a silence, and only a dial can show its end in time.
+            orders.push(PingOrder::Dial);
         }
         orders
     }
@@ -337,13 +340,16 @@ impl Pinger {
     /// A firewall that rejects packets refuses dials too. After a gap in the network, however, a refusal
     /// shows that the path is back, and that the apiserver has begun to shut down meanwhile.
     pub(super) fn handle_refusal(&mut self, random: f64) {
-        if self.outstanding.as_ref().is_some_and(|ping| ping.spans_gap) {
+        if self.outstanding.as_ref().is_none_or(|ping| ping.spans_gap) {
             self.handle_path_works(random);
         }
     }
 
     /// `random` is between 0 and 1. It spreads the handshakes of all nodes after a gap.
     pub(super) fn handle_path_works(&mut self, random: f64) {
+        if self.outstanding.is_none() && self.history.is_unreachable() {
+            self.history.end_silence();
+        }
         if let Some(ping) = &mut self.outstanding
             && !ping.is_acknowledged
         {

@@ -104,6 +104,24 @@ fn the_apiserver_that_returns_last_after_a_gap_is_not_dead() {
 }
 
 #[test]
+fn a_restart_during_a_gap_makes_no_apiserver_look_dead_afterwards() {
+    for rest_of_gap in 10..30 {
+        let mut old = Harness::new(&[1, 2, 3]);
+        old.is_cut_off = true;
+        old.run_for(secs(10));
+        let mut new = Harness::unstarted(&[]);
+        new.is_cut_off = true;
+        new.handle(Event::Inherited(old.engine.histories()));
+        new.configure(Source::Service, &[1, 2, 3]);
+        new.run_for(secs(rest_of_gap));
+        new.is_cut_off = false;
+        new.run_for(secs(15));
+        let is_dead = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Evict(one)) if one.reason == ResetReason::Dead);
+        assert_eq!(new.count(is_dead), 0, "{rest_of_gap} s");
+    }
+}
+
+#[test]
 fn pods_are_evicted_without_a_target_only_when_the_node_is_cut_off() {
     let mut node = Harness::new(&[1, 2]);
     node.is_cut_off = true;
