@@ -1,6 +1,7 @@
 //! The JSON of `/status`. The admin server writes these types, and the command line reads them.
 //!
-//! A later version may add fields. Readers ignore fields that they do not know.
+//! A later version may add fields. Readers ignore fields that they do not know, and a new field needs
+//! a default, because the agent may be older than the command.
 
 use std::fmt;
 use std::net::SocketAddr;

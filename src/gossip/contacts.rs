@@ -22,7 +22,7 @@ pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
 const REPORTS_PER_SECOND: u32 = 250;
 /// An unanswered report is repeated at each tick, up to this number of times in all.
 const ATTEMPTS: u8 = 5;
-/// Seeds are accepted beyond this number.
+/// Limits the number of contacts. A seed is added even if there is no room.
 const MAX_CONTACTS: usize = 64;
 
 /// The time between two rounds of a worker.
@@ -185,7 +185,7 @@ impl Contacts {
         for question in self.all.values_mut().flat_map(|one| &mut one.question) {
             question.is_due = true;
         }
-        // A node that was known by a virtual address may still answer at its own.
+        // If a control-plane node was known by a VIP that has moved, its own address is an alias.
         let live_count = self.live(now).count();
         for contact in self.all.values_mut() {
             if live_count < self.live_count && matches!(contact.identity, Identity::Alias) {
@@ -249,7 +249,7 @@ impl Contacts {
 
     /// The contact for which this push is news. A push carries no nonce, so it can only change a
     /// record that is live, and does not keep that record alive.
-    pub(super) fn behind(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
+    pub(super) fn updated_by(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
         let member = self.live(now).find(|one| {
             one.sighting.record.instance == push.record.instance && one.serial < push.serial
         })?;
@@ -264,28 +264,26 @@ impl Contacts {
                 contact.question = None;
             }
         }
-        // Otherwise a thief could refer to itself without end.
+        // Only seeds may refer. Otherwise the holder of a stolen worker's key could name one of its
+        // own addresses in each referral, and keep this node sending without end.
         if self.is_seed(from) {
             self.add(now, referral.members.iter().take(MAX_MEMBERS));
         }
     }
 
-    /// Applies an answer whose signature is valid. `is_own`: this node has answered itself.
-    pub(super) fn handle_answer(
-        &mut self,
-        now: Instant,
-        from: SocketAddr,
-        answer: Update,
-        is_own: bool,
-    ) {
+    pub(super) fn mark_alias(&mut self, address: SocketAddr) {
+        if let Some(contact) = self.all.get_mut(&address) {
+            (contact.identity, contact.question) = (Identity::Alias, None);
+        }
+    }
+
+    /// Applies an answer whose signature is valid.
+    pub(super) fn handle_answer(&mut self, now: Instant, from: SocketAddr, answer: Update) {
         let is_known = self.live(now).any(|Member { sighting, .. }| {
             sighting.record.instance == answer.record.instance && sighting.address != from
         });
-        if is_own || is_known {
-            if let Some(contact) = self.all.get_mut(&from) {
-                (contact.identity, contact.question) = (Identity::Alias, None);
-            }
-            return;
+        if is_known {
+            return self.mark_alias(from);
         }
 
         self.follow_members(now, from, &answer);

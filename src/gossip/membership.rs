@@ -19,7 +19,8 @@ use crate::support::mutex::Mutex;
 use crate::world::BoxFuture;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A dead member is in all messages for half of this time, and each restart leaves one behind.
+/// chitchat forgets a dead member after this time. The time is short, because each restart of an agent
+/// leaves a dead member behind, which makes all messages longer.
 const DEAD_MEMBER_TIME: Duration = Duration::from_secs(30);
 /// chitchat keeps each member that it is told of, so it is restarted beyond this number.
 const MAX_KNOWN_MEMBERS: usize = 256;
@@ -103,7 +104,7 @@ impl Membership {
     pub(super) async fn next_message(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         loop {
             let (to, message) = self.outgoing.recv().await?;
-            // The third message of an exchange carries only values.
+            // An ACK carries nothing but values, and there are none, so it is not sent.
             if !matches!(message, ChitchatMessage::Ack { .. }) {
                 return Some((to, message.serialize_to_vec()));
             }

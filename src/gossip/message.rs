@@ -6,7 +6,7 @@
 //!   build ignores the field. A newer build reads a missing field as zero, `false`, `None` or empty.
 //! - Append a variant to the list of a [`Code`]. An older build reads it as `None`.
 //!
-//! The limits in [`Record::is_valid`] cannot be raised, because an older build would drop the record.
+//! Limit a new text or list in [`Record::is_valid`]. The existing limits cannot be raised, because an older build would drop the record.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -33,8 +33,8 @@ mod membership;
 pub(crate) mod message;
 mod metrics;
 mod peers;
-pub(crate) mod ping;
 mod protocol;
+pub(crate) mod reachability;
 mod reporters;
 mod stats;
 mod task;
@@ -106,8 +106,8 @@ impl Gossip {
         self.change(|protocol, now| protocol.set_keyring(now, keyring));
     }
 
-    /// Ends gossip. A control-plane node first asks all nodes to report again, so that its next agent
-    /// knows where to push.
+    /// Ends gossip. A control-plane node first asks all nodes to report again, because the agent that
+    /// replaces this one can push only to nodes that have reported to it.
     pub(crate) async fn leave(&self) {
         self.running.abort();
         self.task.protocol.lock().push_last(Instant::now());

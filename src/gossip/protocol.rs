@@ -42,7 +42,7 @@ pub(crate) struct News {
     pub(crate) peer_rtts: BTreeMap<EndpointTag, Duration>,
     /// The number of live nodes, including this one.
     pub(crate) cluster_size: u32,
-    /// The gossip addresses of the control-plane nodes that have answered recently.
+    /// The gossip addresses of the control-plane nodes that have answered in the last ten minutes.
     pub(crate) addresses: BTreeSet<SocketAddr>,
 }
 
@@ -265,7 +265,7 @@ impl Protocol {
         }
     }
 
-    /// A control-plane node counts for itself, unless it has just started.
+    /// A worker takes the size from the control-plane nodes. So does a control-plane node at first.
     fn cluster_size(&self, now: Instant) -> u32 {
         let told = self.contacts.live(now).map(|one| one.cluster_size);
         if self.own.is_control_plane() && now >= self.started + MAX_INTERVAL {
@@ -295,6 +295,12 @@ impl Protocol {
         let report = message::decode::<Report>(body).filter(|report| report.record.is_valid());
         let report = report.ok_or(DropReason::Malformed)?;
         let nonce = report.nonce;
+        // A seed may be this node itself.
+        if report.record.instance == self.own.instance {
+            let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
+            self.contacts.mark_alias(contact);
+            return Ok(None);
+        }
         if !self.own.is_control_plane() {
             // This worker may be the only seed of a new control-plane node.
             if report.record.is_control_plane() {
@@ -308,9 +314,7 @@ impl Protocol {
             return self.answer(opened.key, Kind::Referral, &referral);
         }
 
-        if report.record.instance != self.own.instance {
-            self.reporters.insert(now, from, at, report)?;
-        }
+        self.reporters.insert(now, from, at, report)?;
         let update = Update {
             nonce: Some(nonce),
             round_trips: self.reporters.round_trips_near(now, from),
@@ -341,9 +345,8 @@ impl Protocol {
         if let Some(nonce) = update.nonce {
             let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
             self.cipher.verify(opened)?;
-            let is_own = update.record.instance == self.own.instance;
-            self.contacts.handle_answer(now, contact, update, is_own);
-        } else if let Some(contact) = self.contacts.behind(now, &update) {
+            self.contacts.handle_answer(now, contact, update);
+        } else if let Some(contact) = self.contacts.updated_by(now, &update) {
             self.cipher.verify(opened)?;
             self.contacts.handle_push(now, contact, update);
         }

@@ -175,7 +175,8 @@ impl Task {
         };
 
         let (now, mut protocol) = (Instant::now(), self.protocol.lock());
-        // That lets a node join through any seed, and heals a partition that chitchat has forgotten.
+        // chitchat has no seeds. It learns of each control-plane node that answers reports, which
+        // also heals a long partition.
         for member in protocol.contacts.live(now) {
             if !members.contains(&member.sighting.address) {
                 chitchat.contact(member.sighting.address);

@@ -181,6 +181,6 @@ fn no_endpoint(status: &admin::Status) -> &'static str {
     if status.seeds.is_empty() {
         "No endpoint is known: give --seed, --load-balancer or --static-endpoint.\n"
     } else {
-        "No endpoint is known yet: no control-plane node has answered.\n"
+        "No endpoint is known, and no control-plane node answers.\n"
     }
 }

@@ -122,7 +122,10 @@ impl<'a> Findings<'a> {
     fn judge_column(column: &Column<'_>) -> Option<Finding> {
         let (name, state) = (&column.name, column.state());
         let (is_problem, text) = match column.best {
-            None => (true, sentence(name, state, "this node ignores its address")),
+            None => (
+                true,
+                sentence(name, state, "this node does not use its address"),
+            ),
             // The root service keeps an apiserver that has left the cluster for an hour.
             Some(best)
                 if state == HealthState::Down

@@ -270,6 +270,7 @@ async fn an_isolated_node_says_what_it_has_observed() {
         // As behind one-to-one NAT, where no node finds a listed address among its own.
         (lan.worker(11, &[10]), "only workers answer: 10.0.0.10:7447"),
         (lan.worker(12, &[]), "no other node is known"),
+        (lan.worker(13, &[13]), "no other node is known"),
         (
             lan.worker(20, &[21]),
             "from 10.0.0.21:7447 use the unknown key",

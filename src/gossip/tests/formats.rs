@@ -84,7 +84,7 @@ fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
     let stored = datagrams(&released_samples()[0]).swap_remove(1).plaintext;
     let update: Update = decode(&stored).unwrap();
 
-    let longer = [&stored[..], &encode(&("a new field", 7))].concat();
+    let longer = [encode(&update), encode(&("a new field", 7))].concat();
     assert_eq!(decode(&longer), Some(update.clone()));
 
     let status_at = stored.len() - encode(&update.record.members).len() - 1;

@@ -235,6 +235,9 @@ fn clock(found: &Inspections) -> Finding {
 
 fn ready(facts: &Facts) -> Finding {
     let status = facts.status()?;
+    if status.upstreams.is_empty() {
+        return Err(skipped("the agent knows no endpoint"));
+    }
     let mut not_ready = Vec::new();
     for upstream in &status.upstreams {
         if upstream.state != HealthState::Ready && !upstream.may_be_removed() {

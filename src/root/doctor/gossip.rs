@@ -9,7 +9,7 @@ use super::diagnosis::{Category, Finding, Level, none_of, skipped, warning};
 use crate::admin::PeerStatus;
 use crate::config::{Config, HostPort};
 use crate::engine::event::Role;
-use crate::gossip::{Keyring, ping};
+use crate::gossip::{Keyring, reachability};
 use crate::root::resolve::resolve;
 use crate::support::text::list;
 use crate::world::real::RealDatagram;
@@ -78,7 +78,7 @@ async fn ask(config: &Config, keyring: &Keyring, addrs: Vec<SocketAddr>) -> Vec<
 }
 
 async fn ask_one(config: &Config, keyring: &Keyring, addr: SocketAddr) -> Answers {
-    let has_answered = ping::answers(&RealDatagram, keyring, &config.cluster, addr).await;
+    let has_answered = reachability::answers(&RealDatagram, keyring, &config.cluster, addr).await;
     Answers { addr, has_answered }
 }
 

@@ -40,7 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An endpoint is not ready for at least one node
-          description: "Check the apiserver and the network. If its node is gone for good, the alert ends after a day."
+          description: "Check the apiserver and the network. If its node is gone for good, the alert ends within about an hour."
       - alert: PrismeshSlowApiserver
         expr: increase(prismesh_client_hello_replays_total[5m]) > 10
         labels: {severity: warning}
