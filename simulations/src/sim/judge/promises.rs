@@ -35,7 +35,12 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
         (None, None | Some((_, End::Done | End::Distrusted))) => return,
         (None, Some((at, _))) => (at, false),
     };
-    let usable = record.healthy(node, opened, until);
+    let mut usable = record.healthy(node, opened, until);
+    // Promise 5 forbids a stranger's address until the agent has verified it again, which takes time.
+    usable.retain(|apiserver| {
+        let is_genuine = |state: &State| !state.server(*apiserver).mode.is_stranger();
+        (record.history).throughout(opened.saturating_sub(MEMORY), opened, is_genuine)
+    });
     if !connection.is_proxied || usable.is_empty() || !record.has_agent(node, opened, until) {
         return;
     }
@@ -257,7 +262,7 @@ pub(super) fn goes_near(record: &Record<'_>, connection: &Connection, verdict: &
     });
 }
 
-/// Promise 8. A node watches its own apiserver on behalf of all nodes, which costs the same in a
+/// Promise 8, for each agent process. A node watches its own apiserver on behalf of all nodes, which costs the same in a
 /// cluster of any size.
 pub(super) fn cost_is_flat(record: &Record<'_>, verdict: &mut Verdict) {
     for ((node, apiserver), checks) in &record.log.checks {
@@ -268,8 +273,12 @@ pub(super) fn cost_is_flat(record: &Record<'_>, verdict: &mut Verdict) {
             ("handshakes", &checks.handshakes, MAX_HANDSHAKES_PER_MINUTE),
             ("pings", &checks.pings, MAX_PINGS_PER_MINUTE),
         ] {
-            let in_minute =
-                |first: usize| times[first..].partition_point(|at| *at < times[first] + 60_000);
+            let in_minute = |first: usize| {
+                let mut starts = record.log.agent_starts[node].iter().copied();
+                let next_process = starts.find(|at| *at > times[first]).unwrap_or(Ms::MAX);
+                let end = next_process.min(times[first] + 60_000);
+                times[first..].partition_point(|at| *at < end)
+            };
             let most = (0..times.len()).map(in_minute).max().unwrap_or(0);
             verdict.check(8, most <= ceiling, || {
                 let (node, apiserver) = (record.name(*node), record.name(*apiserver));

@@ -11,6 +11,8 @@ pub(crate) struct Log {
     pub(crate) requests: Vec<Request>,
     /// By node and apiserver: what the node's agent has asked on its own behalf.
     pub(crate) checks: BTreeMap<(MachineId, MachineId), Checks>,
+    /// When an agent process has started on a node, in order.
+    pub(crate) agent_starts: BTreeMap<MachineId, Vec<Ms>>,
 }
 
 /// One program on a node.
