@@ -26,6 +26,10 @@ use crate::world::{DatagramSocket, Received, World};
 const TICK: Duration = Duration::from_secs(1);
 /// Keeps the task from spinning on a socket that fails.
 const RECEIVE_ERROR_PAUSE: Duration = Duration::from_millis(10);
+/// Waking up costs more than answering a report. In a cluster of this size, a control-plane node that
+/// had nothing to do therefore lets reports gather for [`BATCH_TIME`].
+const BATCH_FROM_NODES: u32 = 1_000;
+const BATCH_TIME: Duration = Duration::from_millis(50);
 
 pub(super) struct Task {
     world: World,
@@ -71,6 +75,7 @@ impl Task {
         let mut membership: Option<Membership> = None;
         let mut next_tick = Instant::now();
         loop {
+            let began = Instant::now();
             let from_chitchat =
                 OptionFuture::from(membership.as_mut().map(Membership::next_message));
             tokio::select! {
@@ -90,10 +95,16 @@ impl Task {
                 }
             }
             let news = self.protocol.lock().news(Instant::now());
+            let is_busy_node =
+                news.cluster_size >= BATCH_FROM_NODES && !settings.apiservers.is_empty();
+            let was_idle = began.elapsed() >= BATCH_TIME / 50;
             if *self.news.borrow() != news {
                 self.news.send_replace(news);
             }
             self.send_all().await;
+            if is_busy_node && was_idle {
+                sleep(BATCH_TIME).await;
+            }
             self.budget.pause().await;
         }
     }

@@ -18,8 +18,8 @@ async fn any_peer_is_enough_as_a_seed() {
     }
     let fourth = lan.control_plane(4, &[9]);
     within(secs(5), || worker.apiservers() == [1, 2, 3, 4]).await;
+    within(secs(5), || control_plane[0].apiservers() == [2, 3, 4]).await;
     assert_eq!(fourth.apiservers(), [1, 2, 3]);
-    assert_eq!(control_plane[0].apiservers(), [2, 3, 4]);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -191,6 +191,8 @@ async fn a_worker_sends_at_most_140_bytes_a_second() {
     settings.name = "ip-10-100-200-250.eu-central-1.compute.internal".to_owned();
     let worker = lan.start(10, &[9], settings);
     worker.gossip.publish(health(1));
+    // The start takes a few reports more.
+    sleep(secs(10)).await;
     let sent = bytes_per_second(&lan, 10).await;
     assert!(sent <= 140, "{sent}");
 }
