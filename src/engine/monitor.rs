@@ -40,9 +40,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A failed endpoint is tried again after half the time for which it has failed, up to this limit.
 /// That spreads the handshakes of all nodes when an apiserver returns.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
-/// An overloaded apiserver gets no probe until its pings have been in time for this long. Otherwise all
-/// nodes would probe whenever it answers a ping, and their handshakes would make clients time out.
-const CALM_TIME: Duration = Duration::from_secs(2);
 /// A check of etcd can hold `/readyz` for 4 s, so probes of this node's own apiserver overlap.
 const MAX_OWN_PROBES: u32 = 10;
 
@@ -278,8 +275,10 @@ impl Monitor {
         context: Context,
         effects: &mut Vec<Effect>,
     ) {
+        // An overloaded apiserver gets no probe until its pings have been in time for a while. Otherwise
+        // all nodes would probe whenever it answers a ping, and their handshakes would make clients time out.
         if self.pinger.is_waiting_for_process() {
-            self.calm_at = now + CALM_TIME + MAX_RETRY_DELAY.mul_f64(self.jitter.next());
+            self.calm_at = now + 4 * RETRY_DELAY + MAX_RETRY_DELAY.mul_f64(self.jitter.next());
         }
         if let Some(failure) = &self.failure {
             let mut pause = failure.backoff;

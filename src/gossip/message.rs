@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::crypto::KeyId;
 use crate::engine::event::{ApiserverState, HealthState, Observation, Role};
@@ -41,22 +41,25 @@ pub struct Record {
     /// Random for each start. It tells one node with two addresses from two nodes with one name.
     pub instance: [u8; 8],
     pub name: String,
-    #[serde(with = "code")]
+    #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
     pub role: Option<Role>,
     pub version: String,
     /// The primary key comes first.
     pub keys: Vec<KeyId>,
     pub has_full_keyring: bool,
-    #[serde(with = "code")]
+    #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
     pub verdict: Option<Level>,
-    #[serde(with = "observations")]
+    #[serde(
+        serialize_with = "write_observations",
+        deserialize_with = "read_observations"
+    )]
     pub observations: Vec<Observation>,
 
     // Only a control-plane node fills the next three fields, and they count only in a signed update.
     /// Where other nodes reach the node's apiserver.
     pub endpoints: Vec<Endpoint>,
     /// [`None`] before the node's first probe of its apiserver.
-    #[serde(with = "code")]
+    #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
     pub status: Option<ApiserverState>,
     /// The gossip addresses of the other control-plane nodes that are live in chitchat.
     pub members: Vec<SocketAddr>,
@@ -207,52 +210,32 @@ impl Code for HealthState {
     ];
 }
 
-mod code {
-    use serde::{Deserialize as _, Deserializer, Serializer};
+fn write_code<T: Code, S: Serializer>(value: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_u8(T::to_code(*value))
+}
 
-    use crate::gossip::message::Code;
-
-    pub(super) fn serialize<T: Code, S: Serializer>(
-        value: &Option<T>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        to.serialize_u8(T::to_code(*value))
-    }
-
-    pub(super) fn deserialize<'de, T: Code, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<Option<T>, D::Error> {
-        u8::deserialize(from).map(T::from_code)
-    }
+fn read_code<'de, T: Code, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D::Error> {
+    u8::deserialize(from).map(T::from_code)
 }
 
 /// An observation is its round trip, its health state, and its number of connections.
-mod observations {
-    use serde::{Deserialize as _, Deserializer, Serializer};
+fn write_observations<S: Serializer>(all: &[Observation], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(all.iter().map(|one| {
+        let state = HealthState::to_code(Some(one.state));
+        let connections = u16::try_from(one.connections).unwrap_or(u16::MAX);
+        (RoundTrip::new(one.endpoint, one.rtt), state, connections)
+    }))
+}
 
-    use crate::engine::event::{HealthState, Observation};
-    use crate::gossip::message::{Code as _, RoundTrip};
-
-    pub(super) fn serialize<S: Serializer>(all: &[Observation], to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(all.iter().map(|one| {
-            let state = HealthState::to_code(Some(one.state));
-            let connections = u16::try_from(one.connections).unwrap_or(u16::MAX);
-            (RoundTrip::new(one.endpoint, one.rtt), state, connections)
-        }))
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<Vec<Observation>, D::Error> {
-        let all = Vec::<(RoundTrip, u8, u16)>::deserialize(from)?.into_iter();
-        let known = all.filter_map(|(round_trip, state, connections)| {
-            Some(Observation {
-                endpoint: round_trip.endpoint(),
-                rtt: round_trip.rtt(),
-                state: HealthState::from_code(state)?,
-                connections: connections.into(),
-            })
-        });
-        Ok(known.collect())
-    }
+fn read_observations<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Observation>, D::Error> {
+    let all = Vec::<(RoundTrip, u8, u16)>::deserialize(from)?.into_iter();
+    let known = all.filter_map(|(round_trip, state, connections)| {
+        Some(Observation {
+            endpoint: round_trip.endpoint(),
+            rtt: round_trip.rtt(),
+            state: HealthState::from_code(state)?,
+            connections: connections.into(),
+        })
+    });
+    Ok(known.collect())
 }
