@@ -165,8 +165,18 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
             "error",
             "leave out https://",
         ),
-        (node().endpoint(12), "reachable", "warning", "refused"),
-        (node().endpoint(12), "names", "skipped", "others: all cover"),
+        (
+            node().endpoint(11).endpoint(12),
+            "reachable",
+            "warning",
+            "refused",
+        ),
+        (
+            node().endpoint(11).endpoint(12),
+            "names",
+            "skipped",
+            "others: all cover",
+        ),
     ] {
         expect(&checks(&agent)?, id, result, detail)?;
     }
