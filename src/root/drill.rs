@@ -167,7 +167,7 @@ fn is_apiserver(address: SocketAddr, status: &Status) -> bool {
 
 /// Fails if kubelet could reach a load balancer in spite of the cut. Its lease would then prove nothing.
 async fn check_kubelet_is_cut(addresses: &[SocketAddr], status: &Status) -> Result<()> {
-    let kubeconfig = Kubeconfig::read(&kubelet_file()).await?;
+    let kubeconfig = Kubeconfig::read(&kubelet_file())?;
     let server = &kubeconfig.server;
     ensure!(!kubeconfig.has_proxy_url, "its kubeconfig has a proxy-url");
     if let Some(kubelet) = Process::kubelet() {
@@ -199,8 +199,8 @@ fn ask() -> Result<(), Failure> {
 impl LeaseReader {
     async fn new(config: &Config, host: &HostPort) -> Result<LeaseReader> {
         let mut kubeconfig = match Enrolment::read()? {
-            Some(enrolment) => Kubeconfig::of(&enrolment.access).await?,
-            None => Kubeconfig::read(&kubelet_file()).await?,
+            Some(enrolment) => Kubeconfig::of(&enrolment.access)?,
+            None => Kubeconfig::read(&kubelet_file())?,
         };
         kubeconfig.server = host.clone();
         // kubelet may have another name than the machine. The chart gives the agent kubelet's name.

@@ -57,7 +57,7 @@ impl Plan {
         apiservers.extend(options.apiserver);
 
         let kubeconfig = match (&options.endpoint, &options.token) {
-            _ if node.has_credentials() => Kubeconfig::of(&node.access).await?,
+            _ if node.has_credentials() => Kubeconfig::of(&node.access)?,
             (Some(endpoint), Some(token)) => {
                 // These arguments may be those of another cluster than the node has known.
                 cluster = Cluster::default();
@@ -69,9 +69,7 @@ impl Plan {
                 path.display()
             ),
         };
-        let admin = kubeconfig
-            .administrator(options.admin_kubeconfig.as_deref())
-            .await?;
+        let admin = kubeconfig.administrator(options.admin_kubeconfig.as_deref())?;
         // On a control-plane node, kubelet's server is the node's own apiserver.
         apiservers.extend(
             kubeconfig
@@ -215,7 +213,7 @@ impl Plan {
     /// # Errors
     /// The root service would reject the operator's file.
     pub(super) async fn changed_files(&self) -> Result<Files> {
-        let mut member = pass::membership(&self.node, self.cluster.clone()).await;
+        let mut member = pass::membership(&self.node, self.cluster.clone());
         member.secret = self.secret();
         member.has_probe_token |= self.objects.probe_token().is_some();
         let agent = Account::of_agent().unwrap_or_default();

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
-use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
+use kube::api::{ObjectMeta, PostParams};
 use kube::{Resource, ResourceExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,7 +16,7 @@ use crate::gossip::crypto::Keyring;
 use crate::root::keys::secret::Shared;
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::{NAME, NAMESPACE};
-use crate::root::kubernetes::{Client, Stored, explain, is_refused};
+use crate::root::kubernetes::{Client, Stored, is_refused};
 use crate::root::state::Enrolment;
 
 /// How often the Secret is written while other control-plane nodes write it too.
@@ -52,26 +52,16 @@ impl Publisher<'_> {
     /// The first node that writes keys decides them, so nodes can be enabled at the same time.
     pub(super) async fn secret(&self) -> Result<(Secret, bool)> {
         let store = SecretStore::new(self.client, &self.node.access);
-        let mut data = None;
         for _ in 0..MAX_WRITES {
             let old = store.get().await?;
-            let (exists, is_immutable) = (old.metadata.name.is_some(), old.immutable == Some(true));
-            // If the last attempt has deleted the Secret, its content comes back.
-            if exists || data.is_none() {
-                data = self.content(&old)?.data;
-            }
-            if exists && !is_immutable && old.data == data {
+            let exists = old.metadata.name.is_some();
+            let data = self.content(&old)?.data;
+            if exists && old.data == data {
                 return Ok((old, false));
             }
-            let new = Secret {
-                data: data.clone(),
-                ..old
-            };
+            let new = Secret { data, ..old };
             let stored = if self.is_dry_run {
                 Stored::Written
-            } else if is_immutable {
-                delete(&store, &new).await?;
-                continue;
             } else if exists {
                 store.replace(&new).await?
             } else {
@@ -216,27 +206,5 @@ fn metadata(namespace: &str, name: &str) -> ObjectMeta {
         name: Some(name.into()),
         labels: Some([("app.kubernetes.io/managed-by".into(), NAME.into())].into()),
         ..ObjectMeta::default()
-    }
-}
-
-/// Deletes this Secret, unless another node has deleted or replaced it already.
-async fn delete(store: &SecretStore, secret: &Secret) -> Result<()> {
-    let parameters = DeleteParams::default().preconditions(Preconditions {
-        uid: secret.uid(),
-        resource_version: None,
-    });
-    match store
-        .api
-        .delete(&store.name, &parameters)
-        .await
-        .map_err(explain)
-    {
-        Err(error)
-            if !is_refused(&error, StatusCode::NOT_FOUND)
-                && !is_refused(&error, StatusCode::CONFLICT) =>
-        {
-            Err(error.context("cannot replace the immutable Secret"))
-        }
-        _ => Ok(()),
     }
 }

@@ -49,8 +49,8 @@ impl Rotate {
 
     async fn rotate(&self, node: &Enrolment) -> Result<(), Failure> {
         let key = store::sealing_key(node)?.context("run this command on a control-plane node")?;
-        let own = Kubeconfig::of(&node.access).await?;
-        let admin = own.administrator(self.admin_kubeconfig.as_deref()).await?;
+        let own = Kubeconfig::of(&node.access)?;
+        let admin = own.administrator(self.admin_kubeconfig.as_deref())?;
         let client = Client::new(&admin, &Cluster::last_known().apiservers())?;
         let store = SecretStore::new(&client, &node.access);
         let secret = store.get().await?;

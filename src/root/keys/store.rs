@@ -63,7 +63,7 @@ pub(crate) fn check_can_change(secret: &Secret, name: &str) -> Result<()> {
     );
     ensure!(
         secret.immutable != Some(true),
-        "the Secret {name} is immutable"
+        "the Secret {name} is immutable, and must be deleted"
     );
     Ok(())
 }

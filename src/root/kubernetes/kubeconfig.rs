@@ -1,19 +1,17 @@
 //! A server, its CA and credentials, from a file or from a pod's service account.
 
-use std::env;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use hyper::Uri;
 use kube::Config;
-use kube::config::{Cluster, KubeconfigError};
+use kube::config::{Cluster, ExecInteractiveMode, KubeconfigError};
 
 use super::transport::APISERVER_NAME;
 use crate::config::{Host, HostPort, to_pem};
 use crate::root::installers::{ADMIN_KUBECONFIGS, first_existing};
 use crate::root::state::Access;
-use crate::root::user::check_only_root_can_write;
 
 #[derive(Clone)]
 pub(crate) struct Kubeconfig {
@@ -38,47 +36,27 @@ impl Kubeconfig {
     }
 
     /// The node's own credentials. They are read anew, because certificates and tokens are renewed.
-    pub(crate) async fn of(access: &Access) -> Result<Kubeconfig> {
+    pub(crate) fn of(access: &Access) -> Result<Kubeconfig> {
         match access {
             Access::Pod { .. } => Kubeconfig::new(Config::incluster()?),
-            Access::Machine { kubeconfig } => Kubeconfig::read(kubeconfig).await,
+            Access::Machine { kubeconfig } => Kubeconfig::read(kubeconfig),
         }
     }
 
-    /// Reads a file that only root can write. The file decides what root redirects, trusts and runs.
-    pub(crate) async fn read(path: &Path) -> Result<Kubeconfig> {
-        check_only_root_can_write(path).await?;
-        let kubeconfig = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
-        if let Some(ca_file) = &kubeconfig.ca_file {
-            check_only_root_can_write(ca_file).await?;
-        }
-        let user = &kubeconfig.config.auth_info;
-        ensure!(
-            user.auth_provider.is_none(),
-            "{} has an auth-provider; use `exec` instead",
-            path.display()
-        );
-        if let Some(command) = user.exec.as_ref().and_then(|exec| exec.command.as_ref()) {
-            check_only_root_can_write(&find_program(command)?).await?;
-        }
-        // The program may be an interpreter, whose script is an argument.
-        for argument in user
-            .exec
-            .iter()
-            .flat_map(|exec| exec.args.iter().flatten())
-            .map(Path::new)
-        {
-            if argument.is_absolute() && argument.is_file() {
-                check_only_root_can_write(argument).await?;
-            }
+    /// The file is trusted: a user who can change it can make kubelet run any program as root.
+    pub(crate) fn read(path: &Path) -> Result<Kubeconfig> {
+        let mut kubeconfig = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
+        // An interactive program would inherit standard error, and so write to the service's log.
+        if let Some(exec) = &mut kubeconfig.config.auth_info.exec {
+            exec.interactive_mode = Some(ExecInteractiveMode::Never);
         }
         Ok(kubeconfig)
     }
 
     /// An administrator of the same cluster: from the `given` file, or else from an installer's file.
     /// Without either, these credentials themselves may be an administrator's.
-    pub(crate) async fn administrator(&self, given: Option<&Path>) -> Result<Kubeconfig> {
-        // The operator trusts this file for one command, as with `sudo kubectl --kubeconfig`.
+    pub(crate) fn administrator(&self, given: Option<&Path>) -> Result<Kubeconfig> {
+        // The `exec` program of this file may ask the operator to log in.
         if let Some(path) = given {
             let admin = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
             ensure!(
@@ -89,7 +67,7 @@ impl Kubeconfig {
             return Ok(admin);
         }
         if let Some(path) = first_existing(ADMIN_KUBECONFIGS)
-            && let Ok(admin) = Kubeconfig::read(path).await
+            && let Ok(admin) = Kubeconfig::read(path)
             && admin.shares_a_ca_with(self)
         {
             return Ok(admin);
@@ -152,14 +130,6 @@ fn current_cluster(file: &kube::config::Kubeconfig) -> Option<Cluster> {
     let name = &context.context.as_ref()?.cluster;
     let cluster = file.clusters.iter().find(|named| named.name == *name)?;
     cluster.cluster.clone()
-}
-
-fn find_program(command: &str) -> Result<PathBuf> {
-    // An absolute path replaces the directory that it is joined to.
-    env::split_paths(&env::var_os("PATH").unwrap_or_default())
-        .map(|directory| directory.join(command))
-        .find(|path| path.is_file())
-        .with_context(|| format!("the kubeconfig's program {command} does not exist"))
 }
 
 pub(super) fn host_port(url: &Uri) -> Option<HostPort> {

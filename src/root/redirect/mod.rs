@@ -36,8 +36,6 @@ const FAMILIES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::UNSPECIFIED),
     IpAddr::V6(Ipv6Addr::UNSPECIFIED),
 ];
-/// An agent that works accepts a connection within milliseconds.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a pass has done to the rules, in ascending order of importance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,11 +108,6 @@ impl Loader {
             Some((last, _)) if *last == table => Change::None,
             _ => Change::Loaded,
         };
-        // Such an element would send clients to a dead agent.
-        if table.has_lasting_element(rules::ACTIVE, HEARTBEAT_EXPIRY) {
-            table.fill(rules::ACTIVE, &[])?;
-            change = Change::Repaired;
-        }
         if change == Change::Repaired {
             // The sweep reports a kernel that lacks the modules, and the rules must return anyway.
             let _ = self.forget_unanswered_dials();
@@ -242,7 +235,8 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
         }
         anyhow::Ok(stream)
     };
-    let connected = timeout(ACCEPT_TIMEOUT, connect).await.ok();
+    // An agent that needs longer to accept a connection loses the redirect too.
+    let connected = timeout(HEARTBEAT_EXPIRY, connect).await.ok();
     connected
         .with_context(|| format!("a connection to {address} does not arrive at the agent"))?
         .with_context(|| format!("cannot connect to {address}"))

@@ -61,7 +61,7 @@ pub(crate) async fn node() -> Result<Node> {
     }
     match File::Cluster.read_json()? {
         Some(cluster) => {
-            let mut member = membership(&enrolment, cluster).await;
+            let mut member = membership(&enrolment, cluster);
             member.secret = store::copy()?;
             Ok(Node::Member(member.into()))
         }
@@ -73,10 +73,9 @@ pub(crate) async fn node() -> Result<Node> {
 }
 
 /// A member of this cluster, as yet without the Secret.
-pub(crate) async fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membership {
+pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membership {
     // The watch reports a kubeconfig that cannot be read.
     let ca = Kubeconfig::of(&enrolment.access)
-        .await
         .ok()
         .map(|kubeconfig| NodeCa {
             pem: kubeconfig.ca,

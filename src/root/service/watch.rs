@@ -48,9 +48,9 @@ pub(super) async fn run(
     };
     loop {
         // A new server, CA, credential or setting begins a new session at once.
-        let before = local_inputs(node).await;
+        let before = local_inputs(node);
         let changed = async {
-            while local_inputs(node).await == before {
+            while local_inputs(node) == before {
                 reloads.changed().await.expect("the passes never end");
             }
         };
@@ -61,13 +61,10 @@ pub(super) async fn run(
     }
 }
 
-/// What a session depends on: the CA, unless the kubeconfig has become unusable or writable for
-/// others, the operator's file, the membership, and the kubeconfig's content.
-async fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
-    let ca = Kubeconfig::of(&node.access)
-        .await
-        .ok()
-        .map(|usable| usable.ca);
+/// What a session depends on: the CA, unless the kubeconfig has become unusable,
+/// the operator's file, the membership, and the kubeconfig's content.
+fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
+    let ca = Kubeconfig::of(&node.access).ok().map(|usable| usable.ca);
     let mut inputs = vec![
         ca,
         File::Accepted.read().ok().flatten(),
@@ -98,7 +95,7 @@ impl Watcher<'_> {
         let mut backoff = Backoff::default();
         loop {
             let began = Instant::now();
-            let kubeconfig = Kubeconfig::of(&self.node.access).await;
+            let kubeconfig = Kubeconfig::of(&self.node.access);
             self.problems.update(Topic::Membership, &kubeconfig);
             let ended = match kubeconfig {
                 Ok(kubeconfig) => self.session(&kubeconfig, &mut backoff).await,

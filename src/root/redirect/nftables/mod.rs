@@ -134,18 +134,7 @@ impl Table {
     /// The addresses in a set of the kernel's table; none if the set cannot be read.
     pub(super) fn elements(&self, set: &str) -> Vec<IpAddr> {
         let elements = self.read_elements(set).unwrap_or_default();
-        elements
-            .iter()
-            .filter_map(|element| netlink::ip(&element.key))
-            .collect()
-    }
-
-    /// Whether an element of this set would outlive `timeout`. Only another program adds such elements.
-    pub(super) fn has_lasting_element(&self, set: &str, timeout: Duration) -> bool {
-        let elements = self.read_elements(set).unwrap_or_default();
-        // To the kernel, a timeout of zero is none.
-        (elements.iter().filter_map(|element| element.timeout))
-            .any(|own| own > timeout || own.is_zero())
+        elements.iter().filter_map(|key| netlink::ip(key)).collect()
     }
 
     pub(super) fn contains(&self, set: &str, socket: SocketAddr) -> bool {
@@ -228,8 +217,9 @@ impl Table {
         let family = if self.family.is_ipv4() { "ip" } else { "ip6" };
         let mut text = format!("table {family} {}\n", self.name);
         for answer in self.read_rules()? {
-            let rule = parse_rule(&answer)?;
-            text += &format!("  chain {}: {}\n", rule.chain, rule.comment);
+            let rule = parse_answer(&answer)?;
+            let comment = parse_comment(rule.bytes(NFTA_RULE_USERDATA)).unwrap_or_default();
+            text += &format!("  chain {}: {comment}\n", rule.text(NFTA_RULE_CHAIN));
         }
         for answer in self.read_sets()? {
             let name = parse_answer(&answer)?.text(NFTA_SET_NAME);
@@ -337,7 +327,7 @@ impl Table {
         self.ask(NFT_MSG_GETSET, NLM_F_DUMP, &all_sets)
     }
 
-    fn read_elements(&self, set: &str) -> io::Result<Vec<Element>> {
+    fn read_elements(&self, set: &str) -> io::Result<Vec<Vec<u8>>> {
         let mut elements = Vec::new();
         for answer in self.ask(
             NFT_MSG_GETSETELEM,
@@ -386,19 +376,6 @@ pub(super) fn parse_answer(mut answer: &[u8]) -> io::Result<ParsedAttributes<'_>
     ParsedAttributes::parse(answer)
 }
 
-struct LoadedRule {
-    chain: String,
-    comment: String,
-}
-
-fn parse_rule(answer: &[u8]) -> io::Result<LoadedRule> {
-    let rule = parse_answer(answer)?;
-    Ok(LoadedRule {
-        chain: rule.text(NFTA_RULE_CHAIN),
-        comment: parse_comment(rule.bytes(NFTA_RULE_USERDATA)).unwrap_or_default(),
-    })
-}
-
 /// Names some elements of a set, or without sockets the whole set.
 fn element_list(table: &str, set: &str, sockets: &[SocketAddr]) -> Attributes {
     let list = attributes()
@@ -422,25 +399,13 @@ fn element_list(table: &str, set: &str, sockets: &[SocketAddr]) -> Attributes {
     list.nested(NFTA_SET_ELEM_LIST_ELEMENTS, &elements)
 }
 
-struct Element {
-    key: Vec<u8>,
-    /// Replaces the timeout of the set.
-    timeout: Option<Duration>,
-}
-
-fn parse_elements(answer: &[u8]) -> io::Result<Vec<Element>> {
+/// The keys of the elements.
+fn parse_elements(answer: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let list = parse_answer(answer)?.nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
     let mut elements = Vec::new();
     for element in list.all(NFTA_LIST_ELEM) {
-        let element = ParsedAttributes::parse(element)?;
-        let timeout = netlink::take(&mut element.bytes(NFTA_SET_ELEM_TIMEOUT)).ok();
-        elements.push(Element {
-            key: element
-                .nested(NFTA_SET_ELEM_KEY)?
-                .bytes(NFTA_DATA_VALUE)
-                .into(),
-            timeout: timeout.map(u64::from_be_bytes).map(Duration::from_millis),
-        });
+        let key = ParsedAttributes::parse(element)?.nested(NFTA_SET_ELEM_KEY)?;
+        elements.push(key.bytes(NFTA_DATA_VALUE).into());
     }
     Ok(elements)
 }
@@ -482,11 +447,7 @@ mod tests {
             (&comment[..4], ""),
             (&other_entry[..], ""),
         ] {
-            let rule = attributes()
-                .text(NFTA_RULE_CHAIN, "output")
-                .bytes(NFTA_RULE_USERDATA, user_data);
-            let rule = parse_rule(&answer(&rule)).unwrap();
-            assert_eq!((&*rule.chain, &*rule.comment), ("output", expected));
+            assert_eq!(parse_comment(user_data).unwrap_or_default(), expected);
         }
     }
 
@@ -502,12 +463,7 @@ mod tests {
             list = list.nested(NFTA_LIST_ELEM, &element);
         }
         let answer = answer(&attributes().nested(NFTA_SET_ELEM_LIST_ELEMENTS, &list));
-        let elements = parse_elements(&answer).unwrap().into_iter();
-        assert!(
-            elements
-                .map(|element| element.key)
-                .eq(addresses.map(octets))
-        );
+        assert_eq!(parse_elements(&answer).unwrap(), addresses.map(octets));
         assert!(parse_elements(&answer[..answer.len() - 1]).is_err());
     }
 }

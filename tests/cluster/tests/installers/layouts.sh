@@ -148,8 +148,6 @@ kubespray() {
     start_local_proxy 6443
     publish_for_kube_proxy 127.0.0.1:6443
     publish_cluster_info 10.88.0.11:6443
-    refuses worker-1 'other than root can change /etc/kubernetes'
-    each "$nodes" on chown root /etc/kubernetes
     refuses cp-1 'only pods can gain'
     only_pods_gain
     lacks '^redirect:' on worker-1 cat $state/agent.yaml
@@ -200,13 +198,7 @@ microk8s() {
         on "$node" "ln -s 1 /var/snap/microk8s/current; chgrp -R daemon $data/*; chmod -R ug+rwX,o-rwX $data/*"
     done
     start_local_proxy 16443
-    refuses worker-1 'other than root can change'
-    follow cp-1 installers#microk8s
-    enables cp-1 protected --admin-kubeconfig $data/credentials/client.config
-    each "cp-2 worker-1" follow installers#microk8s
-    all_gossip
-    fails_with 'only pods can gain' unwrapped on worker-1 prismesh enable --no-pods
-    pods_are_protected
+    only_pods_gain
 }
 
 # The refusal comes with and without an administrator, and creates no object.

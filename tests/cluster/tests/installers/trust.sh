@@ -2,8 +2,8 @@
 # shellcheck disable=SC2154 # The script that sources this file sets the variables.
 
 credentials() {
-    step "Root uses no kubeconfig and runs no program that another user can write"
-    local program=/srv/kubernetes/bin/token path
+    step "The root service gets its credentials from a program"
+    local program=/srv/kubernetes/bin/token
     kubeadm_layout
     put worker-1 $program --mode 755 <<-'EOF'
 		#!/bin/sh
@@ -11,18 +11,7 @@ credentials() {
 	EOF
     credentials="exec: {apiVersion: client.authentication.k8s.io/v1, command: $program, interactiveMode: Never}" \
         authority='certificate-authority: pki/ca.crt' kubeconfig - "$endpoint" | put worker-1 /etc/kubernetes/kubelet.conf
-    for path in /etc/kubernetes{,/kubelet.conf,/pki/ca.crt} $program /srv/kubernetes; do
-        on worker-1 chmod o+w $path
-        refuses worker-1 "other than root can change $path;"
-        on worker-1 "chmod o-w $path; chown nobody $path"
-        refuses worker-1 "other than root can change $path;"
-        on worker-1 chown root $path
-    done
-
-    step "The root service gets its credentials from a program, and checks it again"
     enable_worker_alone
-    on worker-1 chown nobody $program
-    becomes worker-1 degraded 'other than root'
     outlasts_load_balancer worker-1
 
     step "A program that hangs does not keep the root service from loading the rules"
@@ -114,7 +103,6 @@ secret() {
     kubeadm_layout
     enable_nodes_with
     is_repaired_after delete
-    is_repaired_after patch --patch '{"immutable": true}'
     is_repaired_after patch --patch "$(secret_data | jq -c '{data: map_values("AAAA")}')"
     follow cp-1 maintenance#rotate-the-gossip-keys
 }

@@ -341,7 +341,6 @@ fn every_edit_of_the_table_is_repaired() -> Result<()> {
             "nft 'chain ip prismesh nat-output { policy drop; }'",
             "nft 'add chain ip prismesh other { type filter hook input priority 0; }'",
             "nft 'add table ip prismesh { flags dormant; }'",
-            "nft add element ip prismesh active '{ 192.0.2.10 timeout 1h }'",
             "(echo delete table ip prismesh; nft list table ip prismesh | sed s/6443/6444/) | nft -f -",
         ];
         for (done, edit) in edits.into_iter().enumerate() {
