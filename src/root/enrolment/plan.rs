@@ -49,6 +49,9 @@ impl Plan {
             &[0, Account::of_agent().unwrap_or_default().user],
         )?;
         let (node, path) = enrolment(options);
+        if node.choices.service_account_key.is_some() {
+            store::sealing_key(&node)?;
+        }
         let mut cluster = Cluster::last_known();
         if matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
             cluster.endpoint = ClusterEndpoint::Unknown;

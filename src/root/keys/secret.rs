@@ -3,14 +3,14 @@
 //! Every kubelet can read the Secret. The full keyring in it is therefore encrypted with a *sealing
 //! key* that only control-plane nodes have and that is not in the Secret.
 
-use std::path::Path;
-
 use anyhow::{Context as _, Result, anyhow, ensure};
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use hkdf::Hkdf;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject as _;
 use sha2::Sha256;
 
 use crate::config::Settings;
@@ -145,9 +145,13 @@ fn reader_of(keyring: &Keyring) -> Result<Keyring> {
 pub(crate) struct SealingKey(XChaCha20Poly1305);
 
 impl SealingKey {
-    pub(crate) fn read(path: &Path) -> Result<SealingKey> {
-        let read = || SealingKey::derive(std::fs::read(path)?);
-        read().with_context(|| format!("cannot use {}", path.display()))
+    /// Refuses all but a private key. The apiserver publishes the public key, kubeadm's `sa.pub`.
+    pub(crate) fn from_signing_key(pem: Vec<u8>) -> Result<SealingKey> {
+        ensure!(
+            PrivateKeyDer::from_pem_slice(&pem).is_ok(),
+            "it contains no private key; --service-account-key needs the apiserver's --service-account-signing-key-file"
+        );
+        SealingKey::derive(pem)
     }
 
     /// White space does not count, because tools that copy a key file may change its line ends.
@@ -199,6 +203,15 @@ mod tests {
             Shared::parse(&serde_json::from_slice(&shared.to_json().unwrap()).unwrap()).unwrap();
         assert_eq!(read, Some(shared.clone()));
         shared
+    }
+
+    #[test]
+    fn a_public_key_or_a_certificate_seals_nothing() {
+        let pair = rcgen::generate_simple_self_signed(["sa".to_owned()]).unwrap();
+        for public in [pair.signing_key.public_key_pem(), pair.cert.pem()] {
+            assert!(SealingKey::from_signing_key(public.into()).is_err());
+        }
+        assert!(SealingKey::from_signing_key(pair.signing_key.serialize_pem().into()).is_ok());
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! Where the cluster's keys are kept: the Secret in the API, and this node's copy of it.
 
-use std::path::Path;
-
 use anyhow::{Context as _, Result, bail, ensure};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
@@ -104,14 +102,15 @@ pub(crate) fn full_keyring() -> Option<Keyring> {
 
 /// The key that opens the full keyring; [`None`] if this node has no such key.
 pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
-    let in_pod = File::SealingKey.path();
-    let path = match &node.choices.service_account_key {
-        _ if node.is_pod() => Some(Path::new(&in_pod)),
-        Some(path) => Some(path.as_path()),
-        None => first_existing(SERVICE_ACCOUNT_KEYS),
-    };
-    match path {
-        Some(path) if !is_deleted(path) => SealingKey::read(path).map(Some),
+    if node.is_pod() {
+        return File::SealingKey.read()?.map(SealingKey::derive).transpose();
+    }
+    let given = node.choices.service_account_key.as_deref();
+    match given.or(first_existing(SERVICE_ACCOUNT_KEYS)) {
+        Some(path) if !is_deleted(path) => {
+            let read = || SealingKey::from_signing_key(std::fs::read(path)?).map(Some);
+            read().with_context(|| format!("cannot use {}", path.display()))
+        }
         _ => Ok(None),
     }
 }

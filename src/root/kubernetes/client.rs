@@ -14,7 +14,7 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReview};
 use kube::api::PostParams;
-use kube::client::ConfigExt as _;
+use kube::client::{AuthError, ConfigExt as _};
 use kube::{Api, Config, Resource};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -66,7 +66,7 @@ impl Client {
         ));
         let service = ServiceBuilder::new()
             .layer(config.base_uri_layer())
-            .option_layer(config.auth_layer()?)
+            .option_layer(config.auth_layer().map_err(explain)?)
             .map_err(|error: anyhow::Error| BoxError::from(format!("{error:#}")))
             .service_fn(move |request| transport.clone().send(request));
         Ok(Client {
@@ -140,7 +140,9 @@ fn tls(config: &Config) -> Result<ClientConfig> {
         user.client_certificate.as_deref(),
     )?;
     let (Some(chain), Some(key)) = (chain, key) else {
-        return Ok(config.rustls_client_config()?);
+        // The cause may quote a key that an `exec` program has printed.
+        let tls = config.rustls_client_config().ok();
+        return tls.context("the kubeconfig's CA, client certificate or key is invalid");
     };
 
     // kube rejects client certificates of version 1, which `openssl x509 -req` makes and apiservers
@@ -205,9 +207,27 @@ pub(crate) fn explain(error: kube::Error) -> anyhow::Error {
             code: status.code,
             message: status.message
         }),
-        kube::Error::Service(cause) => anyhow!(cause),
+        kube::Error::Auth(cause) => without_output(&cause),
+        // The renewal of a token fails in this way.
+        kube::Error::Service(cause) => match cause.downcast_ref() {
+            Some(cause) => without_output(cause),
+            None => anyhow!(cause),
+        },
         kube::Error::ReadEvents(_) => anyhow!("the connection has broken"),
         other => anyhow!("{other}"),
+    }
+}
+
+/// The library quotes the output of an `exec` program, which may contain a token. Any local user can
+/// read the service's errors in the verdict.
+fn without_output(error: &AuthError) -> anyhow::Error {
+    match error {
+        AuthError::AuthExecRun { cmd, out } => {
+            anyhow!("the kubeconfig's program {cmd} has failed ({})", out.status)
+        }
+        AuthError::AuthExecStart(cause) => anyhow!("cannot run the kubeconfig's program: {cause}"),
+        AuthError::ReadTokenFile(cause, path) => anyhow!("cannot read {}: {cause}", path.display()),
+        _ => anyhow!("the kubeconfig's program or token gives no valid credentials"),
     }
 }
 

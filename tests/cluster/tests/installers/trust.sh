@@ -45,6 +45,8 @@ roles() {
     step "A listed address alone earns no full keyring"
     kubeadm_layout
     on cp-2 rm /etc/kubernetes/{admin.conf,pki/sa.key}
+    quietly openssl pkey -in sa.key -pubout -out sa.pub
+    refuses cp-1 'no private key' --service-account-key /shared/sa.pub
     enables cp-1 protected
     enables cp-2 protected
     within 60 has_keyring cp-2 reader
