@@ -142,6 +142,11 @@ pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// How often the root service takes the path of a client. Each check may cost a DNS query. After three
 /// intervals without a check, the node no longer counts as protected.
 pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The root service repeats costly work at this interval: a request that keeps failing, a trial of a
+/// pod's path, and the scan of an idle node's sockets.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// While all is well, the root service checks certificates and visits pods at about this interval.
+pub(crate) const IDLE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
 
 // Pods.
 

@@ -16,6 +16,10 @@ use crate::world::real::{RealNet, SystemClock};
 /// A reason, and what the operator can do.
 pub(super) type Refusal = (String, &'static str);
 
+/// The remedy if the Service `kubernetes` does not list the apiservers.
+pub(super) const LIST_APISERVERS: &str = "with k0s, give the controllers --disable-components=endpoint-reconciler; \
+    otherwise name the apiservers in the setting service-endpoints";
+
 /// Fails if the endpoint's name belongs to a provider of hosted control planes.
 pub(super) fn is_not_hosted(endpoint: &HostPort) -> Result<(), Refusal> {
     let name = endpoint.host.to_string();
@@ -95,6 +99,11 @@ pub(super) async fn apiservers(
     name: &str,
     addresses: &[SocketAddr],
 ) -> Result<(), Refusal> {
+    if addresses.is_empty() {
+        let reason =
+            "found no address of the Service `kubernetes`, as with k0s or a hosted control plane";
+        return Err((reason.into(), LIST_APISERVERS));
+    }
     let answers = join_all(addresses.iter().map(|address| is_apiserver(ca, *address))).await;
     if !answers.contains(&true) {
         let reason = format!(

@@ -248,10 +248,7 @@ impl Cluster {
                     "the Service `kubernetes` lists only the endpoint {server} itself, as with a hosted control plane or \
                      a single apiserver, so clients have nowhere else to go"
                 );
-                return Err((
-                    reason,
-                    "if this node can reach other apiservers, name them in the setting service-endpoints",
-                ));
+                return Err((reason, checks::LIST_APISERVERS));
             }
             if relies_on_list {
                 let ca = &inputs.kubeconfig.ca;

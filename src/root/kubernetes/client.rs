@@ -30,6 +30,7 @@ use crate::probe::with_identity;
 
 pub(crate) struct Client {
     kube: kube::Client,
+    pub(crate) bypasses_agent: bool,
 }
 
 impl Client {
@@ -46,7 +47,10 @@ impl Client {
             server,
             ..kubeconfig.clone()
         };
-        Client::with_tls(&kubeconfig, &[], tls)
+        Ok(Client {
+            bypasses_agent: true,
+            ..Client::with_tls(&kubeconfig, &[], tls)?
+        })
     }
 
     pub(super) fn with_tls(
@@ -71,6 +75,7 @@ impl Client {
             .service_fn(move |request| transport.clone().send(request));
         Ok(Client {
             kube: kube::Client::new(service, &config.default_namespace),
+            bypasses_agent: false,
         })
     }
 

@@ -51,8 +51,13 @@ pub(crate) enum Change {
 
 impl Objects {
     pub(crate) async fn fetch(client: &Client, access: &Access) -> Result<Objects> {
-        let slice = get(&client.api("default"), "kubernetes").await?;
+        let slice: Option<EndpointSlice> = get(&client.api("default"), "kubernetes").await?;
         let listed = match &slice {
+            // k0s can write only the Endpoints, whose mirrored slice has a random name.
+            Some(slice) if slice.metadata.name.is_none() => {
+                let endpoints = get(&client.api("default"), "kubernetes").await?;
+                addresses_in_endpoints(&endpoints.unwrap_or_default())
+            }
             Some(slice) => addresses_in_slice(slice),
             // Every kubelet may get this deprecated object, but may not watch it.
             None => {

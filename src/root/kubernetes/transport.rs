@@ -29,10 +29,9 @@ use crate::world::real::socket_for_any_mtu;
 
 /// Every apiserver's certificate covers this name, and that of a load balancer has no reason to.
 pub(crate) const APISERVER_NAME: &str = "kubernetes.default.svc";
-/// Limit for the head of a response, and for the answer to a ping. A new connection gets half.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter than the idle timeouts of common load balancers, so that a watch lasts.
-const PING_INTERVAL: Duration = Duration::from_secs(15);
+/// Limit for the head of a response, for silence before a ping, and for the answer to that ping. A new
+/// connection gets half. Common load balancers have longer idle timeouts, so a watch lasts.
+pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API's limit for a Secret is 1 MiB, before base64. A watch that reaches this limit is renewed.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
@@ -94,7 +93,7 @@ impl Transport {
             Some(connection) if !connection.is_closed() => connection,
             _ => self.connect().await?,
         };
-        let response = timeout(TIMEOUT, connection.send_request(request))
+        let response = timeout(API_TIMEOUT, connection.send_request(request))
             .await
             .ok();
         let response = response
@@ -129,8 +128,8 @@ impl Transport {
                 .await?;
             let (connection, driver) = http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
-                .keep_alive_interval(PING_INTERVAL)
-                .keep_alive_timeout(TIMEOUT)
+                .keep_alive_interval(API_TIMEOUT)
+                .keep_alive_timeout(API_TIMEOUT)
                 // Otherwise hyper can take a connection for idle during a watch.
                 .keep_alive_while_idle(true)
                 .handshake(TokioIo::new(stream))
@@ -139,7 +138,7 @@ impl Transport {
             tokio::spawn(driver);
             anyhow::Ok(connection)
         };
-        timeout(TIMEOUT / 2, handshakes)
+        timeout(API_TIMEOUT / 2, handshakes)
             .await
             .ok()
             .context("no answer")?

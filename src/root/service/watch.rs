@@ -2,7 +2,7 @@
 //!
 //! A *session* reads all objects, and then watches them for 20 to 30 minutes. So a change arrives at
 //! once, and an idle node makes no other request. Without the rights to watch, a session ends after the
-//! reads, and the next session begins about a minute later.
+//! reads, and the next session begins within a minute.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -20,17 +20,18 @@ use super::inputs::Reloads;
 use super::problems::{Problems, Topic};
 use super::{pass, pod};
 use crate::config::OPERATOR_FILE;
+use crate::engine::policy::RETRY_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
 use crate::root::cluster::{Cluster, ClusterEndpoint, Inputs};
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::Objects;
-use crate::root::kubernetes::{Backoff, Client, Kubeconfig, is_refused};
+use crate::root::kubernetes::{API_TIMEOUT, Backoff, Client, Kubeconfig, is_refused};
 use crate::root::state::{self, Access, Enrolment, File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
 
-/// How often the files are worked out without an event, and the longest backoff between sessions.
+/// How often the files are worked out without an event.
 /// [`Cluster::count_minute`] relies on this value.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -104,7 +105,7 @@ impl Watcher<'_> {
             if let Err(error) = ended {
                 // One refused watch beside working watches must not cause a session every second.
                 if is_refused(&error, StatusCode::FORBIDDEN) {
-                    backoff = Backoff(CHECK_INTERVAL);
+                    backoff = Backoff(RETRY_INTERVAL);
                 }
                 self.report_failure(error.context("cannot follow the API"), &backoff)
                     .await;
@@ -114,7 +115,7 @@ impl Watcher<'_> {
                     sleep(rand::random_range(Duration::ZERO..CHECK_INTERVAL / 4)).await;
                 }
             }
-            sleep(backoff.next(CHECK_INTERVAL)).await;
+            sleep(backoff.next(RETRY_INTERVAL)).await;
         }
     }
 
@@ -123,7 +124,7 @@ impl Watcher<'_> {
         // the next attempts fail too.
         let is_first = !File::Cluster.exists();
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
-        if is_first || is_refusal || backoff.has_reached(CHECK_INTERVAL / 2) {
+        if is_first || is_refusal || backoff.has_reached(RETRY_INTERVAL) {
             self.problems.update::<()>(Topic::Api, &Err(error));
         } else {
             print_error(&format!("{error:#}"));
@@ -142,14 +143,15 @@ impl Watcher<'_> {
         self.problems
             .update(Topic::Rights, &self.check_rights(&objects));
         self.repair_secret(&client, &objects).await;
-        if !objects.has_rights() {
-            return self.store(kubeconfig, &client, &objects).await;
+        self.store(kubeconfig, &client, &objects).await?;
+        // A watch that bypasses the agent would stay on an apiserver that loses etcd.
+        if !objects.has_rights() || client.bypasses_agent {
+            return Ok(());
         }
 
         let mut changes = pin!(objects.watch(&client, &self.node.access).await?);
         let began = Instant::now();
         loop {
-            self.store(kubeconfig, &client, &objects).await?;
             // A refusal usually lasts, and each check of it costs several handshakes.
             if matches!(
                 Cluster::last_known().endpoint,
@@ -169,41 +171,52 @@ impl Watcher<'_> {
                 // Never in answer to an event: two pods that disagree must not keep each other busy.
                 Err(_) => self.repair_secret(&client, &objects).await,
             }
+            self.store(kubeconfig, &client, &objects).await?;
         }
     }
 
-    /// Reads all objects, and returns them with the client that the session should use.
+    /// Reads all objects, and returns them with the client that has read them.
     ///
-    /// The agent may lead this client to a last resort, such as an apiserver whose etcd was emptied.
-    /// Its list names only itself. So if apiservers are missing, the load balancer has the last word.
+    /// The usual path leads through the agent, which follows the last list. So a wrong list could block
+    /// its own repair: a listed relay can stall the requests, and an apiserver whose etcd was emptied
+    /// lists only itself. If the answer is late or lacks apiservers, the load balancer decides.
     async fn fetch(&self, kubeconfig: &Kubeconfig) -> Result<(Client, Objects)> {
-        let read = async |client: Result<Client>| {
-            let client = client?;
-            let objects = Objects::fetch(&client, &self.node.access).await?;
-            anyhow::Ok((client, objects))
-        };
-        let known = Cluster::last_known();
+        let (known, access) = (Cluster::last_known(), &self.node.access);
         let (own, apiservers) = (kubeconfig.clone(), known.apiservers());
-        let mut first = read(self.client(move || Client::new(&own, &apiservers)).await).await?;
-        let endpoint = known.endpoint.redirect().and_then(|text| text.parse().ok());
-        let Some(server) = endpoint.filter(|_| !known.listed.is_subset(&first.1.listed)) else {
-            return Ok(first);
+        let client = self.client(move || Client::new(&own, &apiservers)).await?;
+        let mut usual = pin!(async {
+            let objects = Objects::fetch(&client, access).await?;
+            anyhow::Ok((client, objects))
+        });
+        let Some(server) = known.endpoint.server() else {
+            return usual.await;
         };
-        let own = kubeconfig.clone();
-        match read(
-            self.client(move || Client::of_load_balancer(&own, server))
-                .await,
-        )
-        .await
-        {
-            Ok(second) if second.1.listed != first.1.listed => Ok(second),
-            // With that list, this node would never return to the apiservers that it knows.
-            Err(_) if known.listed.is_disjoint(&first.1.listed) => {
-                first.1.listed = known.listed;
-                Ok(first)
+        let first = match timeout(API_TIMEOUT, &mut usual).await {
+            Ok(Ok((client, objects))) if known.listed.is_subset(&objects.listed) => {
+                return Ok((client, objects));
             }
-            _ => Ok(first),
+            doubtful => doubtful,
+        };
+
+        let own = kubeconfig.clone();
+        let direct = self
+            .client(move || Client::of_load_balancer(&own, server))
+            .await?;
+        if let Ok(objects) = Objects::fetch(&direct, access).await {
+            return Ok(match first {
+                Ok(Ok((client, same))) if same.listed == objects.listed => (client, objects),
+                _ => (direct, objects),
+            });
         }
+        let (client, mut objects) = match first {
+            Ok(answer) => answer?,
+            Err(_) => usual.await?,
+        };
+        // With such a list, this node would never return to the apiservers that it knows.
+        if !known.listed.is_empty() && known.listed.is_disjoint(&objects.listed) {
+            objects.listed = known.listed;
+        }
+        Ok((client, objects))
     }
 
     /// Runs the kubeconfig's `exec` program on another thread, so that the passes go on if it hangs.
@@ -217,7 +230,7 @@ impl Watcher<'_> {
             let _context = runtime.enter();
             let _ = sender.send(make());
         })?;
-        if let Ok(client) = timeout(CHECK_INTERVAL / 2, &mut client).await {
+        if let Ok(client) = timeout(RETRY_INTERVAL, &mut client).await {
             return client?;
         }
         // Another attempt would only add another process that hangs.
@@ -239,7 +252,7 @@ impl Watcher<'_> {
             "run `prismesh enable` once on a control-plane node, or on any node with --admin-kubeconfig"
         };
         bail!(Finding::degraded(
-            "this node has no rights to watch the list of apiservers and to read the keys, and polls the list once a minute",
+            "this node has no rights to watch the list of apiservers and to read the keys, and polls the list instead",
             remedy,
         ))
     }

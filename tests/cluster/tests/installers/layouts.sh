@@ -114,7 +114,9 @@ k0s-external-address() {
     unlisted_apiservers
     list 10.88.0.10
     k0s_layout
-    refuses worker-1 'lists only the endpoint.*service-endpoints'
+    # k0s has no slice with this name.
+    quietly kubectl delete --wait=false endpointslice kubernetes
+    is_refused_as 'lists only the endpoint.*reconciler.*service-endpoints'
     for node in $nodes; do block installers#k0s yaml | sed 's/, "10.88.0.13:6443"//' | put "$node" /etc/prismesh/config.yaml --mode 644; done
     follow cp-1 installers#k0s
     follow cp-2 installers#k0s

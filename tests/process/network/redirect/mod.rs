@@ -13,6 +13,7 @@ use self::node::*;
 use crate::support::name_server::{Question, Reply};
 use crate::support::*;
 
+mod api;
 mod firewall;
 mod foreign;
 mod host;

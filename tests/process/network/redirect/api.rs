@@ -1,0 +1,193 @@
+//! The root service of an enabled node, with an API that has only the list of apiservers.
+
+use std::convert::Infallible;
+use std::fs;
+use std::future::pending;
+
+use http_body_util::Full;
+use hyper::server::conn::{http1, http2};
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use super::node::*;
+use crate::support::*;
+
+const APISERVER: &str = "192.0.2.11:6443";
+const RELAY: &str = "192.0.2.66:6443";
+
+/// A node that was enabled with a kubeconfig for this user.
+async fn enabled_node(user: Value) -> Result<Node> {
+    let mut node = Node::new("192.0.2.9:6443").await?;
+    node.agent = (node.agent.without_flag("--static-endpoint")).without_flag("--redirect");
+    node.write_config()?;
+    let cluster = json!({"server": format!("https://{LOAD_BALANCER}"), "certificate-authority": "/etc/ca.crt"});
+    let kubeconfig = json!({
+        "clusters": [{"name": "a", "cluster": cluster}],
+        "users": [{"name": "a", "user": user}],
+        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "current-context": "a",
+    });
+    node.etc
+        .write("ca.crt", fs::read(node.env.ca.cert_file())?)?;
+    node.etc.write("kubelet.conf", kubeconfig.to_string())?;
+    let enrolment = json!({"access": {"machine": {"kubeconfig": "/etc/kubelet.conf"}}});
+    fs::create_dir("/var/lib/prismesh-root")?;
+    fs::write(
+        "/var/lib/prismesh-root/enrolment.json",
+        enrolment.to_string(),
+    )?;
+    Ok(node)
+}
+
+/// Serves pings and probes. `answer` gives the status and body for a path of the API, or stalls the request.
+fn serve(
+    node: &Node,
+    address: &str,
+    answer: impl Fn(&str) -> Option<(u16, Value)> + Clone + Send + 'static,
+) -> Result<()> {
+    let certificate = (node.env.ca).server_certificate("api", &["192.0.2.10".parse()?])?;
+    let mut tls = certificate.server_config()?;
+    tls.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
+    let tls = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(tls));
+    let listener = inside("servers", || std::net::TcpListener::bind(address))?;
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let service = hyper::service::service_fn(move |request: Request<_>| {
+        let answer = match request.uri().path() {
+            path if path.starts_with("/api") => {
+                answer(path).map(|(status, body)| (status, body.to_string()))
+            }
+            _ => Some((200, "ok".to_owned())),
+        };
+        async move {
+            let Some((status, body)) = answer else {
+                match pending::<Infallible>().await {}
+            };
+            Response::builder()
+                .status(status)
+                .body(Full::<bytes::Bytes>::from(body))
+        }
+    });
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let (handshake, service) = (tls.accept(stream), service.clone());
+            tokio::spawn(async move {
+                let io = TokioIo::new(handshake.await?);
+                if io.inner().get_ref().1.alpn_protocol() == Some(b"h2") {
+                    let server = http2::Builder::new(TokioExecutor::new());
+                    server.serve_connection(io, service).await?;
+                } else {
+                    http1::Builder::new().serve_connection(io, service).await?;
+                }
+                anyhow::Ok(())
+            });
+        }
+    });
+    Ok(())
+}
+
+fn failure(code: u16, reason: &str) -> (u16, Value) {
+    (
+        code,
+        json!({"status": "Failure", "code": code, "reason": reason}),
+    )
+}
+
+#[test]
+fn a_listed_relay_cannot_hide_the_repair_of_the_list() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = enabled_node(json!({"token": "a"})).await?;
+        // The relay, and 31 dead addresses.
+        let (list, listed) = watch::channel(66..98);
+        let api = move |path: &str| {
+            if !path.contains("/endpointslices/") {
+                return Some(failure(403, "Forbidden"));
+            }
+            let hosts = listed
+                .borrow()
+                .clone()
+                .map(|host| format!("192.0.2.{host}"));
+            let slice = json!({
+                "metadata": {"name": "kubernetes"},
+                "ports": [{"port": 6443}],
+                "endpoints": [{"addresses": Vec::from_iter(hosts)}],
+            });
+            Some((200, slice))
+        };
+        serve(&node, LOAD_BALANCER, api.clone())?;
+        serve(&node, APISERVER, api)?;
+        let (stall, mut stalled) = watch::channel(());
+        serve(&node, RELAY, move |_| {
+            stall.send_replace(());
+            None
+        })?;
+        let service = node.start_service("root", USER, LOADED).await?;
+        let agent = node.agent_of_service().start().await?;
+        timeout(allowed(secs(60)), stalled.changed()).await??;
+
+        list.send_replace(11..12);
+        let is_back = agent.wait_for_state(APISERVER.parse()?, "ready", secs(60));
+        is_back.await.with_context(|| service.output())?;
+        let client = node
+            .env
+            .client_of(LOAD_BALANCER.parse()?, "/apis/endpointslices/")?;
+        for _ in 0..20 {
+            client.get(allowed(TIMEOUT)).await?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn k0s_with_an_external_address_is_refused_with_its_remedy() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = enabled_node(json!({"token": "a"})).await?;
+        serve(&node, LOAD_BALANCER, |path| {
+            if !path.contains("/endpoints/") {
+                return Some(failure(404, "NotFound"));
+            }
+            let subset = json!({"addresses": [{"ip": "192.0.2.10"}], "ports": [{"port": 6443}]});
+            Some((200, json!({"subsets": [subset]})))
+        })?;
+        let service = node
+            .start_service("root", USER, "endpoint-reconciler")
+            .await?;
+        ensure!(service.output().contains("lists only the endpoint"));
+        Ok(())
+    })
+}
+
+#[test]
+fn the_output_of_a_credential_program_is_never_published() -> Result<()> {
+    in_namespace_as_root(async {
+        let exec = json!({"command": "/bin/sh", "args": ["/etc/credentials"]});
+        let node = enabled_node(json!({"exec": exec})).await?;
+        let fails = "echo SECRET; echo SECRET >&2; exit 1";
+        // A new client runs the program twice, and its first request renews an expired token.
+        let expired =
+            json!({"status": {"token": "a", "expirationTimestamp": "2000-01-01T00:00:00Z"}});
+        let fails_later = format!(
+            "echo >>/run/calls; [ $(wc -l </run/calls) -le 2 ] && exec echo '{expired}'; {fails}"
+        );
+        for (name, script) in [
+            ("fails", fails),
+            ("garbage", "echo 'status: [SECRET'"),
+            ("renewal", &fails_later),
+        ] {
+            node.etc.write("credentials", script)?;
+            // The service logs each finding that it publishes.
+            let mut service = node
+                .start_service(name, USER, "cannot follow the API")
+                .await?;
+            service.kill();
+            let log = service.output();
+            ensure!(
+                log.contains("kubeconfig's program") && !log.contains("SECRET"),
+                "{log}"
+            );
+        }
+        Ok(())
+    })
+}
