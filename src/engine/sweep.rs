@@ -4,14 +4,15 @@
 //! for ever. A connection *bypasses* the agent if it was never redirected: it would stay on the load
 //! balancer for hours, and fail with it.
 //!
-//! A scan of the sockets is not atomic, so only what two scans in a row show counts.
+//! A scan of the sockets is not atomic, so only what two scans in a row show counts. A scan walks all
+//! TCP sockets of the machine, so it is rare unless the redirect has just changed.
 //! `src/root/redirect/sweeper.rs` drives this state machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::policy::{
-    CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, REDIRECT_HOLD_DOWN,
+    CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, REDIRECT_HOLD_DOWN, RETRY_INTERVAL,
 };
 use super::time::Moment;
 
@@ -65,14 +66,20 @@ impl End {
     }
 }
 
+/// The state of the redirect in the kernel.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Phase {
+    #[default]
+    Inactive,
+    Active,
+    /// The hold-down is over, and the root service's own connection has reached an apiserver.
+    Settled,
+}
+
 /// What the root service sees of one redirected address.
 #[derive(Clone, Default)]
 pub(crate) struct Scan {
-    pub(crate) is_active: bool,
-    /// The hold-down is over, and the root service's own connection has reached an apiserver.
-    pub(crate) is_settled: bool,
-    /// The rules were missing or wrong at some time since the last scan.
-    pub(crate) was_repaired: bool,
+    pub(crate) phase: Phase,
     /// The sockets of all users but the agent's.
     pub(crate) clients: BTreeMap<Inode, Client>,
     /// The sockets whose SYN was redirected, and has no answer yet.
@@ -87,12 +94,8 @@ pub(crate) struct Orders {
     pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
-    /// The redirect has been active for two hold-downs, and has still not settled.
-    pub(crate) is_overdue: bool,
     /// These connections missed a redirect that worked, and their successors would probably miss it too.
     pub(crate) unredirectable: Vec<Inode>,
-    /// The next scan will probably order a reset.
-    pub(crate) is_urgent: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -108,18 +111,6 @@ struct Connection {
     state: State,
     /// The resets that were ordered. A connection that is still there has outlasted them.
     attempts: u32,
-}
-
-/// The order of resets. The fields are in the order of their priority.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Turn {
-    /// Sockets that cannot be ended must not use up the limit.
-    aborts: u32,
-    /// kubelet and kube-proxy run as root, and one user can have many user IDs.
-    is_unprivileged: bool,
-    /// How many sockets of the same user come first. Users thus take turns.
-    place: usize,
-    inode: Inode,
 }
 
 /// Limits the resets of connections that have missed a working redirect. If their successors miss
@@ -157,38 +148,66 @@ pub(crate) struct Sweep {
     /// The connections of the last scan.
     connections: BTreeMap<Inode, Connection>,
     scanned_at: Moment,
-    was_active: bool,
-    was_settled: bool,
+    phase: Phase,
+    /// When a scan last found a new phase, repaired rules, or a connection with a new problem.
+    changed_at: Moment,
     /// For how long the redirect has been active since it was last settled.
     unsettled: Duration,
-    /// Other users can miss the redirect on purpose, and must not delay root's connections.
-    retries_of_root: Retries,
-    retries_of_others: Retries,
+    retries: Retries,
+    /// The rules were missing or wrong at some time since the last scan.
+    pub(crate) was_repaired: bool,
 }
 
 impl Sweep {
+    /// Whether a pass that has found the redirect in this phase should scan the sockets. What cuts
+    /// clients off from the agent almost always stops its heartbeats too, and so changes the phase.
+    pub(crate) fn needs_scan(&self, now: Moment, phase: Phase) -> bool {
+        phase != self.phase
+            || self.was_repaired
+            || self.is_urgent()
+            || now.since(self.changed_at) < REDIRECT_HOLD_DOWN
+            || now.since(self.scanned_at) >= RETRY_INTERVAL
+    }
+
+    /// Whether the next scan will probably order a reset that can succeed.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.connections.values().any(|known| {
+            let is_due = known.state == State::Lost
+                || known.state == State::Bypassing && self.phase == Phase::Settled;
+            is_due && known.attempts < RESETS_PER_ABORT
+        })
+    }
+
+    /// Whether the redirect has been active for two hold-downs, and has still not settled.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.unsettled >= 2 * REDIRECT_HOLD_DOWN
+    }
+
+    pub(crate) fn handle_repair(&mut self) {
+        self.was_repaired = true;
+    }
+
     pub(crate) fn handle_scan(&mut self, now: Moment, scan: &Scan) -> Orders {
         let mut orders = Orders::default();
+        if scan.phase != self.phase || self.was_repaired {
+            self.changed_at = now;
+        }
         // A retransmitted SYN follows the first one, even into a firewall that has ended the redirect.
-        if !scan.is_active {
+        if scan.phase == Phase::Inactive {
             orders.release.clone_from(&scan.dials);
         }
 
         let mut connections = BTreeMap::new();
-        for (&inode, &Client { user, path }) in &scan.clients {
+        for (&inode, &Client { path, .. }) in &scan.clients {
             let known = self.connections.get(&inode);
             let before = known.map(|known| known.state);
             let mut state = self.state_of(scan, path, before);
-            let retries = match user {
-                0 => &mut self.retries_of_root,
-                _ => &mut self.retries_of_others,
-            };
             // No rule has translated or hidden this connection, so it has probably met a lapse that
             // the scans have not seen.
-            if scan.is_settled
+            if scan.phase == Phase::Settled
                 && state == State::Unredirectable
                 && matches!(path, Path::Direct)
-                && retries.allow(now)
+                && self.retries.allow(now)
             {
                 state = State::Bypassing;
             }
@@ -201,31 +220,28 @@ impl Sweep {
             let is_confirmed = before == Some(state);
             match state {
                 State::Lost if is_confirmed => orders.reset_lost.push(inode),
-                State::Lost => orders.is_urgent = true,
-                State::Bypassing if is_confirmed && scan.is_settled => {
+                State::Bypassing if is_confirmed && scan.phase == Phase::Settled => {
                     orders.reset_bypassing.push(inode);
                 }
                 State::Bypassing => orders.waiting.push(inode),
                 State::Unredirectable if is_confirmed => orders.unredirectable.push(inode),
-                State::Unredirectable | State::Served => {}
+                State::Lost | State::Unredirectable => self.changed_at = now,
+                State::Served => {}
             }
         }
         self.connections = connections;
 
-        let later = self.limit(&mut orders.reset_lost, MAX_LOST_RESETS, scan);
-        orders.is_urgent |= !later.is_empty();
+        self.limit(&mut orders.reset_lost, MAX_LOST_RESETS, scan);
         let later = self.limit(&mut orders.reset_bypassing, MAX_BYPASS_RESETS, scan);
         orders.waiting.extend(later);
-        orders.is_urgent |= scan.is_settled && !orders.waiting.is_empty();
 
-        if scan.is_settled {
-            self.unsettled = Duration::ZERO;
-        } else if scan.is_active && self.was_active {
-            self.unsettled += now.since(self.scanned_at);
+        match (self.phase, scan.phase) {
+            (_, Phase::Settled) => self.unsettled = Duration::ZERO,
+            (Phase::Active, Phase::Active) => self.unsettled += now.since(self.scanned_at),
+            _ => {}
         }
-        orders.is_overdue = self.unsettled >= 2 * REDIRECT_HOLD_DOWN;
-        (self.scanned_at, self.was_active, self.was_settled) =
-            (now, scan.is_active, scan.is_settled);
+        (self.scanned_at, self.phase) = (now, scan.phase);
+        self.was_repaired = false;
         orders
     }
 
@@ -235,23 +251,13 @@ impl Sweep {
         known.is_some_and(|known| known.attempts >= RESETS_PER_ABORT)
     }
 
-    /// Keeps the first `max` resets by their [`Turn`], and returns the others.
+    /// Keeps the first `max` resets, and returns the others.
     fn limit(&mut self, resets: &mut Vec<Inode>, max: usize, scan: &Scan) -> Vec<Inode> {
-        let mut places = BTreeMap::<u32, usize>::new();
-        let mut turns = Vec::new();
-        for inode in resets.drain(..) {
-            let user = scan.clients[&inode].user;
-            let place = places.entry(user).or_default();
-            turns.push(Turn {
-                aborts: self.connections[&inode].attempts / RESETS_PER_ABORT,
-                is_unprivileged: user != 0,
-                place: *place,
-                inode,
-            });
-            *place += 1;
-        }
-        turns.sort();
-        resets.extend(turns.iter().map(|turn| turn.inode));
+        // Sockets that cannot be ended must not use up the limit. kubelet has the lowest user ID.
+        resets.sort_by_cached_key(|inode| {
+            let aborts = self.connections[inode].attempts / RESETS_PER_ABORT;
+            (aborts, scan.clients[inode].user)
+        });
         let later = resets.split_off(max.min(resets.len()));
         for inode in resets {
             self.connections
@@ -262,7 +268,8 @@ impl Sweep {
     }
 
     fn state_of(&self, scan: &Scan, path: Path, before: Option<State>) -> State {
-        let has_worked_throughout = scan.is_settled && self.was_settled && !scan.was_repaired;
+        let has_worked_throughout =
+            scan.phase == Phase::Settled && self.phase == Phase::Settled && !self.was_repaired;
         match (path, before) {
             (Path::Agent { client, agent }, _)
                 if client.cannot_reach(agent) || agent.cannot_reach(client) =>
@@ -275,7 +282,9 @@ impl Sweep {
             (_, Some(state)) => state,
             // A flush of both the rules and conntrack leaves no trace of a new redirected connection.
             // If it is a direct connection instead, its reset only comes early.
-            (Path::Untracked, None) if scan.was_repaired && self.was_active => State::Lost,
+            (Path::Untracked, None) if self.was_repaired && self.phase != Phase::Inactive => {
+                State::Lost
+            }
             (_, None) if has_worked_throughout => State::Unredirectable,
             (_, None) => State::Bypassing,
         }
@@ -299,8 +308,7 @@ mod tests {
                 sweep: Sweep::default(),
                 now: Moment::START,
                 scan: Scan {
-                    is_active: true,
-                    is_settled: true,
+                    phase: Phase::Settled,
                     ..Scan::default()
                 },
             };
@@ -328,6 +336,28 @@ mod tests {
         Path::Agent {
             client: End::default(),
             agent: End::default(),
+        }
+    }
+
+    #[test]
+    fn an_idle_node_scans_twice_a_minute_and_at_once_after_a_lapse() {
+        // The holder of a VIP has no active redirect.
+        for (phase, path) in [(Phase::Settled, served()), (Phase::Inactive, Path::Direct)] {
+            let mut node = Node::new();
+            node.scan.phase = phase;
+            node.sees(&[path]);
+            node.now += REDIRECT_HOLD_DOWN;
+            let mut scans = 0;
+            for _ in 0..300 {
+                if node.sweep.needs_scan(node.now, phase) {
+                    node.sees(&[path]);
+                    scans += 1;
+                } else {
+                    node.now += Duration::from_secs(2);
+                }
+                assert!(node.sweep.needs_scan(node.now, Phase::Active));
+            }
+            assert!((18..=20).contains(&scans), "{scans} in 10 minutes");
         }
     }
 
@@ -388,16 +418,16 @@ mod tests {
         let mut node = Node::new();
         node.scan.dials = vec![7];
         assert!(node.sees(&[]).release.is_empty());
-        node.scan.is_active = false;
+        node.scan.phase = Phase::Inactive;
         assert_eq!(node.sees(&[]).release, [7]);
     }
 
     #[test]
     fn a_dial_that_outlasts_the_hold_down_is_reset_once_it_connects() {
         let mut node = Node::new();
-        node.scan.is_settled = false;
+        node.scan.phase = Phase::Active;
         node.sees(&[Path::Dialling]);
-        node.scan.is_settled = true;
+        node.scan.phase = Phase::Settled;
         assert!(
             node.sees_twice(&[Path::Dialling])
                 .reset_bypassing
@@ -409,17 +439,17 @@ mod tests {
     #[test]
     fn bypassing_connections_wait_for_the_hold_down_and_their_turn() {
         let mut node = Node::new();
-        node.scan.is_settled = false;
+        node.scan.phase = Phase::Active;
         let paths = [Path::Direct, Path::Untracked].repeat(MAX_BYPASS_RESETS);
         assert_eq!(node.sees_twice(&paths).waiting.len(), paths.len());
-        node.scan.is_settled = true;
+        node.scan.phase = Phase::Settled;
         let orders = node.sees(&paths);
         assert_eq!(orders.reset_bypassing.len(), MAX_BYPASS_RESETS);
-        assert!(orders.is_urgent);
+        assert!(node.sweep.is_urgent());
     }
 
     #[test]
-    fn root_comes_first_and_other_users_take_turns() {
+    fn the_connections_of_root_are_reset_first() {
         let mut node = Node::new();
         let users = [vec![1000; 500], vec![1001, 0]].concat();
         let clients = users.iter().map(|&user| Client {
@@ -427,7 +457,7 @@ mod tests {
             path: Path::Nowhere,
         });
         node.sees_clients(clients.clone());
-        assert_eq!(node.sees_clients(clients).reset_lost[..4], [501, 0, 500, 1]);
+        assert_eq!(node.sees_clients(clients).reset_lost[0], 501);
     }
 
     #[test]
@@ -447,14 +477,20 @@ mod tests {
         node.scan = Scan::default();
         node.now += Duration::from_secs(600);
         let mut scans = 0;
-        while !node.sees(&[Path::Direct]).is_overdue {
+        while !node.sweep.is_overdue() {
+            node.sees(&[Path::Direct]);
             scans += 1;
-            node.scan.is_active = scans % 10 != 0;
+            node.scan.phase = if scans % 10 == 0 {
+                Phase::Inactive
+            } else {
+                Phase::Active
+            };
             assert!(scans < 45);
         }
         assert!(scans > 30);
-        node.scan.is_settled = true;
-        assert!(!node.sees(&[Path::Direct]).is_overdue);
+        node.scan.phase = Phase::Settled;
+        node.sees(&[Path::Direct]);
+        assert!(!node.sweep.is_overdue());
     }
 
     #[test]
@@ -470,14 +506,7 @@ mod tests {
         }
         assert_eq!(resets, [6, 36, 96, 216, 456, 936, 1_896]);
 
-        // The backoff is not that of other users, and ends when no connection has missed for as long.
-        let other = [Client {
-            user: 1000,
-            path: Path::Direct,
-        }];
-        node.sees(&[]);
-        node.sees_clients(other.into_iter());
-        assert_eq!(node.sees_clients(other.into_iter()).reset_bypassing, [0]);
+        // The backoff ends when no connection has missed for as long.
         for pause in [3_600, 30] {
             node.sees(&[]);
             node.now += Duration::from_secs(pause);
@@ -499,10 +528,8 @@ mod tests {
     #[test]
     fn a_new_connection_without_a_trace_after_a_flush_is_lost() {
         let mut node = Node::new();
-        node.scan = Scan {
-            was_repaired: true,
-            ..Scan::default()
-        };
+        node.scan = Scan::default();
+        node.sweep.handle_repair();
         let orders = node.sees_twice(&[Path::Untracked, Path::Direct]);
         assert_eq!((orders.reset_lost, orders.waiting), (vec![0], vec![1]));
     }

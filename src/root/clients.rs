@@ -21,23 +21,19 @@ use crate::world::real::socket_table::is_client_of;
 /// The key of the kubeconfig in kube-proxy's ConfigMap.
 const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
 
-/// A process, by its directory in `/proc`. Only root finds these processes.
+/// A process, by its directory in `/proc`. Only commands find processes: that needs `CAP_SYS_PTRACE`.
 pub(crate) struct Process(PathBuf);
 
 impl Process {
     /// The running kubelet. A container has another root directory or other processes, and does not
     /// count. A mount namespace of its own, which systemd may give kubelet, does no harm.
     pub(crate) fn kubelet() -> Option<Process> {
-        Process::all("kubelet").find(Process::is_kubelet)
-    }
-
-    /// False once kubelet has ended, also if another program has got its number.
-    pub(crate) fn is_kubelet(&self) -> bool {
         let own = Path::new("/proc/self");
-        self.runs("kubelet")
-            && ["root", "ns/pid", "ns/user"]
+        Process::all("kubelet").find(|process| {
+            ["root", "ns/pid", "ns/user"]
                 .iter()
-                .all(|file| is_same_file(&self.0.join(file), &own.join(file)))
+                .all(|file| is_same_file(&process.0.join(file), &own.join(file)))
+        })
     }
 
     /// The process in this node's kube-proxy pod.

@@ -23,7 +23,7 @@ use crate::report::output::{Failure, Text, Tone, print, print_json};
 use crate::root::clients::{Process, kubelet_file};
 use crate::root::interruption::unless_interrupted;
 use crate::root::kubernetes::{Client, Kubeconfig, explain};
-use crate::root::redirect::{Cut, active_addresses};
+use crate::root::redirect::{Cut, active_addresses, bypassing_programs};
 use crate::root::resolve::resolve;
 use crate::root::service::pass;
 use crate::root::state::{Enrolment, File, agent_status};
@@ -246,6 +246,10 @@ impl Report {
         } else {
             let checked = check_kubelet_is_cut(&addresses, &status).await;
             checked.context("the drill would not cut kubelet")?;
+            for program in bypassing_programs(&addresses)? {
+                let reason = format!("{program} bypasses the agent");
+                findings.push(Finding::warning(reason, "restart it before the drill"));
+            }
         }
         Ok(Report {
             node: status.node,
@@ -263,7 +267,6 @@ impl Report {
             list(&self.addresses),
             DURATION.as_secs()
         ));
-        // The root service names these programs in its findings.
         if self.findings.is_empty() {
             text.paragraph("No program bypasses the agent.");
         }

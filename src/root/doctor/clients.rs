@@ -24,10 +24,7 @@ pub(super) async fn check(facts: &Facts) -> Category {
 
 async fn kubelet(facts: &Facts) -> Finding {
     let (file, status) = (read(&kubelet_file())?, facts.status()?);
-    // With a redirect, the verdict reports kubelet's HTTPS_PROXY.
-    let mut process = None;
     if file.find_server(&status.listen).await.is_some() {
-        process = Process::kubelet();
         for agent in listeners_at(status.admin) {
             // kubelet makes the link `..data` in volumes that it fills from the API, which a static
             // pod cannot have.
@@ -38,7 +35,7 @@ async fn kubelet(facts: &Facts) -> Finding {
             }
         }
     }
-    can_use_agent(facts, &file, process).await
+    can_use_agent(facts, &file, Process::kubelet()).await
 }
 
 async fn kube_proxy(facts: &Facts) -> Finding {

@@ -26,6 +26,7 @@ use super::kubeconfig::Kubeconfig;
 use super::transport::Transport;
 use crate::config::HostPort;
 use crate::engine::ownership::DIRECT_PROTOCOL;
+use crate::engine::policy::RETRY_INTERVAL;
 use crate::probe::with_identity;
 
 pub(crate) struct Client {
@@ -249,12 +250,8 @@ pub(crate) fn is_refused(error: &anyhow::Error, status: StatusCode) -> bool {
 pub(crate) struct Backoff(pub(crate) Duration);
 
 impl Backoff {
-    pub(crate) fn has_reached(&self, pause: Duration) -> bool {
-        self.0 >= pause
-    }
-
-    pub(crate) fn next(&mut self, limit: Duration) -> Duration {
-        self.0 = (2 * self.0).max(Duration::from_secs(1)).min(limit);
+    pub(crate) fn next(&mut self) -> Duration {
+        self.0 = (2 * self.0).max(Duration::from_secs(1)).min(RETRY_INTERVAL);
         self.0.mul_f64(rand::random_range(1.0..1.5))
     }
 }

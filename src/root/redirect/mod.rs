@@ -3,7 +3,7 @@
 //! Loading them needs `CAP_NET_ADMIN`, and the agent has no capability. Nothing here comes from the
 //! agent: addresses and ports are those of a configuration that only root can write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::names::Resolved;
 use crate::report::user::check_is_dedicated;
 use crate::world::real;
 use crate::world::real::sock_diag::Socket;
-use crate::world::real::socket_table::{Protocol, holders_of, listening_users, peer_user};
+use crate::world::real::socket_table::{Holder, holders, listening_users, peer_user};
 
 mod conntrack;
 mod cut;
@@ -36,6 +36,8 @@ const FAMILIES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::UNSPECIFIED),
     IpAddr::V6(Ipv6Addr::UNSPECIFIED),
 ];
+/// Bounds the scans that delay the steering of pods: that of one pod, and that before a repair.
+const MAX_SOCKETS: usize = 1024;
 
 /// What a pass has done to the rules, in ascending order of importance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,7 +128,7 @@ impl Loader {
     /// next SYN may have reached the load balancer, and the returning rules would break that connection.
     fn forget_unanswered_dials(&self) -> std::io::Result<()> {
         let addresses: Vec<_> = self.host_redirects.keys().copied().collect();
-        for socket in Socket::all(&[], &addresses)? {
+        for socket in Socket::at_most(MAX_SOCKETS, &[], &addresses)? {
             let tuple = [socket.local, socket.remote];
             if conntrack::is_unanswered(tuple)? {
                 conntrack::forget(tuple)?;
@@ -166,7 +168,22 @@ pub(crate) fn check_no_other_agent(operator: &Settings, expected: &[u32]) -> Res
 }
 
 fn is_bound(listener: &Listen) -> bool {
-    holders_of(Protocol::Tcp, listener.addr).is_some()
+    !listening_users(listener.addr).is_empty()
+}
+
+/// The programs whose connections to these addresses leave the node without passing the agent. Only a
+/// command can find them, because the service lacks `CAP_SYS_PTRACE`.
+pub(crate) fn bypassing_programs(addresses: &[SocketAddr]) -> Result<BTreeSet<Holder>> {
+    let mut sockets = BTreeMap::new();
+    for socket in Socket::all(&[], addresses)? {
+        let other_end = conntrack::other_end([socket.local, socket.remote])?;
+        if socket.is_open() && !other_end.is_some_and(|[server, _]| real::is_own_address(server)) {
+            sockets.insert(socket.inode.into(), socket.user);
+        }
+    }
+    let mut programs = holders(&sockets);
+    programs.retain(|program| !program.is_prismesh());
+    Ok(programs)
 }
 
 /// The kernel's rules and sets, for a bug report.

@@ -12,99 +12,56 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use socket2::{Domain, Type};
-use tokio::time::sleep;
 
 use super::nftables::Table;
-use super::rules;
-use crate::report::output::print_error;
 use crate::world::real::is_own_address;
 use crate::world::real::netlink::octets;
 use crate::world::real::sock_diag::Socket;
 
 /// The kernel usually resets a socket during the call that sends the SYN.
-pub(super) const RESET_TIME: Duration = Duration::from_millis(100);
+const RESET_TIME: Duration = Duration::from_millis(100);
 
-#[derive(Default)]
-pub(super) struct Outcome {
-    /// The clients whose connection has ended.
-    pub(super) ended: Vec<SocketAddr>,
-    /// A socket that may not be aborted has outlasted its reset.
-    pub(super) needs_retry: bool,
-    /// The owners of the sockets that cannot be ended, and why these sockets remain.
-    pub(super) survivors: Option<(Vec<u32>, String)>,
-}
-
-/// Ends these connections to a redirected address.
-pub(super) async fn reset(
-    server: SocketAddr,
-    sockets: &[&Socket],
+/// Ends these connections, and returns the sockets that remain open. The rules of `table` must reset
+/// the clients in `set`. Blocks the thread.
+pub(super) fn reset<'a>(
+    table: &Table,
+    set: &str,
+    sockets: &[&'a Socket],
     may_abort: impl Fn(&Socket) -> bool,
-) -> io::Result<Outcome> {
-    if sockets.is_empty() {
-        return Ok(Outcome::default());
-    }
-    let (table, set) = (Table::new(server.ip()), rules::resets_of(server));
-    let mut clients: Vec<_> = sockets.iter().map(|socket| socket.local).collect();
-    let sent = (table.fill(&set, &clients)).and_then(|()| send_syns(server, &clients));
-    if !still_open(server, sockets)?.is_empty() {
-        sleep(RESET_TIME).await;
-    }
-    // A new connection may get the same port. If this fails, the elements expire.
-    let _ = table.fill(&set, &[]);
-
-    let reason = match sent {
-        Ok(()) => "a reset does not reach them through the loopback interface".to_owned(),
-        Err(error) => format!("a reset cannot be sent: {error}"),
-    };
-    let (mut aborted, mut needs_retry, mut survivors) = (0, false, None);
-    for socket in still_open(server, sockets)? {
-        if !may_abort(&socket) {
-            clients.retain(|client| *client != socket.local);
-            needs_retry = true;
-            continue;
+) -> Vec<&'a Socket> {
+    // A firewall or a missing right can make each step fail. The sockets then show that.
+    let clients: Vec<_> = sockets.iter().map(|socket| socket.local).collect();
+    if table.fill(set, &clients).is_ok() {
+        for socket in sockets {
+            let _ = send_syn(socket.remote, socket.local);
         }
-        match socket.abort() {
-            Ok(()) => aborted += 1,
-            Err(error) => {
-                clients.retain(|client| *client != socket.local);
-                let (users, _) = survivors.get_or_insert_with(|| {
-                    let text = format!("cannot end connections to {server}, because {reason}, and because SOCK_DESTROY fails: {error}");
-                    (Vec::new(), text)
-                });
-                users.push(socket.user);
-            }
+        if sockets.iter().any(|socket| socket.is_still_open()) {
+            std::thread::sleep(RESET_TIME);
+        }
+        // A new connection may get the same port. If this fails, the elements expire.
+        let _ = table.fill(set, &[]);
+    }
+    let mut survivors = Vec::new();
+    for &socket in sockets.iter().filter(|socket| socket.is_still_open()) {
+        if !may_abort(socket) || socket.abort().is_err() {
+            survivors.push(socket);
         }
     }
-    if aborted > 0 {
-        print_error(&format!(
-            "has aborted connections to {server}, because {reason}"
-        ));
-    }
-    Ok(Outcome {
-        ended: clients,
-        needs_retry,
-        survivors,
-    })
+    survivors
 }
 
-fn still_open(server: SocketAddr, sockets: &[&Socket]) -> io::Result<Vec<Socket>> {
-    let mut open = Socket::all(&[], &[server])?;
-    open.retain(|found| sockets.iter().any(|socket| socket.inode == found.inode));
-    Ok(open)
-}
-
-pub(super) fn send_syns(server: SocketAddr, clients: &[SocketAddr]) -> io::Result<()> {
+/// Sends a client on this node a SYN in the name of its server.
+pub(super) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()> {
     let (kind, protocol) = (Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into()));
     let raw = socket2::Socket::new(Domain::for_address(server), kind, protocol)?;
-    let mut result = Ok(());
     // The packet must not leave the node, as it would for a virtual address that has moved away.
-    for &client in clients.iter().filter(|client| is_own_address(**client)) {
-        let to = SocketAddr::new(client.ip(), 0).into();
-        if let Err(error) = raw.send_to(&syn(server, client), &to) {
-            result = Err(error);
-        }
+    if is_own_address(client) {
+        raw.send_to(
+            &syn(server, client),
+            &SocketAddr::new(client.ip(), 0).into(),
+        )?;
     }
-    result
+    Ok(())
 }
 
 /// A packet without options or data (RFC 791, RFC 8200, RFC 9293).

@@ -11,25 +11,21 @@ use tokio::time::Instant;
 
 use super::conntrack::{self, Tuple};
 use super::nftables::Table;
-use super::reset::{Outcome, reset};
-use super::rules;
+use super::reset::reset;
+use super::{elements, rules};
 use crate::agent::root_problems::Counts;
 use crate::engine::Moment;
-use crate::engine::sweep::{Client, Inode, Path, Scan, Sweep};
+use crate::engine::sweep::{Client, Inode, Orders, Path, Phase, Scan, Sweep};
 use crate::engine::verdict::{Finding, Level};
 use crate::report::output::print_error;
+use crate::root::on_own_thread;
+use crate::support::text::list;
 use crate::world::real::sock_diag::Socket;
-use crate::world::real::socket_table::holders;
 
-const MAX_NAMED_PROGRAMS: usize = 5;
-/// The search for the programs blocks the service, and any user can open a million descriptors.
-const MAX_DESCRIPTORS: usize = 50_000;
+const MAX_NAMED_USERS: usize = 5;
 const NO_SOCK_DIAG: &str = "cannot list the sockets, which needs the kernel's module tcp_diag";
 const NO_CONNTRACK: &str =
     "cannot read conntrack, which needs the kernel's module nf_conntrack_netlink";
-
-/// Sockets by their inodes, with their owners.
-type Owners = BTreeMap<u64, u32>;
 
 pub(crate) struct Sweeper {
     /// The agent's user.
@@ -37,11 +33,9 @@ pub(crate) struct Sweeper {
     started: Instant,
     sweeps: BTreeMap<SocketAddr, Sweep>,
     counts: Counts,
-    was_repaired: bool,
     was_restored: bool,
-    is_urgent: bool,
-    /// The sockets in the last finding, and their programs. Finding these reads all of `/proc`.
-    named: (Owners, String),
+    /// The worst finding of the last scan.
+    finding: Option<Finding>,
 }
 
 impl Sweeper {
@@ -51,10 +45,8 @@ impl Sweeper {
             started: Instant::now(),
             sweeps: BTreeMap::new(),
             counts: Counts::default(),
-            was_repaired: false,
             was_restored: false,
-            is_urgent: false,
-            named: Default::default(),
+            finding: None,
         }
     }
 
@@ -64,78 +56,77 @@ impl Sweeper {
 
     /// Whether a reset waits for the next sweep.
     pub(crate) fn is_urgent(&self) -> bool {
-        self.is_urgent
+        self.sweeps.values().any(Sweep::is_urgent)
     }
 
     pub(crate) fn note_repair(&mut self) {
         self.counts.rule_repairs += 1;
-        self.was_repaired = true;
+        self.sweeps.values_mut().for_each(Sweep::handle_repair);
     }
 
     /// `redirects` has the listener of each redirected address. `path_works` says that the service's
     /// own connection has reached an apiserver through the agent.
     ///
     /// # Errors
-    /// A [`Finding`] names the programs that bypass the agent. Other errors are the kernel's.
+    /// A [`Finding`] names the users that bypass the agent. Other errors are the kernel's.
     pub(crate) async fn sweep(
         &mut self,
         redirects: &BTreeMap<SocketAddr, SocketAddr>,
         path_works: bool,
     ) -> Result<()> {
-        let was_repaired = std::mem::take(&mut self.was_repaired);
-        self.is_urgent = false;
         self.sweeps
             .retain(|address, _| redirects.contains_key(address));
-        let (addresses, listeners): (Vec<_>, Vec<_>) = redirects.clone().into_iter().unzip();
-        let Some(&any) = addresses.first() else {
+        if redirects.is_empty() {
             return Ok(());
-        };
-        // A kernel that lacks the module is reported before a client hangs.
-        conntrack::other_end([any; 2]).context(NO_CONNTRACK)?;
-        let sockets = Socket::all(&listeners, &addresses).context(NO_SOCK_DIAG)?;
-        let by_tuple = sockets
-            .iter()
-            .map(|one| ([one.local, one.remote], one))
-            .collect();
-        let by_inode: BTreeMap<Inode, &Socket> =
-            sockets.iter().map(|one| (one.inode, one)).collect();
+        }
+        let is_restored = !elements(rules::RESTORED).is_empty();
+        if is_restored && !self.was_restored {
+            self.counts.conntrack_repairs += 1;
+            print_error(
+                "conntrack had lost redirected connections, and the rules have restored them",
+            );
+        }
+        self.was_restored = is_restored;
 
-        let (mut waiting, mut unredirectable) = (Owners::new(), Owners::new());
-        let (mut is_restored, mut is_overdue) = (false, false);
+        let (now, mut needs_scan) = (Moment::START + self.started.elapsed(), is_restored);
+        for &address in redirects.keys() {
+            let sweep = self.sweeps.entry(address).or_default();
+            needs_scan |= sweep.needs_scan(now, phase_of(address, path_works));
+        }
+        if needs_scan {
+            // Any user can open so many sockets that a scan takes seconds. Pods must not wait for that.
+            let mut sweeper = std::mem::replace(self, Sweeper::new(self.user));
+            let redirects = redirects.clone();
+            let work = move || (sweeper.scan_and_reset(now, &redirects, path_works), sweeper);
+            let (findings, sweeper) = on_own_thread(work).await?;
+            *self = sweeper;
+            self.finding = findings?.into_iter().max_by_key(|finding| finding.level);
+        }
+        self.finding
+            .clone()
+            .map_or(Ok(()), |worst| Err(worst.into()))
+    }
+
+    fn scan_and_reset(
+        &mut self,
+        now: Moment,
+        redirects: &BTreeMap<SocketAddr, SocketAddr>,
+        path_works: bool,
+    ) -> Result<Vec<Finding>> {
+        let (addresses, listeners): (Vec<_>, Vec<_>) = redirects.clone().into_iter().unzip();
+        // A kernel that lacks the module is reported before a client hangs.
+        conntrack::other_end([addresses[0]; 2]).context(NO_CONNTRACK)?;
+        let sockets = Socket::all(&listeners, &addresses).context(NO_SOCK_DIAG)?;
+        let by_tuple =
+            BTreeMap::from_iter(sockets.iter().map(|one| ([one.local, one.remote], one)));
+        let by_inode = BTreeMap::from_iter(sockets.iter().map(|one| (one.inode, one)));
+
         let mut findings = Vec::new();
         for (&address, &listener) in redirects {
-            let table = Table::new(address.ip());
-            is_restored |= !table.elements(rules::RESTORED).is_empty();
-            let mut scan = Scan {
-                is_active: table.elements(rules::ACTIVE).contains(&address.ip()),
-                is_settled: path_works && table.elements(rules::SETTLED).contains(&address.ip()),
-                was_repaired,
-                ..Scan::default()
-            };
-            for socket in &sockets {
-                if socket.remote != address || socket.user == self.user {
-                    continue;
-                }
-                let user = socket.user;
-                if socket.is_open() {
-                    let path = self.path_of(socket, listener, &by_tuple, was_repaired)?;
-                    scan.clients.insert(socket.inode, Client { user, path });
-                } else if socket.is_dialling()
-                    && let Some([server, _]) =
-                        conntrack::other_end([socket.local, address]).context(NO_CONNTRACK)?
-                {
-                    if server == listener {
-                        scan.dials.push(socket.inode);
-                    } else if server == address {
-                        let path = Path::Dialling;
-                        scan.clients.insert(socket.inode, Client { user, path });
-                    }
-                }
-            }
-
-            let now = Moment::START + self.started.elapsed();
+            let scan = self.scan(address, listener, &by_tuple, phase_of(address, path_works))?;
             let sweep = self.sweeps.entry(address).or_default();
             let orders = sweep.handle_scan(now, &scan);
+            findings.extend(judge(sweep, &scan, &orders));
             release(address, orders.release.iter().map(|inode| by_inode[inode]))?;
             for (reason, inodes, count) in [
                 ("lost", orders.reset_lost, &mut self.counts.lost_resets),
@@ -145,50 +136,66 @@ impl Sweeper {
                     &mut self.counts.bypass_resets,
                 ),
             ] {
-                let doomed: Vec<_> = inodes.iter().map(|inode| by_inode[inode]).collect();
-                let Outcome {
-                    ended,
-                    needs_retry,
-                    survivors,
-                } = reset(address, &doomed, |socket| sweep.may_abort(socket.inode)).await?;
-                self.is_urgent |= needs_retry;
-                // A socket that cannot be ended must not hold up the other addresses.
-                if let Some((users, reason)) = survivors {
-                    let remedy =
-                        "restart their programs, and allow traffic on the loopback interface";
-                    findings.push(Finding::new(level_for(users), reason, remedy));
+                if inodes.is_empty() {
+                    continue;
                 }
-                if !ended.is_empty() {
-                    *count += ended.len() as u64;
-                    let clients: Vec<_> = ended.iter().map(SocketAddr::to_string).collect();
+                let mut doomed: Vec<_> = inodes.iter().map(|inode| by_inode[inode]).collect();
+                let (table, set) = (Table::new(address.ip()), rules::resets_of(address));
+                let survivors = reset(&table, &set, &doomed, |one| sweep.may_abort(one.inode));
+                let mut survivors = Vec::from_iter(survivors.iter().map(|one| one.inode));
+                doomed.retain(|one| !survivors.contains(&one.inode));
+                if !doomed.is_empty() {
+                    *count += doomed.len() as u64;
+                    let clients = Vec::from_iter(doomed.iter().map(|one| one.local.to_string()));
                     let clients = clients.join(", ");
                     print_error(&format!(
                         "has reset connections to {address} ({reason}): {clients}"
                     ));
                 }
-            }
-            self.is_urgent |= orders.is_urgent;
-            // Without a redirect all programs bypass the agent, and the verdict has the reason.
-            if scan.is_active {
-                let owner = |inode: &Inode| (u64::from(*inode), by_inode[inode].user);
-                is_overdue |= orders.is_overdue && !orders.waiting.is_empty();
-                waiting.extend(orders.waiting.iter().map(owner));
-                unredirectable.extend(orders.unredirectable.iter().map(owner));
+                survivors.retain(|inode| sweep.may_abort(*inode));
+                findings.extend(about(
+                    &scan,
+                    &survivors,
+                    Level::Degraded,
+                    "outlast a reset and SOCK_DESTROY",
+                    "restart their programs, and allow traffic on the loopback interface",
+                ));
             }
         }
+        Ok(findings)
+    }
 
-        if is_restored && !self.was_restored {
-            self.counts.conntrack_repairs += 1;
-            print_error(
-                "conntrack had lost redirected connections, and the rules have restored them",
-            );
+    fn scan(
+        &self,
+        address: SocketAddr,
+        listener: SocketAddr,
+        sockets: &BTreeMap<Tuple, &Socket>,
+        phase: Phase,
+    ) -> Result<Scan> {
+        let mut scan = Scan {
+            phase,
+            ..Scan::default()
+        };
+        for (&tuple, socket) in sockets {
+            let user = socket.user;
+            if socket.remote != address || user == self.user {
+                continue;
+            }
+            if socket.is_open() {
+                let path = self.path_of(socket, listener, sockets)?;
+                scan.clients.insert(socket.inode, Client { user, path });
+            } else if socket.is_dialling()
+                && let Some([server, _]) = conntrack::other_end(tuple).context(NO_CONNTRACK)?
+            {
+                if server == listener {
+                    scan.dials.push(socket.inode);
+                } else if server == address {
+                    let path = Path::Dialling;
+                    scan.clients.insert(socket.inode, Client { user, path });
+                }
+            }
         }
-        self.was_restored = is_restored;
-        findings.extend(self.judge(waiting, is_overdue, unredirectable).err());
-        match findings.into_iter().max_by_key(|finding| finding.level) {
-            Some(worst) => Err(worst.into()),
-            None => Ok(()),
-        }
+        Ok(scan)
     }
 
     /// Only conntrack can say which socket of the agent belongs to a client. Several connections can
@@ -198,9 +205,9 @@ impl Sweeper {
         client: &Socket,
         listener: SocketAddr,
         all: &BTreeMap<Tuple, &Socket>,
-        was_repaired: bool,
     ) -> Result<Path> {
         let (address, guess) = (client.remote, [listener, client.local]);
+        let was_repaired = self.sweeps[&address].was_repaired;
         let is_remembered =
             || Table::new(address.ip()).contains(&rules::clients_of(address), client.local);
         let through = |agent: &Socket| Path::Agent {
@@ -228,69 +235,71 @@ impl Sweeper {
         let agent = all.get(&agent_end);
         Ok(agent.map_or(Path::Nowhere, |agent| through(agent)))
     }
+}
 
-    fn judge(
-        &mut self,
-        waiting: Owners,
-        is_overdue: bool,
-        unredirectable: Owners,
-    ) -> Result<(), Finding> {
-        if is_overdue {
-            return Err(Finding::degraded(
-                format!(
-                    "connections of {} still bypass the agent, because the redirect has not worked for 30 s in a row",
-                    self.programs(waiting)
-                ),
-                "look for lapses in the agent's log, and check that the agent gets CPU time",
-            ));
-        }
-        if !unredirectable.is_empty() {
-            return Err(Finding::new(
-                level_for(unredirectable.values().copied()),
-                format!(
-                    "connections of {} bypass the agent, although the redirect is active",
-                    self.programs(unredirectable)
-                ),
-                "look for a rule that translates them or hides them from conntrack, and restart these programs",
-            ));
-        }
-        if !waiting.is_empty() {
-            return Err(Finding::warning(
-                format!(
-                    "older connections of {} still bypass the agent",
-                    self.programs(waiting)
-                ),
-                "wait: they are reset when the redirect has lasted 30 s, or when the load balancer fails",
-            ));
-        }
-        Ok(())
-    }
-
-    fn programs(&mut self, sockets: Owners) -> &str {
-        if sockets != self.named.0 {
-            let mut names: BTreeSet<_> = holders(&sockets, MAX_DESCRIPTORS)
-                .into_iter()
-                .map(|one| one.name)
-                .collect();
-            // A pod does not see the node's processes, and the search can end early.
-            if names.is_empty() {
-                names.extend(sockets.values().map(|user| format!("user {user}")));
-            }
-            let names: Vec<_> = names.into_iter().take(MAX_NAMED_PROGRAMS).collect();
-            self.named = (sockets, names.join(", "));
-        }
-        &self.named.1
+fn phase_of(address: SocketAddr, path_works: bool) -> Phase {
+    let (table, ip) = (Table::new(address.ip()), address.ip());
+    if path_works && table.elements(rules::SETTLED).contains(&ip) {
+        Phase::Settled
+    } else if table.elements(rules::ACTIVE).contains(&ip) {
+        Phase::Active
+    } else {
+        Phase::Inactive
     }
 }
 
-/// The level of a finding about the sockets of these users. Any user can open a socket that misses
-/// the redirect or ignores a reset, and must not decide the node's verdict.
-fn level_for(users: impl IntoIterator<Item = u32>) -> Level {
-    if users.into_iter().any(|user| user == 0) {
-        Level::Degraded
+fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
+    if scan.phase == Phase::Inactive {
+        // All programs bypass the agent, and the verdict has the reason.
+        None
+    } else if sweep.is_overdue() && !orders.waiting.is_empty() {
+        about(
+            scan,
+            &orders.waiting,
+            Level::Degraded,
+            "still bypass the agent, because the redirect has not worked for 30 s in a row",
+            "look for lapses in the agent's log, and check that the agent gets CPU time",
+        )
+    } else if !orders.unredirectable.is_empty() {
+        about(
+            scan,
+            &orders.unredirectable,
+            Level::Degraded,
+            "bypass the agent, although the redirect is active",
+            "look for a rule that translates them or hides them from conntrack; `prismesh doctor` names the programs",
+        )
+    } else {
+        about(
+            scan,
+            &orders.waiting,
+            Level::Protected,
+            "still bypass the agent",
+            "wait: they are reset when the redirect has lasted 30 s, or when the load balancer fails",
+        )
+    }
+}
+
+/// A finding about these sockets, if there are any. It has `level` only for root's sockets, because any
+/// user can open a socket that misses the redirect or ignores a reset.
+fn about(
+    scan: &Scan,
+    inodes: &[Inode],
+    level: Level,
+    problem: &str,
+    remedy: &str,
+) -> Option<Finding> {
+    let users = BTreeSet::from_iter(inodes.iter().map(|inode| scan.clients[inode].user));
+    let level = if *users.first()? == 0 {
+        level
     } else {
         Level::Protected
-    }
+    };
+    let users = list(users.iter().take(MAX_NAMED_USERS));
+    Some(Finding::new(
+        level,
+        format!("connections of user {users} {problem}"),
+        remedy,
+    ))
 }
 
 fn release<'a>(address: SocketAddr, dials: impl Iterator<Item = &'a Socket>) -> Result<()> {

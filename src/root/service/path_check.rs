@@ -9,7 +9,6 @@
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
@@ -19,11 +18,10 @@ use super::problems::Problems;
 use crate::agent::root_problems::PathCheck;
 use crate::config::redirect::Redirect;
 use crate::config::{Config, DEFAULT_CA, HostPort, MAX_FILE_BYTES};
-use crate::engine::policy::PATH_CHECK_INTERVAL;
+use crate::engine::policy::{IDLE_CHECK_INTERVAL, PATH_CHECK_INTERVAL};
 use crate::engine::verdict::{Finding, Paths};
 use crate::probe::Trust;
-use crate::root::client_file::ClientFile;
-use crate::root::clients::Process;
+use crate::root::kubernetes::Backoff;
 use crate::root::redirect::{active_addresses, connect_through, pods};
 use crate::root::resolve::resolve;
 use crate::root::user::Account;
@@ -39,7 +37,6 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
     let mut due = started;
     let mut last_inputs = None;
     let mut certificate = Certificate::new();
-    let mut kubelet = None;
     let mut pod_trial: Option<Result<(), Finding>> = None;
     loop {
         // If the passes hang, the checks end too, and the verdict says so.
@@ -63,15 +60,6 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         let mut paths = Paths::default();
         if let Some(host) = &config.redirect {
             paths.host = check_host(&config, host, &active, agent.user, &mut certificate).await;
-            // A search reads all of /proc, so it is repeated only while kubelet does not run.
-            kubelet = kubelet
-                .filter(Process::is_kubelet)
-                .or_else(Process::kubelet);
-            if let Some(kubelet) = &kubelet
-                && let Some(finding) = http_proxy(kubelet, host)
-            {
-                paths.host.push(Err(finding));
-            }
         }
         if let Some(cluster_ip) = config.steer_pods {
             // Rights and kernel stay the same, and each trial creates a namespace.
@@ -124,22 +112,6 @@ async fn check_host(
     results
 }
 
-/// Finds a kubelet that reaches `host` through an HTTP proxy, where no redirect applies.
-fn http_proxy(kubelet: &Process, host: &HostPort) -> Option<Finding> {
-    if kubelet.check_no_proxy(host).is_ok() {
-        return None;
-    }
-    // On a control-plane node, kubelet may use its own apiserver instead.
-    let file = ClientFile::read(&kubelet.path("--kubeconfig")?).ok()?;
-    if file.address()? != *host {
-        return None;
-    }
-    Some(Finding::degraded(
-        "kubelet is not protected: its HTTPS_PROXY bypasses the agent",
-        format!("add {} to its NO_PROXY, and restart it", host.host),
-    ))
-}
-
 async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<(), Finding> {
     // Without a redirect the empty connection would reach an apiserver, which logs an error for it.
     check_is_active(redirect.address, active)?;
@@ -176,17 +148,11 @@ fn check_is_active(address: SocketAddr, active: &[IpAddr]) -> Result<(), Finding
     ))
 }
 
-/// The time between two handshakes through the redirect that succeed.
-const HANDSHAKE_INTERVAL: Duration = Duration::from_mins(5);
-const MIN_HANDSHAKE_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_HANDSHAKE_BACKOFF: Duration = Duration::from_mins(1);
-
 /// The result of the last handshake through the redirect.
 struct Certificate {
     result: Result<(), Finding>,
     due: Instant,
-    /// Doubles with each failure, because all nodes may fail together.
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl Certificate {
@@ -194,7 +160,7 @@ impl Certificate {
         Certificate {
             result: Ok(()),
             due: Instant::now(),
-            backoff: MIN_HANDSHAKE_BACKOFF,
+            backoff: Backoff::default(),
         }
     }
 
@@ -207,13 +173,12 @@ impl Certificate {
         if Instant::now() >= self.due {
             self.result = handshake(config, host, address).await;
             let pause = if self.result.is_ok() {
-                self.backoff = MIN_HANDSHAKE_BACKOFF;
-                HANDSHAKE_INTERVAL
+                self.backoff = Backoff::default();
+                IDLE_CHECK_INTERVAL.mul_f64(rand::random_range(0.75..1.25))
             } else {
-                self.backoff = MAX_HANDSHAKE_BACKOFF.min(2 * self.backoff);
-                self.backoff
+                self.backoff.next()
             };
-            self.due = Instant::now() + pause.mul_f64(rand::random_range(0.75..1.25));
+            self.due = Instant::now() + pause;
         }
         self.result.clone()
     }

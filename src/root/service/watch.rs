@@ -12,8 +12,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::TryStreamExt as _;
 use hyper::StatusCode;
-use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::inputs::Reloads;
@@ -27,6 +25,7 @@ use crate::root::cluster::{Cluster, ClusterEndpoint, Inputs};
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::Objects;
 use crate::root::kubernetes::{API_TIMEOUT, Backoff, Client, Kubeconfig, is_refused};
+use crate::root::on_own_thread;
 use crate::root::state::{self, Access, Enrolment, File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
@@ -115,7 +114,7 @@ impl Watcher<'_> {
                     sleep(rand::random_range(Duration::ZERO..CHECK_INTERVAL / 4)).await;
                 }
             }
-            sleep(backoff.next(RETRY_INTERVAL)).await;
+            sleep(backoff.next()).await;
         }
     }
 
@@ -124,7 +123,7 @@ impl Watcher<'_> {
         // the next attempts fail too.
         let is_first = !File::Cluster.exists();
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
-        if is_first || is_refusal || backoff.has_reached(RETRY_INTERVAL) {
+        if is_first || is_refusal || backoff.0 >= RETRY_INTERVAL {
             self.problems.update::<()>(Topic::Api, &Err(error));
         } else {
             print_error(&format!("{error:#}"));
@@ -224,12 +223,7 @@ impl Watcher<'_> {
         &self,
         make: impl FnOnce() -> Result<Client> + Send + 'static,
     ) -> Result<Client> {
-        let (sender, mut client) = oneshot::channel();
-        let runtime = Handle::current();
-        std::thread::Builder::new().spawn(move || {
-            let _context = runtime.enter();
-            let _ = sender.send(make());
-        })?;
+        let mut client = pin!(on_own_thread(make));
         if let Ok(client) = timeout(RETRY_INTERVAL, &mut client).await {
             return client?;
         }

@@ -90,6 +90,14 @@ impl Socket {
         self.inode != 0 && matches!(self.state, TCP_ESTABLISHED | TCP_FIN_WAIT1 | TCP_FIN_WAIT2)
     }
 
+    /// Asks the kernel again. The cookie in the ID tells this socket from a successor with its addresses.
+    pub(crate) fn is_still_open(&self) -> bool {
+        let answers = request(SOCK_DIAG_BY_FAMILY, self.family, &self.id).unwrap_or_default();
+        answers
+            .iter()
+            .any(|answer| Socket::parse(answer).is_ok_and(|now| now.is_open()))
+    }
+
     pub(crate) fn is_dialling(&self) -> bool {
         self.state == TCP_SYN_SENT
     }

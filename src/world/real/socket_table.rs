@@ -42,7 +42,7 @@ impl fmt::Display for Holder {
 /// [`None`] if no socket has it. Only root sees the processes of other users.
 pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
     let found = sockets_at(protocol, addr);
-    (!found.is_empty()).then(|| holders(&found, usize::MAX))
+    (!found.is_empty()).then(|| holders(&found))
 }
 
 /// The owners of the TCP sockets that listen at this address. Unlike their processes, the owners are
@@ -65,14 +65,13 @@ pub(crate) fn listeners_at(addr: SocketAddr) -> BTreeSet<Holder> {
     let found = sockets(Protocol::Tcp, |local, remote| {
         local == addr && remote.port() == 0
     });
-    holders(&found, usize::MAX)
+    holders(&found)
 }
 
 /// Whether the process has a TCP connection to an address for which `is_server` is true.
 pub(crate) fn is_client_of(pid: i32, is_server: impl Fn(SocketAddr) -> bool) -> bool {
     let found = sockets(Protocol::Tcp, |_, remote| is_server(remote));
-    let mut budget = usize::MAX;
-    Process::new(pid).is_ok_and(|process| holder(&process, &found, &mut budget).is_some())
+    Process::new(pid).is_ok_and(|process| holder(&process, &found).is_some())
 }
 
 /// The user who has accepted the other end of this TCP connection; [`None`] while no process of
@@ -126,25 +125,16 @@ pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// The processes that hold these sockets, which are given by their inodes and owners. The search ends
-/// after `max_descriptors` descriptors of all processes together.
-pub(crate) fn holders(
-    sockets: &BTreeMap<u64, u32>,
-    mut max_descriptors: usize,
-) -> BTreeSet<Holder> {
-    let mut found = BTreeSet::new();
-    for process in all_processes().into_iter().flatten().flatten() {
-        found.extend(holder(&process, sockets, &mut max_descriptors));
-        if max_descriptors == 0 {
-            break;
-        }
-    }
-    found
+/// The processes that hold these sockets, which are given by their inodes and owners.
+pub(crate) fn holders(sockets: &BTreeMap<u64, u32>) -> BTreeSet<Holder> {
+    let processes = all_processes().into_iter().flatten().flatten();
+    processes
+        .filter_map(|process| holder(&process, sockets))
+        .collect()
 }
 
-fn holder(process: &Process, sockets: &BTreeMap<u64, u32>, budget: &mut usize) -> Option<Holder> {
+fn holder(process: &Process, sockets: &BTreeMap<u64, u32>) -> Option<Holder> {
     for descriptor in process.fd().ok()?.flatten() {
-        *budget = budget.checked_sub(1)?;
         if let FDTarget::Socket(inode) = descriptor.target
             && let Some(&user) = sockets.get(&inode)
         {

@@ -16,14 +16,15 @@ use std::time::Duration;
 use rand::seq::SliceRandom as _;
 use tokio::time::Instant;
 
+use self::namespace::inside;
 pub(crate) use self::namespace::{DIRECTORY, names};
-use self::namespace::{inside, on_own_thread};
 pub(crate) use self::network::Obstacle;
 pub(crate) use self::plan::Plan;
 use super::conntrack;
-use super::reset::{RESET_TIME, send_syns};
+use super::reset::{reset, send_syn};
 use crate::engine::policy::{MAX_LOST_RESETS, PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
 use crate::engine::verdict::Finding;
+use crate::root::on_own_thread;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::sock_diag::Socket;
 
@@ -381,31 +382,19 @@ impl Pod {
             rules::table(plan.cluster_ip, plan.cluster_ip, None).overwrite(rules::STEERED, &[])?;
         }
         let table = rules::empty(plan.cluster_ip);
-        let clients: Vec<_> = doomed.iter().map(|socket| socket.local).collect();
         let servers = Vec::from_iter(BTreeSet::from_iter(
             doomed.iter().map(|socket| socket.remote),
         ));
         table.fill(rules::SERVERS, &servers)?;
-        table.fill(rules::CLIENTS, &clients)?;
-        for server in servers {
-            let of_server = doomed.iter().filter(|socket| socket.remote == server);
-            // The pod's firewall may stop the SYNs, and the last resort follows.
-            let _ = send_syns(server, &Vec::from_iter(of_server.map(|one| one.local)));
+        let may_abort = |socket: &Socket| self.survivors.contains(&socket.inode);
+        let survivors = reset(&table, rules::CLIENTS, &doomed, may_abort);
+        if survivors.iter().any(|socket| may_abort(socket)) {
+            return Err(io::Error::other(
+                "its connections outlast a reset and SOCK_DESTROY",
+            ));
         }
-        if doomed.iter().any(|socket| is_still_open(socket)) {
-            std::thread::sleep(RESET_TIME);
-        }
-        table.fill(rules::CLIENTS, &[])?;
-
-        for socket in doomed.iter().filter(|socket| is_still_open(socket)) {
-            if self.survivors.contains(&socket.inode) {
-                socket.abort()?;
-            }
-        }
-        let count = doomed.len();
-        doomed.retain(|socket| is_still_open(socket));
-        self.outcome.resets = (count - doomed.len()) as u64;
-        self.survivors = doomed.iter().map(|socket| socket.inode).collect();
+        self.outcome.resets = (doomed.len() - survivors.len()) as u64;
+        self.survivors = survivors.iter().map(|socket| socket.inode).collect();
         Ok(())
     }
 }
@@ -448,11 +437,6 @@ fn translation_before_conntrack(
     })
 }
 
-fn is_still_open(socket: &Socket) -> bool {
-    Socket::find(socket.local, socket.remote)
-        .is_ok_and(|found| found.inode == socket.inode && found.is_open())
-}
-
 /// Does in an empty namespace what a fault would need in a pod, to find a missing right or module.
 pub(crate) async fn try_out(cluster_ip: SocketAddr) -> Result<(), Finding> {
     let trial = on_own_thread(move || {
@@ -461,7 +445,7 @@ pub(crate) async fn try_out(cluster_ip: SocketAddr) -> Result<(), Finding> {
             .overwrite(rules::STEERED, &[cluster_ip])?;
         conntrack::other_end([cluster_ip; 2])?;
         Socket::all(&[], &[cluster_ip])?;
-        send_syns(cluster_ip, &[])
+        send_syn(cluster_ip, cluster_ip)
     });
     let Err(error) = trial.await.flatten() else {
         return Ok(());

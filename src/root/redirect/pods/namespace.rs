@@ -10,7 +10,6 @@ use std::io;
 use std::path::Path;
 
 use nix::sched::{CloneFlags, setns, unshare};
-use tokio::sync::oneshot;
 
 /// Where containerd and CRI-O mount the namespaces.
 pub(crate) const DIRECTORY: &str = "/run/netns";
@@ -42,17 +41,8 @@ fn is_of_pod(name: &str) -> bool {
     name.starts_with("cni-") || is_uuid
 }
 
-/// Runs `work` on a new thread, which begins in the node's namespace and ends with the work.
-pub(super) async fn on_own_thread<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> io::Result<T> {
-    let (sender, result) = oneshot::channel();
-    std::thread::Builder::new().spawn(move || drop(sender.send(work())))?;
-    result.await.map_err(io::Error::other)
-}
-
 /// Calls `work` in the namespace with this name, or without a name in the node's namespace. Only for
-/// [`on_own_thread`], because after an error the thread may be in either namespace.
+/// a thread of its own, because after an error the thread may be in either namespace.
 pub(super) fn inside<T>(name: Option<&str>, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let Some(name) = name else {
         return work();

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::super::nftables::Side::{Destination, Source};
 use super::super::nftables::{Field, Hook, Key, SetOperation, Table};
-use super::super::reset::send_syns;
+use super::super::reset::send_syn;
 use super::super::rules::{BEFORE_NAT, FIRST, SYN, packets, tcp, to};
 use crate::engine::policy::STEERING_EXPIRY;
 
@@ -90,6 +90,6 @@ pub(super) fn table(
 /// large cluster, kube-proxy would then never finish.
 pub(super) fn renew(destination: SocketAddr, own: IpAddr) -> bool {
     // The rule drops the packet, which is an error to its sender.
-    let _ = send_syns(destination, &[SocketAddr::new(own, RENEWAL_PORT)]);
+    let _ = send_syn(destination, SocketAddr::new(own, RENEWAL_PORT));
     empty(destination).contains(STEERED, destination)
 }

@@ -151,14 +151,11 @@ hosts-entry() {
 
 https-proxy() {
     local flag=--kubeconfig=/etc/kubernetes/kubelet.conf proxy=--setenv=HTTPS_PROXY=http://proxy:3128
-    step "The verdict follows a kubelet that gets an HTTPS_PROXY, and then a NO_PROXY"
+    step "enable refuses a kubelet with an HTTPS_PROXY, unless it has a NO_PROXY"
     kubeadm_layout
-    start_kubelet worker-1 $flag
-    enable_worker_alone
-    on worker-1 'systemctl stop "part-kubelet-*"'
     start_kubelet worker-1 $flag $proxy
-    becomes worker-1 degraded HTTPS_PROXY
+    refuses worker-1 HTTPS_PROXY
     on worker-1 'systemctl stop "part-kubelet-*"'
     start_kubelet worker-1 $flag $proxy --setenv=NO_PROXY=10.88.0.0/24
-    becomes worker-1 protected
+    enable_worker_alone
 }

@@ -137,3 +137,60 @@ fn a_pod_that_fights_its_steering_delays_no_other_pod() -> Result<()> {
             .await
     })
 }
+
+/// Runs prismesh with only the capabilities that the service's unit has with `--pods`.
+fn as_in_unit(node: &Node) -> Result<std::process::Command> {
+    let mut capabilities = "-all".to_owned();
+    for file in ["prismesh-root.service", "pods.conf"] {
+        let unit = std::fs::read_to_string(format!("docs/deploy/systemd/{file}"))?;
+        for name in unit
+            .split([' ', '=', '\n'])
+            .filter_map(|word| word.strip_prefix("CAP_"))
+        {
+            capabilities += &format!(",+{}", name.to_lowercase());
+        }
+    }
+    ensure!(!capabilities.contains("ptrace"), "{capabilities}");
+    let mut limited = command("setpriv");
+    limited
+        .args(["--bounding-set", &capabilities])
+        .arg(&node.env.prismesh);
+    Ok(limited)
+}
+
+#[test]
+fn pods_are_steered_without_ptrace_and_beside_a_flood_of_sockets() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        node.add_pod("cni-1", 1)?;
+        // The certificates cover this address.
+        let balancer = std::net::SocketAddr::new(node.network.cluster_ip().ip(), 6443);
+        node.settings = node.settings.flag("--redirect", balancer.to_string());
+        shell(&format!(
+            "ip -n servers route add blackhole {}; prlimit --pid {} --nofile=16384:",
+            balancer.ip(),
+            std::process::id()
+        ))?;
+        let mut flood = Vec::new();
+        for _ in 0..14_000 {
+            let kind = socket2::Type::STREAM.nonblocking();
+            let socket = socket2::Socket::new(socket2::Domain::IPV4, kind, None)?;
+            let _in_progress = socket.connect(&balancer.into());
+            flood.push(socket);
+        }
+        let service = node.start_service(as_in_unit(&node)?).await?;
+        let agent = node.start_agent().await?;
+        agent.wait_for_verdict("protected", "pod").await?;
+        let watcher = start_watch(&node.client(Some("cni-1"))?).await?;
+        let began = Instant::now();
+        node.set_fault(0, Fault::EtcdLost, true)?;
+        check_has_left(&watcher, began).await?;
+
+        // A larger flood does no more harm, because the thread that steers does not scan.
+        let process = procfs::process::Process::new(service.pid().try_into()?)?;
+        let [steering, all] = [process.task_main_thread()?.stat()?, process.stat()?]
+            .map(|stat| stat.utime + stat.stime);
+        ensure!(2 * steering < all, "{steering} of {all} ticks");
+        Ok(())
+    })
+}

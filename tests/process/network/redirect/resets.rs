@@ -236,10 +236,7 @@ fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Resu
         io::Write::write_all(&mut server, b"e")?;
         timeout(allowed(TIMEOUT), direct.read_u8()).await??;
         agent.wait_for_log(&["has lapsed"], TIMEOUT).await?;
-        let program = std::fs::read_to_string("/proc/self/comm")?;
-        agent
-            .wait_for_note(&format!("of {} still bypass", program.trim()))
-            .await?;
+        agent.wait_for_note("of user 0 still bypass").await?;
 
         balancer.kill();
         agent
