@@ -182,7 +182,7 @@ pub(crate) fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathB
         .map(|entry| entry.path())
 }
 
-fn is_same_file(one: &Path, other: &Path) -> bool {
+pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
     let id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     id(one).is_some_and(|one| Some(one) == id(other))
 }

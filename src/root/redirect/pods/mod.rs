@@ -20,9 +20,11 @@ use self::namespace::inside;
 pub(crate) use self::namespace::{DIRECTORY, names};
 pub(crate) use self::network::Obstacle;
 pub(crate) use self::plan::Plan;
-use super::conntrack;
 use super::reset::{reset, send_syn};
-use crate::engine::policy::{MAX_LOST_RESETS, PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
+use super::{MAX_SOCKETS, conntrack};
+use crate::engine::policy::{
+    IDLE_CHECK_INTERVAL, MAX_LOST_RESETS, PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL, RETRY_INTERVAL,
+};
 use crate::engine::verdict::Finding;
 use crate::root::on_own_thread;
 use crate::support::token_bucket::TokenBucket;
@@ -36,17 +38,9 @@ mod rules;
 /// During a fault, the root service looks for new pods at this interval. A container takes longer to
 /// start.
 pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
-/// During a long fault, a target is verified again after this time, and so is each pod's path to it.
-pub(crate) const TARGET_LIFETIME: Duration = Duration::from_mins(1);
-/// While all is well, the root service checks at this interval whether a pod can be covered, and
-/// whether the pod still needs its rules.
-const POD_SURVEY_INTERVAL: Duration = Duration::from_mins(5);
-/// The root service looks at no more than this number of one pod's connections to the API.
-const MAX_POD_SOCKETS: usize = 1024;
 /// Capacity of the token bucket that limits one pod's resets, whatever the agent orders. A visit that
-/// resets connections takes a token.
+/// resets connections takes a token, and each [`RETRY_INTERVAL`] adds one.
 const MAX_POD_RESET_ROUNDS: u32 = 6;
-const TIME_PER_RESET_ROUND: Duration = Duration::from_secs(30);
 
 /// What the last visit has found and done.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -110,7 +104,7 @@ impl Pod {
             steered: Vec::new(),
             unreachable: None,
             scanned: None,
-            reset_rounds: TokenBucket::new(MAX_POD_RESET_ROUNDS, TIME_PER_RESET_ROUND),
+            reset_rounds: TokenBucket::new(MAX_POD_RESET_ROUNDS, RETRY_INTERVAL),
             survivors: Vec::new(),
         }
     }
@@ -140,7 +134,7 @@ impl Pod {
             (true, true) => POD_SEARCH_INTERVAL,
             (true, false) => POD_VISIT_INTERVAL,
             (false, _) if warning_may_pass => PATH_CHECK_INTERVAL,
-            (false, _) => POD_SURVEY_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
+            (false, _) => IDLE_CHECK_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
         }
     }
 
@@ -214,7 +208,7 @@ impl Pod {
         if self.name.is_some() {
             servers.extend(&plan.apiservers);
         }
-        for socket in Socket::at_most(MAX_POD_SOCKETS, &[], &servers)? {
+        for socket in Socket::at_most(MAX_SOCKETS, &[], &servers)? {
             let mut apiserver = Some(socket.remote);
             if self.has_table {
                 apiserver = translation_of(&socket)?.or(apiserver);
@@ -237,7 +231,7 @@ impl Pod {
             // The pod's policy can change during a long fault.
             Some(steering)
                 if plan.targets.contains(&steering.target)
-                    && steering.reached.elapsed() < TARGET_LIFETIME =>
+                    && steering.reached.elapsed() < RETRY_INTERVAL =>
             {
                 Some(steering)
             }
@@ -286,7 +280,7 @@ impl Pod {
         }
         // The policy of a new pod may not be in force yet.
         let pause = last.map_or(POD_SEARCH_INTERVAL, |(_, pause)| 2 * pause);
-        self.unreachable = Some((Instant::now(), pause.min(TARGET_LIFETIME)));
+        self.unreachable = Some((Instant::now(), pause.min(RETRY_INTERVAL)));
         Ok(None)
     }
 
@@ -311,8 +305,8 @@ impl Pod {
             };
             let mut servers = vec![plan.cluster_ip];
             servers.extend((plan.apiservers.iter()).map(|one| SocketAddr::new(any, one.port())));
-            let sockets = Socket::at_most(MAX_POD_SOCKETS, &[], &servers)?;
-            if sockets.len() == MAX_POD_SOCKETS {
+            let sockets = Socket::at_most(MAX_SOCKETS, &[], &servers)?;
+            if sockets.len() == MAX_SOCKETS {
                 return Ok(());
             }
             for socket in &sockets {
@@ -354,7 +348,7 @@ impl Pod {
         if self.outcome.is_steered {
             self.is_steered_to_target(plan, socket)
         } else {
-            plan.is_cut_off && socket.since_sent < socket.since_received
+            plan.targets.is_empty() && socket.since_sent < socket.since_received
         }
     }
 

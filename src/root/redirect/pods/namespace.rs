@@ -11,8 +11,11 @@ use std::path::Path;
 
 use nix::sched::{CloneFlags, setns, unshare};
 
+use crate::root::clients::is_same_file;
+
 /// Where containerd and CRI-O mount the namespaces.
 pub(crate) const DIRECTORY: &str = "/run/netns";
+const OWN: &str = "/proc/thread-self/ns/net";
 
 /// The names of the pods' namespaces. The namespaces of an administrator are left out.
 pub(crate) fn names() -> io::Result<BTreeSet<String>> {
@@ -31,6 +34,8 @@ pub(crate) fn names() -> io::Result<BTreeSet<String>> {
                 .filter(|name| is_of_pod(name)),
         );
     }
+    // For a pod in the node's network, CRI-O mounts the node's own namespace here.
+    names.retain(|name| !is_same_file(&Path::new(DIRECTORY).join(name), OWN.as_ref()));
     Ok(names)
 }
 
@@ -47,7 +52,7 @@ pub(super) fn inside<T>(name: Option<&str>, work: impl FnOnce() -> io::Result<T>
     let Some(name) = name else {
         return work();
     };
-    let node = File::open("/proc/thread-self/ns/net")?;
+    let node = File::open(OWN)?;
     let pod = File::open(Path::new(DIRECTORY).join(name))?;
     setns(pod, CloneFlags::CLONE_NEWNET)?;
     let result = work();

@@ -9,10 +9,8 @@ use nix::net::if_::if_nametoindex;
 use socket2::{Domain, SockFilter, Type};
 
 use super::rules;
+use crate::engine::policy::POD_VISIT_INTERVAL;
 use crate::world::real::sock_diag::Socket;
-
-/// A pod's policy drops a SYN without an answer.
-const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a pod is left untouched.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +55,8 @@ pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
 /// The address from which this namespace reaches the apiserver; [`None`] if a SYN gets no answer.
 pub(super) fn reach(apiserver: SocketAddr) -> io::Result<Option<IpAddr>> {
     let socket = half_open(apiserver)?;
-    if (socket.connect_timeout(&apiserver.into(), REACH_TIMEOUT)).is_err() {
+    // A pod's policy drops a SYN silently. The trial ends when the next visit is due.
+    if (socket.connect_timeout(&apiserver.into(), POD_VISIT_INTERVAL)).is_err() {
         return Ok(None);
     }
     Ok(socket.local_addr()?.as_socket().map(|local| local.ip()))

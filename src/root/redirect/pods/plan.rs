@@ -13,11 +13,9 @@ pub(crate) struct Plan {
     /// The addresses to which the Service leads new connections now.
     pub(crate) listed: BTreeSet<SocketAddr>,
     pub(crate) avoided: BTreeSet<SocketAddr>,
-    /// Listed apiservers whose certificate root has just verified.
+    /// The listed apiservers that are ready. Without any, only clients that wait are evicted.
     pub(crate) targets: Vec<SocketAddr>,
     pub(crate) evicted: BTreeMap<SocketAddr, Duration>,
-    /// The agent reaches no apiserver, so clients that wait are evicted without a target.
-    pub(crate) is_cut_off: bool,
 }
 
 impl Plan {
@@ -29,8 +27,11 @@ impl Plan {
             avoided: BTreeSet::new(),
             targets: Vec::new(),
             evicted: BTreeMap::new(),
-            is_cut_off: false,
         }
+    }
+
+    pub(crate) fn steers_all_pods(&self) -> bool {
+        self.is_urgent() && !self.targets.is_empty()
     }
 
     /// Whether new connections can reach an apiserver that may fail.

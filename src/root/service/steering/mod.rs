@@ -1,8 +1,7 @@
 //! Carries out the agent's orders for pods.
 //!
 //! The agent is not trusted. Whatever it says, pods are steered only to an address that the Service
-//! lists, and whose certificate this service has just verified for the ClusterIP. Each [`Pod`] limits
-//! its own resets.
+//! lists, and to which it leads them anyway. Each [`Pod`] limits its own resets.
 
 use std::convert::Infallible;
 use std::fs::{self, Permissions};
@@ -33,7 +32,6 @@ use crate::root::user::Account;
 use crate::world::real::{Link, Uptime};
 
 mod planner;
-mod targets;
 mod tasks;
 
 /// Follows each message and each connection of the agent, so that a flood cannot occupy the service's only thread.
@@ -116,7 +114,6 @@ async fn serve(
                 Err(_) => link = None,
             },
             () = tasks.next_outcome() => {}
-            () = planner.targets.next_result() => {}
             Ok(()) = reloads.changed() => {
                 if let Some(config) = &*reloads.borrow() {
                     planner.configure(config);
@@ -124,11 +121,10 @@ async fn serve(
             }
             () = sleep_until(next_tick) => is_tick = true,
         }
-        planner.update(&tasks.apiservers_in_use());
+        planner.update();
         if is_tick {
             let found = tasks.find_pods(&planner);
-            let assessed = found.and(planner.targets.assess().map_err(Into::into));
-            problems.update(Topic::Pods, &assessed.and_then(|()| tasks.assess()));
+            problems.update(Topic::Pods, &found.and_then(|()| tasks.assess()));
             next_tick = Instant::now() + planner.time_to_next_update();
         }
         problems.set_pods(Some(tasks.status()));

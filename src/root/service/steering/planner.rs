@@ -2,15 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::targets::Targets;
-use crate::config::{Config, DEFAULT_CA};
+use crate::config::Config;
 use crate::engine::Endpoint;
 use crate::engine::event::PodOrders;
 use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
@@ -27,9 +25,7 @@ pub(super) struct Planner {
     pub(super) plan: watch::Sender<Arc<Plan>>,
     /// When the orders expire.
     pub(super) expiry: watch::Sender<Instant>,
-    pub(super) targets: Targets,
     orders: PodOrders,
-    ca: PathBuf,
     changes: TokenBucket,
 }
 
@@ -38,9 +34,7 @@ impl Planner {
         let mut planner = Planner {
             plan: watch::Sender::new(Arc::new(Plan::new(cluster_ip))),
             expiry: watch::Sender::new(Instant::now()),
-            targets: Targets::default(),
             orders: PodOrders::default(),
-            ca: PathBuf::new(),
             changes: TokenBucket::new(MAX_PLAN_CHANGES, POD_SEARCH_INTERVAL),
         };
         planner.configure(config);
@@ -48,14 +42,12 @@ impl Planner {
     }
 
     pub(super) fn configure(&mut self, config: &Config) {
-        self.ca = config.ca.clone().unwrap_or(DEFAULT_CA.into());
         let mut plan = Plan::clone(&self.plan.borrow());
         plan.apiservers = config.all_service_endpoints();
         (plan.apiservers).retain(|one| one.is_ipv4() == plan.cluster_ip.is_ipv4());
         plan.listed = plan.apiservers.iter().copied().collect();
         plan.listed
             .retain(|one| config.service_endpoints.contains(one));
-        self.targets.forget_all_but(&plan.listed);
         self.publish(self.confirm(plan));
     }
 
@@ -69,24 +61,11 @@ impl Planner {
     }
 
     /// To be called after each event, and after [`Planner::time_to_next_update`] without an event.
-    /// `in_use` are the avoided apiservers to which pods have connections.
-    pub(super) fn update(&mut self, in_use: &BTreeSet<SocketAddr>) {
+    pub(super) fn update(&mut self) {
         if Instant::now() >= *self.expiry.borrow() {
             self.orders = PodOrders::default();
         }
-        let plan = Plan::clone(&self.plan.borrow());
-        self.targets.forget_all_but(&plan.listed);
-        let is_needed = (self.orders.avoided.iter()).any(|avoided| {
-            plan.listed.contains(&avoided.addr()) || in_use.contains(&avoided.addr())
-        });
-        if is_needed {
-            for target in &addresses(&self.orders.targets) & &plan.listed {
-                self.targets
-                    .verify_if_due(target, &self.ca, plan.cluster_ip);
-            }
-        }
-
-        let plan = self.confirm(plan);
+        let plan = self.confirm(Plan::clone(&self.plan.borrow()));
         if plan != **self.plan.borrow() && self.changes.take() {
             self.publish(plan);
         }
@@ -106,12 +85,9 @@ impl Planner {
         let orders = &self.orders;
         plan.avoided = addresses(&orders.avoided);
         plan.avoided.retain(|one| plan.apiservers.contains(one));
-        plan.is_cut_off = !plan.avoided.is_empty() && orders.targets.is_empty();
-        // Without this wait, the first target to be verified would get all pods.
-        if !(plan.targets.is_empty() && self.targets.has_just_begun()) {
-            plan.targets = Vec::from_iter(&addresses(&orders.targets) - &plan.avoided);
-            plan.targets.retain(|one| self.targets.is_valid(*one));
-        }
+        plan.targets = Vec::from_iter(&addresses(&orders.targets) - &plan.avoided);
+        plan.targets
+            .retain(|one| plan.listed.contains(one) && !plan.avoided.is_empty());
         let evicted = orders.evicted.iter().map(|(one, time)| (one.addr(), *time));
         plan.evicted = evicted.collect();
         plan.evicted.retain(|one, _| plan.avoided.contains(one));
@@ -124,9 +100,11 @@ impl Planner {
             return;
         }
         let (from, to) = (&plan.avoided, &plan.targets);
-        if to.is_empty() && !before.targets.is_empty() {
-            print_error("no longer steers pods");
-        } else if !to.is_empty() && (from, to) != (&before.avoided, &before.targets) {
+        if before.steers_all_pods() && !plan.steers_all_pods() {
+            print_error("no longer steers all pods");
+        } else if plan.steers_all_pods()
+            && (!before.steers_all_pods() || (from, to) != (&before.avoided, &before.targets))
+        {
             print_error(&format!("steers pods from {} to {}", list(from), list(to)));
         }
         self.plan.send_replace(Arc::new(plan));

@@ -1,7 +1,7 @@
 //! Each pod has a task that visits it, so that a pod that is slow delays no other pod.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
@@ -75,14 +75,6 @@ impl Tasks {
         if let Some(pod) = self.pods.get_mut(&name) {
             pod.outcome = outcome;
         }
-    }
-
-    /// The avoided apiservers to which pods have connections.
-    pub(super) fn apiservers_in_use(&self) -> BTreeSet<SocketAddr> {
-        let pods = self.pods.values();
-        pods.flat_map(|pod| &pod.outcome.connected_to)
-            .copied()
-            .collect()
     }
 
     pub(super) fn status(&self) -> PodStatus {

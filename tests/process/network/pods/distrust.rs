@@ -33,20 +33,18 @@ fn order(link: &mut UnixStream, from: &str, to: &str) -> Result<()> {
 #[test]
 fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()> {
     in_namespace_as_root(async {
-        let mut node = Node::new(Network::Routed).await?;
+        let node = Node::new(Network::Routed).await?;
         node.add_pod("cni-1", 1)?;
         let (network, pod) = (node.network, node.client(Some("cni-1"))?);
-        // 3 is a real apiserver that is not listed. 4 is listed, and lacks the ClusterIP in its certificate.
-        shell("for host in 13 14; do ip -n servers address add 10.0.1.$host dev node; done")?;
+        // 3 is a real apiserver that is not listed.
+        shell("ip -n servers address add 10.0.1.13 dev node")?;
         let cluster_ip = network.cluster_ip().ip();
         let _unlisted = start_apiserver(&node.env, 3, network.apiserver(3), cluster_ip).await?;
-        let _wrong = start_apiserver(&node.env, 4, network.apiserver(4), network.ip(1, 14)).await?;
-        let addresses = [0, 1, 2, 3, 4].map(|index| network.apiserver(index).to_string());
-        node.settings = node.settings.flag("--service-endpoint", &addresses[4]);
+        let addresses = [0, 1, 2, 3].map(|index| network.apiserver(index).to_string());
         let mut service = node.start_service(command(&node.env.prismesh)).await?;
         let watcher = start_watch(&pod).await?;
 
-        for (user, target) in [(USER + 1, 1), (USER, 3), (USER, 4)] {
+        for (user, target) in [(USER + 1, 1), (USER, 3)] {
             let mut link = connect_as(user)?;
             // The service closes the connection of another user.
             let _ = order(&mut link, &addresses[0], &addresses[target]);
@@ -56,8 +54,6 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
                 "{user}, {target}"
             );
         }
-        let has_warned = async || service.output().contains("they would reject it");
-        wait_until("the warning", TIMEOUT, has_warned).await?;
         for garbage in [&b"{\"avoided\": 1}\n"[..], &[b'['; 100_000], b"\xff\n"] {
             let _ = connect_as(USER)?.write_all(garbage);
         }

@@ -254,6 +254,8 @@ fn pods_that_cannot_be_covered_are_named_and_left_alone() -> Result<()> {
         for (host, name) in (1..).zip([POD, "cni-gvisor", "cni-kata", "cni-mesh"]) {
             node.add_pod(name, host)?;
         }
+        // CRI-O mounts the node's own network too. It is no pod, and kube-proxy is no service mesh.
+        shell("ip netns attach 01234567-89ab-cdef-0123-456789abcdef $$")?;
         let (_service, agent) = node.protect().await?;
         shell(
             "ip -n cni-gvisor address flush dev eth0
