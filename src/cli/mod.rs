@@ -42,7 +42,7 @@ enum CliCommand {
     /// undone and the exit code is 1. With an administrator's kubeconfig, also creates or repairs the
     /// keys and the nodes' rights. Can be repeated: the last line begins with `changed:` or
     /// `unchanged:`. Without the package, also installs this program, its units and its user.
-    Enable(enable::Enable),
+    Enable(enable::Options),
     /// Undo `enable` on this node.
     Disable(disable::Disable),
     /// Run the agent of this node.

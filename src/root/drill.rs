@@ -20,6 +20,7 @@ use crate::config::{Config, HostPort};
 use crate::engine::Source;
 use crate::engine::verdict::{Finding, Level};
 use crate::report::output::{Failure, Text, Tone, print, print_json};
+use crate::root::POLL_INTERVAL;
 use crate::root::clients::{Process, kubelet_file};
 use crate::root::interruption::unless_interrupted;
 use crate::root::kubernetes::{Client, Kubeconfig, explain};
@@ -35,7 +36,6 @@ use crate::world::{WallClock as _, real};
 const DURATION: Duration = Duration::from_secs(20);
 /// The last check begins this long before the end, so that no check can succeed after the cut.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
-const CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Drill {
@@ -130,7 +130,7 @@ impl Drill {
                     "{seconds:>3} s  a new connection works; {lease}\n"
                 ))?;
             }
-            sleep(CHECK_PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
         ensure!(report.lease_renewed, "kubelet has not renewed its lease");
         sleep_until(began + DURATION).await;

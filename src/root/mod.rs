@@ -4,7 +4,10 @@
 //! that an operator runs, or a part that the service and the commands share. None of it trusts the
 //! agent, and the agent needs none of it to keep serving.
 
+use std::time::Duration;
+
 pub(crate) mod bundle;
+mod choices;
 mod client_file;
 mod clients;
 mod cluster;
@@ -22,6 +25,9 @@ mod resolve;
 pub(crate) mod service;
 mod state;
 mod user;
+
+/// A command that waits for a result looks again after this time.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs blocking work on a new thread, which ends with the work. Unlike a thread of tokio's pool, it
 /// may change its namespace, and may hang without keeping the process from exiting.

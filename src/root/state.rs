@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::choices::Choices;
 use crate::admin::Status;
 use crate::config::{AGENT_FILE, MAX_FILE_BYTES, Settings, Sources};
 use crate::report::admin::AdminClient;
@@ -160,17 +161,6 @@ pub(crate) struct Enrolment {
     pub(super) access: Access,
     #[serde(default)]
     pub(super) choices: Choices,
-}
-
-/// The flags of `enable` with these names.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
-pub(crate) struct Choices {
-    pub(super) no_redirect: bool,
-    pub(super) pods: bool,
-    pub(super) dedicated_port: bool,
-    pub(super) control_plane: bool,
-    pub(super) service_account_key: Option<PathBuf>,
 }
 
 /// How a node gets to the API.

@@ -5,10 +5,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
-use clap::Args;
 
 use super::install::Installation;
-use super::options::Options;
+pub(crate) use super::options::Options;
 use super::plan::{Files, Plan};
 use super::systemd::{self, AGENT, ROOT_SERVICE, systemctl};
 use super::{command, proof};
@@ -20,28 +19,22 @@ use crate::root::interruption::unless_interrupted;
 use crate::root::state::{self, File, Writer, agent_status};
 use crate::root::user::Account;
 
-#[derive(Debug, Args)]
-pub(crate) struct Enable {
-    #[command(flatten)]
-    options: Options,
-}
-
-impl Enable {
+impl Options {
     pub(crate) fn execute(self) -> Result<(), Failure> {
         runtime()?.block_on(self.run())
     }
 
     async fn run(&self) -> Result<(), Failure> {
         let _lock = command::begin().await?;
-        let mut plan = Plan::new(&self.options).await?;
+        let mut plan = Plan::new(self).await?;
         let installation = Installation::plan(plan.node.choices.pods)?;
         let kubeconfigs = control_plane::changes(plan.control_plane_server().as_ref())?;
         // The objects in the API stay if this node fails, because other nodes may use them by then.
-        let mut changed = plan.publish(&self.options).await?;
+        let mut changed = plan.publish(self).await?;
         changed.extend(installation.paths());
         for (file, content) in plan.changed_files().await? {
             changed.push(file.path());
-            if self.options.dry_run
+            if self.dry_run
                 && file == File::Agent
                 && let Some(text) = content
             {
@@ -59,7 +52,7 @@ impl Enable {
             }
         }
         changed.extend(kubeconfigs);
-        if self.options.dry_run {
+        if self.dry_run {
             return command::report(&changed, true);
         }
 

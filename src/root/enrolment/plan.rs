@@ -124,7 +124,7 @@ impl Plan {
         );
         if cluster.own_apiserver.is_none() {
             ensure!(
-                !options.control_plane,
+                !options.given.control_plane,
                 "--control-plane is for control-plane nodes, and the Service `kubernetes` lists no address of this node"
             );
         } else if choices.control_plane {

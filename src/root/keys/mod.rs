@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde_json::json;
 
 use self::rotate::Rotate;
@@ -33,7 +33,10 @@ pub(crate) enum Key {
     /// that are off follow when they return. Run the command again to continue after an interruption.
     Rotate(Rotate),
     /// Print the reader keyring, for workers. It is secret too.
-    Reader(KeyringFile),
+    Reader {
+        /// The keyring's file
+        file: PathBuf,
+    },
     /// Print the IDs of the keys in a keyring, the one in use first.
     List {
         /// The keyring's file
@@ -44,19 +47,13 @@ pub(crate) enum Key {
     },
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct KeyringFile {
-    /// The keyring's file
-    file: PathBuf,
-}
-
 impl Key {
     pub(crate) fn execute(self) -> Result<(), Failure> {
         match self {
             Key::Rotate(rotate) => rotate.execute(),
             Key::Generate { file: None } => print(&Keyring::generate()),
             Key::Generate { file: Some(file) } => generate(&file),
-            Key::Reader(KeyringFile { file }) => print(&read_keyring(&file)?.reader_text()),
+            Key::Reader { file } => print(&read_keyring(&file)?.reader_text()),
             Key::List { file, json } => {
                 let keyring = read_keyring(&file)?;
                 let ids: Vec<_> = keyring.key_ids().iter().map(KeyId::to_string).collect();

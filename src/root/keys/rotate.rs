@@ -19,12 +19,12 @@ use super::store::{self, SecretStore};
 use crate::agent::runtime::runtime;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::report::output::{Failure, Text, print};
+use crate::root::POLL_INTERVAL;
 use crate::root::cluster::Cluster;
 use crate::root::kubernetes::{Client, Kubeconfig, Stored};
 use crate::root::state::{Enrolment, agent_status};
 use crate::root::user::check_is_root;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `--force` waits in each step. A node that works needs about 6 s.
 const FORCED_WAIT: Duration = Duration::from_secs(30);
 

@@ -14,11 +14,12 @@ use super::pass;
 use crate::config::OPERATOR_FILE;
 use crate::gossip::crypto::Keyring;
 use crate::report::output::print_error;
+use crate::root::choices::Choices;
 use crate::root::keys::secret::Shared;
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::{Client, Stored};
 use crate::root::redirect::check_no_other_agent;
-use crate::root::state::{Access, Choices, Enrolment, File, Writer};
+use crate::root::state::{Access, Enrolment, File, Writer};
 use crate::root::user::Account;
 
 /// The volume in which the agent creates its state directory.
