@@ -49,7 +49,6 @@ pub(crate) struct Status {
     /// [`None`] unless the root service looks after pods.
     #[serde(default)]
     pub pods: Option<PodStatus>,
-    #[serde(default)]
     pub verdict: Verdict,
 }
 
@@ -122,7 +121,7 @@ impl RedirectStatus {
             }
             RedirectState::NoApiserver => "check the apiservers and the network",
             RedirectState::NoHeartbeat => {
-                "check the root service and the route, and allow TCP to port 7445 on the loopback interface"
+                "check the root service, the route, and whether a firewall drops TCP to port 7445 on the loopback interface"
             }
             RedirectState::NoListener => {
                 "add an address of that family to `listen`, or stop the program that has its port"

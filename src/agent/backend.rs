@@ -77,6 +77,7 @@ pub(super) struct Conditions {
     pub(super) root: RootReport,
     /// The verdict, until the node protects its clients for the first time.
     pub(super) not_yet_protected: Option<String>,
+    pub(super) unprotected_since: Option<Moment>,
 }
 
 impl Conditions {
@@ -96,6 +97,7 @@ impl Conditions {
             has_link_for_pods: false,
             root: RootReport::default(),
             not_yet_protected: Some("the agent is starting".to_owned()),
+            unprotected_since: None,
         }
     }
 

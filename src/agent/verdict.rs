@@ -11,9 +11,12 @@ use super::log;
 use super::root_problems::RootReport;
 use crate::config::Config;
 use crate::engine::policy::{PATH_CHECK_INTERVAL, PING_INTERVAL};
-use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, WithoutGossip, judge};
+use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
 use crate::gossip::Gossip;
 use crate::support::supervise::Supervised;
+
+const NO_KEYS_REMEDY: &str = "the keys arrive once prismesh runs on a control-plane node. If that node \
+                              does not have its apiserver's address, as behind NAT, set `apiservers` there";
 
 impl AdminBackend {
     pub(super) async fn follow_verdict(&self) -> Infallible {
@@ -65,12 +68,8 @@ impl AdminBackend {
         let config = self.config.load();
         let of_parts = self.findings_of_parts(engine);
         let isolation = self.gossip.get().and_then(Gossip::isolation);
-        let isolated = isolation.map(|found| WithoutGossip::Isolated {
-            observation: found.observation,
-            remedy: found.remedy,
-        });
 
-        let conditions = self.conditions.lock();
+        let mut conditions = self.conditions.lock();
         let mut findings = conditions.findings();
         if let Some(reason) = conditions.ca.note() {
             findings.push(Finding::degraded(
@@ -79,14 +78,28 @@ impl AdminBackend {
             ));
         }
         findings.extend(of_parts);
-        let no_keys = conditions.waiting.get(&WaitingFor::Keyring).cloned();
-        judge(Facts {
+        let no_keys = conditions
+            .waiting
+            .get(&WaitingFor::Keyring)
+            .map(|reason| Finding::warning(reason, NO_KEYS_REMEDY));
+        let held = conditions.redirects.iter().find(|one| one.path().is_none());
+        let mut verdict = judge(Facts {
             findings,
             endpoints: &engine.endpoints,
             paths: paths(&config, &conditions),
             check: conditions.root.check_for(&config),
-            without_gossip: no_keys.map(WithoutGossip::NoKeys).or(isolated),
-        })
+            held_address: held.map(|one| one.address),
+            without_gossip: no_keys.or(isolation),
+        });
+
+        if verdict.level == Level::Unprotected {
+            let now = self.world.clock.now();
+            let since = *conditions.unprotected_since.get_or_insert(now);
+            verdict.unprotected_s = Some(now.since(since).as_secs_f64());
+        } else {
+            conditions.unprotected_since = None;
+        }
+        verdict
     }
 
     fn findings_of_parts(&self, engine: &EngineStatus) -> Vec<Finding> {
@@ -124,8 +137,8 @@ impl AdminBackend {
         let looped = self.proxy.stats().looped_connections;
         if looped > 0 {
             all.push(Finding::warning(
-                format!("{looped} connections came back to this agent: one of its endpoints leads to it through another agent"),
-                "configure the addresses of apiservers, not of agents",
+                format!("{looped} connections came back to this agent"),
+                "check whether an endpoint is another agent's listener",
             ));
         }
         // The agent keeps the last addresses. The root service finds out whether clients suffer.

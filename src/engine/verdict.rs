@@ -1,4 +1,4 @@
-//! The verdict: whether this node is protected, why not, and what to do.
+//! The verdict: which clients of this node are protected, what is wrong, and what to do.
 //!
 //! `enable`, `status`, `doctor`, the cluster view, the metric and the readiness probe all show the
 //! result of [`judge`], so that they cannot disagree. No routing depends on it.
@@ -7,6 +7,7 @@
 //! protected only while the root service has recently taken the path of a client.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -17,11 +18,14 @@ use super::explain::Explanation;
 use super::policy::PATH_CHECK_INTERVAL;
 use super::selection::is_load_balancer;
 
+/// A command fails only for a problem that lasts this long. A pause of 3 s harms no client.
+pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
+
 /// In ascending order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
-    /// Clients keep the API if the load balancer or an apiserver fails.
+    /// The covered clients keep the API if the load balancer or an apiserver fails.
     Protected,
     /// The protection is incomplete, is unconfirmed, or may not survive the next change.
     Degraded,
@@ -85,63 +89,74 @@ pub(crate) struct Verdict {
     pub level: Level,
     /// The reason of the worst finding. Without findings, what is protected.
     pub reason: String,
-    /// Empty without findings.
-    pub remedy: String,
+    /// The groups of clients that fail over.
+    pub covered: Vec<String>,
+    /// The other groups, each with the observation. They do not lower the level, because an operator
+    /// may have chosen this, and one node always holds the VIP.
+    pub not_covered: Vec<String>,
     /// The worst first.
     pub findings: Vec<Finding>,
     /// Seconds since the root service checked the clients' path; [`None`] without a valid check.
     pub checked_s_ago: Option<f64>,
+    /// Seconds since the node became unprotected; [`None`] at the other levels.
+    pub unprotected_s: Option<f64>,
 }
 
-/// Stands in for the verdict of an agent whose version has none.
+#[cfg(test)]
 impl Default for Verdict {
     fn default() -> Verdict {
-        let finding = Finding::degraded("the agent gives no verdict", "upgrade and restart it");
-        Verdict::of(vec![finding], "", None)
+        judge(Facts::default())
     }
 }
 
 impl Verdict {
-    fn of(mut findings: Vec<Finding>, success: &str, checked: Option<Duration>) -> Verdict {
-        findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
-        let Finding {
-            level,
-            reason,
-            remedy,
-        } = match findings.first() {
-            Some(worst) => worst.clone(),
-            None => Finding::new(Level::Protected, success, ""),
-        };
-        Verdict {
-            level,
-            reason,
-            remedy,
-            findings,
-            checked_s_ago: checked.map(|age| age.as_secs_f64()),
-        }
+    /// Whether the node has only just become unprotected, so that a command should ask again.
+    pub(crate) fn needs_confirmation(&self) -> bool {
+        self.unprotected_s
+            .is_some_and(|age| age < CONFIRMATION_TIME.as_secs_f64())
     }
 
-    /// The level, the reason and the remedy in one line.
+    /// The level, with the worst problem or else with what is protected.
     pub(crate) fn headline(&self) -> String {
         let level = self.level.as_str();
         match self.findings.first() {
-            None => format!("{level}: {}", self.reason),
-            Some(worst) if self.level == Level::Protected => {
-                format!("{level}, with a warning: {worst}")
-            }
-            Some(worst) => format!("{level}: {worst}"),
+            Some(worst) if self.level != Level::Protected => format!("{level}: {worst}"),
+            _ => format!("{level}: {}", name_covered(&self.covered)),
         }
+    }
+
+    /// What the headline leaves out, as lines with a label.
+    pub(crate) fn details(&self) -> Vec<(&'static str, String)> {
+        let mut lines = Vec::new();
+        let in_headline = usize::from(self.level != Level::Protected);
+        for finding in self.findings.iter().skip(in_headline) {
+            lines.push((finding.label(), finding.to_string()));
+        }
+        if self.level == Level::Degraded && !self.covered.is_empty() {
+            lines.push(("note", format!("covered: {}", name_covered(&self.covered))));
+        }
+        for clients in &self.not_covered {
+            lines.push(("note", format!("not covered: {clients}")));
+        }
+        lines
     }
 }
 
-/// The headline, and a line for each further finding.
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.headline())?;
-        for finding in self.findings.iter().skip(1) {
-            write!(f, "\n{}: {finding}", finding.label())?;
+        for (label, text) in self.details() {
+            write!(f, "\n{label}: {text}")?;
         }
         Ok(())
+    }
+}
+
+fn name_covered(covered: &[String]) -> String {
+    if covered.is_empty() {
+        "only clients of the agent's listener".to_owned()
+    } else {
+        covered.join(", ")
     }
 }
 
@@ -153,13 +168,10 @@ pub(crate) struct Facts<'a> {
     pub(crate) endpoints: &'a [Explanation],
     pub(crate) paths: Paths,
     pub(crate) check: Check,
-    pub(crate) without_gossip: Option<WithoutGossip>,
-}
-
-/// Why gossip does not work although it is configured.
-pub(crate) enum WithoutGossip {
-    NoKeys(String),
-    Isolated { observation: String, remedy: String },
+    /// An address of the cluster's endpoint that this node has itself, such as a VIP.
+    pub(crate) held_address: Option<SocketAddr>,
+    /// Why gossip does not work although it is configured. [`judge`] decides the level.
+    pub(crate) without_gossip: Option<Finding>,
 }
 
 /// For each redirected address, whether its clients reach the agent. An address that this node has
@@ -168,6 +180,9 @@ pub(crate) enum WithoutGossip {
 pub(crate) struct Paths {
     pub(crate) host: Vec<Result<(), Finding>>,
     pub(crate) pods: Vec<Result<(), Finding>>,
+    /// Whether kubelet, the scheduler and the controller manager reach the agent, or what they use
+    /// instead; [`None`] unless the root service sees the files of a control-plane node.
+    pub(crate) control_plane: Option<Result<(), String>>,
 }
 
 impl Paths {
@@ -207,7 +222,7 @@ pub(crate) enum Check {
 
 /// Among findings of one level, causes come before their effects.
 pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
-    let mut findings = facts.findings;
+    let mut findings = facts.findings.clone();
     findings.extend(judge_apiservers(facts.endpoints));
     findings.extend(facts.paths.findings());
     if let Some(one) = facts.endpoints.iter().find(|one| one.lacks_http2) {
@@ -216,14 +231,14 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
                 "failover is slower: {} does not offer HTTP/2, so it cannot be pinged",
                 one.endpoint
             ),
-            "remove --disable-http2-serving from the apiserver",
+            "check whether the apiserver has the flag --disable-http2-serving",
         ));
     }
 
-    let (checked, of_check) = match facts.check {
+    let (checked, of_check) = match &facts.check {
         Check::NotNeeded => (None, Vec::new()),
-        Check::Made { age, paths } if age < 3 * PATH_CHECK_INTERVAL => {
-            (Some(age), paths.findings())
+        Check::Made { age, paths } if *age < 3 * PATH_CHECK_INTERVAL => {
+            (Some(age.as_secs_f64()), paths.findings())
         }
         // The rules outlive the service, so clients probably still reach the agent.
         Check::Missing | Check::Made { .. } => (
@@ -239,50 +254,130 @@ pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
         findings.extend(of_check);
     }
 
-    if let Some(cause) = facts.without_gossip {
-        // Without the Service's list, only gossip would tell this node of a new apiserver.
-        let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
-        let (level, effect) = if facts.endpoints.iter().any(is_listed) {
-            (Level::Protected, "lost etcd is noticed later")
-        } else {
-            (Level::Degraded, "new apiservers stay unknown")
-        };
-        findings.push(match cause {
-            WithoutGossip::NoKeys(reason) => Finding::new(
-                level,
-                format!("{effect} while {reason}"),
-                "the keyring arrives by itself once prismesh runs on a control-plane node, unless you have set `keyring`. \
-                 Behind NAT, set `apiservers` on that node",
-            ),
-            WithoutGossip::Isolated { observation, remedy } => {
-                Finding::new(level, format!("{effect} without gossip: {observation}"), remedy)
-            }
-        });
-    }
+    findings.extend(judge_gossip(&facts));
+    findings.extend(judge_load_balancer(facts.endpoints));
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
+    let level = findings
+        .first()
+        .map_or(Level::Protected, |worst| worst.level);
 
-    let success = match (facts.paths.host.is_empty(), facts.paths.pods.is_empty()) {
-        (false, false) => {
-            "clients of the cluster's endpoint reach the apiservers through the agent, and pods are steered during faults"
+    let (mut covered, mut not_covered) = (Vec::new(), Vec::new());
+    if level != Level::Unprotected {
+        for (clients, result) in coverage(&facts) {
+            match result {
+                Ok(()) => covered.push(clients.to_owned()),
+                Err(observation) => not_covered.push(format!("{clients} ({observation})")),
+            }
         }
-        (false, true) => "clients of the cluster's endpoint reach the apiservers through the agent",
-        (true, false) => "this node's pods are steered during faults",
-        (true, true) => {
-            "nothing is to be redirected, and clients of the agent's listener reach the apiservers"
-        }
-    };
-    Verdict::of(findings, success, checked)
+    }
+    Verdict {
+        level,
+        reason: findings
+            .first()
+            .map_or_else(|| name_covered(&covered), |worst| worst.reason.clone()),
+        covered,
+        not_covered,
+        findings,
+        checked_s_ago: checked,
+        unprotected_s: None,
+    }
 }
 
-/// A failed load balancer or apiserver is no finding while an apiserver is ready: the protection
-/// is then at work.
+/// For each group of clients, whether it fails over. Empty unless the root service has checked.
+fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
+    let Check::Made { paths: checked, .. } = &facts.check else {
+        return Vec::new();
+    };
+    let combine = |of_agent: &[Result<(), Finding>], of_check: &[Result<(), Finding>], if_none| {
+        if of_agent.is_empty() {
+            Err(if_none)
+        } else if of_agent.iter().chain(of_check).any(Result::is_err) {
+            Err("see the problem".to_owned())
+        } else {
+            Ok(())
+        }
+    };
+    let no_redirect = match facts.held_address {
+        Some(address) => format!("this node has {address} itself, so it is not redirected"),
+        None => "no address is redirected".to_owned(),
+    };
+    let mut groups = vec![
+        (
+            "the node's programs",
+            combine(&facts.paths.host, &checked.host, no_redirect),
+        ),
+        (
+            "pods",
+            combine(&facts.paths.pods, &checked.pods, "--pods is off".to_owned()),
+        ),
+    ];
+
+    let has_apiserver = facts
+        .endpoints
+        .iter()
+        .any(|one| one.sources.contains(&Source::Local));
+    if has_apiserver || checked.control_plane.is_some() {
+        let unknown = Err("prismesh does not see which server they use".to_owned());
+        groups.push((
+            "the control plane's own clients",
+            checked.control_plane.clone().unwrap_or(unknown),
+        ));
+    }
+    groups
+}
+
+fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
+    let Finding { reason, remedy, .. } = facts.without_gossip.as_ref()?;
+    // Without the Service's list, only gossip would tell this node of a new apiserver.
+    let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
+    let (level, effect) = if facts.endpoints.iter().any(is_listed) {
+        (Level::Protected, "lost etcd is noticed later")
+    } else {
+        (Level::Degraded, "new apiservers stay unknown")
+    };
+
+    // If TCP fails too, nothing points at UDP or at the keys.
+    let mut remote = Vec::from_iter(facts.endpoints);
+    remote.retain(|one| !is_load_balancer(&one.sources) && !one.sources.contains(&Source::Local));
+    let remedy = if !remote.is_empty() && remote.iter().all(|one| one.state == HealthState::Down) {
+        "the apiservers of all other nodes are down too, so look at those first"
+    } else {
+        remedy
+    };
+    Some(Finding::new(
+        level,
+        format!("{effect} without gossip: {reason}"),
+        remedy,
+    ))
+}
+
+/// The redirect hides a dead load balancer from all other programs on this node, including monitors.
+fn judge_load_balancer(endpoints: &[Explanation]) -> Option<Finding> {
+    let addresses = endpoints
+        .iter()
+        .filter(|one| is_load_balancer(&one.sources));
+    let best = addresses.min_by_key(|one| one.state)?;
+    if best.state != HealthState::Down {
+        return None;
+    }
+    Some(Finding::warning(
+        format!(
+            "the load balancer {} is down: {}",
+            best.endpoint, best.reason
+        ),
+        "check it, because clients without prismesh depend on it",
+    ))
+}
+
+/// A failed apiserver is no finding while another is ready: the protection is then at work.
 fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
-    const REMEDY: &str = "check the apiservers and the network; `prismesh status` has the reasons";
+    const REMEDY: &str = "check the apiservers and the network";
     let mut apiservers: Vec<&Explanation> = endpoints.iter().collect();
     apiservers.retain(|one| !is_load_balancer(&one.sources));
     let Some(best) = apiservers.first() else {
         return Some(Finding::unprotected(
             "no apiserver is known",
-            "run `prismesh doctor`",
+            "check `seeds`, or the Service `kubernetes`",
         ));
     };
     let example = format!("{}: {}", best.endpoint, best.reason);
@@ -316,7 +411,6 @@ fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
 
     use super::HealthState::{Down, NotReady, Ready};
     use super::Level::{Degraded, Protected, Unprotected};
@@ -340,6 +434,7 @@ mod tests {
         Paths {
             host: host.chars().map(path).collect(),
             pods: pods.chars().map(path).collect(),
+            control_plane: None,
         }
     }
 
@@ -370,7 +465,7 @@ mod tests {
             (
                 vec![ready(), known(LoadBalancer, Down)],
                 Protected,
-                "listener",
+                "the load balancer 10.0.0.1:6443 is down: the reason",
             ),
             (vec![ready(), known(Service, Down)], Protected, "listener"),
             (vec![ready(), refusing], Degraded, "readiness unknown"),
@@ -397,13 +492,13 @@ mod tests {
                 paths("+", ""),
                 made(29, paths("+", "")),
                 Protected,
-                "clients of the cluster",
+                "the node's programs",
             ),
             (
                 paths("", ""),
                 made(0, paths("", "")),
                 Protected,
-                "nothing is",
+                "only clients of",
             ),
             (
                 paths("+", ""),
@@ -453,16 +548,78 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_keyring_is_not_blamed_on_the_firewall() {
+    fn udp_is_not_blamed_while_the_apiservers_are_down_too() {
+        for (state, names_udp) in [(Down, false), (Ready, true)] {
+            let text = judge(Facts {
+                endpoints: &[known(Source::Local, Ready), known(Service, state)],
+                without_gossip: Some(Finding::warning("no answer", "check UDP")),
+                ..Facts::default()
+            })
+            .to_string();
+            assert!(
+                text.contains("no answer") && text.contains("UDP") == names_udp,
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_control_plane_node_says_whether_its_own_clients_are_covered() {
+        let gap = "\nnote: not covered: the control plane's own clients";
+        for (control_plane, rest) in [
+            (Some(Ok(())), ", the control plane's own clients".to_owned()),
+            (Some(Err("seen".to_owned())), format!("{gap} (seen)")),
+            (
+                None,
+                format!("{gap} (prismesh does not see which server they use)"),
+            ),
+        ] {
+            let verdict = judge(Facts {
+                endpoints: &[known(Source::Local, Ready)],
+                paths: paths("+", "+"),
+                check: made(
+                    0,
+                    Paths {
+                        control_plane,
+                        ..paths("+", "+")
+                    },
+                ),
+                ..Facts::default()
+            });
+            assert_eq!(
+                verdict.to_string(),
+                format!("protected: the node's programs, pods{rest}")
+            );
+        }
+    }
+
+    #[test]
+    fn the_holder_of_a_vip_says_that_its_programs_are_not_covered() {
         let verdict = judge(Facts {
             endpoints: &[known(Service, Ready)],
-            without_gossip: Some(WithoutGossip::NoKeys("gossip waits".to_owned())),
+            check: made(0, paths("", "")),
+            held_address: "10.0.0.9:6443".parse().ok(),
             ..Facts::default()
         });
-        let text = verdict.to_string();
-        assert!(
-            text.contains("arrives by itself") && !text.contains("UDP"),
-            "{text}"
+        assert_eq!(
+            verdict.to_string(),
+            "protected: only clients of the agent's listener\n\
+             note: not covered: the node's programs (this node has 10.0.0.9:6443 itself, so it is not redirected)\n\
+             note: not covered: pods (--pods is off)"
+        );
+    }
+
+    #[test]
+    fn pods_are_not_covered_if_any_of_their_checks_fails() {
+        let verdict = judge(Facts {
+            endpoints: &[known(Service, Ready)],
+            paths: paths("+", "+"),
+            check: made(0, paths("+", "+-")),
+            ..Facts::default()
+        });
+        assert_eq!(
+            verdict.to_string(),
+            "degraded: broken; repair it\nnote: covered: the node's programs\nnote: not covered: pods (see the problem)"
         );
     }
 
@@ -474,10 +631,7 @@ mod tests {
         ] {
             let facts = Facts {
                 endpoints: &[known(source, Ready)],
-                without_gossip: Some(WithoutGossip::Isolated {
-                    observation: "nothing arrives".to_owned(),
-                    remedy: "check that UDP port 7447 is open".to_owned(),
-                }),
+                without_gossip: Some(Finding::warning("nothing arrives", "check UDP")),
                 ..Facts::default()
             };
             expect(facts, level, reason);
@@ -496,7 +650,7 @@ mod tests {
                 ..Facts::default()
             })
             .to_string(),
-            "unprotected: no cluster; join\nproblem: no apiserver is known; run `prismesh doctor`\nwarning: a; b"
+            "unprotected: no cluster; join\nproblem: no apiserver is known; check `seeds`, or the Service `kubernetes`\nwarning: a; b"
         );
     }
 }

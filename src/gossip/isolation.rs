@@ -12,6 +12,7 @@ use super::Record;
 use super::contacts::{Contacts, Identity};
 use super::crypto::OpenError;
 use super::stats::DropReason;
+use crate::engine::verdict::Finding;
 use crate::support::text::list;
 
 /// A node is isolated after this time without a live peer.
@@ -20,15 +21,9 @@ const ISOLATION_DELAY: Duration = Duration::from_secs(10);
 const ERROR_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_NAMED_ADDRESSES: usize = 3;
 
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Isolation {
-    pub(crate) observation: String,
-    pub(crate) remedy: String,
-}
-
 pub(super) struct IsolationWatch {
     last_connected: Instant,
-    current: Option<Isolation>,
+    current: Option<Finding>,
     /// A recent datagram that could not be read or sent.
     error: Option<(Instant, String)>,
 }
@@ -42,7 +37,7 @@ impl IsolationWatch {
         }
     }
 
-    pub(super) fn current(&self) -> Option<&Isolation> {
+    pub(super) fn current(&self) -> Option<&Finding> {
         self.current.as_ref()
     }
 
@@ -90,14 +85,14 @@ impl IsolationWatch {
         };
         if now >= self.last_connected + ISOLATION_DELAY {
             if self.current.is_none() {
-                warn!("this node is isolated: {}", found.observation);
+                warn!("this node is isolated: {}", found.reason);
             }
             self.current = Some(found);
         }
     }
 
     /// [`None`] for a control-plane node that knows of no other node.
-    fn describe(&self, now: Instant, own: &Record, contacts: &Contacts) -> Option<Isolation> {
+    fn describe(&self, now: Instant, own: &Record, contacts: &Contacts) -> Option<Finding> {
         let (mut workers, mut silent) = (Vec::new(), Vec::new());
         for (address, identity) in contacts.identities() {
             match identity {
@@ -107,34 +102,32 @@ impl IsolationWatch {
             }
         }
 
-        let (mut observation, remedy) = if let [first, ..] = silent[..] {
-            let remedy = format!(
-                "check that agents run there, that they have the same keyring and `cluster`, and that \
-                 UDP port {} is open",
-                first.port()
-            );
+        // Behind one-to-one NAT all nodes are workers, and a node's own public address may be silent.
+        let (mut observation, remedy) = if !workers.is_empty() {
+            let mut observation = format!("only workers answer: {}", name_some(&workers));
+            if !silent.is_empty() {
+                observation = format!("{observation}, and no answer from {}", name_some(&silent));
+            }
+            let remedy = "check the control-plane nodes. If one runs as a worker, because it does not \
+                          have its apiserver's address (as behind NAT), set `apiservers` there";
+            (observation, remedy)
+        } else if !silent.is_empty() {
+            let remedy = "the cause is unknown: check those machines, their agents and logs, and \
+                          then whether UDP passes";
             (format!("no answer from {}", name_some(&silent)), remedy)
-        } else if !workers.is_empty() {
-            let remedy = "start prismesh on a control-plane node. If that node is behind NAT, and does \
-                          not have its apiserver's address itself, set `apiservers` there";
-            let observation = format!("only workers answer: {}", name_some(&workers));
-            (observation, remedy.to_owned())
         } else if (contacts.seeds.as_ref()).is_some_and(|seeds| seeds.is_empty()) {
             let remedy = "check the names in `seeds`";
-            ("no seed has an address".to_owned(), remedy.to_owned())
+            ("no seed has an address".to_owned(), remedy)
         } else if own.is_control_plane() {
             return None;
         } else {
             let remedy = "set `seeds` to the address of any other node";
-            ("no other node is known".to_owned(), remedy.to_owned())
+            ("no other node is known".to_owned(), remedy)
         };
         if let Some(error) = self.recent_error(now) {
             observation = format!("{observation}, and {error}");
         }
-        Some(Isolation {
-            observation,
-            remedy,
-        })
+        Some(Finding::warning(observation, remedy))
     }
 
     fn recent_error(&self, now: Instant) -> Option<&str> {

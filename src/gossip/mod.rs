@@ -50,7 +50,6 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::crypto::Keyring;
-pub(crate) use self::isolation::Isolation;
 pub(crate) use self::message::Record;
 pub(crate) use self::metrics::add_metrics;
 pub(crate) use self::peers::{Peer, Survey};
@@ -58,7 +57,7 @@ use self::protocol::Protocol;
 pub(crate) use self::protocol::{News, Settings};
 use self::task::Task;
 use crate::engine::event::LocalHealth;
-use crate::engine::verdict::Level;
+use crate::engine::verdict::{Finding, Level};
 use crate::support::supervise::Supervised;
 use crate::world::{DatagramSocket, World};
 
@@ -120,7 +119,7 @@ impl Gossip {
     }
 
     /// [`None`] unless this node has had no live peer for a while.
-    pub(crate) fn isolation(&self) -> Option<Isolation> {
+    pub(crate) fn isolation(&self) -> Option<Finding> {
         self.task.protocol.lock().isolation.current().cloned()
     }
 

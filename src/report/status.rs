@@ -9,7 +9,7 @@ use crate::admin;
 use crate::admin::status::UpstreamStatus;
 use crate::engine::Source;
 use crate::engine::event::HealthState;
-use crate::engine::verdict::Level;
+use crate::engine::verdict::{CONFIRMATION_TIME, Level};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
 use crate::report::table::{milliseconds, optional, state, table};
@@ -37,7 +37,14 @@ impl Status {
         if self.watch {
             return self.watch();
         }
-        let answer = self.options.status()?;
+        let mut answer = self.options.status()?;
+        for _ in 0..CONFIRMATION_TIME.as_secs() {
+            if !answer.parsed.verdict.needs_confirmation() {
+                break;
+            }
+            std::thread::sleep(Duration::from_secs(1));
+            answer = self.options.status()?;
+        }
         let printed = if self.options.json {
             print_json(&answer.json)
         } else {
@@ -113,8 +120,8 @@ fn text(status: &admin::Status) -> Text {
         Level::Unprotected => Tone::Bad,
     };
     field(tone.paint("verdict"), status.verdict.headline());
-    for finding in status.verdict.findings.iter().skip(1) {
-        field(Tone::Warning.paint(finding.label()), finding.to_string());
+    for (label, line) in status.verdict.details() {
+        field(Tone::Warning.paint(label), line);
     }
     text.paragraph("");
     let row = |upstream: &UpstreamStatus| -> [Span; 7] {

@@ -269,7 +269,6 @@ async fn an_isolated_node_says_what_it_has_observed() {
     };
     let cases = [
         (lan.worker(10, &[1]), "no answer from 10.0.0.1:7447"),
-        // As behind one-to-one NAT, where no node finds a listed address among its own.
         (lan.worker(11, &[10]), "only workers answer: 10.0.0.10:7447"),
         (lan.worker(12, &[]), "no other node is known"),
         (lan.worker(13, &[13]), "no other node is known"),
@@ -282,13 +281,34 @@ async fn an_isolated_node_says_what_it_has_observed() {
     let alone = [lan.control_plane(30, &[]), lan.control_plane(31, &[31])];
     sleep(secs(12)).await;
     for (node, expected) in &cases {
-        let observation = node.gossip.isolation().unwrap().observation;
+        let observation = node.gossip.isolation().unwrap().reason;
         assert!(observation.contains(expected), "{observation}");
     }
-    let remedy = cases[1].0.gossip.isolation().unwrap().remedy;
-    assert!(remedy.contains("set `apiservers`"), "{remedy}");
     assert!(alone.iter().all(|node| node.gossip.isolation().is_none()));
 
     let _control_plane = lan.control_plane(1, &[]);
     within(secs(15), || cases[1].0.gossip.isolation().is_none()).await;
+}
+
+/// No node finds a listed address among its own, so all are workers. Host 3 is a public address that
+/// the NAT does not loop back.
+#[tokio::test(crate = "lab::virtual_time")]
+async fn behind_one_to_one_nat_each_node_names_the_setting_apiservers() {
+    let lan = Lan::new();
+    let nodes = [
+        lan.worker(1, &[2, 3]),
+        lan.worker(2, &[1, 2]),
+        lan.worker(9, &[1, 2]),
+    ];
+    for wait in [12, 3_600] {
+        sleep(secs(wait)).await;
+        for node in &nodes {
+            let text = node.gossip.isolation().unwrap().to_string();
+            assert!(text.starts_with("only workers answer: 10.0.0."), "{text}");
+            assert!(
+                text.contains("set `apiservers`") && !text.contains("UDP"),
+                "{text}"
+            );
+        }
+    }
 }

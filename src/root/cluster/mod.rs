@@ -14,11 +14,13 @@ pub(crate) use self::endpoint::ClusterEndpoint;
 use self::endpoint::{Location, Server};
 use crate::config::{HostPort, Settings};
 use crate::engine::policy::MAX_SERVICE_ENDPOINTS;
+use crate::engine::verdict::Finding;
 use crate::root::keys::secret::Shared;
 use crate::root::kubernetes::Kubeconfig;
 use crate::root::kubernetes::objects::Objects;
 use crate::root::resolve::resolve;
 use crate::root::state::{Enrolment, File};
+use crate::support::text::list;
 use crate::world::address::covers;
 use crate::world::real::is_own_address;
 
@@ -35,6 +37,8 @@ const MINUTES_BETWEEN_CHECKS: u32 = 10;
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct Cluster {
     pub(crate) listed: BTreeSet<SocketAddr>,
+    /// What the Service really lists, if the setting `service-endpoints` has replaced that in `listed`.
+    pub(crate) overridden_list: Option<BTreeSet<SocketAddr>>,
     /// The addresses that have left the list, with the minutes for which they have been silent.
     pub(crate) departed: BTreeMap<SocketAddr, u32>,
     /// [`None`] on a worker. A node keeps its role while its apiserver is down.
@@ -70,13 +74,7 @@ impl Cluster {
     }
 
     pub(crate) async fn update(&mut self, inputs: &Inputs<'_>) {
-        // The setting replaces a list that does not name the apiservers, also for the seeds and the role.
-        match &inputs.operator.service_endpoints {
-            Some(given) => {
-                self.set_listed(&given.iter().flat_map(|address| address.parse()).collect());
-            }
-            None => self.set_listed(&inputs.objects.listed),
-        }
+        self.follow_list(&inputs.objects.listed, inputs.operator);
         let mut candidates = self.listed.iter().copied().chain(self.own_apiserver);
         self.own_apiserver = candidates.find(|address| is_own_address(*address));
         self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
@@ -88,6 +86,36 @@ impl Cluster {
             },
         };
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
+    }
+
+    /// The setting replaces a list that does not name the apiservers, also for the seeds and the role.
+    fn follow_list(&mut self, listed: &BTreeSet<SocketAddr>, operator: &Settings) {
+        if let Some(given) = &operator.service_endpoints {
+            self.set_listed(&given.iter().flat_map(|address| address.parse()).collect());
+            self.overridden_list =
+                Some(listed.iter().copied().take(MAX_SERVICE_ENDPOINTS).collect());
+        } else {
+            self.set_listed(listed);
+            self.overridden_list = None;
+        }
+    }
+
+    /// Fails unless the Service leads pods to the apiservers that the agent monitors. No setting of
+    /// prismesh changes where pods connect.
+    pub(crate) fn check_pods(&self) -> Result<(), Finding> {
+        match &self.overridden_list {
+            Some(real) if real.is_empty() || !real.is_subset(&self.listed) => {
+                Err(Finding::unprotected(
+                    format!(
+                        "pods are not covered: the EndpointSlice `kubernetes` lists [{}], but service-endpoints has [{}]",
+                        list(real),
+                        list(&self.listed)
+                    ),
+                    "let the apiservers list themselves (k0s: --disable-components=endpoint-reconciler), and remove the setting",
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn set_listed(&mut self, listed: &BTreeSet<SocketAddr>) {
@@ -327,5 +355,28 @@ mod tests {
         cluster.set_listed(&[at(200)].into());
         assert_eq!(cluster.apiservers().len(), MAX_SERVICE_ENDPOINTS);
         assert!(cluster.apiservers().contains(&at(200)));
+    }
+
+    #[test]
+    fn a_setting_does_not_hide_that_pods_use_the_load_balancer() {
+        let operator = Settings {
+            service_endpoints: Some(vec![at(1).to_string(), at(2).to_string()]),
+            ..Settings::default()
+        };
+        // k0s lists the load balancer, in a slice with another name.
+        let table: [(&[u8], bool); 4] = [
+            (&[10], false),
+            (&[], false),
+            (&[1, 10], false),
+            (&[1], true),
+        ];
+        for (listed, is_covered) in table {
+            let (mut cluster, listed) =
+                (Cluster::default(), listed.iter().copied().map(at).collect());
+            cluster.follow_list(&listed, &operator);
+            assert_eq!(cluster.check_pods().is_ok(), is_covered, "{listed:?}");
+            cluster.follow_list(&listed, &Settings::default());
+            assert_eq!(cluster.check_pods(), Ok(()));
+        }
     }
 }

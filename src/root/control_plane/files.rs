@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::program::Program;
 use crate::config::{Host, HostPort};
 use crate::root::client_file::ClientFile;
+use crate::support::text::list;
 use crate::world::real::Place;
 
 pub(super) struct Files {
@@ -68,6 +69,31 @@ impl Plan {
 impl Files {
     pub(super) fn are_of_control_plane(&self) -> bool {
         self.directory.join(Program::Scheduler.file_name()).exists()
+    }
+
+    pub(super) fn coverage(&self, covered: &[String]) -> Result<(), String> {
+        let mut others: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for program in Program::ALL {
+            let path = self.directory.join(program.file_name());
+            let Some(server) = ClientFile::read(&path).ok().and_then(|file| file.address()) else {
+                return Err(format!("no server can be read from {}", path.display()));
+            };
+            if !covered.contains(&server.to_string()) {
+                others
+                    .entry(server.to_string())
+                    .or_default()
+                    .push(program.name());
+            }
+        }
+        if others.is_empty() {
+            return Ok(());
+        }
+        Err(list(others.iter().map(|(server, names)| {
+            format!(
+                "{server} is not redirected, and is the server of {}",
+                list(names)
+            )
+        })))
     }
 
     /// Plans to point the files at `endpoint`, or without one, to restore them.
@@ -305,5 +331,29 @@ mod tests {
             assert_eq!(servers(&files), [OWN; 3]);
             assert!(run(&files, endpoint).contains(&Program::Kubelet));
         }
+    }
+
+    #[test]
+    fn programs_that_use_their_own_apiserver_are_not_covered() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = Files {
+            directory: directory.path().into(),
+            journal: PathBuf::new(),
+        };
+        for (program, server) in Program::ALL.into_iter().zip(["lb", "own", "own"]) {
+            let text = format!(
+                "current-context: c\ncontexts: [{{name: c, context: {{cluster: k}}}}]\n\
+                 clusters: [{{name: k, cluster: {{server: 'https://{server}:6443'}}}}]\n"
+            );
+            fs::write(files.directory.join(program.file_name()), text).unwrap();
+        }
+        assert_eq!(
+            files.coverage(&["lb:6443".into()]).unwrap_err(),
+            "own:6443 is not redirected, and is the server of kube-controller-manager, kubelet"
+        );
+        assert_eq!(
+            files.coverage(&["lb:6443".into(), "own:6443".into()]),
+            Ok(())
+        );
     }
 }

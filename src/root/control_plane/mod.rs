@@ -87,6 +87,15 @@ pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
     ))
 }
 
+/// Whether all programs use one of the `covered` servers, or else what was observed. [`None`] without
+/// the files of a control-plane node.
+pub(crate) fn coverage(covered: &[String]) -> Option<Result<(), String>> {
+    let files = files();
+    files
+        .are_of_control_plane()
+        .then(|| files.coverage(covered))
+}
+
 fn files() -> Files {
     Files {
         directory: program::DIRECTORY.into(),

@@ -21,6 +21,8 @@ use crate::config::{Config, DEFAULT_CA, HostPort, MAX_FILE_BYTES};
 use crate::engine::policy::{IDLE_CHECK_INTERVAL, PATH_CHECK_INTERVAL};
 use crate::engine::verdict::{Finding, Paths};
 use crate::probe::Trust;
+use crate::root::cluster::Cluster;
+use crate::root::control_plane;
 use crate::root::kubernetes::Backoff;
 use crate::root::redirect::{active_addresses, connect_through, pods};
 use crate::root::resolve::resolve;
@@ -61,6 +63,11 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         if let Some(host) = &config.redirect {
             paths.host = check_host(&config, host, &active, agent.user, &mut certificate).await;
         }
+        let mut covered = Vec::from_iter(config.listen.iter().map(|one| one.addr.to_string()));
+        if paths.host.iter().any(Result::is_ok) {
+            covered.extend(config.redirect.as_ref().map(ToString::to_string));
+        }
+        paths.control_plane = control_plane::coverage(&covered);
         if let Some(cluster_ip) = config.steer_pods {
             // Rights and kernel stay the same, and each trial creates a namespace.
             if pod_trial.as_ref().is_none_or(Result::is_err) {
@@ -122,6 +129,7 @@ async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<()
 }
 
 fn check_list(config: &Config, cluster_ip: SocketAddr) -> Result<(), Finding> {
+    Cluster::last_known().check_pods()?;
     let is_of_family = |one: &&SocketAddr| one.is_ipv4() == cluster_ip.is_ipv4();
     if config
         .all_service_endpoints()

@@ -7,7 +7,7 @@ use super::{Directory, admin, error_line, out};
 
 const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
 "admin":"127.0.0.1:7446","gossip":"[::]:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
-"started_s_ago":3.5,"verdict":{"level":"degraded","reason":"no CA","remedy":"set one","checked_s_ago":null,
+"started_s_ago":3.5,"verdict":{"level":"degraded","reason":"no CA","covered":[],"not_covered":[],"checked_s_ago":null,
 "findings":[{"level":"degraded","reason":"no CA","remedy":"set one"}]},"upstreams":[
 {"endpoint":"10.0.0.11:6443","state":"ready","reason":"","sources":["gossip","load_balancer"],"rtt_ms":0.4123,"peer_rtt_ms":0.52,"connections":3,"best":true,"eligible":true},
 {"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","eligible":false,"sources":["cache"],"rtt_ms":null,"connections":0,"best":false}],

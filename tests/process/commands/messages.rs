@@ -5,6 +5,21 @@ use futures_util::future::join_all;
 use crate::support::*;
 
 #[tokio::test]
+async fn a_short_outage_does_not_change_the_exit_code() -> Result<()> {
+    let (env, apiservers, agent) = TestEnv::start(&[11]).await?;
+    agent.wait_for_verdict("protected", "").await?;
+    drop(apiservers);
+    agent.wait_for_verdict("unprotected", "refused").await?;
+    let admin = agent.admin.to_string();
+    let status = std::thread::spawn(move || run_prismesh(&["status", "--admin", &admin]));
+    sleep(secs(1)).await;
+    let _apiserver = env.start_apiserver(11).await?;
+    let (succeeded, text) = status.join().expect("no panic")?;
+    ensure!(succeeded, "{text}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_total_outage_is_one_error_one_rejection_line_and_one_info() -> Result<()> {
     let (env, apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     drop(apiservers);
