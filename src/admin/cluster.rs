@@ -28,17 +28,29 @@ pub(crate) struct ClusterView {
     pub apiservers: Vec<Apiserver>,
     /// Problems first.
     pub findings: Vec<Finding>,
-    /// One for each node in a small cluster; otherwise one for each opinion.
+    /// One for each node in a small cluster; otherwise the most common opinions.
     pub opinions: Vec<Opinion>,
     /// The latest first.
     pub changes: Vec<Change>,
 }
 
 impl ClusterView {
+    /// Sets the summary, for a cluster that should have so many apiservers and nodes.
+    pub(crate) fn summarise(&mut self, apiservers: usize, nodes: usize) {
+        let (ready, live) = (self.ready_apiservers(), self.live_nodes);
+        self.summary =
+            format!("{ready} of {apiservers} apiservers ready, {live} of {nodes} nodes live");
+    }
+
+    fn ready_apiservers(&self) -> usize {
+        let is_ready = |one: &&Apiserver| !one.load_balancer && one.state == HealthState::Ready;
+        self.apiservers.iter().filter(is_ready).count()
+    }
+
     /// Puts the problems first, and sets the verdict.
     pub(crate) fn judged(mut self) -> ClusterView {
-        self.findings.sort_by_key(|finding| !finding.problem);
-        self.all_right = !self.findings.iter().any(|finding| finding.problem);
+        self.findings.sort_by_key(|finding| finding.kind);
+        self.all_right = !self.findings.iter().any(Finding::is_problem);
         self.verdict = match self.all_right {
             true => "All right".to_owned(),
             false => "Needs attention".to_owned(),
@@ -47,7 +59,7 @@ impl ClusterView {
     }
 
     /// Judges by the number of nodes that should be live, which gossip alone cannot know. If exactly
-    /// so many are live, absent workers have been deleted.
+    /// so many are live, the absent nodes have been deleted, and the summary does not count them.
     pub(crate) fn expecting(mut self, nodes: Option<usize>) -> ClusterView {
         let live = self.live_nodes;
         match nodes {
@@ -57,7 +69,12 @@ impl ClusterView {
             }
             Some(nodes) if live == nodes => {
                 for finding in &mut self.findings {
-                    finding.problem &= !finding.absent_workers;
+                    if finding.kind == FindingKind::Absence {
+                        finding.kind = FindingKind::Note;
+                    }
+                }
+                if !self.findings.iter().any(Finding::is_problem) {
+                    self.summarise(self.ready_apiservers(), live);
                 }
             }
             // A number that is too low excuses no worker.
@@ -86,23 +103,39 @@ pub(crate) struct Apiserver {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Finding {
-    /// Otherwise the finding is a note, which leaves the cluster all right.
-    pub problem: bool,
+    pub kind: FindingKind,
     pub text: String,
     pub nodes: Nodes,
-    /// The finding is about workers that do not report, and that may have been deleted.
-    #[serde(default)]
-    pub absent_workers: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum FindingKind {
+    Problem,
+    /// A problem, unless the operator's number of nodes shows that no node is missing.
+    Absence,
+    /// Leaves the cluster all right.
+    Note,
 }
 
 impl Finding {
     pub(crate) fn problem(text: impl Into<String>) -> Finding {
         Finding {
-            problem: true,
+            kind: FindingKind::Problem,
             text: text.into(),
             nodes: Nodes::default(),
-            absent_workers: false,
         }
+    }
+
+    pub(crate) fn absence(text: impl Into<String>) -> Finding {
+        Finding {
+            kind: FindingKind::Absence,
+            ..Finding::problem(text)
+        }
+    }
+
+    pub(crate) fn is_problem(&self) -> bool {
+        self.kind != FindingKind::Note
     }
 }
 
@@ -132,27 +165,17 @@ impl Nodes {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Opinion {
     pub nodes: Nodes,
-    pub kind: OpinionKind,
     /// In the order of [`ClusterView::apiservers`]; [`None`] where the nodes name no state.
     pub states: Vec<Option<HealthState>>,
     /// In the same order.
     pub connections: Vec<u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum OpinionKind {
-    Same,
-    /// The nodes whose opinions have found no room. The group has no states.
-    Various,
-    Away,
-}
-
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Change {
     pub ago_s: f64,
     pub text: String,
-    /// The place in [`ClusterView::apiservers`] and the new state; [`None`] if the number of nodes
-    /// has changed.
-    pub apiserver: Option<(usize, HealthState)>,
+    /// The place in [`ClusterView::apiservers`].
+    pub apiserver: usize,
+    pub state: HealthState,
 }

@@ -132,7 +132,7 @@ impl Driver {
                 // The caller may have stopped waiting.
                 let _ = reply.send(EngineStatus {
                     endpoints,
-                    cluster_size: self.timeline.lock().size(),
+                    cluster_size: self.inputs.news.borrow().cluster_size.max(1),
                     without_room: self.endpoints_without_room(),
                     notes: self.ignored_endpoints(),
                 });
@@ -183,7 +183,6 @@ impl Driver {
 
     fn follow_news(&mut self) {
         let news = self.inputs.news.borrow_and_update().clone();
-        (self.timeline.lock()).set_size(self.world.clock.now(), news.cluster_size);
         // During an outage, the file keeps the addresses that worked before.
         if !news.records.is_empty() {
             self.learnt

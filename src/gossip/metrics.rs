@@ -11,7 +11,8 @@ pub(crate) fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>) {
     if let Some(gossip) = gossip {
         stats = gossip.task.protocol.lock().stats;
         gossip.survey(|survey| {
-            (is_isolated, is_control_plane) = (survey.is_isolated, survey.own.is_control_plane());
+            (is_isolated, is_control_plane) =
+                (survey.isolation.is_some(), survey.own.is_control_plane());
             for peer in survey.peers.iter().filter(|peer| peer.away.is_none()) {
                 live += 1;
                 let record = peer.record;

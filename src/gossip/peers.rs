@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Record;
+use crate::engine::verdict::Finding;
 
 /// A record stays live for this long after the next one was due. That covers all repetitions of an
 /// unanswered report.
@@ -68,7 +69,7 @@ pub(crate) struct Survey<'a> {
     pub(crate) peers: Vec<Peer<'a>>,
     /// This agent has just started, so some nodes may not have reported yet.
     pub(crate) is_starting: bool,
-    pub(crate) is_isolated: bool,
+    pub(crate) isolation: Option<&'a Finding>,
 }
 
 /// Lists each node once, although a node has a sighting for each address that it has used.

@@ -261,7 +261,7 @@ impl Protocol {
             own: &self.own,
             peers: peers::distinct(now, &self.own, members.chain(self.reporters.workers())),
             is_starting: now < self.started + interval + GRACE / 4,
-            is_isolated: self.isolation.current().is_some(),
+            isolation: self.isolation.current(),
         }
     }
 

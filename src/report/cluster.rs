@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use crate::admin::Status;
 use crate::admin::cluster::{Apiserver, ClusterView, Finding, Nodes};
 use crate::engine::event::HealthState;
+use crate::engine::verdict::CONFIRMATION_TIME;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
 use crate::report::table::{duration, table};
@@ -37,7 +38,7 @@ pub(crate) struct ClusterOptions {
     wait: bool,
 
     /// With --cluster: the cluster is all right only if at least N nodes are live. If exactly N are,
-    /// silent workers count as deleted
+    /// silent nodes count as deleted
     #[arg(long, requires = "is_chosen", value_name = "N")]
     nodes: Option<usize>,
 
@@ -49,13 +50,20 @@ pub(crate) struct ClusterOptions {
 impl ClusterOptions {
     pub(crate) fn execute(&self, options: &StatusOptions) -> Result<(), Failure> {
         let (began, mut last_reason) = (Instant::now(), String::new());
+        let patience = if self.wait {
+            Duration::from_secs(self.timeout.into())
+        } else {
+            CONFIRMATION_TIME
+        };
         let view = loop {
             let answer = options.get::<ClusterView>("/cluster.json");
             let answer = answer.map(|view| view.parsed.expecting(self.nodes));
             let reason = match &answer {
-                _ if !self.wait || began.elapsed().as_secs() >= self.timeout.into() => None,
+                _ if began.elapsed() >= patience => None,
+                Err(_) if !self.wait => None,
+                Ok(view) if !self.wait && has_lasting_fault(view) => None,
                 Ok(view) => (view.findings.iter())
-                    .find_map(|finding| finding.problem.then(|| finding.text.clone())),
+                    .find_map(|finding| finding.is_problem().then(|| finding.text.clone())),
                 Err(Failure::Config(_)) => None,
                 Err(_)
                     if options
@@ -68,7 +76,7 @@ impl ClusterOptions {
                 Err(error) => Some(error.to_string()),
             };
             let Some(reason) = reason else { break answer? };
-            if reason != last_reason {
+            if self.wait && reason != last_reason {
                 print_error(&format!("waiting: {reason}"));
                 last_reason = reason;
             }
@@ -85,6 +93,14 @@ impl ClusterOptions {
             Err(Failure::Reported(1))
         }
     }
+}
+
+/// Such a fault needs no confirmation. The view does not know the age of other problems.
+fn has_lasting_fault(view: &ClusterView) -> bool {
+    let has_lasted = |one: &Apiserver| one.since_s >= CONFIRMATION_TIME.as_secs();
+    view.apiservers
+        .iter()
+        .any(|one| one.state != HealthState::Ready && has_lasted(one))
 }
 
 fn has_no_view(status: &Status) -> bool {
@@ -145,7 +161,7 @@ fn apiserver_table(apiservers: &[&Apiserver]) -> Text {
 }
 
 fn finding(finding: &Finding) -> Text {
-    let label = if finding.problem {
+    let label = if finding.is_problem() {
         Tone::Bad.paint("problem")
     } else {
         Tone::Warning.paint("note")
@@ -206,9 +222,9 @@ cp-2       down   10 min   33% (10)
 cp-3       ready  10 min   33% (10)
 
 problem  cp-2 is down: the reason
-problem  cp-2 is ready for 1 node, unlike for 4 nodes
+problem  1 of 5 nodes can use cp-2
          reported by worker-2
-problem  No gossip from 1 node: isolated or stopped. If intended, give --nodes N
+problem  No gossip from 1 node. If deleted, give --nodes N
          worker-3
 "
         );

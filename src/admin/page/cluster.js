@@ -31,31 +31,31 @@ const names = ({ count, names, reported }) =>
 
 // The states of one apiserver over the last `span` seconds, from right to left.
 function strip(view, place, span) {
-  const own = view.changes.filter(change => change.apiserver?.[0] === place);
+  const own = view.changes.filter(change => change.apiserver === place);
   // Changes of other apiservers may have displaced all of this apiserver's.
   if (!own.length) return make("div", "strip", bar(view.apiservers[place].state, 100));
-  const part = (change, at) => bar(change.apiserver[1], 100 * (change.ago_s - (own[at - 1]?.ago_s ?? 0)) / span);
+  const part = (change, at) => bar(change.state, 100 * (change.ago_s - (own[at - 1]?.ago_s ?? 0)) / span);
   return make("div", "strip", ...own.map(part));
 }
 
-function opinion({ nodes, kind, states, connections }) {
+function opinion({ nodes, states, connections }) {
   const mark = nodes.reported ? " *" : "";
   const label = nodes.count > 1 ? [nodes.count + " nodes" + mark, small("such as " + nodes.names[0])] : nodes.names[0] + mark;
   const cell = (count, place) => states[place]
     ? make("div", "cell " + states[place], make("span", "sign", states[place].replace("-", " ")), String(count || ""))
-    : make("div", "cell note", kind == "same" ? "unknown" : kind);
+    : make("div", "cell note", "unknown");
   return row("td", [label, ...connections.map(cell)]);
 }
 
 function show(view) {
-  const span = Math.max(1, ...view.changes.map(change => change.apiserver ? change.ago_s : 0));
+  const span = Math.max(1, ...view.changes.map(change => change.ago_s));
   document.title = `${view.verdict} - prismesh`;
   $("#origin").textContent = `cluster ${view.cluster}, as ${view.node} sees it`;
   $("#verdict").replaceChildren(
     make("h1", "sign " + (view.all_right ? "ready" : "down"), view.verdict),
     small(view.summary),
-    ...view.findings.map(({ problem, text, nodes }) =>
-      make("p", "sign " + (problem ? "down" : "note"), text, small(names(nodes)))));
+    ...view.findings.map(({ kind, text, nodes }) =>
+      make("p", "sign " + (kind == "note" ? "note" : "down"), text, small(names(nodes)))));
   $("#apiservers").replaceChildren(
     row("th", ["Node", "State", "Reported connections", "The last " + duration(span)]),
     ...view.apiservers.map((one, place) => row("td", [
@@ -66,7 +66,7 @@ function show(view) {
     ])));
   $("#opinions").replaceChildren(row("th", ["", ...view.apiservers.map(one => one.name)]), ...view.opinions.map(opinion));
   $("#changes").replaceChildren(...view.changes.slice(0, SHOWN_CHANGES).map(change =>
-    row("td", [duration(change.ago_s) + " ago", make("div", "sign " + (change.apiserver?.[1] ?? "note"), change.text)])));
+    row("td", [duration(change.ago_s) + " ago", make("div", "sign " + change.state, change.text)])));
   $("main").hidden = false;
 }
 

@@ -1,12 +1,10 @@
-//! Decides what is wrong with the cluster, and words it. `docs/reference/OPERATIONS.md` lists the findings.
-//!
-//! A *problem* is something that an operator waits for or repairs. A state that may be meant to last
-//! is a *note*, so that it does not keep `--wait` from ending.
+//! Decides what is wrong with the cluster, and words it. A finding says what was observed: a
+//! silent node may lack power, a network or its agent, and no other node can tell which.
 
 use std::collections::BTreeMap;
 
 use super::column::{Column, ColumnKind, sentence};
-use crate::admin::cluster::{Finding, Nodes};
+use crate::admin::cluster::{Finding, FindingKind, Nodes};
 use crate::engine::Source;
 use crate::engine::event::HealthState;
 use crate::engine::policy::MAX_OBSERVATIONS;
@@ -95,25 +93,25 @@ impl<'a> Findings<'a> {
 
     pub(super) fn finish(self) -> Vec<Finding> {
         let mut all = Vec::new();
-        if self.survey.is_isolated {
-            all.push(Finding::problem(
-                "This node is isolated; see `prismesh status`",
-            ));
+        if let Some(isolation) = self.survey.isolation {
+            all.push(Finding::problem(format!(
+                "This node is isolated: {}",
+                isolation.reason
+            )));
         }
         if self.survey.is_starting {
             let text = "This agent has just started, and may not know all nodes yet";
-            all.push(Finding {
-                absent_workers: true,
-                ..Finding::problem(text)
-            });
+            all.push(Finding::absence(text));
         }
         all.extend(self.columns.iter().filter_map(Self::judge_column));
         all.extend(self.groups.iter().filter_map(|(reason, nodes)| {
             Some(Finding {
-                problem: true,
+                kind: match reason {
+                    Trait::WorkerAway => FindingKind::Absence,
+                    _ => FindingKind::Problem,
+                },
                 text: self.describe(*reason, nodes.count)?,
                 nodes: nodes.clone(),
-                absent_workers: *reason == Trait::WorkerAway,
             })
         }));
         all
@@ -121,44 +119,33 @@ impl<'a> Findings<'a> {
 
     fn judge_column(column: &Column<'_>) -> Option<Finding> {
         let (name, state) = (&column.name, column.state());
-        let (is_problem, text) = match column.best {
-            None => (
-                true,
-                sentence(name, state, "this node does not use its address"),
-            ),
-            // The root service keeps an apiserver that has left the cluster for an hour.
-            Some(best)
-                if state == HealthState::Down
-                    && column.kind == ColumnKind::Unannounced
-                    && best.sources == [Source::Departed] =>
-            {
-                (
-                    false,
-                    sentence(
-                        name,
-                        state,
-                        "the Service no longer lists it, so it may have been removed",
-                    ),
-                )
-            }
-            Some(best) if state != HealthState::Ready => {
-                (true, sentence(name, state, &best.reason))
-            }
-            Some(best)
-                if column.kind == ColumnKind::Unannounced
-                    && best.sources.contains(&Source::Service) =>
-            {
-                (
-                    true,
-                    format!("No gossip from the node of {name}, which the Service lists"),
-                )
-            }
-            Some(_) => return None,
+        let Some(best) = column.best else {
+            return Some(Finding::problem(sentence(
+                name,
+                state,
+                "this node does not use its address",
+            )));
         };
-        Some(Finding {
-            problem: is_problem && !column.is_load_balancer(),
-            ..Finding::problem(text)
-        })
+        let is_unannounced = column.kind == ColumnKind::Unannounced;
+        let text = sentence(name, state, &best.reason);
+        match state {
+            HealthState::Ready if is_unannounced && best.sources.contains(&Source::Service) => {
+                Some(Finding::problem(format!(
+                    "No gossip from the node of {name}, which the Service lists"
+                )))
+            }
+            HealthState::Ready => None,
+            // A machine without power leaves the Service's list just as a deleted node does.
+            HealthState::Down if is_unannounced && best.sources == [Source::Departed] => {
+                Some(Finding::absence(format!(
+                    "{text}. The Service no longer lists it. If deleted, give --nodes N"
+                )))
+            }
+            HealthState::Down if column.is_load_balancer() => Some(Finding::problem(format!(
+                "{text}. Clients without prismesh depend on it"
+            ))),
+            _ => Some(Finding::problem(text)),
+        }
     }
 
     /// The sentence about a group of this size; [`None`] if the group is no finding.
@@ -177,17 +164,18 @@ impl<'a> Findings<'a> {
                 if (size, agrees) > (others, !agrees) {
                     return None;
                 }
-                let (name, not) = (&column.name, if is_ready { "" } else { "not " });
+                let verb = if is_ready { "can" } else { "cannot" };
                 format!(
-                    "{name} is {not}ready for {nodes}, unlike for {}",
-                    count(others)
+                    "{size} of {} nodes {verb} use {}",
+                    size + others,
+                    column.name
                 )
             }
             Trait::ControlPlaneAway => format!("No gossip from {nodes} of the control plane"),
             Trait::WorkerAway => {
-                format!("No gossip from {nodes}: isolated or stopped. If intended, give --nodes N")
+                format!("No gossip from {nodes}. If deleted, give --nodes N")
             }
-            Trait::DuplicateName => format!("Two machines share the name of {nodes}; set `node`"),
+            Trait::DuplicateName => format!("Two addresses share the name of {nodes}; set `node`"),
             Trait::OtherVersion => {
                 let own = &self.survey.own.version;
                 format!("Another version than this node's {own} on {nodes}")

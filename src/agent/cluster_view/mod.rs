@@ -15,13 +15,13 @@ use std::net::SocketAddr;
 use self::column::{Column, ColumnKind, sentence};
 use self::findings::Findings;
 use super::timeline::Timeline;
-use crate::admin::cluster::{Apiserver, Change, ClusterView, Nodes, Opinion, OpinionKind};
+use crate::admin::cluster::{Apiserver, Change, ClusterView, Nodes, Opinion};
 use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, EndpointTag, Explanation, Moment, Source};
 use crate::gossip::{Peer, Survey};
 
-/// Up to so many nodes each have an opinion of their own. Of more nodes, so many different
-/// opinions are kept.
+/// Up to so many nodes each have an opinion of their own. Of more nodes, so many of the most
+/// common opinions are kept.
 const MAX_OPINIONS: usize = 12;
 
 pub(super) fn build(
@@ -47,9 +47,9 @@ pub(super) fn build(
     if is_small {
         nodes.sort_by_key(|node| (!node.record.is_control_plane(), &node.record.name));
     }
-    let (mut findings, mut opinions) = (Findings::new(survey, &columns), Vec::new());
+    let (mut findings, mut opinions) = (Findings::new(survey, &columns), BTreeMap::new());
     let mut states = vec![None; columns.len()];
-    for node in &nodes {
+    for (number, node) in nodes.iter().enumerate() {
         let observed = (node
             .record
             .observations
@@ -61,28 +61,28 @@ pub(super) fn build(
             states[place] = Some(seen.state.min(states[place].unwrap_or(seen.state)));
         }
         findings.add(node, &states);
-        let opinion = join(&mut opinions, node, &states, is_small);
+        let group = (is_small.then_some(number), states.clone());
+        let opinion = opinions.entry(group).or_insert_with(|| Opinion {
+            nodes: Nodes::default(),
+            states: states.clone(),
+            connections: vec![0; states.len()],
+        });
+        let is_reported = !node.record.is_control_plane() && node.away.is_none();
+        opinion.nodes.add(&node.record.name, is_reported);
         for (place, seen) in observed {
             opinion.connections[place] += u64::from(seen.connections);
         }
     }
-    if !is_small {
-        opinions.sort_by_key(|opinion| (opinion.kind, Reverse(opinion.nodes.count)));
-    }
 
+    let mut opinions = Vec::from_iter(opinions.into_values());
     let apiservers = apiservers(&columns, &opinions, timeline, now);
-    let direct = apiservers.iter().filter(|one| !one.load_balancer);
-    let ready = direct.clone().filter(|one| one.state == HealthState::Ready);
+    opinions.sort_by_key(|opinion| Reverse(opinion.nodes.count));
+    opinions.truncate(MAX_OPINIONS);
+    let direct = apiservers.iter().filter(|one| !one.load_balancer).count();
     let live_nodes = nodes.iter().filter(|node| node.away.is_none()).count();
-    let view = ClusterView {
+    let mut view = ClusterView {
         cluster: cluster.to_owned(),
         node: survey.own.name.clone(),
-        summary: format!(
-            "{} of {} apiservers ready, {live_nodes} of {} nodes live",
-            ready.count(),
-            direct.count(),
-            nodes.len()
-        ),
         live_nodes,
         changes: changes(&apiservers, timeline, now),
         apiservers,
@@ -90,6 +90,7 @@ pub(super) fn build(
         opinions,
         ..ClusterView::default()
     };
+    view.summarise(direct, nodes.len());
     view.judged()
 }
 
@@ -186,43 +187,6 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
     columns
 }
 
-/// Adds a node to the group that has its opinion. In a small cluster each node is a group.
-fn join<'o>(
-    opinions: &'o mut Vec<Opinion>,
-    node: &Peer<'_>,
-    states: &[Option<HealthState>],
-    is_small: bool,
-) -> &'o mut Opinion {
-    let is_same = |one: &Opinion| one.kind == OpinionKind::Same && one.states == states;
-    let kind = match node.away {
-        Some(_) => OpinionKind::Away,
-        None if opinions.len() < MAX_OPINIONS || opinions.iter().any(is_same) => OpinionKind::Same,
-        None => OpinionKind::Various,
-    };
-    let width = states.len();
-    let states = if kind == OpinionKind::Same {
-        states
-    } else {
-        &[]
-    };
-    let place =
-        (opinions.iter()).position(|one| !is_small && one.kind == kind && one.states == states);
-    let opinion = match place {
-        Some(place) => &mut opinions[place],
-        None => opinions.push_mut(Opinion {
-            nodes: Nodes::default(),
-            kind,
-            states: states.to_vec(),
-            connections: vec![0; width],
-        }),
-    };
-    opinion.nodes.add(
-        &node.record.name,
-        !node.record.is_control_plane() && node.away.is_none(),
-    );
-    opinion
-}
-
 fn apiservers(
     columns: &[Column<'_>],
     opinions: &[Opinion],
@@ -248,24 +212,16 @@ fn apiservers(
 }
 
 fn changes(apiservers: &[Apiserver], timeline: &Timeline, now: Moment) -> Vec<Change> {
-    let states = timeline
-        .states
-        .iter()
-        .filter_map(|(at, endpoint, state, reason)| {
-            let place = apiservers
-                .iter()
-                .position(|one| one.endpoint == *endpoint)?;
-            let text = sentence(&apiservers[place].name, *state, reason);
-            Some((*at, text, Some((place, *state))))
-        });
-    let sizes = (timeline.sizes.iter())
-        .map(|(at, from, to)| (*at, format!("Live nodes: from {from} to {to}"), None));
-    let mut all: Vec<_> = states.chain(sizes).collect();
-    all.sort_by_key(|(at, ..)| Reverse(*at));
-    let change = |(at, text, apiserver)| Change {
-        ago_s: now.since(at).as_secs_f64(),
-        text,
-        apiserver,
-    };
-    all.into_iter().map(change).collect()
+    let mut changes = Vec::new();
+    for (at, endpoint, state, reason) in &timeline.states {
+        if let Some(place) = apiservers.iter().position(|one| one.endpoint == *endpoint) {
+            changes.push(Change {
+                ago_s: now.since(*at).as_secs_f64(),
+                text: sentence(&apiservers[place].name, *state, reason),
+                apiserver: place,
+                state: *state,
+            });
+        }
+    }
+    changes
 }

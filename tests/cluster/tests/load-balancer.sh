@@ -26,8 +26,10 @@ within 120 has_renewed "$before"
 within 60 kubectl run new --image shell:1 --overrides '{"spec": {"nodeName": "worker-1", "hostNetwork": true}}' --command -- sleep infinity
 within 120 kubectl wait --for condition=Ready --timeout 5s pod/new node/worker-1
 
-step "The cluster is all right without its load balancer"
-cluster_is_all_right
+step "The dead load balancer is a problem of the cluster, and the worker stays protected"
+within 60 prints 'problem +load balancer is down' on cp-1 'prismesh status --cluster || true'
+exits_with 1 on cp-1 prismesh status --cluster
+gets_verdict worker-1 protected 'load balancer .* is down'
 
 step "A bundle has the rules, and the log of the root service"
 on worker-1 prismesh bundle --output - >bundle.txt

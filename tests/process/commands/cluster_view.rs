@@ -73,7 +73,8 @@ async fn the_view_names_each_fault_and_wait_ends_with_the_last() -> Result<()> {
     );
 
     cluster.begin(Target::LoadBalancer, Fault::Killed)?;
-    wait_for(&cluster, true, &["note     load balancer is down"]).await?;
+    wait_for(&cluster, false, &["problem  load balancer is down"]).await?;
+    cluster.end(Target::LoadBalancer, Fault::Killed)?;
 
     // The view needs no apiserver.
     for apiserver in [0, 1] {
@@ -100,7 +101,7 @@ async fn the_view_names_each_fault_and_wait_ends_with_the_last() -> Result<()> {
 
     let settings = cluster.nodes[2].settings.clone();
     distrust(&mut cluster, 2, 1)?;
-    let wanted = "cp-2 is not ready for 1 node, unlike for 3 nodes\n         reported by worker-1";
+    let wanted = "1 of 4 nodes cannot use cp-2\n         reported by worker-1";
     wait_for(&cluster, false, &[wanted]).await?;
 
     // No root service runs, so nothing would steer the pods.

@@ -3,6 +3,7 @@ use std::time::Duration;
 use super::*;
 use crate::engine::event::HealthState::{Down, NotReady, Ready, Suspect};
 use crate::engine::event::{Notice, Observation, Role};
+use crate::engine::verdict::Finding;
 use crate::engine::verdict::Level::{Degraded, Protected, Unprotected};
 use crate::gossip::Record;
 use crate::gossip::crypto::KeyId;
@@ -22,7 +23,7 @@ pub(crate) struct Cluster {
     known: Vec<Explanation>,
     timeline: Timeline,
     is_starting: bool,
-    is_isolated: bool,
+    isolation: Option<Finding>,
 }
 
 fn endpoint(place: usize) -> Endpoint {
@@ -69,7 +70,7 @@ impl Cluster {
             known: (0..apiservers).map(gossiped).collect(),
             timeline: Timeline::default(),
             is_starting: false,
-            is_isolated: false,
+            isolation: None,
         }
     }
 
@@ -92,7 +93,7 @@ impl Cluster {
             own: &self.nodes[0].record,
             peers: peers.collect(),
             is_starting: self.is_starting,
-            is_isolated: self.is_isolated,
+            isolation: self.isolation.as_ref(),
         };
         build(
             "test",
@@ -165,10 +166,10 @@ fn suspect_and_down_are_no_disagreement() {
 fn the_minority_disagrees_also_if_it_is_this_node() {
     let mut cluster = Cluster::new(2, 2);
     cluster.nodes[3].record.observations[1].state = Down;
-    let worker = "cp-2 is not ready for 1 node, unlike for 3 nodes [worker-2] reported";
+    let worker = "1 of 4 nodes cannot use cp-2 [worker-2] reported";
     cluster.check(false, &[worker]);
     cluster.nodes[2].record.observations[1].state = Down;
-    let tie = "cp-2 is not ready for 2 nodes, unlike for 2 nodes [worker-1 worker-2] reported";
+    let tie = "2 of 4 nodes cannot use cp-2 [worker-1 worker-2] reported";
     cluster.check(false, &[tie]);
 
     cluster.set_state(1, Ready);
@@ -176,7 +177,7 @@ fn the_minority_disagrees_also_if_it_is_this_node() {
         cluster.known[1].state,
         cluster.nodes[0].record.observations[1].state,
     ) = (Down, Down);
-    let own = "cp-2 is not ready for 1 node, unlike for 3 nodes [cp-1]";
+    let own = "1 of 4 nodes cannot use cp-2 [cp-1]";
     cluster.check(false, &["cp-2 is down: the reason []", own]);
 }
 
@@ -196,7 +197,7 @@ fn workers_cannot_change_the_state_of_an_apiserver_or_invent_one() {
 fn a_silent_worker_is_a_problem_unless_it_is_not_expected() {
     let mut cluster = Cluster::new(2, 1);
     cluster.nodes[2].away = Some(4 * MINUTE);
-    let away = "No gossip from 1 node: isolated or stopped. If intended, give --nodes N [worker-1]";
+    let away = "No gossip from 1 node. If deleted, give --nodes N [worker-1]";
     cluster.check(false, &[away]);
     assert_eq!(cluster.view().apiservers[0].connections, 4);
     cluster.nodes[2].away = Some(59 * MINUTE);
@@ -231,7 +232,7 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
         .push(seen(endpoint(9), Ready));
     cluster.check(true, &[]);
     cluster.nodes[3].record.observations.remove(1);
-    let lacking = "cp-2 is not ready for 1 node, unlike for 3 nodes [worker-2] reported";
+    let lacking = "1 of 4 nodes cannot use cp-2 [worker-2] reported";
     cluster.check(false, &[lacking]);
 
     // A report has no room for all apiservers.
@@ -241,23 +242,28 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
 }
 
 #[test]
-fn a_dead_apiserver_that_has_left_the_service_is_a_note() {
+fn all_right_never_comes_with_a_missing_apiserver() {
     let mut cluster = Cluster::new(2, 1);
     cluster
         .known
         .push(Explanation::example(endpoint(9), Source::Departed, Suspect));
     cluster.check(false, &["10.0.0.9:6443 is suspect: the reason []"]);
     cluster.known[2].state = Down;
-    let note =
-        "10.0.0.9:6443 is down: the Service no longer lists it, so it may have been removed []";
-    cluster.check(true, &[note]);
+    let text = "10.0.0.9:6443 is down: the reason. The Service no longer lists it. If deleted, give --nodes N []";
+    cluster.check(false, &[text]);
+    assert!(cluster.view().summary.starts_with("2 of 3 apiservers"));
+
+    cluster.nodes[2].away = Some(MINUTE);
+    let view = cluster.view().expecting(Some(2));
+    assert!(view.all_right);
+    assert_eq!(view.summary, "2 of 2 apiservers ready, 2 of 2 nodes live");
 }
 
 #[test]
 fn two_workers_with_one_name_are_a_problem() {
     let mut cluster = Cluster::new(1, 1);
     cluster.nodes[1].has_duplicate_name = true;
-    let clones = "Two machines share the name of 1 node; set `node` [worker-1] reported";
+    let clones = "Two addresses share the name of 1 node; set `node` [worker-1] reported";
     cluster.check(false, &[clones]);
 }
 
@@ -351,12 +357,13 @@ fn an_incomplete_view_is_not_all_right() {
         false,
         &["This agent has just started, and may not know all nodes yet []"],
     );
-    (cluster.is_starting, cluster.is_isolated) = (false, true);
-    cluster.check(false, &["This node is isolated; see `prismesh status` []"]);
+    cluster.is_starting = false;
+    cluster.isolation = Some(Finding::warning("no answer", "check"));
+    cluster.check(false, &["This node is isolated: no answer []"]);
 }
 
 #[test]
-fn a_dead_load_balancer_is_a_note() {
+fn a_dead_load_balancer_is_a_problem() {
     let mut cluster = Cluster::new(2, 1);
     cluster.known.push(Explanation::example(
         endpoint(9),
@@ -371,7 +378,11 @@ fn a_dead_load_balancer_is_a_note() {
         .record
         .observations
         .push(seen(endpoint(9), Down));
-    cluster.check(true, &["load balancer is down: the reason []"]);
+    cluster.check(
+        false,
+        &["load balancer is down: the reason. Clients without prismesh depend on it []"],
+    );
+    assert!(!cluster.view().expecting(Some(3)).all_right);
 }
 
 #[test]
@@ -400,13 +411,11 @@ fn an_apiserver_with_two_addresses_has_the_state_of_the_better_one() {
 fn the_size_of_the_view_does_not_grow_with_the_nodes() {
     let view = troubled(5, 16_000).view();
     assert!(serde_json::to_vec(&view).unwrap().len() < 10_000);
-    let counted: usize = view.opinions.iter().map(|one| one.nodes.count).sum();
-    assert_eq!(counted, 16_005);
     assert!(view.opinions[0].nodes.count > 13_600);
 }
 
 #[test]
-fn the_timeline_is_bounded_and_nodes_do_not_displace_apiservers() {
+fn the_timeline_is_bounded_and_has_the_latest_change_first() {
     let mut cluster = Cluster::new(2, 0);
     let change = |to| Notice::HealthChanged {
         endpoint: endpoint(1),
@@ -414,16 +423,10 @@ fn the_timeline_is_bounded_and_nodes_do_not_displace_apiservers() {
         to,
         reason: "its own node reports that it is down".to_owned(),
     };
-    for round in 0..100 {
+    for _ in 0..100 {
         cluster
             .timeline
             .note(Moment::START + MINUTE, change(Suspect));
-        cluster
-            .timeline
-            .set_size(Moment::START + 2 * MINUTE, 2 + round % 2);
-    }
-    for size in 4..=9 {
-        cluster.timeline.set_size(Moment::START + 5 * MINUTE, size);
     }
     cluster
         .timeline
@@ -435,12 +438,11 @@ fn the_timeline_is_bounded_and_nodes_do_not_displace_apiservers() {
     } = cluster.view();
     assert_eq!(
         (apiservers[1].since_s, changes[0].ago_s, changes.len()),
-        (60, 60.0, 64)
+        (60, 60.0, 32)
     );
     assert_eq!(changes[0].text, "cp-2 is ready");
-    assert_eq!(changes[1].text, "Live nodes: from 3 to 9");
     assert_eq!(
-        changes[63].text,
+        changes[31].text,
         "cp-2 is suspect: its own node reports that it is down"
     );
 }
