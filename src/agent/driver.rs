@@ -341,7 +341,7 @@ impl Driver {
                         endpoint,
                         sent,
                         outcome,
-                        has_lost_etcd: false,
+                        failed_check: None,
                     }
                 });
             // The driver may have ended.

@@ -94,6 +94,8 @@ pub struct Configured {
 pub struct MemberRecord {
     /// The state of the node's own apiserver; [`None`] before the node's first probe.
     pub status: Option<ApiserverState>,
+    /// How that apiserver's last probe failed; empty unless it is not ready.
+    pub reason: String,
     /// The addresses at which other nodes reach that apiserver.
     pub endpoints: Vec<Endpoint>,
 }
@@ -155,6 +157,8 @@ pub struct Observation {
 pub struct LocalHealth {
     /// The state of this node's own apiserver; [`None`] on workers, and before the first probe.
     pub apiserver: Option<ApiserverState>,
+    /// How that apiserver's last probe failed; empty unless it is not ready.
+    pub reason: String,
     /// The nearest endpoint first, and those that are `down` last.
     pub observations: Vec<Observation>,
 }
@@ -254,8 +258,17 @@ pub struct ProbeResult {
     pub endpoint: Endpoint,
     pub sent: Moment,
     pub outcome: ProbeOutcome,
-    /// The answer names a failed check of etcd, and the apiserver is not shutting down.
-    pub has_lost_etcd: bool,
+    /// The most telling failed check that the answer names: `shutdown`, else etcd's, else the first.
+    pub failed_check: Option<String>,
+}
+
+impl ProbeResult {
+    pub(crate) fn has_lost_etcd(&self) -> bool {
+        matches!(
+            self.failed_check.as_deref(),
+            Some("etcd" | "etcd-readiness")
+        )
+    }
 }
 
 /// How a probe ended, or why a connection for pings could not be opened.

@@ -112,10 +112,10 @@ pub(super) fn health(monitor: &Monitor) -> String {
         }
         (_, Some(ApiserverState::WithoutEtcd)) => "its check of etcd fails",
         (_, Some(ApiserverState::NotReady)) if is_reported => {
-            "its own node reports that it is not ready"
+            return format!("{} (seen by its own node)", monitor.entry.reason);
         }
-        (_, Some(ApiserverState::NotReady)) => "/readyz fails or times out",
-        (_, Some(ApiserverState::Down)) if is_reported => "its own node reports that it is down",
+        (_, Some(ApiserverState::NotReady)) => &monitor.readyz_failure,
+        (_, Some(ApiserverState::Down)) if is_reported => "does not answer its own node",
         (_, Some(ApiserverState::Down)) => {
             "accepts connections again, and has not been probed since"
         }

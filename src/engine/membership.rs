@@ -47,6 +47,8 @@ pub(super) struct Entry {
     pub(super) is_last_resort: bool,
     /// The status of the apiserver's own node, while gossip hears that node.
     pub(super) status: Option<ApiserverState>,
+    /// The reason that came with `status`.
+    pub(super) reason: String,
 }
 
 impl Entry {
@@ -74,8 +76,11 @@ impl Inputs {
 
         for record in &self.records {
             for endpoint in &record.endpoints {
-                if let Some(entry) = self.add(&mut membership, *endpoint, Source::Gossip) {
-                    entry.status = entry.status.or(record.status);
+                if let Some(entry) = self.add(&mut membership, *endpoint, Source::Gossip)
+                    && entry.status.is_none()
+                {
+                    entry.status = record.status;
+                    entry.reason.clone_from(&record.reason);
                 }
             }
         }

@@ -237,6 +237,9 @@ impl Engine {
             }
             if !entry.is_local() {
                 monitor.readiness.set_status(now, entry.status);
+                if !entry.reason.is_empty() {
+                    monitor.readyz_failure.clone_from(&entry.reason);
+                }
             }
             (monitor.entry, monitor.retired) = (entry, None);
         }

@@ -64,6 +64,8 @@ pub(super) struct Monitor {
     pub(super) connections: u32,
     pub(super) pinger: Pinger,
     pub(super) readiness: Readiness,
+    /// How `/readyz` failed when it last did, for messages.
+    pub(super) readyz_failure: String,
     pub(super) latency: Latency,
     /// [`None`] before the first handshake.
     pub(super) certificate: Option<Certificate>,
@@ -108,6 +110,7 @@ impl Monitor {
             connections: 0,
             pinger: Pinger::default(),
             readiness: Readiness::default(),
+            readyz_failure: String::new(),
             latency: Latency::default(),
             certificate: None,
             failure: None,
@@ -420,12 +423,18 @@ impl Monitor {
         let state = match code {
             200 => ApiserverState::Ready,
             401 | 403 => ApiserverState::ReadinessUnknown,
-            _ if probe.has_lost_etcd => ApiserverState::WithoutEtcd,
+            _ if probe.has_lost_etcd() => ApiserverState::WithoutEtcd,
             429 | 500 | 503 => ApiserverState::NotReady,
             _ => return self.record_failure(now, probe.sent, probe.outcome),
         };
         (self.certificate, self.failure) = (Some(certificate), None);
-        if code == 500 && !probe.has_lost_etcd {
+        if state.is_failing() {
+            self.readyz_failure = match &probe.failed_check {
+                Some(check) => format!("/readyz fails: {check}"),
+                None => probe.outcome.to_string(),
+            };
+        }
+        if code == 500 && !probe.has_lost_etcd() {
             self.readiness.record_other_failed_check();
         }
         self.record_readiness(now, probe.sent, state);

@@ -156,3 +156,6 @@ pub(crate) const POD_VISIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The kernel ends the steering of a pod this long after its last renewal. The root service drops
 /// orders that the agent has not repeated for as long.
 pub(crate) const STEERING_EXPIRY: Duration = Duration::from_secs(3);
+
+/// The length of the reason that gossip carries with a status.
+pub(crate) const MAX_REASON_BYTES: usize = 64;

@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::event::{HealthState, LocalHealth, Observation};
+use super::event::{ApiserverState, HealthState, LocalHealth, Observation};
 use super::monitor::Monitor;
-use super::policy::MAX_OBSERVATIONS;
+use super::policy::{MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use super::{Endpoint, Moment};
 
 const MIN_STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +41,8 @@ impl Publisher {
                 return None;
             }
             self.status_due = now + MIN_STATUS_INTERVAL;
-        } else if !has_state_change(last, &health, monitors.len() <= MAX_OBSERVATIONS)
+        } else if last.reason == health.reason
+            && !has_state_change(last, &health, monitors.len() <= MAX_OBSERVATIONS)
             && (now < self.numbers_due || !has_considerable_change(last, &health))
         {
             return None;
@@ -66,8 +67,13 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
         connections: one.connections,
     };
     let local = monitors.values().find(|one| one.entry.is_local());
+    let reason = match local {
+        Some(own) if own.status() == Some(ApiserverState::NotReady) => &own.readyz_failure[..],
+        _ => "",
+    };
     LocalHealth {
         apiserver: local.and_then(Monitor::status),
+        reason: reason.chars().take(MAX_REASON_BYTES).collect(),
         observations: nearest.iter().take(MAX_OBSERVATIONS).map(observe).collect(),
     }
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::crypto::KeyId;
 use crate::engine::event::{ApiserverState, HealthState, Observation, Role};
-use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS};
+use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use crate::engine::verdict::Level;
 use crate::engine::{Endpoint, EndpointTag};
 
@@ -55,7 +55,7 @@ pub struct Record {
     )]
     pub observations: Vec<Observation>,
 
-    // Only a control-plane node fills the next three fields, and they count only in a signed update.
+    // Only a control-plane node fills the next four fields, and they count only in a signed update.
     /// Where other nodes reach the node's apiserver.
     pub endpoints: Vec<Endpoint>,
     /// [`None`] before the node's first probe of its apiserver.
@@ -63,6 +63,8 @@ pub struct Record {
     pub status: Option<ApiserverState>,
     /// The gossip addresses of the other control-plane nodes that are live in chitchat.
     pub members: Vec<SocketAddr>,
+    /// How the last probe failed, while the status is "not ready".
+    pub reason: String,
 }
 
 /// What each node sends to each control-plane node every few seconds.
@@ -117,6 +119,8 @@ impl Record {
             && self.version.len() <= MAX_VERSION_BYTES
             && is_printable(&self.name)
             && is_printable(&self.version)
+            && self.reason.len() <= MAX_REASON_BYTES
+            && is_printable(&self.reason)
             && self.observations.len() <= MAX_OBSERVATIONS
             && self.endpoints.len() <= MAX_ENDPOINTS_PER_MEMBER
             && self.members.len() <= MAX_MEMBERS

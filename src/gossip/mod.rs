@@ -93,6 +93,7 @@ impl Gossip {
         self.change(|protocol, now| {
             protocol.change_record(now, |own| {
                 (own.status, own.observations) = (health.apiserver, health.observations);
+                own.reason = health.reason;
             });
         });
     }

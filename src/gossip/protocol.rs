@@ -243,6 +243,7 @@ impl Protocol {
             endpoints.retain(|one| is_addressable(*one, self.allows_loopback));
             news.records.push(MemberRecord {
                 status: record.status,
+                reason: record.reason.clone(),
                 endpoints,
             });
             for round_trip in &member.round_trips {

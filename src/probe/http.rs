@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::outcome;
 use super::timeout::within;
 use crate::engine::event::{ProbeOutcome, ProbeRequest};
+use crate::engine::policy::MAX_REASON_BYTES;
 use crate::world::PingConnection;
 
 /// The names of the protocols in ALPN.
@@ -35,7 +36,7 @@ const BODY_TIMEOUT: Duration = Duration::from_millis(500);
 /// An answer to `GET /readyz`.
 pub(super) struct Answer {
     pub(super) status: StatusCode,
-    pub(super) has_lost_etcd: bool,
+    pub(super) failed_check: Option<String>,
 }
 
 /// Sends the request, and closes the connection after the answer.
@@ -63,17 +64,17 @@ pub(super) async fn get_readyz(
             .await
             .ok_or(ProbeOutcome::AnswerTimedOut)?
             .map_err(|error| outcome::of_http1(&error))?;
-        let (status, mut has_lost_etcd) = (response.status(), false);
+        let (status, mut failed_check) = (response.status(), None);
         // Only this status comes with a list of the checks.
         if status == StatusCode::INTERNAL_SERVER_ERROR {
             let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect();
             if let Ok(Ok(body)) = timeout(BODY_TIMEOUT, body).await {
-                has_lost_etcd = shows_lost_etcd(&body.to_bytes());
+                failed_check = main_failed_check(&body.to_bytes());
             }
         }
         Ok(Answer {
             status,
-            has_lost_etcd,
+            failed_check,
         })
     });
     let ended = tokio::select! {
@@ -86,15 +87,24 @@ pub(super) async fn get_readyz(
     answer.await.map_err(|error| precise.unwrap_or(error))
 }
 
-/// Whether the body of a failing `/readyz` says that etcd is lost. An apiserver that shuts down
-/// closes its client of etcd, and then fails these checks too.
-pub(super) fn shows_lost_etcd(body: &[u8]) -> bool {
-    let has_failed = |check: &str| {
-        let line = format!("[-]{check} failed");
-        body.split(|byte| *byte == b'\n')
-            .any(|other| other.starts_with(line.as_bytes()))
-    };
-    (has_failed("etcd") || has_failed("etcd-readiness")) && !has_failed("shutdown")
+/// The most telling failed check in the body of `/readyz`. An apiserver that shuts down closes its
+/// client of etcd, and then fails those checks too.
+fn main_failed_check(body: &[u8]) -> Option<String> {
+    let body = String::from_utf8_lossy(body);
+    let failed = body
+        .lines()
+        .filter_map(|line| line.strip_prefix("[-]")?.split_once(" failed"));
+    let (name, _) = failed.min_by_key(|(name, _)| match *name {
+        "shutdown" => 0,
+        "etcd" | "etcd-readiness" => 1,
+        _ => 2,
+    })?;
+    Some(
+        name.chars()
+            .filter(char::is_ascii_graphic)
+            .take(MAX_REASON_BYTES)
+            .collect(),
+    )
 }
 
 /// It sends no request, because an apiserver closes the connection after an anonymous request.

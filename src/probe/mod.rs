@@ -60,7 +60,7 @@ struct State {
 /// What one `GET /readyz` has shown.
 struct Exchange {
     outcome: ProbeOutcome,
-    has_lost_etcd: bool,
+    failed_check: Option<String>,
     needs_token: bool,
 }
 
@@ -136,7 +136,7 @@ impl TlsProber {
                 Some(reason) => ProbeOutcome::Unverified { code, reason },
                 None => ProbeOutcome::Status { code, expired },
             },
-            has_lost_etcd: answer.has_lost_etcd,
+            failed_check: answer.failed_check,
             needs_token,
         })
     }
@@ -176,7 +176,10 @@ impl Prober for TlsProber {
             ProbeResult {
                 endpoint: request.endpoint,
                 sent,
-                has_lost_etcd: exchange.as_ref().is_ok_and(|last| last.has_lost_etcd),
+                failed_check: exchange
+                    .as_ref()
+                    .ok()
+                    .and_then(|last| last.failed_check.clone()),
                 outcome: exchange.map_or_else(|outcome| outcome, |last| last.outcome),
             }
         })

@@ -7,6 +7,7 @@ impl Harness {
     fn announce(&mut self, number: u8, status: ApiserverState) {
         let mut records = self.engine.inputs.records.clone();
         records.push(MemberRecord {
+            reason: String::new(),
             status: Some(status),
             endpoints: vec![apiserver(number)],
         });

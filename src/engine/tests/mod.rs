@@ -220,7 +220,7 @@ impl Harness {
             endpoint: request.endpoint,
             sent: self.now,
             outcome,
-            has_lost_etcd: false,
+            failed_check: None,
         };
         self.queue
             .push((self.now + took, Event::ProbeFinished(result)));

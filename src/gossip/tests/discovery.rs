@@ -178,6 +178,7 @@ fn health(rtt_ms: u64) -> LocalHealth {
         connections: 2,
     };
     LocalHealth {
+        reason: String::new(),
         apiserver: None,
         observations: (1..=4).map(observe).collect(),
     }

@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 use super::*;
 use crate::engine::event::{HealthState, Observation, Role};
-use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS};
+use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use crate::engine::{Endpoint, EndpointTag};
 use crate::gossip::cookies::Header;
 use crate::gossip::crypto::{Cipher, Kind, Opened};
@@ -116,6 +116,7 @@ fn the_largest_update_fits_into_a_datagram() {
     };
     let (record, keyring) = (&mut update.record, Keyring::random());
     (record.name, record.version) = ("n".repeat(253), "v".repeat(64));
+    record.reason = "r".repeat(MAX_REASON_BYTES);
     record.keys = keyring.key_ids().repeat(8);
     record.observations = vec![observation; MAX_OBSERVATIONS];
     record.endpoints = vec![Endpoint::from(address); MAX_ENDPOINTS_PER_MEMBER];
@@ -133,6 +134,7 @@ async fn record_samples() {
     let _cluster = lan.cluster().await;
     let worker = lan.worker(10, &[9]);
     worker.gossip.publish(LocalHealth {
+        reason: String::new(),
         apiserver: None,
         observations: vec![Observation {
             endpoint: Endpoint::from(at(1)).tag(),

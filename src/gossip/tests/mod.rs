@@ -211,6 +211,7 @@ struct Node {
 impl Node {
     fn set_status(&self, status: ApiserverState) {
         self.gossip.publish(LocalHealth {
+            reason: String::new(),
             apiserver: Some(status),
             observations: Vec::new(),
         });

@@ -615,8 +615,8 @@ async fn lost_etcd_is_read_from_the_body_unless_the_apiserver_shuts_down() {
         let server = Server::tls(tls, Behaviour::Answers(answer)).await;
         let probed = fixture.prober().await.probe(request(server.endpoint)).await;
         assert_eq!(
-            (probed.outcome, probed.has_lost_etcd),
-            (answered(code), has_lost_etcd),
+            (probed.has_lost_etcd(), probed.outcome),
+            (has_lost_etcd, answered(code)),
             "{body}"
         );
     }

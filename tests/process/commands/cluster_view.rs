@@ -157,6 +157,24 @@ async fn the_view_names_each_fault_and_wait_ends_with_the_last() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn a_worker_names_the_check_that_fails_on_another_node() -> Result<()> {
+    let _machine = TestEnv::new().await?;
+    let mut cluster = Cluster::start(ClusterConfig {
+        control_planes: 2,
+        workers: 1,
+        ..ClusterConfig::default()
+    })
+    .await?;
+    wait_for(&cluster, true, &["All right"]).await?;
+    cluster.begin(Target::Apiserver(1), Fault::Terminated)?;
+    let worker = cluster.nodes[2].agent.as_ref().context("no agent")?;
+    worker
+        .wait_for_log(&["/readyz fails: shutdown (seen by its own node)"], TIMEOUT)
+        .await?;
+    Ok(())
+}
+
 const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)><script>alert(2)</script>";
 
 /// Lets 5,000 more workers report to `cp-1`, each every 20 s, until the result is dropped. Some of them

@@ -45,7 +45,7 @@ impl SimProber {
             endpoint: request.endpoint,
             sent,
             outcome: outcome.unwrap_or_else(|failure| failure),
-            has_lost_etcd,
+            failed_check: has_lost_etcd.then(|| "etcd".to_owned()),
         }
     }
 
