@@ -2,7 +2,7 @@
 //! waits for that thread.
 //!
 //! A stalled reader, a full disk or a closed pipe costs log lines and nothing else. Lines that
-//! cannot be queued or written are dropped and counted ([`dropped`]), and [`problem`] says why.
+//! cannot be queued or written are dropped and counted ([`dropped`]).
 //!
 //! `tracing-appender` has the same kind of queue. That crate is not used because at exit it prints
 //! to the stream that may be stalled, and because it does not count lines that could not be
@@ -17,16 +17,11 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
-use tokio::time::Instant;
-
-use crate::support::mutex::Mutex;
 
 /// Maximum number of queued lines.
 const QUEUE_CAPACITY: usize = 1024;
 /// Maximum length of a line in bytes. Longer lines are cut, so that the queue takes at most 16 MiB.
 const MAX_LINE: usize = 16 << 10;
-/// A write that takes longer is reported as a stalled reader.
-const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long [`Log::finish`] waits for queued lines.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -41,12 +36,7 @@ pub(crate) fn start() -> &'static Log {
 
 /// Lines that the log of the process has dropped so far.
 pub(crate) fn dropped() -> u64 {
-    LOG.get().map_or(0, |log| log.state.dropped())
-}
-
-/// Why the log of the process cannot be written now, as a sentence; [`None`] while the log works.
-pub(crate) fn problem() -> Option<String> {
-    LOG.get().and_then(|log| log.state.problem())
+    LOG.get().map_or(0, Log::dropped)
 }
 
 enum Message {
@@ -58,47 +48,25 @@ enum Message {
 #[derive(Clone)]
 pub(crate) struct Log {
     queue: SyncSender<Message>,
-    state: Arc<State>,
-}
-
-#[derive(Default)]
-struct State {
-    dropped: AtomicU64,
-    write: Mutex<WriteState>,
-}
-
-/// What the writing thread does now.
-#[derive(Default)]
-enum WriteState {
-    /// The thread waits for lines. The last write succeeded, or there was none.
-    #[default]
-    Idle,
-    /// The thread has been writing one line since this time.
-    Writing(Instant),
-    /// The last write failed.
-    Failed(String),
+    dropped: Arc<AtomicU64>,
 }
 
 impl Log {
     fn to(stream: io::Result<OwnedFd>) -> Log {
         let (queue, messages) = sync_channel(QUEUE_CAPACITY);
-        let state = Arc::new(State::default());
-        let writer = stream.and_then(|stream| {
-            let writer = Writer {
-                stream,
-                state: Arc::clone(&state),
-                line_incomplete: false,
-                reported: 0,
-            };
-            std::thread::Builder::new()
+        let dropped = Arc::new(AtomicU64::new(0));
+        // Without the thread, the queue is closed, and `line` counts each line as dropped.
+        if let Ok(stream) = stream {
+            let dropped = Arc::clone(&dropped);
+            let _ = std::thread::Builder::new()
                 .name("log".to_owned())
-                .spawn(move || writer.run(&messages))
-                .map(drop)
-        });
-        if let Err(error) = writer {
-            state.set(WriteState::Failed(error.to_string()));
+                .spawn(move || write_lines(&stream, &messages, &dropped));
         }
-        Log { queue, state }
+        Log { queue, dropped }
+    }
+
+    fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
     }
 
     /// Queues one line, which must end with a line break. Never waits: if the queue is full, the
@@ -110,15 +78,14 @@ impl Log {
             line.push(b'\n');
         }
         if self.queue.try_send(Message::Line(line)).is_err() {
-            self.state.count_dropped_line();
+            self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Waits until the queued lines are written, at most half a second. Returns at once if the log
-    /// cannot be written.
+    /// Waits until the queued lines are written, at most half a second.
     pub(crate) fn finish(&self) {
         let (flushed, written) = sync_channel(0);
-        if self.state.problem().is_none() && self.queue.try_send(Message::Flush(flushed)).is_ok() {
+        if self.queue.try_send(Message::Flush(flushed)).is_ok() {
             // Always an error: the time is over, or the sender was dropped because everything is
             // written.
             let _ = written.recv_timeout(FINISH_TIMEOUT);
@@ -126,114 +93,46 @@ impl Log {
     }
 }
 
-impl State {
-    fn count_dropped_line(&self) {
-        self.dropped.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn dropped(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
-    }
-
-    fn set(&self, write: WriteState) {
-        *self.write.lock() = write;
-    }
-
-    fn problem(&self) -> Option<String> {
-        let dropped = self.dropped();
-        match &*self.write.lock() {
-            WriteState::Writing(since) if since.elapsed() >= STALL_TIMEOUT => {
-                let stalled = since.elapsed().as_secs();
-                Some(format!(
-                    "the log is stalled: its reader has read nothing for {stalled} s; {dropped} lines were dropped"
-                ))
-            }
-            WriteState::Failed(error) => Some(format!(
-                "the log cannot be written: {error}; {dropped} lines were dropped"
-            )),
-            WriteState::Idle | WriteState::Writing(_) => None,
-        }
-    }
-}
-
-/// The thread that writes.
-struct Writer {
-    stream: OwnedFd,
-    state: Arc<State>,
-    /// The last line was written in part, and the stream needs a line break.
-    line_incomplete: bool,
-    /// The number of dropped lines that the log itself has reported.
-    reported: u64,
-}
-
-impl Writer {
-    fn run(mut self, messages: &Receiver<Message>) {
-        while let Ok(message) = messages.recv() {
-            self.handle(message);
-            messages.try_iter().for_each(|message| self.handle(message));
-            self.report_dropped_lines();
-        }
-    }
-
-    fn handle(&mut self, message: Message) {
-        let Message::Line(line) = message else { return };
-        self.state.set(WriteState::Writing(Instant::now()));
-        match self.write(&line) {
-            Ok(()) => self.state.set(WriteState::Idle),
-            Err(error) => {
-                self.state.count_dropped_line();
-                self.state.set(WriteState::Failed(error.to_string()));
+fn write_lines(stream: &OwnedFd, messages: &Receiver<Message>, dropped: &AtomicU64) {
+    let mut reported = 0;
+    while let Ok(first) = messages.recv() {
+        let mut works = false;
+        for message in std::iter::once(first).chain(messages.try_iter()) {
+            if let Message::Line(line) = message {
+                works = write_all(stream, &line).is_ok();
+                dropped.fetch_add(u64::from(!works), Ordering::Relaxed);
             }
         }
-    }
-
-    fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.line_incomplete {
-            self.write_bytes(b"\n")?;
-            self.line_incomplete = false;
-        }
-        self.write_bytes(line)
-    }
-
-    fn write_bytes(&mut self, mut rest: &[u8]) -> io::Result<()> {
-        while !rest.is_empty() {
-            match rustix::io::write(&self.stream, rest) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => {
-                    rest = rest.get(written..).unwrap_or_default();
-                    self.line_incomplete = !rest.is_empty();
-                }
-                Err(Errno::INTR) => {}
-                // Another process that shares the stream has made the stream non-blocking. This
-                // thread may wait.
-                Err(Errno::AGAIN) => drop(poll(
-                    &mut [PollFd::new(&self.stream, PollFlags::OUT)],
-                    None,
-                )?),
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(())
-    }
-
-    /// Logs the number of lines that were dropped since the last report, once the log can be
-    /// written again.
-    fn report_dropped_lines(&mut self) {
-        let dropped = self.state.dropped();
-        let failed = matches!(*self.state.write.lock(), WriteState::Failed(_));
-        if dropped > self.reported && !failed {
+        let lines = dropped.load(Ordering::Relaxed) - reported;
+        if works && lines > 0 {
             tracing::warn!(
-                lines = dropped - self.reported,
+                lines,
                 "log lines were dropped: the log could not be written, or not fast enough"
             );
-            self.reported = dropped;
+            reported += lines;
         }
     }
+}
+
+fn write_all(stream: &OwnedFd, mut rest: &[u8]) -> io::Result<()> {
+    while !rest.is_empty() {
+        match rustix::io::write(stream, rest) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => rest = &rest[written..],
+            Err(Errno::INTR) => {}
+            // Another process that shares the stream has made it non-blocking. This thread may wait.
+            Err(Errno::AGAIN) => drop(poll(&mut [PollFd::new(stream, PollFlags::OUT)], None)?),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead as _, BufReader, Read as _};
+
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -279,43 +178,30 @@ mod tests {
             log.line(&line);
         }
         assert!(
-            log.state.dropped() > 0,
+            log.dropped() > 0,
             "a pipe holds 64 KiB, the queue {QUEUE_CAPACITY} lines"
         );
         log.finish();
         assert!(
-            begun.elapsed() < lab::time::allowed(STALL_TIMEOUT),
+            begun.elapsed() < lab::time::allowed(Duration::from_secs(1)),
             "{:?}",
             begun.elapsed()
         );
-        wait_until("the stall is reported", || {
-            log.state
-                .problem()
-                .is_some_and(|problem| problem.contains("stalled"))
-        });
         let mut lines = BufReader::new(reader).lines();
         assert_eq!(lines.next().unwrap().unwrap().len(), 1023);
         std::thread::spawn(move || lines.for_each(drop));
-        wait_until("the log is written again", || log.state.problem().is_none());
         log.finish();
     }
 
     #[test]
-    fn a_log_without_a_reader_counts_dropped_lines_and_says_why() {
+    fn a_log_without_a_reader_counts_dropped_lines() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
         let log = Log::to(Ok(writer.into()));
         for _ in 0..10 {
             log.line(b"a line\n");
         }
-        wait_until("all dropped lines are counted", || {
-            log.state.dropped() == 10
-        });
-        wait_until("the reason is reported", || {
-            log.state
-                .problem()
-                .is_some_and(|problem| problem.contains("Broken pipe"))
-        });
+        wait_until("all dropped lines are counted", || log.dropped() == 10);
         log.finish();
     }
 
@@ -331,15 +217,14 @@ mod tests {
             .take(200)
             .filter(|line| line.as_ref().unwrap().len() == 1023)
             .count();
-        assert_eq!((received, log.state.dropped()), (200, 0));
+        assert_eq!((received, log.dropped()), (200, 0));
     }
 
     #[test]
-    fn without_a_stream_all_lines_are_dropped_and_reported() {
+    fn without_a_stream_all_lines_are_dropped_and_counted() {
         let log = Log::to(Err(io::ErrorKind::NotFound.into()));
         log.line(b"a line\n");
         log.finish();
-        assert_eq!(log.state.dropped(), 1);
-        assert!(log.state.problem().is_some());
+        assert_eq!(log.dropped(), 1);
     }
 }

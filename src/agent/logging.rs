@@ -8,6 +8,7 @@ use std::io;
 
 use anyhow::Context as _;
 use tracing::dispatcher::{self, DefaultGuard};
+use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
@@ -16,6 +17,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::agent::log::Log;
 use crate::agent::service_manager;
 use crate::config::{Config, LogFormat, Sources};
+use crate::support::log_limit;
 use crate::support::text::takes_colour;
 use crate::world::real;
 
@@ -45,12 +47,19 @@ pub(crate) async fn start_early(sources: &Sources, log: &'static Log) -> Default
 
 /// Writes the reason why the agent exits, whether or not logging has started.
 pub(crate) fn fatal(log: &'static Log, reason: &impl Display) {
-    let Line(_, prefix) = Lines::new(log).at(Level::ERROR);
+    let prefix = Lines::new(log, LogFormat::Human).prefix(Level::ERROR);
     log.line(format!("{prefix}prismesh: {reason}\n").as_bytes());
 }
 
 fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
-    let writer = Lines::new(log);
+    let writer = Lines::new(
+        log,
+        if is_json {
+            LogFormat::Json
+        } else {
+            LogFormat::Human
+        },
+    );
     // Internal errors would go to standard error directly and could block the caller.
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -75,53 +84,85 @@ fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
     }
 }
 
+/// Writes to the log. `tracing-subscriber` makes a copy for each event, and writes to it once.
 #[derive(Clone, Copy)]
 struct Lines {
     log: &'static Log,
+    format: LogFormat,
     is_journal: bool,
+    level: Level,
+    /// The answer of [`log_limit::admit`] for the event.
+    admitted: Option<u64>,
 }
 
 impl Lines {
-    fn new(log: &'static Log) -> Lines {
-        let is_journal = service_manager::is_logging_to_journal();
-        Lines { log, is_journal }
+    fn new(log: &'static Log, format: LogFormat) -> Lines {
+        Lines {
+            log,
+            format,
+            is_journal: service_manager::is_logging_to_journal(),
+            level: Level::INFO,
+            admitted: Some(0),
+        }
     }
 
-    fn at(self, level: Level) -> Line {
-        let prefix = match level {
+    fn prefix(self, level: Level) -> &'static str {
+        match level {
             _ if !self.is_journal => "",
             Level::ERROR => "<3>",
             Level::WARN => "<4>",
             Level::INFO => "<6>",
             _ => "<7>",
-        };
-        Line(self.log, prefix)
+        }
     }
 }
 
 impl MakeWriter<'_> for Lines {
-    type Writer = Line;
+    type Writer = Lines;
 
-    fn make_writer(&self) -> Line {
-        self.at(Level::INFO)
+    fn make_writer(&self) -> Lines {
+        *self
     }
 
-    fn make_writer_for(&self, event: &Metadata<'_>) -> Line {
-        self.at(*event.level())
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Lines {
+        // An operator who turns on debugging wants every line.
+        let admitted = if LevelFilter::current() >= LevelFilter::DEBUG {
+            Some(0)
+        } else {
+            log_limit::admit(
+                event.file().unwrap_or_default(),
+                event.line().unwrap_or_default(),
+            )
+        };
+        Lines {
+            level: *event.level(),
+            admitted,
+            ..*self
+        }
     }
 }
 
-/// Writes to the log with a prefix. `tracing-subscriber` writes each event with one call.
-struct Line(&'static Log, &'static str);
-
-impl io::Write for Line {
+impl io::Write for Lines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.line(&[self.1.as_bytes(), line].concat());
+        if let Some(suppressed) = self.admitted {
+            let text = with_count(&String::from_utf8_lossy(line), self.format, suppressed);
+            self.log
+                .line(format!("{}{text}", self.prefix(self.level)).as_bytes());
+        }
         Ok(line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Adds the field `suppressed` to a formatted line, unless it is zero.
+fn with_count(line: &str, format: LogFormat, suppressed: u64) -> String {
+    match format {
+        _ if suppressed == 0 => line.to_owned(),
+        LogFormat::Human => format!("{} suppressed={suppressed}\n", line.trim_end()),
+        LogFormat::Json => line.replacen('{', &format!("{{\"suppressed\":{suppressed},"), 1),
     }
 }
 
@@ -135,4 +176,18 @@ fn with_quiet_libraries(filter: &str) -> String {
     unnamed.fold(filter.to_owned(), |filter, library| {
         format!("{filter},{library}=error")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_count_of_suppressed_lines_keeps_the_format() {
+        assert_eq!(with_count("a\n", LogFormat::Human, 7), "a suppressed=7\n");
+        assert_eq!(
+            with_count("{\"a\":1}\n", LogFormat::Json, 7),
+            "{\"suppressed\":7,\"a\":1}\n"
+        );
+    }
 }

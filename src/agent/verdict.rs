@@ -7,7 +7,6 @@ use tracing::info;
 
 use super::backend::{AdminBackend, Conditions, WaitingFor};
 use super::driver::EngineStatus;
-use super::log;
 use super::root_problems::RootReport;
 use crate::config::Config;
 use crate::engine::policy::{PATH_CHECK_INTERVAL, PING_INTERVAL};
@@ -120,12 +119,6 @@ impl AdminBackend {
             all.push(Finding::warning(
                 reason,
                 "report this bug with `prismesh bundle`",
-            ));
-        }
-        if let Some(reason) = log::problem() {
-            all.push(Finding::warning(
-                reason,
-                "check the reader of standard error",
             ));
         }
         for reason in &engine.notes {

@@ -64,8 +64,6 @@ const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
 /// An endpoint that no source names is monitored for at least this long. A dial that has already begun
 /// may still become a connection, which the proxy reports within a second.
 const RETIREMENT_GRACE: Duration = Duration::from_secs(5);
-/// An eviction that begins again within this time is not logged again.
-const EVICTION_LOG_PAUSE: Duration = Duration::from_secs(30);
 
 /// What the engine needs to know about its own node.
 #[derive(Clone, Debug)]
@@ -464,8 +462,7 @@ impl Engine {
                 continue;
             };
             let (endpoint, evicts) = (monitor.endpoint, self.inputs.configuration.evicts);
-            let last = monitor.last_evicted.replace(now);
-            if last.is_none_or(|last| now >= last + EVICTION_LOG_PAUSE) {
+            if before.is_none() {
                 self.effects.push(Effect::Notice(Notice::EvictionBegan {
                     endpoint,
                     reason: eviction.reason,

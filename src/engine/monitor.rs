@@ -72,7 +72,6 @@ pub(super) struct Monitor {
     pub(super) failure: Option<Failure>,
     /// The eviction that is in force.
     pub(super) eviction: Option<Eviction>,
-    pub(super) last_evicted: Option<Moment>,
     /// The state in the last notice.
     pub(super) logged_state: HealthState,
     pub(super) state_since: Moment,
@@ -115,7 +114,6 @@ impl Monitor {
             certificate: None,
             failure: None,
             eviction: None,
-            last_evicted: None,
             logged_state: HealthState::Unverified,
             state_since: Moment::START,
             score: None,

@@ -44,7 +44,6 @@ pub(super) async fn run(
     let mut accept_loop = AcceptLoop {
         shared,
         listener,
-        is_failing: false,
         panics: 0,
     };
     while let Err(panic) = catch_panic(accept_loop.run(&mut pings, &closing)).await {
@@ -67,8 +66,6 @@ pub(super) async fn run(
 struct AcceptLoop {
     shared: Arc<ProxyState>,
     listener: Box<dyn Listener>,
-    /// The last accept failed, and that was logged.
-    is_failing: bool,
     /// Panics since a client was last accepted.
     panics: u32,
 }
@@ -119,7 +116,7 @@ impl AcceptLoop {
     fn handle_accepted(&mut self, accepted: io::Result<Box<dyn Stream>>) -> bool {
         match accepted {
             Ok(client) => {
-                (self.is_failing, self.panics) = (false, 0);
+                self.panics = 0;
                 admit(&self.shared, client);
                 true
             }
@@ -131,7 +128,7 @@ impl AcceptLoop {
                     error.kind(),
                     io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
                 );
-                if is_local && !std::mem::replace(&mut self.is_failing, true) {
+                if is_local {
                     tracing::warn!(%error, "cannot accept connections; retrying until it works");
                 }
                 !is_local

@@ -1,9 +1,6 @@
 //! The proxy's counts since its start, for metrics and `/status`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-use tokio::time::Instant;
 
 use crate::engine::event::ResetReason;
 use crate::engine::ownership::Addressee;
@@ -159,14 +156,9 @@ pub(crate) struct UpstreamCounts {
 /// Maximum number of upstreams with counts. A dial can still end after its endpoint was forgotten.
 const MAX_UPSTREAMS: usize = 4 * policy::MAX_ENDPOINTS;
 
-/// Minimum time between two log lines about rejections for one reason.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
-
 #[derive(Debug, Default)]
 pub(super) struct Stats {
     counts: Mutex<ProxyStats>,
-    /// When a rejection for each reason was last logged.
-    logged: Mutex<BTreeMap<RejectReason, Instant>>,
 }
 
 impl Stats {
@@ -206,19 +198,9 @@ impl Stats {
             .entry(reason)
             .and_modify(|total| *total += 1)
             .or_insert(1);
-        let mut logged = self.logged.lock();
         // The end of the drain is part of every normal stop.
-        if reason != RejectReason::Shutdown
-            && logged
-                .get(&reason)
-                .is_none_or(|last| last.elapsed() >= LOG_INTERVAL)
-        {
-            logged.insert(reason, Instant::now());
-            tracing::warn!(
-                reason = reason.as_str(),
-                total,
-                "rejected a client; logged once a minute for each reason"
-            );
+        if reason != RejectReason::Shutdown {
+            tracing::warn!(reason = reason.as_str(), total, "rejected a client");
         }
     }
 

@@ -9,7 +9,8 @@ use std::process::ExitCode;
 
 use crate::agent::process::StartError;
 use crate::config::ConfigError;
-pub(crate) use crate::support::text::printable;
+pub(crate) use crate::support::log_limit;
+use crate::support::text::printable;
 use crate::support::text::{is_control, takes_colour};
 
 /// The columns that a line may fill.
@@ -197,8 +198,25 @@ pub(crate) fn print_raw(text: &str) -> Result<(), Failure> {
 
 /// Prints a line to standard error, which may be closed. The line is not wrapped, because a journal
 /// takes each line for one message.
+#[track_caller]
 pub(crate) fn print_error(line: &str) {
-    let _ = writeln!(io::stderr().lock(), "prismesh: {}", printable(line));
+    print_with_priority("", line);
+}
+
+/// As [`print_error`], after a prefix for the journal. Each caller has its own [`log_limit`].
+#[track_caller]
+pub(crate) fn print_with_priority(priority: &str, line: &str) {
+    let caller = std::panic::Location::caller();
+    let suffix = match log_limit::admit(caller.file(), caller.line()) {
+        None => return,
+        Some(0) => String::new(),
+        Some(count) => format!(" suppressed={count}"),
+    };
+    let _ = writeln!(
+        io::stderr().lock(),
+        "{priority}prismesh: {}{suffix}",
+        printable(line)
+    );
 }
 
 /// Reports a failure and returns the exit code of the process.

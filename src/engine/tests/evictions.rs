@@ -241,20 +241,6 @@ fn without_gossip_a_hang_finds_an_apiserver_that_has_just_become_ready() {
 }
 
 #[test]
-fn an_eviction_that_pauses_is_logged_once() {
-    let mut node = Harness::new(&[1, 2]);
-    for _ in 0..20 {
-        node.set(1, Server::Lossy);
-        node.run_for(secs(4));
-        node.set(1, Server::Status(200));
-        node.run_for(secs(2));
-    }
-    let is_logged =
-        |effect: &Effect| matches!(effect, Effect::Notice(Notice::EvictionBegan { .. }));
-    assert_eq!(node.count(is_logged), 1);
-}
-
-#[test]
 fn an_apiserver_that_leaves_the_service_to_shut_down_keeps_its_connections() {
     let mut node = Harness::new(&[1, 2]);
     node.set(1, Server::Status(500));

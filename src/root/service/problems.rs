@@ -4,7 +4,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
-use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result};
@@ -14,7 +13,7 @@ use crate::admin::status::PodStatus;
 use crate::agent::root_problems::{Counts, PathCheck, RootReport};
 use crate::agent::service_manager::is_logging_to_journal;
 use crate::engine::verdict::{Finding, Level};
-use crate::report::output::print_error;
+use crate::report::output::{print_error, print_with_priority};
 use crate::root::state::{File, Writer};
 use crate::root::user::Account;
 use crate::support::text::printable;
@@ -81,7 +80,7 @@ impl Problems {
                 Level::Protected => "<4>",
                 Level::Degraded | Level::Unprotected => "<3>",
             };
-            let _ = writeln!(io::stderr(), "{priority}prismesh: {finding}");
+            print_with_priority(priority, &finding.to_string());
             findings.insert(topic, finding);
         }
     }

@@ -20,11 +20,11 @@ async fn a_short_outage_does_not_change_the_exit_code() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_total_outage_is_one_error_one_rejection_line_and_one_info() -> Result<()> {
+async fn a_total_outage_is_one_error_and_its_rejections_are_limited() -> Result<()> {
     let (env, apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     drop(apiservers);
     let client = env.client(&agent, "/")?;
-    join_all((0..5).map(|_| client.get(START_TIMEOUT))).await;
+    join_all((0..50).map(|_| client.get(START_TIMEOUT))).await;
     let (succeeded, text) = run_prismesh(&["status", "--admin", &agent.admin.to_string()])?;
     // In the verdict, and for each endpoint.
     ensure!(!succeeded && text.matches("refused").count() == 3, "{text}");
@@ -32,7 +32,8 @@ async fn a_total_outage_is_one_error_one_rejection_line_and_one_info() -> Result
     agent
         .wait_for_log(&["INFO", "can be reached again"], TIMEOUT)
         .await?;
-    for words in ["ERROR", "rejected a client", "can be reached again"] {
+    agent.check_logged(20, &["rejected a client"])?;
+    for words in ["ERROR", "can be reached again"] {
         agent.check_logged(1, &[words])?;
     }
     Ok(())

@@ -73,14 +73,12 @@ async fn check_unaffected(
     Ok(())
 }
 
-/// Checks that dropped lines are counted, and that a note gives the reason.
-async fn check_drops_are_reported(agent: &Agent, reason: &str) -> Result<()> {
+async fn check_drops_are_counted(agent: &Agent) -> Result<()> {
     agent
         .wait_for_metric("prismesh_log_lines_dropped_total", TIMEOUT, |lines| {
             lines > 0.0
         })
         .await?;
-    agent.wait_for_note(reason).await?;
     Ok(())
 }
 
@@ -91,7 +89,7 @@ async fn a_closed_log_pipe_only_costs_log_lines() -> Result<()> {
     let (apiservers, mut agent) = start(&env, &format!("exec 2>{}", path.display())).await?;
     drop(reader);
     agent.process.signal(Signal::HUP)?;
-    check_drops_are_reported(&agent, "Broken pipe").await?;
+    check_drops_are_counted(&agent).await?;
     check_unaffected(&env, agent, apiservers).await
 }
 
@@ -99,7 +97,7 @@ async fn a_closed_log_pipe_only_costs_log_lines() -> Result<()> {
 async fn a_full_disk_only_costs_log_lines() -> Result<()> {
     let env = TestEnv::new().await?;
     let (apiservers, agent) = start(&env, "exec 2>/dev/full").await?;
-    check_drops_are_reported(&agent, "No space left on device").await?;
+    check_drops_are_counted(&agent).await?;
     check_unaffected(&env, agent, apiservers).await
 }
 
@@ -110,7 +108,7 @@ async fn a_file_size_limit_only_costs_log_lines() -> Result<()> {
     // The unit is 512 or 1,024 bytes, depending on the shell.
     let (apiservers, agent) =
         start(&env, &format!("ulimit -f 1; exec 2>>{}", log.display())).await?;
-    check_drops_are_reported(&agent, "File too large").await?;
+    check_drops_are_counted(&agent).await?;
     check_unaffected(&env, agent, apiservers).await
 }
 
@@ -125,7 +123,7 @@ async fn a_closed_standard_error_changes_nothing() -> Result<()> {
 async fn a_read_only_standard_error_only_costs_log_lines() -> Result<()> {
     let env = TestEnv::new().await?;
     let (apiservers, agent) = start(&env, "exec 2</dev/null").await?;
-    check_drops_are_reported(&agent, "Bad file descriptor").await?;
+    check_drops_are_counted(&agent).await?;
     check_unaffected(&env, agent, apiservers).await
 }
 
@@ -142,6 +140,7 @@ async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> 
         .agent()
         .endpoints(&[11, 12])
         .flag("--config", &file)
+        .set_flag("--log-level", "debug")
         .after_shell(&format!("exec 2>{}", path.display()));
     let mut agent = agent.start_ready(&[11, 12]).await?;
     // Each reload logs some lines, until the pipe and the agent's queue are full.
@@ -159,7 +158,7 @@ async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> 
     }
     env.check_serves(&agent).await?;
     ensure!(admin_page(agent.admin, "/healthz").await? == "ok\n");
-    check_drops_are_reported(&agent, "its reader has read nothing for").await?;
+    check_drops_are_counted(&agent).await?;
     let reading = std::thread::spawn(move || -> std::io::Result<bool> {
         let (mut log, mut buffer) = (Vec::new(), [0; 1 << 16]);
         for _ in 0..10_000 {
