@@ -17,8 +17,8 @@ use super::policy_engine::PolicyEngine;
 use super::timeline::Timeline;
 use crate::config::Config;
 use crate::engine::event::{
-    Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PodOrders, ProbeOutcome,
-    ProbeRequest, ProbeResult, ResetReason,
+    Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PingEvent, PodOrders,
+    ProbeOutcome, ProbeRequest, ProbeResult, ResetReason,
 };
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
 use crate::gossip::crypto::Keyring;
@@ -54,7 +54,6 @@ pub(super) enum Command {
 pub(super) struct EngineStatus {
     pub(super) endpoints: Vec<Explanation>,
     pub(super) cluster_size: u32,
-    pub(super) without_room: usize,
     /// A sentence for each endpoint that was left out.
     pub(super) notes: Vec<String>,
 }
@@ -133,7 +132,6 @@ impl Driver {
                 let _ = reply.send(EngineStatus {
                     endpoints,
                     cluster_size: self.inputs.news.borrow().cluster_size.max(1),
-                    without_room: self.endpoints_without_room(),
                     notes: self.ignored_endpoints(),
                 });
             }
@@ -224,10 +222,6 @@ impl Driver {
         })
     }
 
-    fn endpoints_without_room(&self) -> usize {
-        self.left_out(LeftOut::TooMany).count()
-    }
-
     /// A sentence for each endpoint that was left out because it is one of this agent's own
     /// listeners, and a sentence about the endpoints without room.
     fn ignored_endpoints(&self) -> Vec<String> {
@@ -245,7 +239,7 @@ impl Driver {
                 source.as_str()
             ),
         };
-        let without_room = self.endpoints_without_room();
+        let without_room = self.left_out(LeftOut::TooMany).count();
         let is_full = (without_room > 0)
             .then(|| format!("{without_room} endpoints are left out: too many are known"));
         self.left_out(LeftOut::OwnListener)
@@ -280,9 +274,12 @@ impl Driver {
     fn step(&mut self, event: Event) {
         match &event {
             Event::ProbeFinished(probe) => {
-                self.counters.count_probe(probe.endpoint, &probe.outcome);
+                self.counters.count_probe(probe.endpoint);
             }
-            Event::Ping(endpoint, event) => self.counters.count_ping_event(*endpoint, event),
+            // No probe is sent while the connection for pings cannot be opened.
+            Event::Ping(endpoint, PingEvent::ConnectFailed(_)) => {
+                self.counters.count_probe(*endpoint)
+            }
             _ => {}
         }
         for effect in self.engine.handle(self.world.clock.now(), event) {

@@ -5,7 +5,6 @@
 //! no longer knows the endpoint. `docs/reference/METRICS.md` lists the metrics; a test compares the page with
 //! a scrape.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use super::WaitingFor;
@@ -13,9 +12,9 @@ use super::backend::AdminBackend;
 use super::counters::Counters;
 use super::driver::EngineStatus;
 use crate::agent::log;
+use crate::engine::Explanation;
 use crate::engine::event::{HealthState, ResetReason};
 use crate::engine::verdict::Level;
-use crate::engine::{Endpoint, Explanation};
 use crate::gossip;
 use crate::proxy::forward::{PIPES, PipeStats};
 use crate::proxy::{DialOutcome, ProxyStats, UpstreamCounts};
@@ -40,8 +39,7 @@ impl AdminBackend {
         self.add_faults(&mut metrics, &proxy);
         self.add_redirect(&mut metrics);
         proxy.add_client_metrics(&mut metrics);
-        let expiry = self.world.prober.certificate_expiry();
-        add_upstream_gauges(&mut metrics, &engine.endpoints, &proxy, &expiry);
+        add_upstream_gauges(&mut metrics, &engine.endpoints, &proxy);
         add_upstream_counters(&mut metrics, &engine.endpoints, &proxy, &self.counters);
         if self.config.load().gossip.is_some() {
             gossip::add_metrics(&mut metrics, self.gossip.get());
@@ -76,11 +74,6 @@ impl AdminBackend {
             help,
             u64::from(engine.cluster_size),
         );
-        metrics.gauge(
-            "prismesh_upstreams_without_room",
-            "Endpoints that are left out, because too many are known",
-            engine.without_room as u64,
-        );
         let conditions = self.conditions.lock();
         let help = "1 if no CA is in force, so that apiservers cannot be verified";
         metrics.gauge("prismesh_ca_missing", help, !conditions.ca.in_force);
@@ -109,13 +102,6 @@ impl AdminBackend {
             "prismesh_reload_failures_total",
             help,
             conditions.reload_failures,
-        );
-        let unresolved = self.unresolved.borrow();
-        let help = "Names whose last look-up failed in an address family. Their last known addresses stay in use";
-        metrics.gauge(
-            "prismesh_names_unresolved",
-            help,
-            unresolved.names.len() as u64,
         );
     }
 
@@ -190,12 +176,7 @@ impl AdminBackend {
 
 const LABELS: [&str; 2] = ["endpoint", "source"];
 
-fn add_upstream_gauges(
-    metrics: &mut Metrics,
-    upstreams: &[Explanation],
-    proxy: &ProxyStats,
-    certificate_expiry: &BTreeMap<Endpoint, i64>,
-) {
+fn add_upstream_gauges(metrics: &mut Metrics, upstreams: &[Explanation], proxy: &ProxyStats) {
     let none = UpstreamCounts::default();
     let counts = |upstream: &Explanation| proxy.upstreams.get(&upstream.endpoint).unwrap_or(&none);
 
@@ -230,17 +211,6 @@ fn add_upstream_gauges(
         LABELS,
         round_trips,
     );
-    let expiry = upstreams
-        .iter()
-        .filter_map(|one| Some((labels(one), *certificate_expiry.get(&one.endpoint)? as f64)));
-    let help = "When the certificate that the endpoint showed last expires, in seconds since 1970";
-    metrics.add(
-        Kind::Gauge,
-        "prismesh_upstream_certificate_expiry_timestamp_seconds",
-        help,
-        LABELS,
-        expiry,
-    );
 }
 
 fn add_upstream_counters(
@@ -267,12 +237,14 @@ fn add_upstream_counters(
         ["endpoint", "source", "outcome"],
         dials,
     );
-    let probes = series_of(upstreams, |upstream| counters.probes(upstream.endpoint));
+    let probes = upstreams
+        .iter()
+        .map(|one| (labels(one), counters.probes(one.endpoint)));
     metrics.add(
         Kind::Counter,
         "prismesh_upstream_probes_total",
         "Finished health checks",
-        ["endpoint", "source", "outcome"],
+        LABELS,
         probes,
     );
     let bytes = series_of(upstreams, |upstream| {
@@ -390,7 +362,7 @@ pub(super) mod tests {
     use super::*;
     use crate::agent::{Agent, CaStatus, Sockets};
     use crate::config::{Config, Settings, Sources};
-    use crate::engine::Source;
+    use crate::engine::{Endpoint, Source};
     use crate::gossip::Keyring;
     use crate::support::metrics::Family;
     use crate::world::testing::Unused;
@@ -584,7 +556,6 @@ pub(super) mod tests {
             "prismesh_ca_missing 1",
             "prismesh_ca_unreadable 1",
             "prismesh_reload_failures_total 1",
-            "prismesh_upstreams_without_room 0",
             "prismesh_waiting{for=\"keyring\"} 0",
             "prismesh_waiting{for=\"node_name\"} 1",
             "prismesh_upstream_state{endpoint=\"10.0.0.1:6443\",source=\"local\",state=\"ready\"} 0",
@@ -619,12 +590,7 @@ pub(super) mod tests {
         let counters = Counters::default();
         let mut metrics = Metrics::default();
         let upstreams = [upstream];
-        add_upstream_gauges(
-            &mut metrics,
-            &upstreams,
-            &proxy,
-            &[(endpoint, 1_900_000_000)].into(),
-        );
+        add_upstream_gauges(&mut metrics, &upstreams, &proxy);
         add_upstream_counters(&mut metrics, &upstreams, &proxy, &counters);
         let text = metrics.into_text().unwrap();
         for (metric, labels, value) in [
@@ -635,7 +601,6 @@ pub(super) mod tests {
             ("round_trip_seconds", "", "0.0004"),
             ("state", ",state=\"not-ready\"", "1"),
             ("state", ",state=\"ready\"", "0"),
-            ("certificate_expiry_timestamp_seconds", "", "1900000000.0"),
         ] {
             let line = format!(
                 "prismesh_upstream_{metric}{{endpoint=\"10.0.0.1:6443\",source=\"static\"{labels}}} {value}"

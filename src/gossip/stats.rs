@@ -22,15 +22,7 @@ label_values! {
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Stats {
-    pub(super) received: Traffic,
-    pub(super) sent: Traffic,
     pub(super) dropped: [u64; DropReason::ALL.len()],
-}
-
-#[derive(Clone, Copy, Default)]
-pub(super) struct Traffic {
-    pub(super) datagrams: u64,
-    pub(super) bytes: u64,
 }
 
 impl Stats {
@@ -38,14 +30,7 @@ impl Stats {
         self.dropped[reason as usize] += 1;
     }
 
-    pub(super) fn count_received(&mut self, received: &Received) {
-        self.received.datagrams += 1;
-        self.received.bytes += received.length as u64;
+    pub(super) fn count_overflow(&mut self, received: &Received) {
         self.dropped[DropReason::Overflow as usize] += u64::from(received.overflowed);
-    }
-
-    pub(super) fn count_sent(&mut self, bytes: usize) {
-        self.sent.datagrams += 1;
-        self.sent.bytes += bytes as u64;
     }
 }

@@ -121,7 +121,7 @@ impl Task {
         };
         let answer = {
             let protocol = &mut *self.protocol.lock();
-            protocol.stats.count_received(&received);
+            protocol.stats.count_overflow(&received);
             let datagram = buffer.get(..received.length).unwrap_or(buffer);
             let answer = protocol.receive(Instant::now(), received.from, received.at, datagram);
             for (from, message) in protocol.for_chitchat.drain(..) {
@@ -156,13 +156,10 @@ impl Task {
             Some(source) => self.socket.send_from(source, to, datagram).await,
             None => self.socket.send(to, datagram).await,
         };
-        let mut protocol = self.protocol.lock();
-        match sent {
-            Ok(()) => protocol.stats.count_sent(datagram.len()),
-            Err(error) => {
-                protocol.stats.count_drop(DropReason::Send);
-                (protocol.isolation).handle_send_error(Instant::now(), to, &error);
-            }
+        if let Err(error) = sent {
+            let mut protocol = self.protocol.lock();
+            protocol.stats.count_drop(DropReason::Send);
+            (protocol.isolation).handle_send_error(Instant::now(), to, &error);
         }
     }
 

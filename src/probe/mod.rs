@@ -207,15 +207,4 @@ impl Prober for TlsProber {
     fn ca_fingerprints(&self) -> BTreeSet<String> {
         self.state.lock().trust.ca_fingerprints()
     }
-
-    fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
-        let state = self.state.lock();
-        state
-            .certificates
-            .iter()
-            .filter_map(|(endpoint, certificate)| {
-                Some((*endpoint, verify::not_after(certificate)?))
-            })
-            .collect()
-    }
 }

@@ -58,10 +58,7 @@ impl LoopGuard {
     /// Logs the first loop.
     pub(super) fn warn_once(&self) {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                "a connection came back to this agent: an endpoint leads here, perhaps through another agent's listener; \
-                 prismesh_looped_connections_total counts such connections"
-            );
+            tracing::warn!("a connection came back to this agent through one of its endpoints");
         }
     }
 

@@ -125,12 +125,6 @@ impl ProxyStats {
         );
         let help = "ClientHellos that were sent to one more apiserver because the first one did not answer in time";
         metrics.counter("prismesh_client_hello_replays_total", help, self.replays);
-        let help = "Connections that came back to this agent through one of its endpoints";
-        metrics.counter(
-            "prismesh_looped_connections_total",
-            help,
-            self.looped_connections,
-        );
         metrics.counter(
             "prismesh_accept_errors_total",
             "Connections that the proxy failed to accept",

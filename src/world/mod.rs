@@ -314,12 +314,6 @@ pub trait Prober: Send + Sync {
     fn ca_fingerprints(&self) -> BTreeSet<String> {
         BTreeSet::new()
     }
-
-    /// When the certificate that each endpoint presented last expires, in seconds since 1970.
-    /// Endpoints whose certificate is unknown are missing.
-    fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
-        BTreeMap::new()
-    }
 }
 
 /// Seam: name resolution.

@@ -8,16 +8,9 @@ tests:
       - {series: 'prismesh_verdict{level="protected"}', values: 0+0x30}
       - {series: 'prismesh_client_rejections_total{reason="queue_timeout"}', values: 0+5x30}
       - {series: 'prismesh_gossip_dropped_total{reason="forged"}', values: 0+5x30}
-      - {series: 'prismesh_upstream_certificate_expiry_timestamp_seconds', values: 500000+0x30}
       - {series: 'prismesh_upstream_state{state="ready"}', values: 0+0x30}
-      - {series: 'prismesh_client_hello_replays_total', values: 0+5x30}
-      - {series: 'prismesh_client_rejections_total{reason="evicted"}', values: 0+5x30}
-      - {series: 'prismesh_names_unresolved', values: 1+0x30}
-      - {series: 'prismesh_gossip_workers_with_full_keyring', values: 1+0x30}
-      - {series: 'prismesh_panics_total', values: 0+5x30}
-      - {series: 'prismesh_upstream_resets_total', values: 0+5x30}
-      - {series: 'prismesh_admin_rejections_total', values: 0+5x30}
-      - {series: 'prismesh_log_lines_dropped_total', values: 0+5x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="worker",endpoint="vip"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="holder",endpoint="vip"}', values: 1+0x30}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 15m
@@ -26,16 +19,8 @@ tests:
           - {labels: '{alertname="PrismeshNotProtected"}', value: 1}
           - {labels: '{alertname="PrismeshClientsFailing"}', value: 1}
           - {labels: '{alertname="PrismeshForgedGossip"}', value: 1}
-          - {labels: '{alertname="PrismeshCertificateExpiring"}', value: 1}
-          - {labels: '{alertname="PrismeshEndpointNotReady"}', value: 1}
-          - {labels: '{alertname="PrismeshSlowApiserver"}', value: 1}
-          - {labels: '{alertname="PrismeshTooManyConnections"}', value: 1}
-          - {labels: '{alertname="PrismeshNameUnresolved"}', value: 1}
-          - {labels: '{alertname="PrismeshFullKeyringOnWorker"}', value: 1}
-          - {labels: '{alertname="PrismeshPanicked"}', value: 1}
-          - {labels: '{alertname="PrismeshConnectionsReset"}', value: 1}
-          - {labels: '{alertname="PrismeshAdminRejections"}', value: 1}
-          - {labels: '{alertname="PrismeshLogLinesLost"}', value: 1}
+          - {labels: '{alertname="PrismeshApiserverNotReady"}', value: 1}
+          - {labels: '{alertname="PrismeshLoadBalancerDown"}', value: 1}
 
   - name: no alert fires for a healthy agent, old errors, a short gap or a normal stop
     interval: 1m
@@ -44,16 +29,9 @@ tests:
       - {series: 'prismesh_verdict{level="protected"}', values: 1+0x30}
       - {series: 'prismesh_client_rejections_total{reason="queue_timeout"}', values: 7+0x30}
       - {series: 'prismesh_gossip_dropped_total{reason="forged"}', values: 7+0x30}
-      - {series: 'prismesh_upstream_certificate_expiry_timestamp_seconds', values: 700000+0x30}
       - {series: 'prismesh_upstream_state{state="ready"}', values: 1+0x30}
-      - {series: 'prismesh_client_hello_replays_total', values: 7+0x30}
-      - {series: 'prismesh_client_rejections_total{reason="evicted"}', values: 7+0x30}
-      - {series: 'prismesh_names_unresolved', values: 0+0x30}
-      - {series: 'prismesh_gossip_workers_with_full_keyring', values: 0+0x30}
-      - {series: 'prismesh_panics_total', values: 7+0x30}
-      - {series: 'prismesh_upstream_resets_total', values: 7+0x30}
-      - {series: 'prismesh_admin_rejections_total', values: 7+0x30}
-      - {series: 'prismesh_log_lines_dropped_total', values: 7+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="worker",endpoint="IPv4"}', values: 1+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="worker",endpoint="IPv6"}', values: 0+0x30}
       - {series: 'prismesh_verdict{level="protected",instance="short gap"}', values: 1 1 0 1+0x30}
       - {series: 'prismesh_client_rejections_total{reason="shutdown"}', values: 0+5x30}
     promql_expr_test:

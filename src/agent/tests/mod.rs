@@ -45,7 +45,16 @@ fn check_query(query: &str, families: &[Family]) {
         .find(|family| words.remove(family.name))
         .expect(query);
     let mut known = BTreeSet::from([
-        "by", "increase", "instance", "job", "max", "min", "rate", "sum", "time",
+        "avg",
+        "by",
+        "increase",
+        "instance",
+        "job",
+        "max",
+        "min",
+        "rate",
+        "sum",
+        "load_balancer",
     ]);
     known.extend(&family.labels);
     for (values, _) in &family.series {

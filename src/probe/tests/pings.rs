@@ -54,22 +54,6 @@ async fn a_server_without_http2_still_shows_its_certificate() {
 }
 
 #[tokio::test]
-async fn the_expiry_of_a_certificate_is_known_until_its_endpoint_is_forgotten() {
-    let ca = TestCa::new();
-    let tls = ca.server(&["kubernetes"], VALID).tls();
-    let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
-    let prober = Fixture::with_ca(&ca).prober().await;
-    prober.probe(request(server.endpoint)).await;
-    let first_of_2036 = 2_082_758_400;
-    assert_eq!(
-        prober.certificate_expiry(),
-        [(server.endpoint, first_of_2036)].into()
-    );
-    prober.forget(server.endpoint);
-    assert!(prober.certificate_expiry().is_empty());
-}
-
-#[tokio::test]
 async fn only_another_ca_or_a_new_token_is_a_change() {
     let ca = TestCa::new();
     let prober = Fixture::with_ca(&ca).prober().await;
