@@ -67,9 +67,14 @@ async fn each_misbehaviour_leads_to_its_state_and_status_names_the_reason() -> R
         ("answers 401", &readyz(401), "ready", "readiness unknown"),
         ("answers 403", &readyz(403), "ready", "readiness unknown"),
         ("answers 404", &readyz(404), "down", "answered 404"),
-        ("answers 429", &readyz(429), "not-ready", "/readyz fails"),
-        ("answers 500", &readyz(500), "not-ready", "/readyz fails"),
-        ("answers 503", &readyz(503), "not-ready", "/readyz fails"),
+        ("answers 429", &readyz(429), "not-ready", "answered 429"),
+        (
+            "answers 500",
+            &readyz(500),
+            "not-ready",
+            "/readyz fails: shutdown",
+        ),
+        ("answers 503", &readyz(503), "not-ready", "answered 503"),
     ];
     let (mut agent, mut apiservers) = (env.agent(), Vec::new());
     for (host, (name, change, ..)) in (101..).zip(cases) {
