@@ -278,7 +278,7 @@ impl Driver {
             }
             // No probe is sent while the connection for pings cannot be opened.
             Event::Ping(endpoint, PingEvent::ConnectFailed(_)) => {
-                self.counters.count_probe(*endpoint)
+                self.counters.count_probe(*endpoint);
             }
             _ => {}
         }

@@ -221,8 +221,8 @@ pub(crate) enum Check {
 }
 
 /// Among findings of one level, causes come before their effects.
-pub(crate) fn judge(facts: Facts<'_>) -> Verdict {
-    let mut findings = facts.findings.clone();
+pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
+    let mut findings = std::mem::take(&mut facts.findings);
     findings.extend(judge_apiservers(facts.endpoints));
     findings.extend(facts.paths.findings());
     if let Some(one) = facts.endpoints.iter().find(|one| one.lacks_http2) {

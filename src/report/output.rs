@@ -9,8 +9,8 @@ use std::process::ExitCode;
 
 use crate::agent::process::StartError;
 use crate::config::ConfigError;
-pub(crate) use crate::support::log_limit;
-use crate::support::text::printable;
+use crate::support::log_limit;
+pub(crate) use crate::support::text::printable;
 use crate::support::text::{is_control, takes_colour};
 
 /// The columns that a line may fill.

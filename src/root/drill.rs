@@ -233,9 +233,8 @@ impl Report {
         let verdict = &status.verdict;
         ensure!(
             verdict.level != Level::Unprotected,
-            "this node is unprotected: {}; {}",
-            verdict.reason,
-            verdict.remedy
+            "this node is {}",
+            verdict.headline()
         );
         let mut findings = verdict.findings.clone();
         if Enrolment::read()?.is_some_and(|enrolment| enrolment.is_pod()) {

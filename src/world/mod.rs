@@ -18,7 +18,7 @@
 //! `probe`, and the real resolver in `names`.
 
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::future::Future;
 use std::io;

@@ -114,3 +114,36 @@ impl Planner {
 fn addresses(endpoints: &BTreeSet<Endpoint>) -> BTreeSet<SocketAddr> {
     endpoints.iter().map(|endpoint| endpoint.addr()).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn a_flood_of_orders_causes_few_visits_of_the_pods() {
+        let addresses = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 6443)));
+        let mut planner = Planner {
+            plan: watch::Sender::new(Arc::new(Plan {
+                apiservers: addresses.into(),
+                ..Plan::new("10.96.0.1:443".parse().unwrap())
+            })),
+            expiry: watch::Sender::new(Instant::now()),
+            orders: PodOrders::default(),
+            changes: TokenBucket::new(MAX_PLAN_CHANGES, POD_SEARCH_INTERVAL),
+        };
+        let (mut plans, mut changes) = (planner.plan.subscribe(), 0);
+        for round in 0..100 {
+            let avoided = [addresses[round % 2].into()].into();
+            planner.set_orders(
+                PodOrders {
+                    avoided,
+                    ..PodOrders::default()
+                },
+                POD_VISIT_INTERVAL,
+            );
+            planner.update();
+            changes += u32::from(plans.borrow_and_update().has_changed());
+        }
+        assert_eq!(changes, 12);
+    }
+}

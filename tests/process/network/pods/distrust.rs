@@ -67,7 +67,7 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
         let resets = watcher.streams().len() - 1;
         ensure!((1..=6).contains(&resets), "{resets} resets");
 
-        // Each change of the plan is a line in the log, and a visit of all pods.
+        // A flood of orders does not flood the log.
         let changes = || service.output().matches("steers pods from").count();
         let (began, before) = (Instant::now(), changes());
         for round in 0..500 {
