@@ -127,13 +127,6 @@ impl AdminBackend {
                 "check the configured addresses of all nodes",
             ));
         }
-        let looped = self.proxy.stats().looped_connections;
-        if looped > 0 {
-            all.push(Finding::warning(
-                format!("{looped} connections came back to this agent"),
-                "check whether an endpoint is another agent's listener",
-            ));
-        }
         // The agent keeps the last addresses. The root service finds out whether clients suffer.
         for (name, reason) in &self.unresolved.borrow().names {
             all.push(Finding::warning(

@@ -52,11 +52,8 @@ pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// endpoints.
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 
-/// From this percentage of `max-connections` on, the proxy asks the kernel whether a new client is
-/// root's. The question costs system calls, and the answer matters only at the limit.
-pub(crate) const MIN_USAGE_TO_IDENTIFY_CLIENTS: usize = 50;
 /// The percentage of `max-connections` that foreign connections may use. They need descriptors too,
-/// but must leave enough for the cluster's clients. Root may use as many again.
+/// but must leave enough for the cluster's clients.
 pub(crate) const MAX_FOREIGN_USAGE: usize = 25;
 
 // The wait queue.

@@ -192,7 +192,7 @@ impl Schedule {
         {
             RedirectState::NoApiserver
         } else if situation.usage >= 100 && self.has_old_path(situation.routing) {
-            // Without the old path, a full agent is the better choice: it still admits root.
+            // Without the old path, a full agent is the better choice: it admits a client whenever another leaves.
             RedirectState::NoRoom
         } else {
             return None;

@@ -138,7 +138,7 @@ impl AcceptLoop {
 }
 
 fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>) {
-    match shared.clients.admit(&*client) {
+    match shared.clients.admit() {
         Some(permit) => {
             let connection = Connection::of_client(client, Vec::new());
             tokio::spawn(serve(shared.clone(), connection.into(), permit));
@@ -182,7 +182,7 @@ mod tests {
     #[tokio::test]
     async fn the_task_of_a_connection_is_small() {
         let shared = Fixture::new(&[]).proxy.shared;
-        let permit = shared.clients.admit(&pair().0).expect("there is room");
+        let permit = shared.clients.admit().expect("there is room");
         let task = serve(
             shared,
             Connection::of_client(Box::new(pair().0), Vec::new()).into(),

@@ -13,7 +13,6 @@ use super::forward::ConnectionStats;
 use super::stats::RejectReason;
 use crate::engine::{Endpoint, policy};
 use crate::support::mutex::Mutex;
-use crate::world::Stream;
 
 /// Age that a connection may reach even if the drain ends first, so that a request that has just
 /// begun can finish.
@@ -43,14 +42,8 @@ struct Table {
     /// Clients that may be evicted, oldest first: they have neither sent a complete ClientHello nor
     /// been answered.
     silent: BTreeMap<u64, CancellationToken>,
-    /// Clients that are known to be root's, as kubelet is. They never give way to another user.
-    of_root: BTreeSet<u64>,
-    /// Clients that were not shown to be root's when the proxy asked, oldest first.
-    unprivileged: BTreeMap<u64, CancellationToken>,
     /// Clients that are passed on to their original destination.
     foreign: BTreeSet<u64>,
-    /// Those of them that are root's.
-    foreign_of_root: BTreeSet<u64>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
 }
 
@@ -92,48 +85,30 @@ impl Clients {
         })
     }
 
-    /// Issues a permit. At the limit, another client is evicted; [`None`] if none has to give way.
-    pub(super) fn admit(self: &Arc<Clients>, client: &dyn Stream) -> Option<ConnectionPermit> {
-        let is_root = self.identify(client);
+    /// Issues a permit. At the limit, the oldest silent client is evicted; [`None`] if there is none.
+    pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
         let mut table = self.table.lock();
         if self.is_full() {
-            let (id, evicted) = table.next_to_evict(is_root == Some(true))?;
+            let (_, evicted) = table.silent.pop_first()?;
             evicted.cancel();
-            let id = *id;
-            table.forget(id);
         } else {
             self.open.send_modify(|open| *open += 1);
         }
-        Some(self.issue_permit(&mut table, is_root))
+        Some(self.issue_permit(&mut table))
     }
 
     /// Issues a permit for a connection of the previous agent, even beyond the limit.
-    pub(super) fn admit_inherited(self: &Arc<Clients>, client: &dyn Stream) -> ConnectionPermit {
-        let is_root = self.identify(client);
+    pub(super) fn admit_inherited(self: &Arc<Clients>) -> ConnectionPermit {
         let mut table = self.table.lock();
         self.open.send_modify(|open| *open += 1);
-        self.issue_permit(&mut table, is_root)
+        self.issue_permit(&mut table)
     }
 
-    /// Whether a new client is root's; [`None`] while the limit is too far away to ask.
-    fn identify(&self, client: &dyn Stream) -> Option<bool> {
-        (self.usage() >= policy::MIN_USAGE_TO_IDENTIFY_CLIENTS).then(|| client.is_from_root())
-    }
-
-    fn issue_permit(
-        self: &Arc<Clients>,
-        table: &mut Table,
-        is_root: Option<bool>,
-    ) -> ConnectionPermit {
+    fn issue_permit(self: &Arc<Clients>, table: &mut Table) -> ConnectionPermit {
         let id = table.next_id;
         table.next_id += 1;
         let evicted = CancellationToken::new();
         table.silent.insert(id, evicted.clone());
-        if is_root == Some(true) {
-            table.of_root.insert(id);
-        } else if is_root == Some(false) {
-            table.unprivileged.insert(id, evicted.clone());
-        }
         ConnectionPermit {
             clients: self.clone(),
             id,
@@ -225,31 +200,6 @@ impl Clients {
     }
 }
 
-impl Table {
-    /// The oldest silent client gives way. For root, so does the newest client of another user,
-    /// because that user could otherwise keep kubelet out.
-    fn next_to_evict(&self, for_root: bool) -> Option<(&u64, &CancellationToken)> {
-        let silent = self
-            .silent
-            .iter()
-            .find(|(id, _)| !self.of_root.contains(id));
-        if silent.is_some() || !for_root {
-            return silent;
-        }
-        self.unprivileged
-            .last_key_value()
-            .or(self.silent.first_key_value())
-    }
-
-    fn forget(&mut self, id: u64) {
-        self.silent.remove(&id);
-        self.of_root.remove(&id);
-        self.foreign.remove(&id);
-        self.foreign_of_root.remove(&id);
-        self.unprivileged.remove(&id);
-    }
-}
-
 impl EndpointTraffic {
     fn totals(&self) -> Totals {
         self.open
@@ -270,9 +220,7 @@ impl ConnectionPermit {
     }
 
     /// Counts the connection as foreign. Returns false if that exceeds the limit of such connections.
-    /// Against root, only root's own connections count, so that no other user can keep root out.
-    pub(super) fn mark_foreign(&self, client: &dyn Stream) -> bool {
-        let is_root = client.is_from_root();
+    pub(super) fn mark_foreign(&self) -> bool {
         let limit = self
             .clients
             .max_connections
@@ -280,10 +228,6 @@ impl ConnectionPermit {
             .div_ceil(100);
         let mut table = self.clients.table.lock();
         table.foreign.insert(self.id);
-        if is_root {
-            table.foreign_of_root.insert(self.id);
-            return table.foreign_of_root.len() <= limit;
-        }
         table.foreign.len() <= limit
     }
 
@@ -324,7 +268,8 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut table = self.clients.table.lock();
-        table.forget(self.id);
+        table.silent.remove(&self.id);
+        table.foreign.remove(&self.id);
         // An evicted client has already passed its share of the limit to the new client.
         if !self.evicted.is_cancelled() {
             self.clients.open.send_modify(|open| *open -= 1);

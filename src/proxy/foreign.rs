@@ -32,7 +32,7 @@ pub(super) async fn dial(
     if owner(shared, destination, addressee).await == Owner::Cluster || client.is_from_own_user() {
         return Ok(None);
     }
-    if !permit.mark_foreign(client) {
+    if !permit.mark_foreign() {
         return Err(RejectReason::ForeignLimit);
     }
     permit.protect();

@@ -12,7 +12,6 @@
 //!    If a redirected client is not this cluster's, `foreign` takes the place of steps 3 and 4.
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
 //!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays, and
-//!    `loop_guard` detects connections that come back to this agent.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
 //!    races again.
 //! 5. `forward` copies bytes in both directions. `reset` carries out the engine's orders to reset
@@ -56,7 +55,6 @@ mod events;
 mod foreign;
 pub(crate) mod forward;
 pub(crate) mod handover;
-mod loop_guard;
 mod race;
 mod replay_budget;
 mod replay_buffer;
@@ -111,7 +109,6 @@ impl Proxy {
             wait_queue: WaitQueue::new(),
             replay_budget: ReplayBudget::default(),
             clients: Clients::new(max_connections),
-            loop_guard: Arc::default(),
             paused: Mutex::default(),
         });
         shared.start_reporting();
@@ -203,10 +200,7 @@ impl Proxy {
     /// on the way.
     pub(crate) fn resume(&self, connections: Vec<Connection>, lost: u32) {
         for connection in connections {
-            let permit = self
-                .shared
-                .clients
-                .admit_inherited(&*connection.client.stream);
+            let permit = self.shared.clients.admit_inherited();
             if connection.upstream.is_some() {
                 permit.protect();
             }

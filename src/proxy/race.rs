@@ -40,7 +40,6 @@ use super::ProxyState;
 use super::attempt::{Attempt, AttemptEvent};
 use super::client_hello::{ALERT, HANDSHAKE};
 use super::dial::{Dial, DialTarget, Dials};
-use super::loop_guard::LoopEntry;
 use super::replay_buffer::ReplayBuffer;
 use super::stats::DialOutcome;
 use crate::engine::event::HealthState;
@@ -73,8 +72,6 @@ pub(super) struct ClientContext<'a> {
     pub(super) replays: u32,
     /// The client does not wait in the queue any longer than this.
     pub(super) wait_deadline: Instant,
-    /// The entry of the current race, if the client sent a ClientHello.
-    pub(super) loop_entry: Option<LoopEntry>,
 }
 
 pub(super) struct Race<'a, 'c, 'n> {
@@ -150,9 +147,6 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let order = routing.order(|below| rand::random_range(0..below.max(1)));
         let mut candidates: Vec<DialTarget> = order.into_iter().map(DialTarget::from).collect();
         candidates.retain(|next| !self.has_tried(next.endpoint));
-        if let Some(entry) = &self.context.loop_entry {
-            entry.prefer_others(&mut candidates);
-        }
         self.candidates = candidates.into();
     }
 
@@ -300,9 +294,6 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.candidates.retain(|next| next.endpoint != endpoint);
         if !self.has_tried(endpoint) {
             self.tried.push((endpoint, state));
-        }
-        if let Some(entry) = &mut self.context.loop_entry {
-            entry.record_forwarded(endpoint);
         }
         self.attempts.push(Attempt::new(dial.candidate, stream));
         self.wants_connection = false;

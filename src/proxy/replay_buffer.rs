@@ -111,11 +111,6 @@ impl ReplayBuffer {
         self.hello.addressee()
     }
 
-    /// The complete ClientHello; empty until the ClientHello is complete.
-    pub(super) fn complete_hello(&self) -> &[u8] {
-        self.bytes.get(..self.hello.length()).unwrap_or_default()
-    }
-
     /// The bytes from this position on, as far as they have arrived.
     pub(super) fn bytes_from(&self, position: usize) -> &[u8] {
         self.bytes

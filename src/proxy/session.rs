@@ -18,7 +18,6 @@ use super::dial::Dials;
 use super::foreign;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
 use super::handover::{Connection, Route, Side};
-use super::loop_guard::LoopEntry;
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
@@ -49,8 +48,7 @@ enum Hangup {
 
 /// A connection whose bytes are only forwarded from now on.
 struct Established {
-    endpoint: Endpoint,
-    is_foreign: bool,
+    route: Route,
     stats: Arc<ConnectionStats>,
     pair: Pair,
 }
@@ -81,21 +79,20 @@ pub(super) async fn serve(
 }
 
 impl Established {
-    fn inherited(shared: &ProxyState, pair: Pair, route: Route) -> Established {
+    fn new(shared: &ProxyState, pair: Pair, route: Route) -> Established {
         let mut stats = ConnectionStats::new(shared.clock);
         stats.is_http2 = route.is_http2;
         Established {
-            endpoint: route.endpoint,
-            is_foreign: route.is_foreign,
+            route,
             stats: Arc::new(stats),
             pair,
         }
     }
 
     async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
-        let (endpoint, stats) = (self.endpoint, &self.stats);
+        let (endpoint, stats) = (self.route.endpoint, &self.stats);
         // Evictions and moves reach only the connections that are listed.
-        let _listed = (!self.is_foreign).then(|| permit.forwarding(endpoint, stats.clone()));
+        let _listed = (!self.route.is_foreign).then(|| permit.forwarding(endpoint, stats.clone()));
         let result = tokio::select! {
             // First, so that a reset that was requested is not handed over.
             biased;
@@ -114,12 +111,7 @@ impl Established {
             (Some(_), _) => {}
             (None, _) => {
                 let [client, upstream] = self.pair.pause();
-                let route = Route {
-                    endpoint,
-                    is_http2: stats.is_http2,
-                    is_foreign: self.is_foreign,
-                };
-                let upstream = Some((upstream, route));
+                let upstream = Some((upstream, self.route));
                 shared.paused.lock().push(Connection { client, upstream });
             }
         }
@@ -137,13 +129,9 @@ async fn establish(
     if let Some((upstream, route)) = upstream {
         if route.is_foreign {
             // An inherited connection continues even beyond the limit.
-            permit.mark_foreign(&*client.stream);
+            permit.mark_foreign();
         }
-        return Some(Established::inherited(
-            shared,
-            Pair::new(client, upstream),
-            route,
-        ));
+        return Some(Established::new(shared, Pair::new(client, upstream), route));
     }
     let (mut buffer, mut client) = (ReplayBuffer::new(client.unsent), client.stream);
     let found = tokio::select! {
@@ -155,12 +143,13 @@ async fn establish(
         Ok(Server::Upstream(winner)) => winner,
         Ok(Server::Foreign(endpoint, server)) => {
             let client = Side::new(client, buffer.bytes_from(0).to_vec());
-            return Some(Established {
+            let pair = Pair::new(client, Side::new(server, Vec::new()));
+            let route = Route {
                 endpoint,
+                is_http2: false,
                 is_foreign: true,
-                stats: Arc::new(ConnectionStats::new(shared.clock)),
-                pair: Pair::new(client, Side::new(server, Vec::new())),
-            });
+            };
+            return Some(Established::new(shared, pair, route));
         }
         Err(Hangup::Close) => return None,
         Err(Hangup::Reset) => {
@@ -176,16 +165,16 @@ async fn establish(
     permit.protect();
     let client = Side::new(client, buffer.bytes_from(winner.forwarded).to_vec());
     let upstream = Side::new(winner.stream, winner.answer.unwrap_or_default());
-    let mut stats = ConnectionStats::new(shared.clock);
-    stats.is_http2 = buffer.offers_http2();
-    stats.count_to_client(upstream.unsent.len());
-    stats.count_to_upstream(winner.forwarded);
-    Some(Established {
+    let route = Route {
         endpoint: winner.candidate.endpoint,
+        is_http2: buffer.offers_http2(),
         is_foreign: false,
-        stats: Arc::new(stats),
-        pair: Pair::new(client, upstream),
-    })
+    };
+    let answered = upstream.unsent.len();
+    let established = Established::new(shared, Pair::new(client, upstream), route);
+    established.stats.count_to_client(answered);
+    established.stats.count_to_upstream(winner.forwarded);
+    Some(established)
 }
 
 /// Reads the ClientHello and races until an upstream answers, unless the connection is foreign.
@@ -226,7 +215,6 @@ async fn find_upstream(
             buffer,
             replays: 0,
             wait_deadline,
-            loop_entry: None,
         },
     );
     if has_hello {
@@ -246,7 +234,6 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
     loop {
         // Read before the race, so that a release during the race is not missed.
         let releases = shared.wait_queue.releases();
-        context.loop_entry = enter_loop_guard(shared, &mut context).await?;
         match Race::new(shared, &mut context, &mut dials).run().await {
             RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner)),
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
@@ -254,7 +241,6 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
             RaceOutcome::Handover => return Err(Hangup::Handover),
             RaceOutcome::NoUpstreamLeft => {}
         }
-        context.loop_entry = None;
         // The client keeps its slot over all races, so that a full queue never rejects a client
         // that has already waited.
         if slot.is_none() {
@@ -273,30 +259,6 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
             () = poll_fn(|cx| dials.poll_late(cx)) => {}
             () = slot.wait(releases) => {}
         }
-    }
-}
-
-/// Registers the client's ClientHello with the loop guard, and waits until the race may start.
-/// [`None`] for a client without a ClientHello.
-async fn enter_loop_guard(
-    shared: &Arc<ProxyState>,
-    context: &mut ClientContext<'_>,
-) -> Result<Option<LoopEntry>, Hangup> {
-    if !context.buffer.has_complete_hello() {
-        return Ok(None);
-    }
-    let (mut entry, is_loop) = shared.loop_guard.enter(context.buffer.complete_hello());
-    if is_loop {
-        shared.loop_guard.warn_once();
-        shared.stats.count(|counts| counts.looped_connections += 1);
-    }
-    let deadline = context.wait_deadline;
-    tokio::select! {
-        biased;
-        () = entry.acquire() => Ok(Some(entry)),
-        () = shared.clients.handover.cancelled() => Err(Hangup::Handover),
-        () = closed_by_client(context) => Err(Hangup::Close),
-        () = tokio::time::sleep_until(deadline) => reject(shared, RejectReason::QueueTimeout),
     }
 }
 

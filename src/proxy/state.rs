@@ -6,7 +6,6 @@ use tokio::sync::{mpsc, watch};
 
 use super::clients::Clients;
 use super::handover::Connection;
-use super::loop_guard::LoopGuard;
 use super::replay_budget::ReplayBudget;
 use super::stats::{DialOutcome, Stats, UpstreamCounts};
 use super::wait_queue::WaitQueue;
@@ -28,7 +27,6 @@ pub(super) struct ProxyState {
     pub(super) wait_queue: Arc<WaitQueue>,
     pub(super) replay_budget: ReplayBudget,
     pub(super) clients: Arc<Clients>,
-    pub(super) loop_guard: Arc<LoopGuard>,
     /// Filled by [`Proxy::pause`](super::Proxy::pause).
     pub(super) paused: Mutex<Vec<Connection>>,
 }

@@ -34,8 +34,7 @@ label_values! {
         /// The client sent no complete ClientHello in time, or something else than TLS that no
         /// upstream answered. Its connection was closed.
         Silent = "silent",
-        /// The connection limit was reached, and this client was silent, or gave way to a client of
-        /// root. Its connection was reset.
+        /// The connection limit was reached, and this client was silent. Its connection was reset.
         Evicted = "evicted",
         /// The connection limit was reached, and no client was silent. The new connection was
         /// reset.
@@ -73,8 +72,6 @@ pub(crate) struct ProxyStats {
     pub clients_waiting: u32,
     /// ClientHellos that were replayed because an upstream was silent.
     pub replays: u64,
-    /// Connections that came back to this agent.
-    pub looped_connections: u64,
     /// Foreign connections whose original destination was dialled.
     pub foreign_dials: u64,
     /// Foreign connections now.

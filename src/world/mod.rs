@@ -209,12 +209,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
     /// Makes the drop of this stream send an RST in place of a FIN.
     fn reset_on_drop(&mut self);
 
-    /// Whether root on this machine is known to own the other end of this accepted connection.
-    fn is_from_root(&self) -> bool {
-        false
-    }
-
-    /// As [`Stream::is_from_root`], for the user of this process.
+    /// Whether the user of this process is known to own the other end of this accepted connection.
     fn is_from_own_user(&self) -> bool {
         false
     }

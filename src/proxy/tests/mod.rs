@@ -5,7 +5,6 @@ use super::testing::*;
 mod events;
 mod handover;
 mod limits;
-mod loops;
 mod moves;
 mod race;
 mod replay;

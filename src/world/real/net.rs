@@ -314,10 +314,6 @@ impl Stream for RealStream {
         let _ = self.0.set_zero_linger();
     }
 
-    fn is_from_root(&self) -> bool {
-        self.client_user() == Some(0)
-    }
-
     fn is_from_own_user(&self) -> bool {
         self.client_user() == Some(rustix::process::geteuid().as_raw())
     }

@@ -89,28 +89,6 @@ fn foreign_connections_have_their_own_limit_and_survive_a_restart() -> Result<()
 }
 
 #[test]
-fn a_user_at_the_limit_of_foreign_connections_does_not_keep_root_out() -> Result<()> {
-    in_namespace_as_root(async {
-        let (mut node, _dns) = node().await?;
-        node.agent = node.agent.flag("--max-connections", "12");
-        let _service = node.load().await?;
-        let agent = node.agent.start_ready(&[11]).await?;
-        let hello = client_hello_for("other.example")?;
-        wait_for_apiserver(ECHO_V4, "kubernetes").await?;
-        let mut held = Vec::new();
-        eventually(async || {
-            let mut client = dial_as_nobody(ECHO_V4.parse()?).await?;
-            let echo = check_echo(&mut client, &hello).await;
-            held.push(client);
-            ensure!(echo.is_err() && agent.metric(OPEN).await? == 3.0);
-            Ok(())
-        })
-        .await?;
-        pass_on(&agent, ECHO_V4, &hello).await.map(drop)
-    })
-}
-
-#[test]
 fn a_client_of_one_apiservers_address_reaches_no_other_apiserver() -> Result<()> {
     in_namespace_as_root(async {
         let (mut node, _dns) = node().await?;

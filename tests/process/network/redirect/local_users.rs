@@ -57,32 +57,6 @@ async fn connect_as_nobody(to: SocketAddr) -> Result<TcpStream> {
 }
 
 #[test]
-fn a_user_who_fills_the_agent_does_not_keep_root_out() -> Result<()> {
-    in_namespace_as_root(async {
-        let mut node = Node::new(LOAD_BALANCER).await?;
-        node.agent = node.agent.flag("--max-connections", "8");
-        let (_service, agent) = start(&node).await?;
-        agent.wait_until_idle(TIMEOUT).await?;
-        let mut held = Vec::new();
-        // Each check of the root service takes a place for a moment, so a refusal can come early.
-        eventually(async || {
-            if let Ok(stream) = connect_as_nobody(agent.proxy).await {
-                held.push(stream);
-                anyhow::bail!("the agent has accepted {} connections", held.len());
-            }
-            ensure!(held.len() >= 8, "refused after {} connections", held.len());
-            Ok(())
-        })
-        .await?;
-        sleep(EXPIRED).await;
-        wait_for_path(LOAD_BALANCER, Path::Agent).await?;
-        let evicted = agent.metric_with("prismesh_client_rejections_total", "evicted");
-        ensure!(evicted.await? >= 1.0);
-        Ok(())
-    })
-}
-
-#[test]
 fn the_many_sockets_of_a_user_do_not_delay_the_reset_of_roots() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
