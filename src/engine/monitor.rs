@@ -26,7 +26,7 @@ use super::latency::Latency;
 use super::membership::Entry;
 use super::pinger::Pinger;
 use super::readiness::Readiness;
-use super::selection::{Candidate, Distance, Score};
+use super::selection::{Candidate, Distance, Locality, Path, Score};
 use super::{Endpoint, EndpointTag, Moment};
 
 const MAX_HANDSHAKE_BURST: u32 = 5;
@@ -231,16 +231,24 @@ impl Monitor {
         });
         Candidate {
             endpoint: self.endpoint,
-            state,
+            class: Score {
+                state,
+                is_readiness_unknown,
+                is_silent: has_timed_out || self.pinger.history.unanswered() > 0,
+                path: Path::of(&self.entry.sources),
+                is_slow: self.is_slow(),
+                locality: if self.entry.is_local() {
+                    Locality::Local
+                } else {
+                    Locality::Remote
+                },
+                distance: Distance::Unmeasured,
+            },
             is_answering: self.is_answering(),
-            is_readiness_unknown,
-            is_silent: has_timed_out || self.pinger.history.unanswered() > 0,
-            is_slow: self.is_slow(),
             sources: self.entry.sources.clone(),
             rtt: self.latency.estimate(),
             own_rtt: self.latency.own_estimate(),
-            was_ranked: last.is_some_and(|last| last.distance != Distance::Unmeasured),
-            was_near: last.is_some_and(|last| last.distance == Distance::Near),
+            last_distance: last.map_or(Distance::Unmeasured, |last| last.distance),
         }
     }
 

@@ -175,7 +175,7 @@ pub(super) fn is_load_balancer(sources: &[Source]) -> bool {
 impl Path {
     /// The load balancer is the path only to an endpoint that no other source names as an
     /// apiserver.
-    fn of(sources: &[Source]) -> Path {
+    pub(super) fn of(sources: &[Source]) -> Path {
         let is_direct = |source: &Source| {
             matches!(
                 source,
@@ -208,41 +208,17 @@ pub(crate) enum Distance {
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) endpoint: Endpoint,
-    pub(super) state: HealthState,
+    /// The score while the distance is [`Distance::Unmeasured`]. Only endpoints of the same class are
+    /// compared by distance.
+    pub(super) class: Score,
     pub(super) is_answering: bool,
-    /// The endpoint is `ready`, but answers probes with 401 or 403.
-    pub(super) is_readiness_unknown: bool,
-    pub(super) is_silent: bool,
-    pub(super) is_slow: bool,
     pub(super) sources: Vec<Source>,
     pub(super) rtt: Option<Duration>,
     /// The round trip from this node's own samples alone. Only this one sets the timeouts of
     /// clients, because other nodes may report any value.
     pub(super) own_rtt: Option<Duration>,
-    /// The last ranking had a measured round trip for the endpoint, and the same state.
-    pub(super) was_ranked: bool,
-    /// The last ranking also placed the endpoint in the latency band.
-    pub(super) was_near: bool,
-}
-
-impl Candidate {
-    /// All of the score but the distance. Only endpoints of the same class are compared by
-    /// distance.
-    fn class(&self) -> (HealthState, bool, bool, Path, bool, Locality) {
-        let locality = if self.sources.contains(&Source::Local) {
-            Locality::Local
-        } else {
-            Locality::Remote
-        };
-        (
-            self.state,
-            self.is_readiness_unknown,
-            self.is_silent,
-            Path::of(&self.sources),
-            self.is_slow,
-            locality,
-        )
-    }
+    /// The distance in the last ranking, if the endpoint had the same state then.
+    pub(super) last_distance: Distance,
 }
 
 /// Ranks the candidates. Returns the routing, and the score of each of its upstreams in the same
@@ -266,37 +242,29 @@ pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
 }
 
 fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
-    let same_class = all
+    let nearest = all
         .iter()
-        .filter(|other| other.class() == candidate.class());
-    let measured = same_class.filter_map(|other| Some((other.rtt?, other.was_ranked)));
-    let lowest = measured.min_by_key(|(rtt, was_ranked)| (*rtt, !was_ranked));
-    let distance = match (candidate.rtt, lowest) {
-        // A candidate keeps its place in the band only if the nearest endpoint was known when it
-        // got this place.
-        (Some(rtt), Some((lowest, was_ranked)))
-            if is_in_band(rtt, lowest, candidate.was_near && was_ranked) =>
-        {
-            Distance::Near
-        }
-        (Some(rtt), _) => Distance::Far(rtt),
-        (None, _) => Distance::Unmeasured,
+        .filter(|other| other.class == candidate.class)
+        .filter_map(|other| Some((other.rtt?, other.last_distance)))
+        .min();
+    let (Some(rtt), Some((lowest, last_of_nearest))) = (candidate.rtt, nearest) else {
+        return candidate.class;
     };
-    let (state, is_readiness_unknown, is_silent, path, is_slow, locality) = candidate.class();
-    Score {
-        state,
-        is_readiness_unknown,
-        is_silent,
-        path,
-        is_slow,
-        locality,
-        distance,
-    }
-}
-
-fn is_in_band(rtt: Duration, lowest: Duration, was_near: bool) -> bool {
+    // A candidate keeps its place in the band only if the nearest endpoint was known when it got
+    // this place.
+    let was_near =
+        candidate.last_distance == Distance::Near && last_of_nearest != Distance::Unmeasured;
     let band = band(lowest);
-    rtt <= if was_near { band.leave } else { band.enter }
+    let limit = if was_near { band.leave } else { band.enter };
+    let distance = if rtt <= limit {
+        Distance::Near
+    } else {
+        Distance::Far(rtt)
+    };
+    Score {
+        distance,
+        ..candidate.class
+    }
 }
 
 /// The limits of the latency band. They differ so that noise does not move an upstream in and out
@@ -349,7 +317,7 @@ fn attempt_delay(rtt: Option<Duration>) -> Duration {
 fn upstream(candidate: &Candidate, group: u32) -> Upstream {
     Upstream {
         endpoint: candidate.endpoint,
-        state: candidate.state,
+        state: candidate.class.state,
         is_answering: candidate.is_answering,
         group,
         rtt: candidate.rtt,
@@ -374,16 +342,20 @@ mod tests {
     fn candidate(last: u8, rtt_ms: Option<f64>) -> Candidate {
         Candidate {
             endpoint: std::net::SocketAddr::from(([10, 0, 0, last], 6443)).into(),
-            state: HealthState::Ready,
+            class: Score {
+                state: HealthState::Ready,
+                is_readiness_unknown: false,
+                is_silent: false,
+                path: Path::Direct,
+                is_slow: false,
+                locality: Locality::Remote,
+                distance: Distance::Unmeasured,
+            },
             is_answering: true,
-            is_readiness_unknown: false,
-            is_silent: false,
-            is_slow: false,
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),
             own_rtt: None,
-            was_ranked: true,
-            was_near: false,
+            last_distance: Distance::Far(Duration::MAX),
         }
     }
 
@@ -446,7 +418,7 @@ mod tests {
     #[test]
     fn a_distant_ready_endpoint_outranks_a_near_suspect_one() {
         let mut near = candidate(1, Some(0.1));
-        near.state = HealthState::Suspect;
+        near.class.state = HealthState::Suspect;
         let (routing, _) = rank(&[near, candidate(2, Some(80.0))]);
         assert_eq!(ranked(&routing), [2, 1]);
     }
@@ -454,21 +426,21 @@ mod tests {
     #[test]
     fn among_ready_endpoints_the_local_one_is_first_the_load_balancer_last() {
         let mut local = candidate(1, Some(5.0));
-        local.sources = vec![Source::Local];
+        local.class.locality = Locality::Local;
         let mut load_balancer = candidate(2, Some(0.1));
-        load_balancer.sources = vec![Source::LoadBalancer];
+        load_balancer.class.path = Path::LoadBalancer;
         let mut down = candidate(4, Some(0.1));
-        down.state = HealthState::Down;
+        down.class.state = HealthState::Down;
         let (routing, _) = rank(&[down, load_balancer, candidate(3, Some(90.0)), local]);
         assert_eq!(ranked(&routing), [1, 3, 2, 4]);
     }
 
     #[test]
     fn of_failing_endpoints_a_silent_one_is_last() {
-        let failing = |last, rtt_ms, is_silent| Candidate {
-            state: HealthState::Down,
-            is_silent,
-            ..candidate(last, Some(rtt_ms))
+        let failing = |last, rtt_ms, is_silent| {
+            let mut one = candidate(last, Some(rtt_ms));
+            (one.class.state, one.class.is_silent) = (HealthState::Down, is_silent);
+            one
         };
         let (routing, _) = rank(&[failing(1, 0.1, true), failing(2, 90.0, false)]);
         assert_eq!(ranked(&routing), [2, 1]);
@@ -502,14 +474,14 @@ mod tests {
             rank(&[near.clone(), edge.clone()]).1[1].distance,
             Distance::Far(Duration::from_millis(18))
         );
-        edge.was_near = true;
+        edge.last_distance = Distance::Near;
         assert_eq!(rank(&[near, edge]).1[1].distance, Distance::Near);
     }
 
     #[test]
     fn a_newly_measured_nearest_endpoint_resets_the_membership_in_the_band() {
         let (mut newcomer, mut edge) = (candidate(1, Some(10.0)), candidate(2, Some(18.0)));
-        (newcomer.was_ranked, edge.was_near) = (false, true);
+        (newcomer.last_distance, edge.last_distance) = (Distance::Unmeasured, Distance::Near);
         assert_eq!(
             rank(&[newcomer, edge]).1[1].distance,
             Distance::Far(Duration::from_millis(18))
