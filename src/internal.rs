@@ -72,9 +72,9 @@ pub mod service {
 
 pub mod world {
     pub use crate::world::{
-        AckState, BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup,
-        LookupCallback, Net, PingConnection, PingHandshake, Prober, Received, RemoteEnd,
-        ResolveError, Resolver, Store, Stream, WallClock, World,
+        AckState, BoxFuture, Clock, Datagram, DatagramSocket, Listener, Lookup, Net,
+        PingConnection, PingHandshake, Prober, Received, RemoteEnd, Resolver, Store, Stream,
+        WallClock, World,
     };
 
     pub mod connection_error {

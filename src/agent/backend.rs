@@ -137,7 +137,6 @@ pub(super) struct AdminBackend {
     pub(super) verdict_wanted: Notify,
     pub(super) rejections: Arc<admin::Rejections>,
     pub(super) store: Arc<RetryingStore>,
-    pub(super) names_task: Arc<Supervised>,
     pub(super) admin_task: Arc<Supervised>,
 }
 
@@ -207,7 +206,7 @@ impl AdminBackend {
         let gossip = self.gossip.get().map(Gossip::task);
         gossip
             .into_iter()
-            .chain([&*self.names_task, &*self.admin_task, &self.store.task])
+            .chain([&*self.admin_task, &self.store.task])
     }
 }
 

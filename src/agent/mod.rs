@@ -199,7 +199,6 @@ impl Agent {
             verdict_wanted: Notify::new(),
             rejections: Arc::default(),
             store,
-            names_task: names.task.clone(),
             admin_task: Arc::new(Supervised::new("admin")),
         });
         let agent = Agent {

@@ -124,7 +124,7 @@ pub async fn run(
         datagram: Arc::new(real::RealDatagram),
         net,
         prober: prober.clone(),
-        resolver: Arc::new(SystemResolver::default()),
+        resolver: Arc::new(SystemResolver),
         store,
         wall,
         clock,

@@ -128,7 +128,7 @@ impl AdminBackend {
             ));
         }
         // The agent keeps the last addresses. The root service finds out whether clients suffer.
-        for (name, reason) in &self.unresolved.borrow().names {
+        for (name, reason) in &*self.unresolved.borrow() {
             all.push(Finding::warning(
                 format!("{name} cannot be resolved: {reason}"),
                 "check /etc/hosts and each server in /etc/resolv.conf",

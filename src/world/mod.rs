@@ -19,7 +19,6 @@
 
 use std::any::Any;
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -313,72 +312,20 @@ pub trait Prober: Send + Sync {
 
 /// Seam: name resolution.
 pub trait Resolver: Send + Sync {
-    /// Resolves a name in both address families at once. Ends by itself, even if no name server
-    /// answers.
-    ///
-    /// `found` is called with the answer of each family as soon as it is known, at most once for
-    /// each family: IPv4 addresses do not wait for an IPv6 answer that may never arrive.
-    ///
-    /// # Errors
-    /// Why there is no answer for the families for which `found` was not called.
-    fn lookup<'a>(
-        &'a self,
-        name: &'a str,
-        found: LookupCallback<'a>,
-    ) -> BoxFuture<'a, Result<(), ResolveError>>;
+    /// Resolves a name in both address families. Ends by itself, even if no name server answers.
+    fn lookup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Lookup>>;
 }
 
-/// Receives the answer of one address family.
-pub type LookupCallback<'a> = &'a (dyn Fn(Family, Result<Lookup, ResolveError>) + Send + Sync);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
-    V4,
-    V6,
-}
-
-impl Family {
-    pub const ALL: [Family; 2] = [Family::V4, Family::V6];
-
-    pub fn of(ip: IpAddr) -> Family {
-        if ip.is_ipv4() { Family::V4 } else { Family::V6 }
-    }
-
-    /// The name for logs and status output.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Family::V4 => "IPv4",
-            Family::V6 => "IPv6",
-        }
-    }
-}
-
-/// The addresses of a name in one family.
+/// The addresses of a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lookup {
-    /// Empty if the name exists without an address of this family.
+    /// Sorted, and not empty.
     pub addrs: Vec<IpAddr>,
     /// How long the answer may be used before the name is resolved again.
     pub ttl: Duration,
     /// The answer lists all addresses, as a hosts file does. A DNS answer may be a subset that
     /// changes from answer to answer.
     pub complete: bool,
-}
-
-/// Why a name could not be resolved. Addresses that are already known remain valid.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum ResolveError {
-    #[error("there is no such name")]
-    NoSuchName,
-    #[error("the name has no address")]
-    NoAddress,
-    #[error("no answer")]
-    NoAnswer,
-    #[error("no answer within {} s", .0.as_secs())]
-    TimedOut(Duration),
-    /// An error of one implementation, such as the failures of its name servers.
-    #[error(transparent)]
-    Other(Arc<dyn Error + Send + Sync>),
 }
 
 /// How long work that can go on without a file waits for the disk.

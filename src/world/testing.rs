@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
-    BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, PingHandshake, Prober,
-    ResolveError, Resolver, Store, Stream, WallClock,
+    BoxFuture, Datagram, DatagramSocket, Listener, Lookup, Net, PingHandshake, Prober, Resolver,
+    Store, Stream, WallClock,
 };
 use crate::engine::event::{ProbeRequest, ProbeResult};
 
@@ -58,11 +58,7 @@ impl Prober for Unused {
 }
 
 impl Resolver for Unused {
-    fn lookup<'a>(
-        &'a self,
-        _: &'a str,
-        _: LookupCallback<'a>,
-    ) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(&'a self, _: &'a str) -> BoxFuture<'a, io::Result<Lookup>> {
         Box::pin(std::future::pending())
     }
 }

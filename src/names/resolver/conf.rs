@@ -1,116 +1,36 @@
-//! The parser for resolv.conf(5). It follows glibc.
-//!
-//! hickory's parser drops a whole line for one byte that is not UTF-8, even in a comment, and loses
-//! the interface of a link-local name server.
+//! The parser for resolv.conf(5).
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
-use std::time::Duration;
+use std::io::{self, Read};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 
-use hickory_resolver::net::NetError;
 use hickory_resolver::proto::rr::Name;
 use nix::net::if_::if_nametoindex;
-use tokio::time::Instant;
 
-use crate::support::mutex::Mutex;
-use crate::world::Family;
-
-/// glibc uses only three servers. More servers cost nothing while the first servers answer.
-const MAX_SERVERS: usize = 8;
-/// glibc has no limit.
+const DNS_PORT: u16 = 53;
+const MAX_FILE_BYTES: u64 = 64 << 10;
 const MAX_SEARCH_DOMAINS: usize = 32;
-/// After a name server has failed to answer, look-ups still ask that server, but for this long they
-/// do not wait for its answers.
-const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(60);
-/// The limit of glibc.
+// The limits of Go and glibc.
+const MAX_SERVERS: usize = 3;
 const MAX_NDOTS: usize = 15;
 
 #[derive(Debug)]
 pub(super) struct Conf {
-    pub(super) servers: Vec<Server>,
+    pub(super) servers: Vec<SocketAddr>,
     domains: Vec<Name>,
     ndots: usize,
     /// Use TCP only.
     pub(super) use_vc: bool,
-    /// Do not ask for IPv6 addresses.
-    pub(super) no_aaaa: bool,
-}
-
-#[derive(Debug)]
-pub(super) struct Server {
-    ip: IpAddr,
-    /// The interface of a link-local address, by name or number. The interface is looked up for
-    /// each question, because interfaces come and go.
-    scope: Option<String>,
-    port: u16,
-    /// By address family: the answers of this server are not awaited before this time.
-    unresponsive_until: Mutex<[Option<Instant>; 2]>,
-}
-
-impl Server {
-    pub(super) fn new(ip: IpAddr, port: u16) -> Server {
-        Server {
-            ip,
-            scope: None,
-            port,
-            unresponsive_until: Mutex::default(),
-        }
-    }
-
-    /// Records whether the server has answered a question of this family. Some firewalls drop only
-    /// questions for IPv6 addresses.
-    pub(super) fn record_response(&self, family: Family, has_answered: bool) {
-        let until = (!has_answered).then(|| Instant::now() + UNRESPONSIVE_PERIOD);
-        self.unresponsive_until.lock()[family as usize] = until;
-    }
-
-    /// Whether the server has lately failed to answer a question of this family.
-    pub(super) fn is_unresponsive(&self, family: Family) -> bool {
-        let until = self.unresponsive_until.lock()[family as usize];
-        until.is_some_and(|until| until > Instant::now())
-    }
-
-    /// Fails if the interface of a link-local address does not exist.
-    pub(super) fn address(&self) -> Result<SocketAddr, NetError> {
-        let (IpAddr::V6(ip), Some(scope)) = (self.ip, &self.scope) else {
-            return Ok(SocketAddr::new(self.ip, self.port));
-        };
-        let index = scope.parse().or_else(|_| if_nametoindex(scope.as_str()));
-        let index = index.map_err(|error| format!("interface {scope}: {error}"))?;
-        Ok(SocketAddrV6::new(ip, self.port, 0, index).into())
-    }
-
-    /// Parses `IP` or `IP%INTERFACE`.
-    fn parse(text: &str, port: u16) -> Option<Server> {
-        let Some((ip, scope)) = text.split_once('%') else {
-            return Some(Server::new(text.parse().ok()?, port));
-        };
-        let ip: Ipv6Addr = ip.parse().ok()?;
-        (!scope.is_empty()).then(|| Server {
-            scope: Some(scope.to_owned()),
-            ..Server::new(ip.into(), port)
-        })
-    }
-}
-
-impl std::fmt::Display for Server {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.scope {
-            None => self.ip.fmt(f),
-            Some(scope) => write!(f, "{}%{scope}", self.ip),
-        }
-    }
 }
 
 impl Conf {
     /// Parses the file. `own_domain` is the domain of this machine's name, which is the default
     /// search domain.
-    pub(super) fn parse(text: &[u8], own_domain: Option<&str>, port: u16) -> Conf {
+    pub(super) fn parse(text: &[u8], own_domain: Option<&str>) -> Conf {
         let mut conf = Conf {
             servers: Vec::new(),
             domains: Vec::new(),
             ndots: 1,
             use_vc: false,
-            no_aaaa: false,
         };
         let mut domains = None;
         for line in text.split(|byte| *byte == b'\n') {
@@ -119,9 +39,7 @@ impl Conf {
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let mut words = line.split_ascii_whitespace();
             match words.next() {
-                Some("nameserver") => conf
-                    .servers
-                    .extend(words.next().and_then(|word| Server::parse(word, port))),
+                Some("nameserver") => conf.servers.extend(words.next().and_then(parse_server)),
                 Some("domain") => {
                     domains = Some(words.take(1).map(str::to_owned).collect::<Vec<_>>());
                 }
@@ -131,8 +49,7 @@ impl Conf {
             }
         }
         if conf.servers.is_empty() {
-            conf.servers
-                .push(Server::new(Ipv4Addr::LOCALHOST.into(), port));
+            conf.servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
         }
         conf.servers.truncate(MAX_SERVERS);
         let domains =
@@ -154,7 +71,6 @@ impl Conf {
                     .map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS));
             }
             ("use-vc", _) => self.use_vc = true,
-            ("no-aaaa", _) => self.no_aaaa = true,
             // Timeouts and attempts are constants of this resolver, each question has its own
             // socket, and `rotate` would only spread load.
             _ => {}
@@ -162,7 +78,7 @@ impl Conf {
     }
 
     /// The names to ask for, in the order of preference.
-    pub(super) fn candidates(&self, name: &str) -> Result<Vec<Name>, NetError> {
+    pub(super) fn candidates(&self, name: &str) -> io::Result<Vec<Name>> {
         let as_it_is = absolute(name)?;
         if name.ends_with('.') {
             return Ok(vec![as_it_is]);
@@ -186,10 +102,31 @@ impl Conf {
     }
 }
 
+pub(super) fn read(file: impl Read) -> io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    file.take(MAX_FILE_BYTES).read_to_end(&mut text)?;
+    Ok(text)
+}
+
+/// The domain in this machine's name.
+pub(super) fn own_domain() -> Option<String> {
+    let name = hostname::get().ok()?.into_string().ok()?;
+    name.split_once('.').map(|(_, domain)| domain.to_owned())
+}
+
+/// Parses `IP` or `IP%INTERFACE`.
+fn parse_server(text: &str) -> Option<SocketAddr> {
+    let Some((ip, scope)) = text.split_once('%') else {
+        return Some(SocketAddr::new(text.parse().ok()?, DNS_PORT));
+    };
+    let index = scope.parse().or_else(|_| if_nametoindex(scope)).ok()?;
+    Some(SocketAddrV6::new(ip.parse().ok()?, DNS_PORT, 0, index).into())
+}
+
 /// Parses a name as fully qualified.
-fn absolute(name: &str) -> Result<Name, NetError> {
-    let mut parsed =
-        Name::from_str_relaxed(name).map_err(|error| format!("not a name: {error}"))?;
+fn absolute(name: &str) -> io::Result<Name> {
+    let mut parsed = Name::from_str_relaxed(name)
+        .map_err(|error| io::Error::other(format!("not a name: {error}")))?;
     parsed.set_fqdn(true);
     Ok(parsed)
 }
@@ -199,7 +136,7 @@ mod tests {
     use super::*;
 
     fn conf(text: &[u8]) -> Conf {
-        Conf::parse(text, Some("own.example"), 53)
+        Conf::parse(text, Some("own.example"))
     }
 
     fn servers(text: &[u8]) -> Vec<String> {
@@ -219,21 +156,21 @@ mod tests {
     fn name_servers_are_parsed_whatever_else_the_line_contains() {
         assert_eq!(
             servers(b"nameserver 10.0.0.1\r\nnameserver fd00::1;x\n"),
-            ["10.0.0.1", "fd00::1"]
+            ["10.0.0.1:53", "[fd00::1]:53"]
         );
         assert_eq!(
             servers(b"# B\xfcro\nnameserver 10.0.0.1 # B\xfcro\nsearch m\xfcnchen\n"),
-            ["10.0.0.1"]
+            ["10.0.0.1:53"]
         );
         assert_eq!(
-            servers(b"nameserver fe80::1%br-lan.7\nnameserver fe80::1%2"),
-            ["fe80::1%br-lan.7", "fe80::1%2"]
+            servers(b"nameserver fe80::1%lo\nnameserver fe80::1%2"),
+            ["[fe80::1%1]:53", "[fe80::1%2]:53"]
         );
         assert_eq!(
             servers(b"nameserver\nnameserver x\nnameserver 10.0.0.1%eth0\nnameserver fe80::1%\n"),
-            ["127.0.0.1"]
+            ["127.0.0.1:53"]
         );
-        assert_eq!(servers(b""), ["127.0.0.1"]);
+        assert_eq!(servers(b""), ["127.0.0.1:53"]);
         let many: String = (0..100)
             .map(|n| format!("nameserver 10.0.0.{n}\n"))
             .collect();
@@ -241,35 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_is_a_number_or_an_interface_of_this_machine() {
-        let address = |scope: &str| {
-            Server::parse(&format!("fe80::1%{scope}"), 53)
-                .unwrap()
-                .address()
-        };
-        assert_eq!(address("7").unwrap().to_string(), "[fe80::1%7]:53");
-        let lo: u32 = std::fs::read_to_string("/sys/class/net/lo/ifindex")
-            .unwrap()
-            .trim()
-            .parse()
-            .unwrap();
-        assert_eq!(
-            address("lo").unwrap().to_string(),
-            format!("[fe80::1%{lo}]:53")
-        );
-        assert!(
-            address("no-such-one")
-                .unwrap_err()
-                .to_string()
-                .contains("no-such-one")
-        );
-    }
-
-    #[test]
     fn known_options_are_parsed_and_others_are_ignored() {
         let read =
             conf(b"options edns0 trust-ad no-such:1\noptions use-vc no-aaaa ndots:99 timeout:x\n");
-        assert!(read.use_vc && read.no_aaaa);
+        assert!(read.use_vc);
         assert_eq!(read.ndots, MAX_NDOTS);
         assert_eq!(conf(b"options ndots:x ndots: rotate").ndots, 1);
     }

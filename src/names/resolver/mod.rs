@@ -1,108 +1,190 @@
-//! Name resolution with /etc/hosts and the name servers of /etc/resolv.conf.
+//! Resolves a name as Go's resolver does, because kubelet and most other clients use that.
 //!
-//! The functions of the C library are unsuitable: they block a thread for as long as a name server
-//! is silent, return no TTL, and wait for both address families. The price is that nsswitch.conf is
-//! ignored, so that neither mDNS nor LDAP works. With these two files, this resolver finds the same
-//! addresses as glibc, and is faster when something fails:
-//!
-//! - The resolver asks for both families at once, and reports each answer as soon as it arrives
-//!   ([`search`]).
-//! - The resolver asks the next name server when the previous server fails, or has not answered for
-//!   300 ms ([`servers`]).
-//!
-//! hickory-resolver answers each question, for one server and one family, over our [`transport`].
-//! `docs/design/decisions/0007-dns-resolver.md` lists the cases that the library alone would fail.
-//!
-//! Both files are checked for changes at each look-up ([`files`]): a DHCP client may rewrite
-//! resolv.conf at any time, and an administrator may move a load balancer by editing /etc/hosts.
+//! `/etc/hosts` comes first. Then each candidate of the search list goes to one name server after
+//! another, in both families at once. Both files are read for each look-up, and `nsswitch.conf` is
+//! ignored. `docs/design/decisions/0007-dns-resolver.md` has the alternatives.
 
+use std::fs::File;
+use std::io::{self, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use crate::world::{BoxFuture, Family, Lookup, LookupCallback, ResolveError, Resolver};
+use hickory_resolver::proto::op::Query;
+use hickory_resolver::proto::rr::{Name, Record, RecordType};
+use tokio::time::timeout;
+
+use crate::world::real::open_regular;
+use crate::world::{BoxFuture, Lookup, Resolver};
 
 mod conf;
-mod files;
-mod search;
-mod servers;
-#[cfg(test)]
-mod tests;
-mod transport;
+mod exchange;
+mod hosts;
 
 use conf::Conf;
-use files::CachedFile;
-pub(crate) use files::address_for;
-pub(crate) use search::MAX_TTL;
+pub(crate) use hosts::address_for;
 
-const DNS_PORT: u16 = 53;
-/// Look-ups in the hosts file cost little, and the file may change at any time.
-const HOSTS_TTL: Duration = Duration::from_secs(10);
+pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// Some load balancers answer with a TTL of 0. This limits the number of look-ups.
+const MIN_TTL: Duration = Duration::from_secs(5);
+/// Limits how long a changed address can go unnoticed.
+pub(crate) const MAX_TTL: Duration = Duration::from_secs(300);
+/// The time for one server's answer in the first attempt.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same in the second attempt. By default, Go waits this long in both attempts.
+const SECOND_TIMEOUT: Duration = Duration::from_secs(5);
+/// client-go gives up a dial, including its look-up, after this time.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits what a name server can make the agent ping, and root write.
+const MAX_ADDRESSES_PER_FAMILY: usize = 16;
 
 /// Resolves names as configured on this machine.
-pub struct SystemResolver {
-    hosts: Arc<CachedFile<Vec<IpAddr>>>,
-    resolv_conf: Arc<CachedFile<Arc<Conf>>>,
-    port: u16,
-}
-
-impl Default for SystemResolver {
-    fn default() -> SystemResolver {
-        SystemResolver::with_files("/etc/hosts".into(), "/etc/resolv.conf".into())
-    }
-}
-
-impl SystemResolver {
-    pub fn with_files(hosts: PathBuf, resolv_conf: PathBuf) -> SystemResolver {
-        SystemResolver {
-            hosts: CachedFile::new(hosts),
-            resolv_conf: CachedFile::new(resolv_conf),
-            port: DNS_PORT,
-        }
-    }
-
-    async fn resolve(&self, name: &str, found: LookupCallback<'_>) -> Result<(), ResolveError> {
-        let mut local = files::read_hosts(&self.hosts, name).await;
-        let mut ttl = HOSTS_TTL;
-        if local.is_empty() && is_localhost(name) {
-            local = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-            ttl = MAX_TTL;
-        }
-        if !local.is_empty() {
-            for family in Family::ALL {
-                let mut addrs = local.clone();
-                addrs.retain(|ip| Family::of(*ip) == family);
-                let lookup = Lookup {
-                    addrs,
-                    ttl,
-                    complete: true,
-                };
-                found(family, Ok(lookup));
-            }
-            return Ok(());
-        }
-
-        let conf = files::read_conf(&self.resolv_conf, self.port).await;
-        let candidates = conf
-            .candidates(name)
-            .map_err(|error| ResolveError::Other(Arc::new(error)))?;
-        search::search(&conf, &candidates, found).await
-    }
-}
+pub struct SystemResolver;
 
 impl Resolver for SystemResolver {
-    fn lookup<'a>(
-        &'a self,
-        name: &'a str,
-        found: LookupCallback<'a>,
-    ) -> BoxFuture<'a, Result<(), ResolveError>> {
-        Box::pin(self.resolve(name, found))
+    fn lookup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Lookup>> {
+        Box::pin(async move {
+            let key = name.trim_end_matches('.').to_ascii_lowercase();
+            // These names always mean this machine (RFC 6761).
+            let is_localhost = key.rsplit('.').next() == Some("localhost");
+            let find = move |file| hosts::find_addresses(key.as_bytes(), BufReader::new(file));
+            let mut addrs = read("/etc/hosts", find).await?;
+            if addrs.is_empty() && is_localhost {
+                addrs = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+            }
+            if addrs.is_empty() {
+                return ask_name_servers(RESOLV_CONF, name).await;
+            }
+            Ok(Lookup {
+                addrs: normalise(addrs),
+                ttl: 2 * MIN_TTL,
+                complete: true,
+            })
+        })
     }
 }
 
-/// These names always mean this machine (RFC 6761).
-fn is_localhost(name: &str) -> bool {
-    let name = name.trim_end_matches('.').to_ascii_lowercase();
-    name == "localhost" || name.ends_with(".localhost")
+/// Asks the name servers that the file `resolv_conf` lists, without looking into `/etc/hosts`.
+pub(crate) async fn ask_name_servers(resolv_conf: &'static str, name: &str) -> io::Result<Lookup> {
+    let text = read(resolv_conf, conf::read).await?;
+    let conf = Conf::parse(&text, conf::own_domain().as_deref());
+    let search = async {
+        let mut failure = io::Error::other("DNS has no address for it");
+        for candidate in conf.candidates(name)? {
+            match ask_both_families(&conf, &candidate)
+                .await
+                .map(|records| lookup(&records))
+            {
+                Ok(Some(lookup)) => return Ok(lookup),
+                Ok(None) => {}
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    };
+    timeout(LOOKUP_TIMEOUT, search).await?
+}
+
+async fn ask_both_families(conf: &Conf, name: &Name) -> io::Result<Vec<Record>> {
+    let ask = |kind, limit| exchange::ask(conf, Query::query(name.clone(), kind), limit);
+    let ask_twice = async |kind| match ask(kind, FIRST_TIMEOUT).await {
+        Ok(records) => Ok(records),
+        Err(_) => ask(kind, SECOND_TIMEOUT).await,
+    };
+    let (v4, mut v6) = tokio::join!(
+        ask_twice(RecordType::A),
+        ask(RecordType::AAAA, FIRST_TIMEOUT)
+    );
+    // Some firewalls drop all questions for IPv6, so that family gets a second attempt only if the
+    // name has no IPv4 address.
+    if v6.is_err() && v4.as_ref().is_ok_and(|records| lookup(records).is_none()) {
+        v6 = ask(RecordType::AAAA, SECOND_TIMEOUT).await;
+    }
+    match (v4, v6) {
+        (Ok(v4), Ok(v6)) => Ok([v4, v6].concat()),
+        (Ok(records), _) | (_, Ok(records)) if lookup(&records).is_some() => Ok(records),
+        (Err(error), _) | (_, Err(error)) => Err(error),
+    }
+}
+
+/// The name server has followed all aliases, so every address in its answer counts.
+fn lookup(records: &[Record]) -> Option<Lookup> {
+    let mut addrs = Vec::from_iter(records.iter().filter_map(|record| record.data.ip_addr()));
+    // Some name servers block a name by returning an address that cannot be dialled.
+    addrs.retain(|ip| !ip.is_unspecified() && !ip.is_multicast());
+    if addrs.is_empty() {
+        return None;
+    }
+    let ttl = records.iter().map(|record| record.ttl).min()?;
+    Some(Lookup {
+        addrs: normalise(addrs),
+        ttl: Duration::from_secs(ttl.into()).clamp(MIN_TTL, MAX_TTL),
+        complete: false,
+    })
+}
+
+/// Keeps the lowest addresses of each family, so that the choice is stable.
+fn normalise(addrs: Vec<IpAddr>) -> Vec<IpAddr> {
+    let mut addrs = Vec::from_iter(addrs.into_iter().map(|ip| ip.to_canonical()));
+    addrs.sort();
+    addrs.dedup();
+    let families = addrs.chunk_by(|one, next| one.is_ipv4() == next.is_ipv4());
+    families
+        .flat_map(|family| family.iter().take(MAX_ADDRESSES_PER_FAMILY))
+        .copied()
+        .collect()
+}
+
+/// As in Go, a file that cannot be opened counts as empty. There is no timeout, so that a
+/// file system that hangs blocks only one thread for each name.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the real seam: blocking work belongs on a thread of its own"
+)]
+async fn read<T: Default + Send + 'static>(
+    path: &'static str,
+    parse: impl FnOnce(File) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let read = move || open_regular(path.as_ref(), 0).map_or(Ok(T::default()), parse);
+    let parsed = tokio::task::spawn_blocking(read).await?;
+    parsed.map_err(|error| io::Error::other(format!("cannot read {path}: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_resolver::proto::rr::RData;
+    use hickory_resolver::proto::rr::rdata::CNAME;
+
+    use super::*;
+
+    fn record(ip: &str, ttl: u32) -> Record {
+        Record::from_rdata(Name::root(), ttl, ip.parse::<IpAddr>().unwrap().into())
+    }
+
+    #[test]
+    fn the_ttl_is_bounded_and_includes_that_of_an_alias() {
+        for (ttl, expected) in [(0, 5), (60, 60), (86_400, 300)] {
+            let alias = Record::from_rdata(Name::root(), ttl, RData::CNAME(CNAME(Name::root())));
+            let found = lookup(&[alias, record("10.0.0.1", 999)]).unwrap();
+            assert_eq!((found.addrs.len(), found.ttl.as_secs()), (1, expected));
+        }
+    }
+
+    #[test]
+    fn a_blocked_name_has_no_address() {
+        assert_eq!(lookup(&[record("0.0.0.0", 60), record("::", 60)]), None);
+    }
+
+    #[test]
+    fn many_addresses_of_one_family_do_not_displace_the_other() {
+        let mut records = Vec::from_iter((1..99).map(|n| record(&format!("10.0.0.{n}"), 60)));
+        records.push(record("fd00::1", 60));
+        let addrs = lookup(&records).unwrap().addrs;
+        assert!(addrs.len() == 17 && addrs[16].is_ipv6());
+    }
+
+    #[tokio::test]
+    async fn localhost_never_leaves_the_machine() {
+        let found = SystemResolver.lookup("api.LOCALHOST.").await.unwrap();
+        assert!(found.complete && found.addrs.iter().all(IpAddr::is_loopback));
+    }
 }

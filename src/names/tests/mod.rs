@@ -1,10 +1,10 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use tokio::time::{advance, sleep};
+use tokio::time::{Instant, advance, sleep};
 
 use super::*;
-use crate::world::{BoxFuture, LookupCallback};
+use crate::world::BoxFuture;
 
 /// A resolver that gives scripted answers and then fails. It records the time of each look-up.
 #[derive(Default)]
@@ -14,13 +14,10 @@ struct Script {
 }
 
 enum Answer {
-    /// These addresses with this TTL in seconds. A family without an address has an empty answer.
+    /// These addresses with this TTL in seconds.
     Addresses(&'static [&'static str], u64),
     /// These addresses as a complete answer.
     File(&'static [&'static str]),
-    /// These addresses of one family with this TTL at once. The other family fails after this many
-    /// seconds.
-    OneFamily(&'static [&'static str], u64, u64),
     Fails,
     Hangs,
     Panics,
@@ -43,69 +40,23 @@ impl Script {
     }
 }
 
-fn answer(
-    found: LookupCallback<'_>,
-    addrs: &[&str],
-    ttl: u64,
-    complete: bool,
-    families: &[Family],
-) {
-    let addrs: Vec<IpAddr> = addrs.iter().map(|addr| addr.parse().unwrap()).collect();
-    for family in families {
-        let addrs = addrs
-            .iter()
-            .copied()
-            .filter(|addr| Family::of(*addr) == *family)
-            .collect();
-        found(
-            *family,
-            Ok(Lookup {
-                addrs,
-                ttl: Duration::from_secs(ttl),
-                complete,
-            }),
-        );
-    }
-}
-
 impl Resolver for Script {
-    fn lookup<'a>(
-        &'a self,
-        _: &'a str,
-        found: LookupCallback<'a>,
-    ) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(&'a self, _: &'a str) -> BoxFuture<'a, io::Result<Lookup>> {
         self.lookups.lock().unwrap().push(Instant::now());
-        let scripted = self
-            .answers
-            .lock()
-            .unwrap()
-            .pop_front()
-            .unwrap_or(Answer::Fails);
-        let failed = || {
-            Err(ResolveError::Other(Arc::new(std::io::Error::other(
-                "scripted",
-            ))))
-        };
+        let scripted = self.answers.lock().unwrap().pop_front();
         Box::pin(async move {
-            match scripted {
-                Answer::Addresses(addrs, ttl) => answer(found, addrs, ttl, false, &Family::ALL),
-                Answer::File(addrs) => answer(found, addrs, 10, true, &Family::ALL),
-                Answer::OneFamily(addrs, ttl, late) => {
-                    answer(
-                        found,
-                        addrs,
-                        ttl,
-                        false,
-                        &[Family::of(addrs[0].parse().unwrap())],
-                    );
-                    sleep(Duration::from_secs(late)).await;
-                    return failed();
-                }
-                Answer::Fails => return failed(),
+            let (addrs, ttl, complete) = match scripted.unwrap_or(Answer::Fails) {
+                Answer::Addresses(addrs, ttl) => (addrs, ttl, false),
+                Answer::File(addrs) => (addrs, 10, true),
+                Answer::Fails => return Err(io::Error::other("scripted")),
                 Answer::Hangs => std::future::pending().await,
                 Answer::Panics => panic!("scripted"),
-            }
-            Ok(())
+            };
+            Ok(Lookup {
+                addrs: addrs.iter().map(|addr| addr.parse().unwrap()).collect(),
+                ttl: Duration::from_secs(ttl),
+                complete,
+            })
         })
     }
 }
@@ -195,18 +146,12 @@ async fn a_name_without_an_address_is_looked_up_every_2_s() {
 
 #[tokio::test(crate = "lab::virtual_time")]
 async fn a_look_up_that_hangs_delays_no_other_name() {
-    let script = Script::of([
-        Answer::Hangs,
-        Answer::Addresses(&["10.0.0.2"], 600),
-        Answer::Addresses(&["10.0.0.1"], 600),
-    ]);
+    let script = Script::of([Answer::Hangs, Answer::Addresses(&["10.0.0.2"], 600)]);
     let (_targets, watched) = watch::channel(vec![named("a"), named("b")]);
     let names = Names::start(script, watched);
     sleep(Duration::from_millis(1)).await;
     assert_eq!(addresses(&names, &named("a")), None);
     assert_eq!(addresses(&names, &named("b")).unwrap(), ["10.0.0.2:6443"]);
-    sleep(LOOKUP_TIMEOUT + Duration::from_millis(1001)).await;
-    assert_eq!(addresses(&names, &named("a")).unwrap(), ["10.0.0.1:6443"]);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -250,68 +195,6 @@ async fn an_answer_without_a_change_is_not_published() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn the_addresses_of_a_family_do_not_wait_for_the_other_family() {
-    let script = Script::of([Answer::OneFamily(&["10.0.0.1"], 600, 15)]);
-    let (_targets, watched) = watch::channel(vec![named("api")]);
-    let names = Names::start(script, watched);
-    sleep(Duration::from_millis(1)).await;
-    assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443"]);
-    assert!(names.unresolved.borrow().names.is_empty());
-    sleep(Duration::from_secs(15)).await;
-    let problem = names.unresolved.borrow().names["api"].clone();
-    assert_eq!(
-        problem,
-        "IPv6: scripted (1 times in a row, 0 addresses kept)"
-    );
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
-async fn a_family_that_fails_keeps_its_addresses_while_the_other_answers() {
-    let one_family = || Answer::OneFamily(&["10.0.0.1"], 10, 0);
-    let script = Script::of(
-        (0..500)
-            .map(|n| {
-                if n == 0 {
-                    Answer::Addresses(&["10.0.0.1", "fd00::1"], 10)
-                } else {
-                    one_family()
-                }
-            })
-            .collect::<Vec<_>>(),
-    );
-    let (_targets, watched) = watch::channel(vec![named("api")]);
-    let names = Names::start(script.clone(), watched);
-    sleep(Duration::from_secs(3600)).await;
-    assert_eq!(
-        addresses(&names, &named("api")).unwrap(),
-        ["10.0.0.1:6443", "[fd00::1]:6443"]
-    );
-    // The failed family is looked up again soon, and later when the TTL of the other one ends.
-    assert_eq!(script.lookup_times()[..8], [0, 10, 11, 13, 17, 25, 35, 45]);
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
-async fn empty_answers_remove_addresses_only_if_the_other_family_has_some() {
-    let script = Script::of([
-        Answer::Addresses(&["10.0.0.1", "fd00::1"], 400),
-        Answer::Addresses(&[], 400),
-        Answer::Addresses(&["10.0.0.1"], 400),
-        Answer::Addresses(&["10.0.0.1"], 400),
-        Answer::Addresses(&["10.0.0.1"], 400),
-    ]);
-    let (_targets, watched) = watch::channel(vec![named("api")]);
-    let names = Names::start(script, watched);
-    sleep(Duration::from_secs(401)).await;
-    assert_eq!(
-        addresses(&names, &named("api")).unwrap().len(),
-        2,
-        "a name without any address is a mistake in the zone"
-    );
-    sleep(Duration::from_secs(3000)).await;
-    assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443"]);
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
 async fn a_look_up_that_panics_is_repeated_and_affects_no_other_name() {
     let script = Script::of([
         Answer::Panics,
@@ -323,10 +206,10 @@ async fn a_look_up_that_panics_is_repeated_and_affects_no_other_name() {
     let names = Names::start(script, watched);
     sleep(Duration::from_millis(1)).await;
     assert_eq!(addresses(&names, &named("b")).unwrap(), ["10.0.0.2:6443"]);
-    assert!(names.unresolved.borrow().names["a"].contains("panicked"));
+    assert!(names.unresolved.borrow()["a"].contains("panicked"));
     sleep(Duration::from_secs(4)).await;
     assert_eq!(addresses(&names, &named("a")).unwrap(), ["10.0.0.1:6443"]);
-    assert!(names.unresolved.borrow().names.is_empty());
+    assert!(names.unresolved.borrow().is_empty());
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -393,7 +276,7 @@ async fn a_complete_answer_replaces_all_addresses_at_once() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn the_number_of_addresses_is_bounded_in_each_family() {
+async fn the_number_of_addresses_is_bounded() {
     let many: Vec<String> = (0..40)
         .map(|n| format!("10.0.0.{n}"))
         .chain((0..40).map(|n| format!("fd00::{n:x}")))
@@ -411,11 +294,6 @@ async fn the_number_of_addresses_is_bounded_in_each_family() {
     let (_targets, watched) = watch::channel(vec![named("api")]);
     let names = Names::start(Script::of(answers.collect::<Vec<_>>()), watched);
     sleep(Duration::from_millis(1)).await;
-    assert_eq!(
-        addresses(&names, &named("api")).unwrap().len(),
-        32,
-        "16 of each family"
-    );
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(addresses(&names, &named("api")).unwrap().len(), 32 + 16);
+    assert_eq!(addresses(&names, &named("api")).unwrap().len(), 48);
 }

@@ -148,10 +148,7 @@ async fn reconcile(
     reloaded: &tokio::sync::watch::Sender<Option<Config>>,
 ) -> Infallible {
     let load_balancer = tokio::sync::watch::Sender::new(Vec::new());
-    let mut names = Names::start(
-        Arc::new(SystemResolver::default()),
-        load_balancer.subscribe(),
-    );
+    let mut names = Names::start(Arc::new(SystemResolver), load_balancer.subscribe());
     let mut listeners = Vec::new();
     let (mut loader, mut sweeper) = (Loader::default(), Sweeper::new(agent.user));
     let mut inputs = None;

@@ -17,8 +17,8 @@ use prismesh::internal::engine::{Effect, Engine, Event, Moment};
 use prismesh::internal::service::Inherited;
 use prismesh::internal::world::real::{Files, SystemClock};
 use prismesh::internal::world::{
-    BoxFuture, DatagramSocket, Family, Listener, Lookup, LookupCallback, PingHandshake, Prober,
-    Received, ResolveError, Resolver, Stream, World,
+    BoxFuture, DatagramSocket, Listener, Lookup, PingHandshake, Prober, Received, Resolver, Stream,
+    World,
 };
 
 use crate::support::in_process::{InProcessAgent, write_config};
@@ -103,22 +103,14 @@ impl Listener for Panicking<Box<dyn Listener>> {
 struct OneAddress(IpAddr, PanicSwitch);
 
 impl Resolver for OneAddress {
-    fn lookup<'a>(
-        &'a self,
-        _: &'a str,
-        found: LookupCallback<'a>,
-    ) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(&'a self, _: &'a str) -> BoxFuture<'a, io::Result<Lookup>> {
         Box::pin(async move {
             self.1.check("resolving a name");
-            found(
-                Family::V4,
-                Ok(Lookup {
-                    addrs: vec![self.0],
-                    ttl: secs(60),
-                    complete: true,
-                }),
-            );
-            Ok(())
+            Ok(Lookup {
+                addrs: vec![self.0],
+                ttl: secs(60),
+                complete: true,
+            })
         })
     }
 }

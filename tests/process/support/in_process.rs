@@ -66,7 +66,7 @@ impl InProcessAgent {
             datagram: Arc::new(RealDatagram),
             net: net.clone(),
             prober: Arc::new(TlsProber::new(net, clock, trust)),
-            resolver: Arc::new(SystemResolver::default()),
+            resolver: Arc::new(SystemResolver),
             store,
             wall,
             clock,

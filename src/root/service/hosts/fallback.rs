@@ -6,19 +6,18 @@ use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::dns::{self, NameServers};
+use super::dns;
 use super::entry;
 use super::file::{self, HostsFile};
 use super::outage::{Outage, Symptom};
 use crate::engine::verdict::Finding;
-use crate::names::MAX_RETRY_DELAY;
+use crate::names::{MAX_RETRY_DELAY, RESOLV_CONF, ask_name_servers};
 use crate::root::state::{File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
 
 pub(super) struct Fallback {
     last: LastAnswer,
-    servers: NameServers,
     /// [`None`] while the name is known to resolve.
     outage: Option<Outage>,
     due: Instant,
@@ -45,7 +44,6 @@ impl Fallback {
         };
         Fallback {
             last,
-            servers: NameServers::of_clients(),
             // The service may start during an outage.
             outage: Some(Outage::new(Instant::now())),
             due: Instant::now(),
@@ -73,9 +71,12 @@ impl Fallback {
             self.last.addresses.clone_from(&found.addresses);
         }
 
-        let symptom = match self.servers.resolve(&name, &self.last.addresses).await {
-            None => Symptom::NoAddress,
-            Some(_) if self.outage.is_some() && self.servers.echo(&self.last.addresses).await => {
+        let symptom = match ask_name_servers(RESOLV_CONF, &name).await {
+            Err(_) => Symptom::NoAddress,
+            Ok(_)
+                if self.outage.is_some()
+                    && dns::echoes(RESOLV_CONF, &self.last.addresses).await =>
+            {
                 if dns::resolves_upstream(&name).await {
                     Symptom::EchoOfLiveName
                 } else if self.last.is_known_upstream {
@@ -84,11 +85,11 @@ impl Fallback {
                     Symptom::Echo
                 }
             }
-            Some(answer) => {
+            Ok(answer) => {
                 self.outage = None;
                 self.due = self.due.min(begin + answer.ttl);
                 file.set_entry("")?;
-                return self.save(answer.addresses, agent).await;
+                return self.save(answer.addrs, agent).await;
             }
         };
 

@@ -14,8 +14,8 @@ use std::time::{Duration, SystemTime};
 
 use prismesh::internal::world::AckState;
 use prismesh::internal::world::{
-    BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, Received, ResolveError,
-    Resolver, Store, Stream, WallClock,
+    BoxFuture, Datagram, DatagramSocket, Listener, Lookup, Net, Received, Resolver, Store, Stream,
+    WallClock,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -319,12 +319,8 @@ impl Drop for SimSocket {
 
 /// The model has no DNS.
 impl Resolver for Host {
-    fn lookup<'a>(
-        &'a self,
-        _: &'a str,
-        _: LookupCallback<'a>,
-    ) -> BoxFuture<'a, Result<(), ResolveError>> {
-        Box::pin(async { Err(ResolveError::NoSuchName) })
+    fn lookup<'a>(&'a self, _: &'a str) -> BoxFuture<'a, io::Result<Lookup>> {
+        Box::pin(async { Err(io::ErrorKind::NotFound.into()) })
     }
 }
 

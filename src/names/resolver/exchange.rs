@@ -1,0 +1,143 @@
+//! One question to the name servers. hickory encodes and decodes the messages, and speaks TCP.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::tcp::TcpClientStream;
+use hickory_resolver::net::xfer::FirstAnswer as _;
+use hickory_resolver::net::{DnsHandle as _, NetError};
+use hickory_resolver::proto::op::{Header, Message, MessageType, Query, ResponseCode};
+use hickory_resolver::proto::rr::Record;
+use hickory_resolver::proto::serialize::binary::{BinDecodable as _, BinDecoder};
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+
+use super::conf::Conf;
+use crate::world::address::wildcard_for;
+
+/// The records of the first server that answers within `limit`; none if that server denies the name.
+/// The order matters with split-horizon DNS, where only the first server may know the name.
+pub(super) async fn ask(conf: &Conf, query: Query, limit: Duration) -> io::Result<Vec<Record>> {
+    let mut request = Message::query();
+    request.metadata.recursion_desired = true;
+    request.add_query(query);
+
+    let mut errors = Vec::new();
+    for &server in &conf.servers {
+        let answer = if conf.use_vc {
+            over_tcp(server, &request, limit).await
+        } else {
+            over_udp(server, &request, limit).await
+        };
+        match answer.and_then(records) {
+            Ok(records) => return Ok(records),
+            Err(error) => errors.push(format!("{}: {error}", server.ip())),
+        }
+    }
+    Err(io::Error::other(errors.join("; ")))
+}
+
+fn records(answer: Message) -> Result<Vec<Record>, NetError> {
+    let header = answer.metadata;
+    match header.response_code {
+        ResponseCode::NXDomain => Ok(Vec::new()),
+        ResponseCode::NoError if !answer.answers.is_empty() => Ok(answer.answers),
+        ResponseCode::NoError if header.truncation => Err(NetError::Truncated),
+        ResponseCode::NoError if header.authoritative || header.recursion_available => {
+            Ok(Vec::new())
+        }
+        ResponseCode::NoError => Err("does not resolve names for this machine".into()),
+        code => Err(format!("answers {code}").into()),
+    }
+}
+
+async fn over_udp(
+    server: SocketAddr,
+    request: &Message,
+    limit: Duration,
+) -> Result<Message, NetError> {
+    // A connected socket receives only from this server, and fails if the port is closed.
+    let socket = UdpSocket::bind(wildcard_for(server)).await?;
+    socket.connect(server).await?;
+    socket.send(&request.to_vec()?).await?;
+    let receive = async {
+        let mut buffer = vec![0; 4096];
+        loop {
+            let length = socket.recv(&mut buffer).await?;
+            if let Some(answer) = parse_answer(request, &buffer[..length]) {
+                return io::Result::Ok(answer);
+            }
+        }
+    };
+    let answer = timeout(limit, receive)
+        .await
+        .map_err(|_| NetError::Timeout)??;
+    if !answer.metadata.truncation {
+        return Ok(answer);
+    }
+    // Go asks for larger datagrams, and may need no TCP. So the truncated answer counts if TCP fails.
+    Ok(over_tcp(server, request, limit).await.unwrap_or(answer))
+}
+
+async fn over_tcp(
+    server: SocketAddr,
+    request: &Message,
+    limit: Duration,
+) -> Result<Message, NetError> {
+    let exchange = async {
+        let runtime = TokioRuntimeProvider::default();
+        let connection =
+            TcpClientStream::exchange(server, None, limit, None, runtime.clone()).await?;
+        let answer = connection
+            .send(request.clone().into())
+            .first_answer()
+            .await?;
+        Ok(answer.into_message())
+    };
+    timeout(limit, exchange)
+        .await
+        .map_err(|_| NetError::Timeout)?
+}
+
+/// Like Go, tolerates damage after the answer section. [`None`] if the datagram does not belong to
+/// the request.
+fn parse_answer(request: &Message, datagram: &[u8]) -> Option<Message> {
+    let mut decoder = BinDecoder::new(datagram);
+    let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
+    if metadata.id != request.metadata.id
+        || metadata.message_type != MessageType::Response
+        || counts.queries != 1
+        || request.queries != [Query::read(&mut decoder).ok()?]
+    {
+        return None;
+    }
+    let mut answer = request.clone();
+    answer.metadata = metadata;
+    answer.add_answers((0..counts.answers).map_while(|_| Record::read(&mut decoder).ok()));
+    answer.metadata.truncation |= answer.answers.len() < usize::from(counts.answers);
+    Some(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_answer_to_the_request_is_taken() {
+        let mut request = Message::query();
+        request.add_query(Query::new());
+        let is_taken = |change: fn(&mut Message)| {
+            let mut answer = request.clone().into_response();
+            change(&mut answer);
+            parse_answer(&request, &answer.to_vec().unwrap()).is_some()
+        };
+        assert!(is_taken(|_| {}));
+        assert!(!is_taken(|answer| answer.metadata.id ^= 1));
+        assert!(!is_taken(
+            |answer| answer.queries[0].name = "other.".parse().unwrap()
+        ));
+        assert!(parse_answer(&request, b"noise").is_none());
+    }
+}
