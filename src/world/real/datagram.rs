@@ -87,7 +87,7 @@ pub(crate) fn reaches(addr: SocketAddr, listeners: &[SocketAddr]) -> bool {
     })
 }
 
-pub(super) fn has_route(to: SocketAddr) -> bool {
+pub(crate) fn has_route(to: SocketAddr) -> bool {
     match RealDatagram.source_address_for(to) {
         Ok(_) => true,
         // No UDP port is free. Any user can cause that, and it says nothing about the route.

@@ -14,7 +14,7 @@ mod uptime;
 mod wall;
 
 pub use datagram::{RealDatagram, RealDatagramSocket};
-pub(crate) use datagram::{is_own_address, reaches, routable};
+pub(crate) use datagram::{has_route, is_own_address, reaches, routable};
 pub(crate) use link::Link;
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{

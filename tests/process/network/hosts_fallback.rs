@@ -17,8 +17,8 @@ const HOSTS: &str = "/etc/hosts";
 const ORIGINAL: &str = "127.0.0.1 localhost\n# no final newline";
 const LAST_ANSWER: &str = "/var/lib/prismesh-root/last-answer.json";
 const IN_USE: &str = "/etc/hosts has its last addresses";
-/// An answer lives for 5 s, and silence takes as long again.
-const NOTICED: Duration = secs(20);
+/// Look-ups must fail for 10 s, and each takes 7 s if the server is silent.
+const NOTICED: Duration = secs(30);
 
 fn addresses() -> Vec<IpAddr> {
     let all = ["192.0.2.10", "192.0.2.11", "fd00:96::1"];
@@ -57,6 +57,7 @@ fn with_node(body: impl AsyncFnOnce(Node) -> Result<()>) -> Result<()> {
         )?;
         // glibc leaves out a family in which the machine has no address.
         shell("ip address add 198.51.1.1 dev lo; ip address add fd00:1::1 dev lo nodad")?;
+        shell("ip route add 192.0.2.0/24 dev lo")?;
         etc.write("hosts", ORIGINAL)?;
         let reply = Arc::new(Mutex::new(alive()));
         let mut servers = Vec::new();
@@ -133,6 +134,29 @@ fn a_dead_name_gets_its_last_addresses_also_after_a_shutdown() -> Result<()> {
             service.wait_for_exit(TIMEOUT).await?;
             ensure!(read(HOSTS) == ORIGINAL && fs::read_link(HOSTS).is_ok());
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_boot_with_a_late_network_and_later_dns_writes_no_entry() -> Result<()> {
+    with_node(async |node| {
+        let written = fs::metadata(HOSTS)?.modified()?;
+        shell("ip route del 192.0.2.0/24")?;
+        node.answer(Reply::Code(SERVFAIL));
+        let service = node.start("")?;
+        sleep(secs(15)).await;
+        shell("ip route add 192.0.2.0/24 dev lo")?;
+        sleep(secs(4)).await;
+        node.answer(Reply::Addresses(vec!["192.0.2.99".parse()?], 1));
+        wait(&service, "saved", || {
+            read(LAST_ANSWER).contains("192.0.2.99")
+        })
+        .await?;
+        ensure!(
+            fs::metadata(HOSTS)?.modified()? == written,
+            "it was written"
+        );
         Ok(())
     })
 }

@@ -15,6 +15,7 @@ use crate::names::{MAX_RETRY_DELAY, RESOLV_CONF, ask_name_servers};
 use crate::root::state::{File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
+use crate::world::real::has_route;
 
 pub(super) struct Fallback {
     last: LastAnswer,
@@ -93,8 +94,13 @@ impl Fallback {
             }
         };
 
+        // Early in a boot the node has no network. That is no outage of the name, and an entry would not help.
+        let lacks_route = |ip: &IpAddr| !has_route((*ip, 443).into());
+        if !self.last.addresses.is_empty() && self.last.addresses.iter().all(lacks_route) {
+            self.outage = None;
+        }
         let outage = self.outage.get_or_insert(Outage::new(begin));
-        let needs_entry = outage.decide(Instant::now(), symptom, !found.addresses.is_empty());
+        let needs_entry = outage.decide(begin, symptom, !found.addresses.is_empty());
         self.due = outage.next_lookup(Instant::now());
         if needs_entry && !self.last.addresses.is_empty() {
             file.set_entry(&entry::lines(&name, &self.last.addresses))?;

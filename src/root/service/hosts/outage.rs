@@ -4,10 +4,15 @@
 //! removes the entry, shows that. A failed trial costs clients a few seconds, so trials are rare,
 //! and there are none while the forwarder's own servers show that the name is dead.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 
-use crate::names::{MAX_RETRY_DELAY, MAX_TTL, MIN_RETRY_DELAY};
+use crate::names::{MAX_RETRY_DELAY, MAX_TTL};
 
+/// Look-ups must fail for this long before the entry is written. A pod that starts while the entry
+/// exists keeps a copy for good, so a name server that starts late or restarts must change no file.
+const MIN_OUTAGE: Duration = Duration::from_secs(10);
 /// Trials without evidence come after 5 minutes at first, and after 80 minutes in the end.
 const MAX_DOUBLINGS: u32 = 4;
 
@@ -34,12 +39,13 @@ impl Outage {
         Outage { since, trials: 0 }
     }
 
-    /// Whether the file should have the entry now.
+    /// Whether the file should have the entry. `now` is when the look-up began, because the time
+    /// until its timeout says nothing about DNS.
     pub(super) fn decide(&mut self, now: Instant, symptom: Symptom, has_entry: bool) -> bool {
         let age = now - self.since;
         let is_trial_due = match symptom {
-            // A single error, as from a forwarder that restarts, changes no file.
-            Symptom::NoAddress => return has_entry || age >= MIN_RETRY_DELAY,
+            // After a trial, the outage is known to be real.
+            Symptom::NoAddress => return has_entry || self.trials > 0 || age >= MIN_OUTAGE,
             Symptom::EchoOfDeadName => return true,
             // The forwarder has not noticed the removal yet, and serves the clients meanwhile.
             _ if !has_entry => return false,
@@ -62,8 +68,6 @@ impl Outage {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::Symptom::*;
     use super::*;
 
@@ -72,7 +76,9 @@ mod tests {
         // Symptom, seconds, earlier trials, and whether the entry exists before and afterwards.
         for row @ (symptom, seconds, trials, has_entry, expected) in [
             (NoAddress, 0, 0, false, false),
-            (NoAddress, 2, 0, false, true),
+            (NoAddress, 9, 0, false, false),
+            (NoAddress, 10, 0, false, true),
+            (NoAddress, 2, 1, false, true),
             (NoAddress, 0, 0, true, true),
             (NoAddress, 99_999, 0, true, true),
             (EchoOfDeadName, 99_999, 0, true, true),
@@ -102,8 +108,8 @@ mod tests {
         while now - begin < Duration::from_secs(24 * 3_600) {
             let symptom = if has_entry { Echo } else { NoAddress };
             has_entry = outage.decide(now, symptom, has_entry);
-            assert!(has_entry || outage.next_lookup(now) == now);
-            now = outage.next_lookup(now).max(now + MIN_RETRY_DELAY);
+            assert!(has_entry || outage.trials == 0 || outage.next_lookup(now) == now);
+            now = outage.next_lookup(now).max(now + Duration::from_secs(1));
             lookups += 1;
         }
         assert!((18..24).contains(&outage.trials), "{}", outage.trials);
