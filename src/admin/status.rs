@@ -4,7 +4,7 @@
 //! a default, because the agent may be older than the command.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +57,16 @@ impl Status {
         (self.redirects.iter()).filter(|one| one.state == RedirectState::Active)
     }
 
+    /// Whether the apiserver at this address is down, and the Service no longer lists it. The root
+    /// service keeps such an address for an hour, so its silence is no problem.
+    pub(crate) fn may_have_left(&self, ip: IpAddr) -> bool {
+        self.upstreams.iter().any(|one| {
+            one.endpoint.addr().ip() == ip
+                && one.state == HealthState::Down
+                && one.sources == [Source::Departed]
+        })
+    }
+
     /// An endpoint of this peer that answers probes.
     pub(crate) fn answering_endpoint(&self, peer: &PeerStatus) -> Option<Endpoint> {
         let answering = self.upstreams.iter().filter(|upstream| {
@@ -93,12 +103,6 @@ pub(crate) struct UpstreamStatus {
 }
 
 impl UpstreamStatus {
-    /// The root service keeps an apiserver that has left the cluster for an hour, so its failure is
-    /// no finding.
-    pub(crate) fn may_be_removed(&self) -> bool {
-        self.state == HealthState::Down && self.sources == [Source::Departed]
-    }
-
     pub(crate) fn can_serve(&self) -> bool {
         self.eligible && self.state != HealthState::Down
     }

@@ -59,7 +59,6 @@ mod verdict;
 
 use backend::{Addresses, AdminBackend, Conditions, WaitingFor, role};
 pub use ca::CaStatus;
-pub(crate) use ca::copy_path as ca_copy_path;
 use counters::Counters;
 use driver::{Command, Driver, Inputs};
 use learnt::Learnt;

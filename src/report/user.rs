@@ -4,11 +4,9 @@
 //! machine's NSS modules, which can crash a statically linked program.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use nix::unistd::geteuid;
 
 use crate::config::{AGENT_FILE, OPERATOR_FILE, Sources};
 use crate::engine::verdict::Finding;
@@ -18,13 +16,6 @@ use crate::world::{Store as _, real};
 const ACCOUNT: &str = "prismesh";
 /// The user of the image. Many other images have this user too.
 const IMAGE_USER: u32 = 65_532;
-/// The default of the chart's value `user`.
-const DAEMON_SET_USER: u32 = 60_745;
-/// The chart's volume on the node. The root service gives it a group with the number of the agent's user.
-const CHART_VOLUME: &str = "/var/lib/prismesh-chart";
-
-/// The advice for [`Setup::Missing`].
-pub(crate) const NOT_ENABLED: &str = "this node has no configuration; run `prismesh enable`";
 
 /// The owner of the state directory. Before the first start that directory does not exist; with the
 /// packages' configuration file, the packages' account is then assumed.
@@ -46,39 +37,6 @@ pub(crate) fn service_account() -> anyhow::Result<(u32, u32)> {
     let account = accounts.find(|(name, ..)| name == ACCOUNT);
     let ids = account.and_then(|(_, user, group)| Some((user, group.parse().ok()?)));
     ids.with_context(|| format!("/etc/passwd has no user {ACCOUNT}; run `systemd-sysusers`"))
-}
-
-/// Where the agent of this node gets its settings.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Setup {
-    /// From the sources of this command, which may be wrong or unreadable.
-    #[default]
-    Own,
-    /// From files in a pod of the chart, whose agent runs as this user. No command on the node reads
-    /// those files, because any pod can pass for that pod.
-    DaemonSet(u32),
-    Missing,
-}
-
-impl Setup {
-    pub(crate) async fn of(sources: &Sources) -> Setup {
-        let is_unreadable = sources.file.is_none() && Path::new(OPERATOR_FILE).exists();
-        let merged = sources.merge(&real::Files).await;
-        if is_unreadable || !merged.is_ok_and(|(all, _)| all.cluster.is_none()) {
-            return Setup::Own;
-        }
-        fs::metadata(CHART_VOLUME).map_or(Setup::Missing, |volume| Setup::DaemonSet(volume.gid()))
-    }
-}
-
-/// The users whose sockets may be those of the agent: root, the caller, and the service's user.
-pub(crate) async fn agent_users(sources: &Sources, setup: Setup) -> [u32; 3] {
-    let service = match setup {
-        // The state directory of an earlier `enable` may still be there.
-        Setup::DaemonSet(user) => user,
-        _ => service_user(sources).await.unwrap_or(DAEMON_SET_USER),
-    };
-    [0, geteuid().as_raw(), service]
 }
 
 /// Fails unless `user` can be the agent's alone. The redirect exempts this user's connections, and

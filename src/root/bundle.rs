@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::{doctor, redirect};
 use crate::agent::runtime::runtime;
 use crate::config::{ConfigOptions, Sources};
-use crate::report::admin::AdminClient;
+use crate::report::admin::{admin_address, fetch};
 use crate::report::output::{Failure, print, printable, to_json};
 use crate::world::{Store as _, real};
 
@@ -52,7 +52,7 @@ impl Bundle {
 }
 
 async fn collect(sources: Sources) -> String {
-    let agent = AdminClient::new(sources.clone());
+    let page = async |path| fetch(admin_address(&sources).await?, path).await;
     let machine = ["/proc/version", "/etc/os-release"]
         .map(|path| fs::read_to_string(path).unwrap_or_default())
         .concat();
@@ -71,14 +71,8 @@ async fn collect(sources: Sources) -> String {
                 .map(|(settings, _)| settings.to_commented_yaml())
                 .map_err(Failure::from),
         ),
-        (
-            "status",
-            agent
-                .status()
-                .await
-                .map(|status| format!("{:#}", status.json)),
-        ),
-        ("metrics", agent.metrics().await),
+        ("status", page("/status").await),
+        ("metrics", page("/metrics").await),
         ("rules", redirect::describe().map_err(Failure::from)),
         ("log", journal("--unit=prismesh.service").await),
         (

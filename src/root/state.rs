@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::choices::Choices;
 use crate::admin::Status;
 use crate::config::{AGENT_FILE, MAX_FILE_BYTES, Settings, Sources};
-use crate::report::admin::AdminClient;
+use crate::report::admin::{admin_address, ask};
 use crate::world::real::Place;
 
 pub(super) const DIRECTORY: &str = "/var/lib/prismesh-root";
@@ -217,7 +217,7 @@ pub(super) fn agent_sources() -> Sources {
 
 /// Asks the agent that runs from [`File::Agent`].
 pub(super) async fn agent_status() -> Result<Status> {
-    Ok(AdminClient::new(agent_sources()).status().await?.parsed)
+    Ok(ask(admin_address(&agent_sources()).await?, "/status").await?)
 }
 
 /// Reads a regular file without following another user's links; [`None`] if it does not exist.

@@ -219,8 +219,11 @@ has_verdict() { prints "^$2: .*${3-}" verdict_of "$1"; }
 
 gets_verdict() { within 120 has_verdict "$@"; }
 
+# peers_with_own_keys MACHINE: prints how many live peers have the keys of this control-plane node.
+peers_with_own_keys() { on "$1" prismesh status --json | jq '.keys as $own | [.peers[] | select(.alive and .keys == $own)] | length'; }
+
 # finding MACHINE CHECK: prints `RESULT: DETAIL` of one check of `doctor`, whose text output is wrapped.
-finding() { on "$1" prismesh doctor --json | jq -r ".categories[].checks[] | select(.id == \"$2\") | .result + \": \" + .detail"; }
+finding() { on "$1" prismesh doctor --json | jq -r ".[] | select(.id == \"$2\") | .result + \": \" + .detail"; }
 
 # uses_prismesh MACHINE PROGRAM: the program has a connection to the agent, and none to an apiserver or the load balancer.
 uses_prismesh() { prints "\"$2\"" on "$1" ss -tnp dport 7445 && lacks "\"$2\"" on "$1" ss -tnp dport 6443; }

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use futures_util::future::join_all;
 
-use super::Facts;
-use super::diagnosis::{Category, Finding, Level, none_of, skipped, warning};
-use crate::engine::event::HealthState;
+use super::outcome::Outcome;
+use crate::admin::Status;
+use crate::config::Config;
 use crate::probe::{Inspection, Trust};
 use crate::report::status::named;
 use crate::root::resolve::resolve;
@@ -23,75 +23,14 @@ const LOCAL_NAMES: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 /// By the endpoint's address and node.
 type Inspections = BTreeMap<String, Inspection>;
 
-pub(super) async fn check(facts: &Facts) -> Category {
-    let (found, failures) = inspect_all(facts).await;
-    let inspected = Inspected {
-        facts,
-        found: &found,
-        is_complete: failures.is_empty(),
-    };
-    let checks = [
-        (
-            "reachable",
-            "all endpoints answer",
-            reachable(facts, &found, failures),
-        ),
-        (
-            "trust",
-            "the CA and the server name fit all certificates",
-            inspected.qualify(trust(facts, &found)),
-        ),
-        (
-            "names",
-            "all certificates cover the same local names",
-            inspected.qualify(names(&found)),
-        ),
-        (
-            "expiry",
-            "their certificates are valid for 30 more days",
-            inspected.qualify(expiry(&found)),
-        ),
-        (
-            "clock",
-            "the clock agrees with those of the apiservers",
-            inspected.qualify(clock(&found)),
-        ),
-        ("ready", "the agent finds all endpoints ready", ready(facts)),
-    ];
-    Category::new("apiservers", checks)
-}
-
-struct Inspected<'a> {
-    facts: &'a Facts,
-    found: &'a Inspections,
-    /// All endpoints have answered.
-    is_complete: bool,
-}
-
-impl Inspected<'_> {
-    /// A statement about all endpoints is not known to be true while one does not answer.
-    fn qualify(&self, finding: Finding) -> Finding {
-        self.facts.config()?;
-        if self.found.is_empty() {
-            return Err(skipped("no apiserver answers"));
-        }
-        let detail = finding?;
-        if self.is_complete {
-            return Ok(detail);
-        }
-        let reason = format!("some endpoints do not answer; true for the others: {detail}");
-        Err(skipped(reason.trim_end_matches([':', ' '])))
-    }
-}
-
-async fn inspect_all(facts: &Facts) -> (Inspections, Vec<String>) {
+pub(super) async fn certificates_and_clock(
+    config: &Config,
+    trust: &Trust,
+    status: Option<&Status>,
+) -> [Outcome; 2] {
     let (mut found, mut failures) = (Inspections::new(), Vec::new());
-    let (Some(config), Some(trust)) = (&facts.config, &facts.trust) else {
-        return (found, failures);
-    };
-
     let mut server_names: BTreeMap<SocketAddr, Option<&str>> = BTreeMap::new();
-    for upstream in facts.status.iter().flat_map(|status| &status.upstreams) {
+    for upstream in status.iter().flat_map(|status| &status.upstreams) {
         server_names.insert(upstream.endpoint.addr(), None);
     }
     for addr in config
@@ -119,104 +58,63 @@ async fn inspect_all(facts: &Facts) -> (Inspections, Vec<String>) {
     )
     .await;
     for (addr, result) in server_names.keys().zip(results) {
-        let name = named(facts.status.as_ref(), *addr);
+        let name = named(status, *addr);
         match result {
             Ok(inspection) => {
                 found.insert(name, inspection);
             }
-            Err(_) if facts.may_be_removed(addr.ip()) => {}
+            Err(_) if status.is_some_and(|status| status.may_have_left(addr.ip())) => {}
             Err(reason) => failures.push(format!("{name} does not answer: {reason:#}")),
         }
     }
-    (found, failures)
+    [certificates(trust, &found, failures), clock(&found)]
 }
 
-fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Finding {
-    facts.config()?;
-    if facts.trust.is_none() {
-        return Err(skipped("needs the CA file"));
+/// `warnings` names the endpoints that did not answer.
+fn certificates(trust: &Trust, found: &Inspections, mut warnings: Vec<String>) -> Outcome {
+    if found.is_empty() && warnings.is_empty() {
+        return Outcome::Skipped("no endpoint is known".into());
     }
-    let level = if found.is_empty() {
-        Level::Error
-    } else {
-        Level::Warning
-    };
-    none_of(level, failures)?;
-    if found.is_empty() {
-        return none_of(level, ["no endpoint that answers is known".to_owned()]);
+    if !trust.has_ca() {
+        warnings.push("there is no CA to verify them with".into());
     }
-    Ok(list(found.keys()))
-}
-
-fn problems(
-    level: Level,
-    found: &Inspections,
-    problem: impl Fn(&Inspection) -> Option<String>,
-) -> Finding {
-    none_of(
-        level,
-        found
-            .iter()
-            .filter_map(|(addr, inspection)| Some(format!("{addr}: {}", problem(inspection)?))),
-    )
-}
-
-fn trust(facts: &Facts, found: &Inspections) -> Finding {
-    if !facts.trust.as_ref().is_some_and(Trust::has_ca) {
-        return Err(skipped("needs a CA"));
-    }
-    problems(Level::Error, found, |inspection| {
-        inspection.rejection.clone()
-    })
-}
-
-/// A name that only some certificates cover works until the agent chooses another apiserver.
-fn names(found: &Inspections) -> Finding {
-    let of_any: BTreeSet<&str> = found
+    let all_names: BTreeSet<&str> = found
         .values()
-        .flat_map(|inspection| &inspection.names)
+        .flat_map(|one| &one.names)
         .map(String::as_str)
         .collect();
-    let mut of_all = of_any.clone();
-    let mut warnings = Vec::new();
-    for (addr, inspection) in found {
-        of_all.retain(|name| inspection.names.contains(*name));
-        let mut missing = LOCAL_NAMES.to_vec();
-        missing.retain(|name| of_any.contains(name) && !inspection.names.contains(*name));
-        if !missing.is_empty() {
-            warnings.push(format!(
-                "{addr}: its certificate lacks {}, which other certificates cover",
-                list(missing)
-            ));
-        }
-    }
-    none_of(Level::Warning, warnings)?;
-    if of_all.is_empty() {
-        return Err(warning("no name is in all certificates"));
-    }
-    Ok(format!("all cover {}", list(of_all)))
-}
-
-fn expiry(found: &Inspections) -> Finding {
-    problems(Level::Error, found, |inspection| {
-        inspection.validity_problem.clone()
-    })?;
-    let mut fewest_days = u64::MAX;
-    let mut warnings = Vec::new();
-    for (addr, inspection) in found {
-        let days = inspection.remaining_validity.unwrap_or_default().as_secs() / 86_400;
+    let (mut errors, mut common_names, mut fewest_days) = (Vec::new(), all_names.clone(), u64::MAX);
+    for (addr, one) in found {
+        let days = one.remaining_validity.unwrap_or_default().as_secs() / 86_400;
         fewest_days = fewest_days.min(days);
-        if days < MIN_DAYS_LEFT {
+        if trust.has_ca()
+            && let Some(problem) = one.rejection.as_ref().or(one.validity_problem.as_ref())
+        {
+            errors.push(format!("{addr}: {problem}"));
+        } else if days < MIN_DAYS_LEFT {
             warnings.push(format!("{addr}: its certificate expires in {days} days"));
         }
+
+        // A name that only some certificates cover works until the agent chooses another apiserver.
+        common_names.retain(|name| one.names.contains(*name));
+        for name in LOCAL_NAMES {
+            if all_names.contains(name) && !one.names.contains(name) {
+                warnings.push(format!(
+                    "{addr}: its certificate lacks {name}, which other certificates cover"
+                ));
+            }
+        }
     }
-    none_of(Level::Warning, warnings)?;
-    Ok(format!("{fewest_days} days left"))
+    let success = format!(
+        "valid for {fewest_days} more days; all cover {}",
+        list(common_names)
+    );
+    Outcome::of(&errors, &warnings, success)
 }
 
-fn clock(found: &Inspections) -> Finding {
+fn clock(found: &Inspections) -> Outcome {
     if found.values().all(|one| one.clock_offset.is_none()) {
-        return Err(skipped("no answer has a date"));
+        return Outcome::Skipped("no apiserver has sent a date".into());
     }
     let mut warnings = Vec::new();
     for (addr, inspection) in found {
@@ -230,21 +128,6 @@ fn clock(found: &Inspections) -> Finding {
             ));
         }
     }
-    none_of(Level::Warning, warnings)
-}
-
-fn ready(facts: &Facts) -> Finding {
-    let status = facts.status()?;
-    if status.upstreams.is_empty() {
-        return Err(skipped("the agent knows no endpoint"));
-    }
-    let mut not_ready = Vec::new();
-    for upstream in &status.upstreams {
-        if upstream.state != HealthState::Ready && !upstream.may_be_removed() {
-            let name = named(Some(status), upstream.endpoint.addr());
-            let state = upstream.state;
-            not_ready.push(format!("{name} is {state}: {}", upstream.reason));
-        }
-    }
-    none_of(Level::Warning, not_ready)
+    let success = format!("within {MAX_CLOCK_OFFSET_S} s of the apiservers that answer");
+    Outcome::of(&[], &warnings, success)
 }

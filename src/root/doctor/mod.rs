@@ -1,39 +1,29 @@
-//! `prismesh doctor`: checks this node and its view of the cluster, and changes nothing.
-//! `docs/reference/DOCTOR.md` explains each check.
-//!
-//! Each file is one category of checks. A check runs whenever its own inputs exist, so that one
-//! mistake does not hide the others.
-//!
-//! A check runs with the user, the names and the credentials of the thing that it vouches for, or
-//! says what it did not test.
+//! `prismesh doctor`: prints the node's verdict, and adds the checks that no service makes, because
+//! they are expensive or need root. It changes nothing. `docs/reference/DOCTOR.md` explains each check.
+
+use std::sync::Arc;
 
 use clap::Args;
-use nix::unistd::geteuid;
+use serde::Serialize;
 
-use self::diagnosis::Diagnosis;
-use self::facts::Facts;
+use self::outcome::Outcome;
 use crate::agent::runtime::runtime;
-use crate::config::{ConfigOptions, Sources};
-use crate::report::admin::AdminClient;
-use crate::report::output::{Failure, print_json};
-use crate::report::user::{Setup, agent_users, service_user};
-use crate::root::user::AssumedUser;
+use crate::config::{Config, ConfigOptions, MAX_FILE_BYTES, Sources};
+use crate::engine::verdict::{Level, Verdict};
+use crate::gossip::Keyring;
+use crate::probe::{PreviousCa, Trust};
+use crate::report::admin::{admin_address, ask};
+use crate::report::output::{Failure, Text, Tone, print_json};
+use crate::world::{Store as _, real};
 
 mod apiservers;
 mod clients;
-mod configuration;
-mod diagnosis;
-mod facts;
-mod gossip;
-mod service;
+mod network;
+mod outcome;
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
-    /// Also show the checks that were skipped, and why
-    #[arg(long)]
-    all: bool,
-
-    /// Print JSON, with all checks
+    /// Print JSON
     #[arg(long)]
     json: bool,
 
@@ -41,49 +31,117 @@ pub(crate) struct Doctor {
     settings: ConfigOptions,
 }
 
+#[derive(Serialize)]
+pub(super) struct Check {
+    id: &'static str,
+    #[serde(flatten)]
+    outcome: Outcome,
+}
+
 impl Doctor {
     pub(crate) fn execute(self) -> Result<(), Failure> {
-        let diagnosis = runtime()?.block_on(examine(&self.settings.sources()));
-        let printed = if self.json {
-            print_json(&diagnosis)
-        } else {
-            diagnosis.text(self.all).print()
-        };
-        if diagnosis.success {
-            printed
-        } else {
-            Err(Failure::Reported(1))
+        let checks = runtime()?.block_on(examine(&self.settings.sources()));
+        let (mut text, mut errors, mut warnings) = (Text::default(), 0, 0);
+        for Check { id, outcome } in &checks {
+            let (mut label, detail) = match outcome {
+                Outcome::Skipped(detail) => ("skip".into(), detail),
+                Outcome::Success(detail) => (Tone::Good.paint("ok"), detail),
+                Outcome::Warning(detail) => {
+                    warnings += 1;
+                    (Tone::Warning.paint("WARN"), detail)
+                }
+                Outcome::Error(detail) => {
+                    errors += 1;
+                    (Tone::Bad.paint("FAIL"), detail)
+                }
+            };
+            for line in format!("{id}: {detail}").lines() {
+                text.item(label, 6, line);
+                label = "".into();
+            }
         }
+        text.paragraph(&format!("Errors: {errors}. Warnings: {warnings}."));
+
+        let printed = if self.json {
+            print_json(&checks)
+        } else {
+            text.print()
+        };
+        if errors > 0 {
+            return Err(Failure::Reported(1));
+        }
+        printed
     }
 }
 
-pub(crate) async fn examine(sources: &Sources) -> Diagnosis {
-    let setup = Setup::of(sources).await;
-    let mut facts = Facts {
-        setup,
-        agent_users: agent_users(sources, setup).await,
-        ..Facts::default()
+/// Each check runs if its own inputs exist, so that one mistake does not hide the others.
+pub(super) async fn examine(sources: &Sources) -> Vec<Check> {
+    let loaded = load(sources).await;
+    let status =
+        async { ask::<crate::admin::Status>(admin_address(sources).await?, "/status").await }.await;
+    let verdict = match &status {
+        Ok(status) => verdict(&status.verdict),
+        Err(error) => Outcome::Error(error.to_string()),
     };
-    let user = service_user(sources).await;
-    // If this fails, the checks of files say that they did not run as the service's user.
-    let as_service = || AssumedUser::assume(user.unwrap_or(0));
-    let assumed = as_service();
-    let configuration = configuration::check(&mut facts, sources, user).await;
-    drop(assumed);
-    let service = service::check(&mut facts, &AdminClient::new(sources.clone())).await;
-    // A firewall may have rules for single users.
-    let assumed = as_service();
-    let gossip = gossip::check(&facts).await;
-    let apiservers = apiservers::check(&facts).await;
-    drop(assumed);
-    let clients = clients::check(&facts).await;
-    let categories = vec![configuration, service, gossip, apiservers, clients];
-    let advice = match facts.setup {
-        _ if !geteuid().is_root() => Some("Some checks need root on the node."),
-        Setup::DaemonSet(_) => {
-            Some("Some checks need the DaemonSet's pod: run `/prismesh doctor` there too.")
+    let status = status.as_ref().ok();
+    let [certificates, clock, ports, udp] = match &loaded {
+        Ok((config, trust, keyring)) => {
+            let ([certificates, clock], udp) = tokio::join!(
+                apiservers::certificates_and_clock(config, trust, status),
+                network::udp(config, keyring.as_ref(), status)
+            );
+            [certificates, clock, network::ports(config), udp]
         }
-        _ => None,
+        Err(error) => std::array::repeat(Outcome::Skipped(format!("{error:#}"))),
     };
-    Diagnosis::new(categories, advice)
+    let trust = loaded.as_ref().ok().map(|(_, trust, _)| trust);
+    let [kubelet, kube_proxy, bypass] = match status {
+        Some(status) => [
+            clients::kubelet(status, trust).await,
+            clients::kube_proxy(status, trust).await,
+            clients::bypass(status),
+        ],
+        None => std::array::repeat(Outcome::Skipped("needs a running agent".into())),
+    };
+    let checks = [
+        ("verdict", verdict),
+        ("certificates", certificates),
+        ("clock", clock),
+        ("ports", ports),
+        ("udp", udp),
+        ("kubelet", kubelet),
+        ("kube-proxy", kube_proxy),
+        ("bypass", bypass),
+    ];
+    checks.map(|(id, outcome)| Check { id, outcome }).into()
+}
+
+/// The agent's configuration, with its CA and its keys.
+async fn load(sources: &Sources) -> anyhow::Result<(Config, Trust, Option<Keyring>)> {
+    let (settings, _) = sources.merge(&real::Files).await?;
+    anyhow::ensure!(
+        settings.cluster.is_some(),
+        "found no readable configuration of the agent"
+    );
+    let mut config = Config::parse(&settings, sources)?;
+    // No check sends a token.
+    config.probe_token_file = None;
+    let (files, clock) = (Arc::new(real::Files), Arc::new(real::SystemClock));
+    let trust = Trust::load(files, clock, &config, PreviousCa::Never).await?;
+    let mut keyring = None;
+    if let Some(gossip) = &config.gossip
+        && let Ok(text) = real::Files.read(&gossip.keyring, MAX_FILE_BYTES).await
+    {
+        keyring = Keyring::parse(&text).ok();
+    }
+    Ok((config, trust, keyring))
+}
+
+fn verdict(verdict: &Verdict) -> Outcome {
+    let text = verdict.to_string();
+    match verdict.level {
+        Level::Protected if verdict.findings.is_empty() => Outcome::Success(text),
+        Level::Protected | Level::Degraded => Outcome::Warning(text),
+        Level::Unprotected => Outcome::Error(text),
+    }
 }

@@ -60,14 +60,6 @@ fn sockets_at(protocol: Protocol, addr: SocketAddr) -> BTreeMap<u64, u32> {
     })
 }
 
-/// The processes that listen at exactly this TCP address.
-pub(crate) fn listeners_at(addr: SocketAddr) -> BTreeSet<Holder> {
-    let found = sockets(Protocol::Tcp, |local, remote| {
-        local == addr && remote.port() == 0
-    });
-    holders(&found)
-}
-
 /// Whether the process has a TCP connection to an address for which `is_server` is true.
 pub(crate) fn is_client_of(pid: i32, is_server: impl Fn(SocketAddr) -> bool) -> bool {
     let found = sockets(Protocol::Tcp, |_, remote| is_server(remote));
@@ -169,7 +161,6 @@ mod tests {
             ),
             None
         );
-        assert!(has_this_process(listeners_at(addr)));
     }
 
     /// Some kernels show root as the owner of a connection that is not accepted.

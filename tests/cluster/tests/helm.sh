@@ -54,7 +54,7 @@ diagnosis() {
     done
     for node in cp-1 worker-1; do
         within 60 prints 'Errors: 0. Warnings: 0.' on $node prismesh doctor
-        for check in agent ready verdict kube-proxy; do within 30 prints ^success finding $node $check; done
+        for check in verdict kube-proxy; do within 30 prints ^success finding $node $check; done
     done
     within 30 prints '^success.*which has a redirect' finding worker-1 kubelet
     if kubelet_uses_local_apiserver; then

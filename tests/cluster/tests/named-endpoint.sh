@@ -25,7 +25,6 @@ on worker-1 'sed -i /^loadbalancers/d /etc/prismesh/config.yaml; systemctl reloa
 
 step "The worker is reset, its agent restarts, and it joins again"
 quietly on worker-1 'kubeadm reset --force; systemctl restart prismesh'
-prints ^error finding worker-1 ca-file
 follow worker-1 new-cluster#join-again-after-a-reset
 quietly kubectl delete node worker-1
 join_by_guide worker-1
@@ -39,11 +38,6 @@ finds() {
     prints '^(warning|error):' finding worker-1 "$1"
 }
 on worker-1 'sed -i "/^seeds/ s/,.*/]/" /etc/prismesh/config.yaml'
-finds descriptors 'setpriv --reuid prismesh --regid prismesh --clear-groups prlimit --nofile=1024 --pid $(systemctl show --value --property MainPID prismesh)'
 finds kubelet 'sed -i s/api.cluster.internal/127.0.0.1/ /etc/kubernetes/kubelet.conf'
 finds udp 'iptables -I INPUT -p udp --sport 7447 -j DROP'
 on worker-1 iptables -D INPUT -p udp --sport 7447 -j DROP
-finds state-directory 'chmod 500 /var/lib/prismesh'
-on worker-1 'chmod 700 /etc/kubernetes/pki'
-finds ca-file 'systemctl stop prismesh-root; rm /var/lib/prismesh-root/ca.crt'
-finds keyring-file 'chgrp root /etc/prismesh/keyring'

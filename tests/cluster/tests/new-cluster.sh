@@ -22,7 +22,7 @@ quietly on cp-1 kubectl --kubeconfig remote.conf get nodes
 step "Renew the certificates, and upgrade Kubernetes"
 each "$control_planes" follow new-cluster#renew-certificates
 upgrade_kubernetes "cp-2 cp-3 worker-1"
-within 30 prints 'all cover.*127.0.0.1' finding worker-1 names
+within 30 prints 'all cover.*127.0.0.1' finding worker-1 certificates
 prints 'server: https://127.0.0.1:7445' kubectl -n kube-system get configmap kube-proxy -o yaml
 
 step "Rotate the gossip keys"
@@ -35,7 +35,7 @@ make_keyrings
 each "$nodes" install_keyring
 new_key=$(on cp-1 prismesh key list /shared/full-keyring | cut -d' ' -f1)
 within 120 has_key "$new_key"
-within 120 prints '^success: 6 compared' finding cp-1 key-ids
+within 120 prints '^5$' peers_with_own_keys cp-1
 prints 'gossip keys changed' on worker-1 journalctl -u prismesh
 
 step "Upgrade prismesh and roll back: the agent restarts, kubelet does not, and no connection is refused"

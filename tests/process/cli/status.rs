@@ -154,10 +154,6 @@ fn a_mistake_in_the_configuration_file_does_not_hide_the_agent() {
             && String::from_utf8_lossy(&output.stderr).contains("unknown setting"),
         "{output:?}"
     );
-    assert!(
-        dir.rejected("status --config c.yaml --admin 127.0.0.1:1")
-            .contains("unknown setting")
-    );
 }
 
 #[test]

@@ -10,11 +10,6 @@ use lab::process::command;
 use super::doctor::{checks, expect as expect_check};
 use crate::support::*;
 
-/// Runs an agent with its own `/var/log`, and with a configuration in a volume that kubelet gets from
-/// the API.
-const IN_POD: &str = r#"exec unshare --mount sh -ec 'mount -t tmpfs none /etc; mount -t tmpfs none /var/log
-    mkdir -p /etc/prismesh/..data; exec "$@"' sh "$0" "$@""#;
-
 async fn start() -> Result<(TestEnv, Vec<Process>, Agent)> {
     for directory in ["/var/lib", "/var/log"] {
         netns::run(&format!("mount -t tmpfs none {directory}"))?;
@@ -105,33 +100,7 @@ fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
         let _kubelet = kubelet(&env, &path, &[]).await?;
         expect_check(&checks(&env.agent())?, "kubelet", "error", "would reject")?;
         kubeconfig(&env, agent.proxy, "kubernetes")?;
-        expect_check(&checks(&env.agent())?, "kubelet", "success", "")?;
-        drop(agent);
-        let _agent = env
-            .agent()
-            .endpoint(11)
-            .after_shell(IN_POD)
-            .start_ready(&[11])
-            .await?;
-        expect_check(&checks(&env.agent())?, "kubelet", "error", "DaemonSet")
-    })
-}
-
-#[test]
-fn another_process_with_the_admin_port_and_its_own_files_is_no_input() -> Result<()> {
-    in_namespace(async {
-        let (env, _apiservers, agent) = start().await?;
-        let path = kubeconfig(&env, agent.proxy, "kubernetes")?;
-        let _kubelet = kubelet(&env, &path, &[]).await?;
-        let other = env.agent().node("other", 44).endpoint(11);
-        let other = other.flag("--listen", format!("[::]:{}", agent.admin.port()));
-        let other = other.after_shell(IN_POD).start().await?;
-        expect_check(&checks(&env.agent())?, "kubelet", "success", "")?;
-        // A path through that process means a file of that process.
-        let key = format!("/proc/{}/root/var/log/key", other.process.pid());
-        ensure!(run_prismesh(&["key", "generate", &key])?.0);
-        ensure!(Path::new(&key).exists() && !Path::new("/var/log/key").exists());
-        Ok(())
+        expect_check(&checks(&env.agent())?, "kubelet", "success", "")
     })
 }
 

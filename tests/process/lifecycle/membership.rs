@@ -9,7 +9,6 @@ use lab::service_manager::ServiceManager;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::commands::doctor::{checks, expect};
 use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, live_peers};
 use crate::support::raw_client::{check_all_kept, connect_nine};
 use crate::support::*;
@@ -182,9 +181,6 @@ async fn keyring_and_token_of_the_root_service_may_be_missing() -> Result<()> {
     agent.check_logged(2, &["INFO", "gossip waits for its keyring"])?;
     let mut check = lab::process::command(&env.prismesh);
     lab::process::output(check.args(["config", "check"]).args(builder.settings()))?;
-    let found = checks(&builder)?;
-    expect(&found, "keyring-file", "skipped", "no keys")?;
-    expect(&found, "ca-file", "success", "")?;
 
     env.create_keyring()?;
     node.write_keyring(&env.keyring())?;

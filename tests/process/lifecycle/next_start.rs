@@ -79,22 +79,22 @@ impl Setup {
         Ok(agent)
     }
 
-    /// Checks that the log, `status`, this gauge and this check of `doctor` name the problem.
-    async fn check_reported(&self, agent: &Agent, text: &str, gauge: &str, id: &str) -> Result<()> {
+    /// Checks that the log, `status` and this gauge name the problem.
+    async fn check_reported(&self, agent: &Agent, text: &str, gauge: &str) -> Result<()> {
         check_one_error(agent, text).await?;
         agent.check_note(text).await?;
         ensure!(agent.metric(gauge).await? == 1.0, "{gauge} is not 1");
-        expect(&checks(&self.worker)?, id, "error", "")
+        Ok(())
     }
 
     /// Damages a file, and repairs it while the restarted worker runs.
-    async fn check_file(&self, name: &str, damage: Damage, gauge: &str, id: &str) -> Result<()> {
+    async fn check_file(&self, name: &str, damage: Damage, gauge: &str) -> Result<()> {
         let (path, kept) = (self.env.path(name), self.env.path("kept"));
         fs::copy(&path, &kept)?;
         damage(&path)?;
         let check = async {
             let mut agent = self.restart(&self.worker).await?;
-            self.check_reported(&agent, name, gauge, id).await?;
+            self.check_reported(&agent, name, gauge).await?;
             let _ = fs::remove_dir(&path);
             fs::rename(&kept, &path)?;
             agent.process.signal(Signal::HUP)?;
@@ -158,7 +158,7 @@ async fn the_last_good_ca_verifies_endpoints_while_the_file_is_broken() -> Resul
     let setup = Setup::start(no_settings).await?;
     for damage in [DELETE, MAKE_UNREADABLE, MAKE_DIRECTORY, EMPTY, GARBLE] {
         setup
-            .check_file("trusted.crt", damage, "prismesh_ca_unreadable", "ca-file")
+            .check_file("trusted.crt", damage, "prismesh_ca_unreadable")
             .await?;
     }
     Ok(())
@@ -198,9 +198,7 @@ async fn the_cached_endpoints_are_used_without_the_keyring() -> Result<()> {
     let mut setup = Setup::start(no_settings).await?;
     let waiting = "prismesh_waiting{for=\"keyring\"}";
     for damage in [DELETE, MAKE_UNREADABLE, MAKE_DIRECTORY, EMPTY, GARBLE, OPEN] {
-        setup
-            .check_file("reader", damage, waiting, "keyring-file")
-            .await?;
+        setup.check_file("reader", damage, waiting).await?;
     }
     setup.control_plane.process.kill();
     DELETE(&setup.env.path("reader"))?;
@@ -213,9 +211,7 @@ async fn probes_do_without_broken_credentials() -> Result<()> {
     let waiting = "prismesh_waiting{for=\"probe_credentials\"}";
     let setup = Setup::start(with_token).await?;
     for damage in [EMPTY, DELETE] {
-        setup
-            .check_file("token", damage, waiting, "ca-file")
-            .await?;
+        setup.check_file("token", damage, waiting).await?;
     }
     Ok(())
 }
@@ -223,9 +219,7 @@ async fn probes_do_without_broken_credentials() -> Result<()> {
 #[tokio::test]
 async fn the_state_directory_holds_no_secret() -> Result<()> {
     let setup = Setup::start(with_token).await?;
-    setup
-        .check_file("token", GARBLE, DEGRADED, "ca-file")
-        .await?;
+    setup.check_file("token", GARBLE, DEGRADED).await?;
     let keyring = fs::read_to_string(setup.env.path("reader"))?;
     let key = keyring.trim().rsplit(':').next().context("a key")?;
     for file in fs::read_dir(setup.env.path("worker-state"))? {
@@ -259,7 +253,7 @@ async fn no_single_file_of_the_state_directory_is_needed() -> Result<()> {
     set_mode(&state, 0o777)?;
     let agent = setup.restart(&setup.worker).await?;
     setup
-        .check_reported(&agent, "written by others", DEGRADED, "state-directory")
+        .check_reported(&agent, "written by others", DEGRADED)
         .await
 }
 
@@ -270,7 +264,7 @@ async fn the_gossip_port_is_bound_when_it_becomes_free() -> Result<()> {
     let agent = setup.restart(&setup.worker).await?;
     let waiting = "prismesh_waiting{for=\"gossip_port\"}";
     setup
-        .check_reported(&agent, "--gossip-listen", waiting, "ports")
+        .check_reported(&agent, "--gossip-listen", waiting)
         .await?;
     drop(taken);
     check_recovers(&agent).await
@@ -319,7 +313,6 @@ fn an_address_that_the_machine_has_lost_is_waited_for() -> Result<()> {
         let agent = setup.restart(&worker).await?;
         let waiting = "prismesh_waiting{for=\"address\"}";
         ensure!(agent.metric(waiting).await? == 1.0);
-        expect(&checks(&worker)?, "addresses", "error", "10.123.0.9")?;
         run("ip addr add 10.123.0.9/32 dev lo")?;
         ensure!(agent.metric(waiting).await? == 0.0);
         Ok(())

@@ -156,7 +156,7 @@ is_rotated() {
     new=$(key_ids cp-1)
     [[ $new != "$1" && $new != *' '* ]]
     each "$protected" has_keys "$new"
-    within 60 prints '^success: 5 compared' finding cp-1 key-ids
+    within 60 prints '^4$' peers_with_own_keys cp-1
 }
 
 key-rotation() {

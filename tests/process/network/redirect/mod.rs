@@ -209,6 +209,26 @@ fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
 }
 
 #[test]
+fn doctor_names_only_a_program_that_bypasses_the_agent() -> Result<()> {
+    use crate::commands::doctor::{checks, expect};
+    in_namespace_as_root(async {
+        let node = Node::new(LOAD_BALANCER).await?;
+        let older = connect(LOAD_BALANCER).await?;
+        // A running service would reset the older connection.
+        node.load().await?.kill();
+        let _agent = node.agent.start_ready(&[11]).await?;
+        let this = format!("(pid {})", std::process::id());
+        eventually(async || expect(&checks(&node.agent)?, "bypass", "warning", &this)).await?;
+        drop(older);
+        eventually(async || {
+            let _redirected = connect(LOAD_BALANCER).await?;
+            expect(&checks(&node.agent)?, "bypass", "success", "")
+        })
+        .await
+    })
+}
+
+#[test]
 fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
@@ -231,9 +251,9 @@ fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
             )?);
             for part in [
                 "Errors: 0. Warnings: 0.",
-                "ok the node is protected",
+                "ok verdict: protected",
                 "which has a redirect",
-                "DaemonSet's pod",
+                "ok bypass",
             ] {
                 ensure!(text.contains(part), "{part}: {text}");
             }
