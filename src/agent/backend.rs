@@ -72,8 +72,10 @@ pub(super) struct Conditions {
     pub(super) waiting: BTreeMap<WaitingFor, String>,
     pub(super) redirects: Vec<RedirectStatus>,
     pub(super) redirect_lapses: u64,
-    /// The root service gets the orders for pods.
-    pub(super) has_link_for_pods: bool,
+    /// The open connections of the root service. Two can overlap when the service restarts.
+    pub(super) root_links: usize,
+    /// Why the agent cannot listen for the root service.
+    pub(super) socket_problem: Option<String>,
     pub(super) root: RootReport,
     /// The verdict, until the node protects its clients for the first time.
     pub(super) not_yet_protected: Option<String>,
@@ -94,7 +96,8 @@ impl Conditions {
             waiting: BTreeMap::new(),
             redirects: Vec::new(),
             redirect_lapses: 0,
-            has_link_for_pods: false,
+            root_links: 0,
+            socket_problem: None,
             root: RootReport::default(),
             not_yet_protected: Some("the agent is starting".to_owned()),
             unprotected_since: None,
@@ -105,6 +108,12 @@ impl Conditions {
     /// The keyring is left out, because a cluster may have no keys.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.root.findings.clone();
+        if let Some(problem) = &self.socket_problem {
+            findings.push(Finding::degraded(
+                problem,
+                "check the disk and the directory's owner",
+            ));
+        }
         if let Some(error) = &self.reload_error {
             findings.push(Finding::degraded(
                 format!("the configuration was rejected, and the last good configuration is in force, except for a valid new CA: {error}"),
@@ -133,7 +142,9 @@ pub(super) struct AdminBackend {
     pub(super) counters: Arc<Counters>,
     pub(super) timeline: Arc<Mutex<Timeline>>,
     pub(super) conditions: Mutex<Conditions>,
-    /// Brings the next reading of the root service's report, and the next verdict, forward.
+    /// Whether an apiserver has answered its last probe with 401 or 403.
+    pub(super) is_probe_refused: watch::Sender<bool>,
+    /// Brings the next verdict forward.
     pub(super) verdict_wanted: Notify,
     pub(super) rejections: Arc<admin::Rejections>,
     pub(super) store: Arc<RetryingStore>,
@@ -248,7 +259,7 @@ impl admin::Backend for AdminBackend {
             let config = self.config.load();
             let verdict = self.verdict(&engine);
             let pods = self.conditions.lock().root.pods;
-            // The answer must not wait for a disk, so only a caller that asks again sees a newer report.
+            // Gossip and the readiness probe should not lag behind this answer.
             self.verdict_wanted.notify_one();
             let (keys, peers) = self.keys_and_peers();
             Ok(Status {

@@ -41,10 +41,10 @@ pub(crate) mod logging;
 mod metrics;
 mod own_listeners;
 mod pings;
-pub(crate) mod pods;
 pub(crate) mod policy_engine;
 pub(crate) mod process;
 mod retrying_store;
+pub(crate) mod root_link;
 pub(crate) mod root_problems;
 pub(crate) mod runtime;
 pub(crate) mod secrets;
@@ -195,6 +195,7 @@ impl Agent {
             counters,
             timeline,
             conditions: Mutex::new(Conditions::new(&config)),
+            is_probe_refused: watch::Sender::new(false),
             verdict_wanted: Notify::new(),
             rejections: Arc::default(),
             store,

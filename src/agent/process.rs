@@ -166,7 +166,7 @@ pub async fn run(
     let mut heartbeats = pin!(heartbeat.run(agent.backend.clone(), resolved, reloads));
     let reloads = agent.resolved_hosts.subscribe();
     let served = tokio::select! {
-        never = super::pods::run(agent.backend.clone(), agent.pod_orders(), reloads) => match never {},
+        never = super::root_link::run(agent.backend.clone(), agent.pod_orders(), reloads) => match never {},
         served = process.serve(&mut signals, files) => served,
         never = &mut heartbeats => match never {},
     };

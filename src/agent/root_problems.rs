@@ -1,21 +1,19 @@
-//! The report of the root service. The service has no port of its own, so it writes the report to a
-//! file beside the agent's configuration.
+//! The report that the root service sends to the agent.
 //!
-//! The file outlives the service and a reboot. It therefore says when, and for which configuration,
-//! the clients' path was checked.
+//! The agent keeps the last report while the service is frozen or stopped. The report therefore says
+//! when, and for which configuration, the clients' path was checked.
 
-use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::admin::status::PodStatus;
-use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, is_roots_file};
+use crate::config::{Config, is_roots_file};
 use crate::engine::verdict::{Check, Finding, Paths};
 use crate::support::metrics::{Kind, Metrics};
-use crate::world::Store;
-use crate::world::real::Uptime;
+use crate::world::real::uptime;
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RootReport {
     pub(crate) findings: Vec<Finding>,
     pub(crate) check: Option<PathCheck>,
@@ -27,7 +25,7 @@ pub(crate) struct RootReport {
 }
 
 /// What has happened to the redirect since the service started.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Counts {
     pub(crate) bypass_resets: u64,
     pub(crate) lost_resets: u64,
@@ -76,9 +74,10 @@ impl PodStatus {
     }
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PathCheck {
-    at: Uptime,
+    /// The machine's [`uptime`].
+    at: Duration,
     subject: String,
     pub(crate) paths: Paths,
 }
@@ -87,7 +86,7 @@ impl PathCheck {
     /// A check that has just ended; [`None`] without `/proc`.
     pub(crate) fn new(config: &Config, paths: Paths) -> Option<PathCheck> {
         Some(PathCheck {
-            at: Uptime::now()?,
+            at: uptime()?,
             subject: subject(config),
             paths,
         })
@@ -95,22 +94,13 @@ impl PathCheck {
 }
 
 impl RootReport {
-    /// A file that is missing, or was cut short by a power loss, gives a report without a check.
-    pub(super) async fn read(config: &Config, store: &dyn Store) -> RootReport {
-        let Some(path) = path(config) else {
-            return RootReport::default();
-        };
-        let json = store.read(&path, MAX_FILE_BYTES).await;
-        serde_json::from_slice(&json.unwrap_or_default()).unwrap_or_default()
-    }
-
     /// What the report proves now, for an agent with this configuration.
     pub(super) fn check_for(&self, config: &Config) -> Check {
-        if path(config).is_none() {
+        if !has_root_service(config) {
             Check::NotNeeded
         } else if let Some(check) = &self.check
             && check.subject == subject(config)
-            && let Some(age) = check.at.elapsed()
+            && let Some(age) = uptime().and_then(|now| now.checked_sub(check.at))
         {
             Check::Made {
                 age,
@@ -122,19 +112,9 @@ impl RootReport {
     }
 }
 
-fn path(config: &Config) -> Option<PathBuf> {
-    beside_config(config, "problems")
-}
-
-/// A file in the root service's directory; [`None`] if the agent runs without that service.
-pub(super) fn beside_config(config: &Config, name: &str) -> Option<PathBuf> {
-    let beside = match config.file.as_deref() {
-        Some(file) if is_roots_file(file) => file,
-        // Only the root service loads rules, wherever the agent's settings come from.
-        _ if config.needs_root_service() => Path::new(AGENT_FILE),
-        _ => return None,
-    };
-    Some(beside.with_file_name(name))
+pub(super) fn has_root_service(config: &Config) -> bool {
+    // Only the root service loads rules, wherever the agent's settings come from.
+    config.needs_root_service() || config.file.as_deref().is_some_and(is_roots_file)
 }
 
 /// The settings that say which clients are to be protected.

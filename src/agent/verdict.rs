@@ -7,7 +7,6 @@ use tracing::info;
 
 use super::backend::{AdminBackend, Conditions, WaitingFor};
 use super::driver::EngineStatus;
-use super::root_problems::RootReport;
 use crate::config::Config;
 use crate::engine::policy::{PATH_CHECK_INTERVAL, PING_INTERVAL};
 use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
@@ -22,11 +21,12 @@ impl AdminBackend {
         let mut level = Level::Unprotected;
         loop {
             let config = self.config.load_full();
-            let report = RootReport::read(&config, &*self.world.store).await;
-            self.conditions.lock().root = report;
-
             let before = std::mem::replace(&mut level, Level::Unprotected);
             if let Ok(engine) = self.engine_status().await {
+                let is_refused = engine.endpoints.iter().any(|one| one.readiness_unknown);
+                if is_refused != *self.is_probe_refused.borrow() {
+                    self.is_probe_refused.send_replace(is_refused);
+                }
                 let verdict = self.verdict(&engine);
                 self.update_readiness(&verdict);
                 level = verdict.level;
@@ -145,7 +145,7 @@ fn paths(config: &Config, conditions: &Conditions) -> Paths {
         paths.host.extend(redirect.path());
     }
     if config.steer_pods.is_some() {
-        paths.pods.push(if conditions.has_link_for_pods {
+        paths.pods.push(if conditions.root_links > 0 {
             Ok(())
         } else {
             Err(Finding::unprotected(

@@ -176,7 +176,7 @@ pub(crate) struct Facts<'a> {
 
 /// For each redirected address, whether its clients reach the agent. An address that this node has
 /// itself is left out, because by design it is not redirected. For pods, whether they can be steered.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Paths {
     pub(crate) host: Vec<Result<(), Finding>>,
     pub(crate) pods: Vec<Result<(), Finding>>,

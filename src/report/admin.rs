@@ -4,7 +4,6 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::Args;
@@ -23,10 +22,8 @@ use crate::agent::runtime::runtime;
 use crate::config::{AGENT_FILE, Config, OPERATOR_FILE, Settings, Sources};
 use crate::report::output::{Failure, print_error};
 use crate::world::address::dialable;
-use crate::world::real;
+use crate::world::real::{self, ANSWER_TIMEOUT};
 
-/// An agent on this machine answers within milliseconds.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of an answer: a few hundred bytes a node for a very large cluster.
 pub(crate) const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 /// The chart's volume on the node.

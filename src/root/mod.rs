@@ -24,6 +24,7 @@ mod redirect;
 mod resolve;
 pub(crate) mod service;
 mod state;
+mod status;
 mod user;
 
 /// A command that waits for a result looks again after this time.

@@ -19,7 +19,6 @@ use tokio::time::{Instant, sleep};
 use super::choices::Choices;
 use crate::admin::Status;
 use crate::config::{AGENT_FILE, MAX_FILE_BYTES, Settings, Sources};
-use crate::report::admin::{admin_address, ask};
 use crate::world::real::Place;
 
 pub(super) const DIRECTORY: &str = "/var/lib/prismesh-root";
@@ -49,8 +48,6 @@ pub(crate) enum File {
     Keyring,
     /// The CA of the node's kubeconfig. For an agent that is configured by hand, kubeadm's CA.
     Ca,
-    /// What the service cannot do at the moment, one line each. The agent shows these lines.
-    Problems,
 }
 
 impl File {
@@ -79,7 +76,6 @@ impl File {
             File::Agent => return AGENT_FILE.to_owned(),
             File::Keyring => "keyring",
             File::Ca => "ca.crt",
-            File::Problems => "problems",
         };
         format!("{DIRECTORY}/{name}")
     }
@@ -217,7 +213,9 @@ pub(super) fn agent_sources() -> Sources {
 
 /// Asks the agent that runs from [`File::Agent`].
 pub(super) async fn agent_status() -> Result<Status> {
-    Ok(ask(admin_address(&agent_sources()).await?, "/status").await?)
+    let sources = agent_sources();
+    let (settings, _) = sources.merge(&crate::world::real::Files).await?;
+    super::status::ask(&crate::config::Config::parse(&settings, &sources)?).await
 }
 
 /// Reads a regular file without following another user's links; [`None`] if it does not exist.

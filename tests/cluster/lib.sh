@@ -31,7 +31,7 @@ on_error() {
     for machine in /run/machines/*; do
         machine=${machine##*/}
         on "$machine" 'nft list table ip prismesh || true; conntrack --dump; ss -tnp' >"$logs/$machine-network" 2>&1 || true
-        on "$machine" 'tail --lines 99 /var/lib/prismesh-root/{agent.yaml,problems}' >"$logs/$machine-settings" 2>&1 || true
+        on "$machine" 'tail --lines 99 /var/lib/prismesh-root/agent.yaml; prismesh status' >"$logs/$machine-settings" 2>&1 || true
         on "$machine" 'journalctl --output short-precise; tail --lines 2000 /var/log/pods/*/*/*.log' >"$logs/$machine" 2>&1 || true
         on "$machine" journalctl --quiet --unit "'prismesh*'" --unit kubelet | grep -Ev 'eviction_manager|cri_stats_provider' | tail -8 | cut -c1-300 || true
     done

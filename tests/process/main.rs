@@ -52,7 +52,7 @@ mod commands {
     mod messages;
     mod node;
     mod other_users;
-    mod verdict;
+    pub(crate) mod verdict;
 }
 
 mod lifecycle {

@@ -7,6 +7,7 @@ use clap::Args;
 use serde::Serialize;
 
 use self::outcome::Outcome;
+use crate::admin::Status;
 use crate::agent::runtime::runtime;
 use crate::config::{Config, ConfigOptions, MAX_FILE_BYTES, Sources};
 use crate::engine::verdict::{Level, Verdict};
@@ -77,8 +78,7 @@ impl Doctor {
 /// Each check runs if its own inputs exist, so that one mistake does not hide the others.
 pub(super) async fn examine(sources: &Sources) -> Vec<Check> {
     let loaded = load(sources).await;
-    let status =
-        async { ask::<crate::admin::Status>(admin_address(sources).await?, "/status").await }.await;
+    let status = status(sources, loaded.as_ref().ok().map(|(config, ..)| config)).await;
     let verdict = match &status {
         Ok(status) => verdict(&status.verdict),
         Err(error) => Outcome::Error(error.to_string()),
@@ -135,6 +135,16 @@ async fn load(sources: &Sources) -> anyhow::Result<(Config, Trust, Option<Keyrin
         keyring = Keyring::parse(&text).ok();
     }
     Ok((config, trust, keyring))
+}
+
+/// An agent without a root service has no Unix socket, and that of a DaemonSet is known only in its pod.
+async fn status(sources: &Sources, config: Option<&Config>) -> Result<Status, Failure> {
+    if let Some(config) = config
+        && let Ok(status) = super::status::ask(config).await
+    {
+        return Ok(status);
+    }
+    ask(admin_address(sources).await?, "/status").await
 }
 
 fn verdict(verdict: &Verdict) -> Outcome {

@@ -33,6 +33,7 @@ use crate::names::{Names, SystemResolver};
 use crate::report::output::{Failure, print_error};
 use crate::report::user::check_is_uncommon;
 
+mod agent_link;
 pub(super) mod desired;
 pub(super) mod hosts;
 mod inputs;
@@ -75,11 +76,13 @@ impl Service {
         self.pod.enrol(agent).await?;
         let problems = Problems::default();
         let (reloaded, reloads) = tokio::sync::watch::channel(None);
+        let agent_report = tokio::sync::watch::Sender::default();
         tokio::select! {
             never = reconcile(agent, &problems, &reloaded) => match never {},
             never = follow_api(agent, &problems, reloads.clone()) => match never {},
             never = path_check::run(agent, &problems, reloads.clone()) => match never {},
-            never = steering::run(agent, &problems, reloads.clone()) => match never {},
+            never = agent_link::run(agent, &problems, reloads.clone(), &agent_report) => match never {},
+            never = steering::run(agent_report.subscribe(), &problems, reloads.clone()) => match never {},
             never = hosts::run(agent, &problems, reloads) => match never {},
             _ = terminate.recv() => {}
         }
@@ -205,7 +208,7 @@ async fn reconcile(
         if let Ok(Some(node)) = Enrolment::read() {
             assess(&node, problems);
         }
-        problems.publish(agent).await;
+        problems.publish();
         let pause = if sweeper.is_urgent() {
             HEARTBEAT_INTERVAL
         } else {

@@ -78,9 +78,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
                 .pods
                 .extend(check_list(&config, cluster_ip).err().map(Err));
         }
-        problems
-            .publish_check(agent, PathCheck::new(&config, paths))
-            .await;
+        problems.publish_check(PathCheck::new(&config, paths));
 
         // At first each pass has a check, because `enable` or a rollout waits for the verdict.
         if started.elapsed() >= PATH_CHECK_INTERVAL {

@@ -3,19 +3,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
 
-use anyhow::{Context as _, Result};
-use tokio::sync::Notify;
+use anyhow::Result;
+use tokio::sync::{Notify, watch};
 
 use crate::admin::status::PodStatus;
 use crate::agent::root_problems::{Counts, PathCheck, RootReport};
 use crate::agent::service_manager::is_logging_to_journal;
 use crate::engine::verdict::{Finding, Level};
 use crate::report::output::{print_error, print_with_priority};
-use crate::root::state::{File, Writer};
-use crate::root::user::Account;
 use crate::support::text::printable;
 
 /// An error may quote a long answer of a server.
@@ -37,7 +33,6 @@ pub(super) enum Topic {
     ControlPlane,
     Connections,
     Pods,
-    Publishing,
 }
 
 #[derive(Default)]
@@ -46,6 +41,7 @@ pub(super) struct Problems {
     check: RefCell<Option<PathCheck>>,
     counts: Cell<Counts>,
     pods: Cell<Option<PodStatus>>,
+    report: watch::Sender<RootReport>,
     pass_ended: Notify,
 }
 
@@ -99,9 +95,9 @@ impl Problems {
         (check.as_ref()).is_some_and(|check| check.paths.host.iter().any(Result::is_ok))
     }
 
-    /// Writes the report that the agent reads. To be called after each pass.
-    pub(super) async fn publish(&self, agent: Account) {
-        self.update(Topic::Publishing, &self.write(agent).await);
+    /// Sends the report to the agent. To be called after each pass.
+    pub(super) fn publish(&self) {
+        self.update_report();
         self.pass_ended.notify_one();
     }
 
@@ -110,29 +106,25 @@ impl Problems {
         self.pass_ended.notified().await;
     }
 
-    pub(super) async fn publish_check(&self, agent: Account, check: Option<PathCheck>) {
+    pub(super) fn publish_check(&self, check: Option<PathCheck>) {
         self.check.replace(check);
-        self.update(Topic::Publishing, &self.write(agent).await);
+        self.update_report();
     }
 
-    /// Does not wait for the disk, which etcd may share: the report changes with each check, and
-    /// is worthless after a reboot.
-    async fn write(&self, agent: Account) -> Result<()> {
-        let _lock = Writer::lock(agent.group).await?;
-        let json = serde_json::to_vec(&RootReport {
+    pub(super) fn subscribe(&self) -> watch::Receiver<RootReport> {
+        self.report.subscribe()
+    }
+
+    fn update_report(&self) {
+        let report = RootReport {
             findings: self.findings.borrow().values().cloned().collect(),
             check: self.check.borrow().clone(),
             counts: self.counts.get(),
             pods: self.pods.get(),
-        })?;
-        if matches!(File::Problems.read(), Ok(Some(old)) if old == json) {
-            return Ok(());
+        };
+        // An unchanged report would wake the agent after each pass.
+        if report != *self.report.borrow() {
+            self.report.send_replace(report);
         }
-        let path = File::Problems.path();
-        let draft = format!("{path}.new");
-        fs::write(&draft, json)
-            .and_then(|()| fs::set_permissions(&draft, Permissions::from_mode(0o644)))
-            .and_then(|()| fs::rename(&draft, &path))
-            .with_context(|| format!("cannot write {path}"))
     }
 }

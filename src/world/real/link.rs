@@ -1,43 +1,83 @@
-//! The connection between the agent and the root service: lines of JSON over a Unix socket. Neither
-//! process waits for the other, and neither can make the other use much memory.
+//! A connection between root and the agent: lines of JSON over a Unix socket. The socket is in the
+//! agent's state directory, where no other user can take its name.
 
+use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LinesCodec};
 
-/// Four lists of 32 IPv6 addresses need 8 KiB.
-const MAX_LINE_BYTES: usize = 16 << 10;
+use super::store::run_blocking;
+
+/// Time limit for another process of prismesh to read or answer a message. It needs milliseconds.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After any error, the link must be dropped.
 pub(crate) struct Link(FramedRead<UnixStream, LinesCodec>);
 
 impl Link {
-    pub(crate) fn new(stream: UnixStream) -> Link {
-        let lines = LinesCodec::new_with_max_length(MAX_LINE_BYTES);
-        Link(FramedRead::new(stream, lines))
+    pub(crate) fn path(state_dir: &Path) -> PathBuf {
+        state_dir.join("socket")
     }
 
-    pub(crate) async fn connect(path: &Path) -> io::Result<Link> {
-        Ok(Link::new(UnixStream::connect(path).await?))
+    /// Replaces the socket of an earlier agent. That needs no free block on the disk.
+    pub(crate) async fn listen(state_dir: &Path) -> io::Result<UnixListener> {
+        const GROUP_MAY_SEARCH: u32 = 0o010;
+        let (directory, path) = (state_dir.to_owned(), Link::path(state_dir));
+        run_blocking(&path.clone(), move || {
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&directory)?;
+            // The root service has no CAP_DAC_OVERRIDE, so modes apply to it. It enters the directory
+            // with CAP_DAC_READ_SEARCH, or in the chart as a member of the agent's group.
+            let mode = directory.metadata()?.mode() | GROUP_MAY_SEARCH;
+            let _ = fs::set_permissions(&directory, Permissions::from_mode(mode));
+            let _ = fs::remove_file(&path);
+            let listener = UnixListener::bind(&path)?;
+            fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+            Ok(listener)
+        })
+        .await
     }
 
-    /// Fails if the other process has left so much unread that this call would have to wait.
-    pub(crate) fn send(&self, message: &impl Serialize) -> io::Result<()> {
+    /// Fails unless the kernel names one of `users` as the peer. `max_bytes` limits each message of the peer.
+    pub(crate) fn new(stream: UnixStream, users: &[u32], max_bytes: usize) -> io::Result<Link> {
+        let peer = stream.peer_cred()?.uid();
+        if !users.contains(&peer) {
+            return Err(io::Error::other(format!(
+                "the socket belongs to user {peer}"
+            )));
+        }
+        let lines = LinesCodec::new_with_max_length(max_bytes);
+        Ok(Link(FramedRead::new(stream, lines)))
+    }
+
+    /// Connects to the agent that runs as `user`. The check of the user also keeps a compromised agent
+    /// from leading root to the socket of another service.
+    pub(crate) async fn connect(state_dir: &Path, user: u32, max_bytes: usize) -> io::Result<Link> {
+        Link::new(
+            UnixStream::connect(Link::path(state_dir)).await?,
+            &[user],
+            max_bytes,
+        )
+    }
+
+    pub(crate) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
         let mut line = serde_json::to_vec(message)?;
         line.push(b'\n');
-        let socket = socket2::SockRef::from(self.0.get_ref());
-        if socket.send_with_flags(&line, libc::MSG_NOSIGNAL)? < line.len() {
-            return Err(io::ErrorKind::WouldBlock.into());
-        }
-        Ok(())
+        timeout(ANSWER_TIMEOUT, self.0.get_mut().write_all(&line)).await?
     }
 
-    /// Cancel-safe.
+    /// Waits without a time limit. Cancel-safe.
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         let line = self.0.next().await.ok_or(io::ErrorKind::UnexpectedEof)?;
         Ok(serde_json::from_str(&line.map_err(io::Error::other)?)?)

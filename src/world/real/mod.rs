@@ -15,7 +15,7 @@ mod wall;
 
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub(crate) use datagram::{has_route, is_own_address, reaches, routable};
-pub(crate) use link::Link;
+pub(crate) use link::{ANSWER_TIMEOUT, Link};
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{
     answer_at_once, dial_from_own_port, socket_for_any_mtu, socket_of, stream_of,
@@ -26,6 +26,6 @@ pub use store::Files;
 pub(crate) use store::open_regular;
 #[cfg(test)]
 pub(crate) use tcp_info::ack_state;
-pub(crate) use uptime::Uptime;
+pub(crate) use uptime::uptime;
 pub(crate) use wall::BEATS;
 pub use wall::SystemClock;

@@ -87,7 +87,7 @@ const MAX_CALLS_PER_PATH: usize = 4;
 
 /// Runs a file operation on a thread of its own, because a slow disk must not block a thread that
 /// forwards traffic.
-async fn run_blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -1,7 +1,9 @@
-//! The verdict of an agent, with reports that the test writes in place of the root service.
+//! The verdict of an agent, with reports that the test sends in place of the root service.
 //! `network/redirect` has the real service.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
 
 use lab::status::admin_page;
 use serde_json::{Value, json};
@@ -9,15 +11,27 @@ use serde_json::{Value, json};
 use crate::commands::doctor::{checks, expect};
 use crate::support::*;
 
-const REPORT: &str = "prismesh-root/problems";
+const SOCKET: &str = "agent-state/socket";
+
+/// Sends a report over a new connection, and returns the agent's report.
+pub(crate) async fn send(env: &TestEnv, report: &Value) -> Result<Value> {
+    wait_until("the agent listens", START_TIMEOUT, async || {
+        UnixStream::connect(env.path(SOCKET)).is_ok()
+    })
+    .await?;
+    let mut link = UnixStream::connect(env.path(SOCKET))?;
+    link.set_read_timeout(Some(START_TIMEOUT))?;
+    writeln!(link, "{}", json!({"report": report}))?;
+    let line = BufReader::new(link).lines().next().context("closed")??;
+    Ok(serde_json::from_str(&line)?)
+}
 
 /// A report without findings, whose check was made so many seconds ago.
 fn report(age: f64) -> Result<Value> {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let uptime = fs::read_to_string("/proc/uptime")?;
     let seconds: f64 = uptime.split(' ').next().context("no uptime")?.parse()?;
     Ok(json!({"findings": [], "check": {
-        "at": {"boot": boot.trim(), "seconds": seconds - age},
+        "at": Duration::from_secs_f64(seconds - age),
         "subject": "judged",
         "paths": {"host": [], "pods": []},
     }}))
@@ -38,29 +52,27 @@ async fn a_stale_report_is_never_protected() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
     let agent = agent_of_root(&env)?.start_ready(&[11]).await?;
-    let (mut other_boot, mut other_redirect) = (report(0.0)?, report(0.0)?);
-    other_boot["check"]["at"]["boot"] = "earlier".into();
+    let mut other_redirect = report(0.0)?;
     other_redirect["check"]["subject"] = "judged 10.0.0.10:6443".into();
     for stale in [
-        other_boot,
         other_redirect,
         report(31.0)?,
         report(-600.0)?,
-        json!("damaged"),
+        json!({"findings": []}),
     ] {
-        env.write(REPORT, report(0.0)?.to_string())?;
+        send(&env, &report(0.0)?).await?;
         agent.wait_for_verdict("protected", "").await?;
-        env.write(REPORT, stale.to_string())?;
+        send(&env, &stale).await?;
         agent
             .wait_for_verdict("degraded", "has not checked")
             .await
             .context(stale)?;
     }
 
-    // The service freezes: the file stays as it is.
-    env.write(REPORT, report(0.0)?.to_string())?;
+    // The service freezes after this report.
+    send(&env, &report(0.0)?).await?;
     agent.wait_for_verdict("protected", "").await?;
-    env.write(REPORT, report(29.5)?.to_string())?;
+    send(&env, &report(29.5)?).await?;
     agent.wait_for_verdict("degraded", "has not checked").await
 }
 
@@ -81,7 +93,7 @@ async fn all_views_agree_and_readiness_outlasts_an_outage() -> Result<()> {
         let mut report = report(0.0)?;
         report["findings"] =
             json!([{"level": level, "reason": "a \u{1b}[2Jcause", "remedy": "a cure"}]);
-        env.write(REPORT, report.to_string())?;
+        send(&env, &report).await?;
         agent.wait_for_verdict(level, "cause").await?;
 
         let (succeeded, text) = run_prismesh(&["status", "--admin", &agent.admin.to_string()])?;
@@ -102,4 +114,35 @@ async fn all_views_agree_and_readiness_outlasts_an_outage() -> Result<()> {
         ensure!(answer.is_ok() == is_ready, "{level}: {answer:?}");
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn the_socket_needs_no_admin_port_and_outlasts_garbage_and_deletion() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let builder = agent_of_root(&env)?;
+    let _agent = builder.start_ready(&[11]).await?;
+    ensure!(send(&env, &json!("garbage")).await.is_err());
+    fs::remove_file(env.path(SOCKET))?;
+    ensure!(send(&env, &report(0.0)?).await?["is_probe_refused"] == false);
+    let elsewhere = builder.flag("--admin", "127.0.0.1:1");
+    expect(&checks(&elsewhere)?, "verdict", "success", "protected")
+}
+
+#[tokio::test]
+async fn the_root_service_hears_of_a_refused_probe() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env
+        .start_apiserver_with(11, |options| options.readyz_status = 401)
+        .await?;
+    let _agent = agent_of_root(&env)?.start().await?;
+    let report = report(0.0)?;
+    let is_refused = async || {
+        send(&env, &report)
+            .await
+            .is_ok_and(|answer| answer["is_probe_refused"] == true)
+    };
+    wait_until("the refusal", TIMEOUT, is_refused)
+        .await
+        .map(drop)
 }

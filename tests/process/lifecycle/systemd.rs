@@ -67,10 +67,10 @@ async fn systemd_shows_the_problems_of_the_root_service() -> Result<()> {
         r#"{"findings": [{"level": "degraded", "reason": "no rules", "remedy": ""}]}"#;
     let env = TestEnv::new().await?;
     std::fs::create_dir(env.path("prismesh-root"))?;
-    env.write("prismesh-root/problems", REPORT)?;
     let config = env.write("prismesh-root/agent.yaml", "max-connections: 100\n")?;
     let systemd = ServiceManager::new(env.agent().endpoint(11).flag("--config", config))?;
     let mut agent = systemd.agent.start().await?;
+    crate::commands::verdict::send(&env, &REPORT.parse()?).await?;
     agent.wait_for_note("no rules").await?;
     agent.reload("configuration reloaded").await?;
     while systemd.receive().await? != "STATUS=no rules" {}

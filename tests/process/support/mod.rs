@@ -3,6 +3,7 @@
 pub(crate) mod attacker;
 pub(crate) mod browser;
 pub(crate) mod emulated_network;
+pub(crate) mod fake_agent;
 pub(crate) mod gossip_cluster;
 pub(crate) mod in_process;
 pub(crate) mod name_server;

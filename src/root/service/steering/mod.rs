@@ -4,40 +4,32 @@
 //! lists, and to which it leads them anyway. Each [`Pod`] limits its own resets.
 
 use std::convert::Infallible;
-use std::fs::{self, Permissions};
 use std::future::pending;
-use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{PermissionsExt as _, chown};
-use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
-use tokio::net::UnixListener;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use self::planner::Planner;
 use self::tasks::Tasks;
 use super::inputs::Reloads;
 use super::problems::{Problems, Topic};
-use crate::agent::pods::SOCKET;
+use crate::agent::root_link::AgentReport;
 use crate::config::Config;
-use crate::engine::event::PodOrders;
-use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL, STEERING_EXPIRY};
+use crate::engine::policy::{POD_VISIT_INTERVAL, STEERING_EXPIRY};
 use crate::root::redirect::pods::{self, Plan, Pod};
-use crate::root::state;
-use crate::root::user::Account;
-use crate::world::real::{Link, Uptime};
+use crate::world::real::uptime;
 
 mod planner;
 mod tasks;
 
-/// Follows each message and each connection of the agent, so that a flood cannot occupy the service's only thread.
-const AGENT_PAUSE: Duration = Duration::from_millis(5);
-
-pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reloads) -> Infallible {
+pub(super) async fn run(
+    reports: watch::Receiver<AgentReport>,
+    problems: &Problems,
+    mut reloads: Reloads,
+) -> Infallible {
     loop {
         let config = reloads.borrow_and_update().clone();
         let cluster_ip = config.as_ref().and_then(|config| config.steer_pods);
@@ -46,15 +38,20 @@ pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reload
             let (Some(config), Some(cluster_ip)) = (&config, cluster_ip) else {
                 return pending().await;
             };
-            let Err(error) = serve(agent, cluster_ip, config, problems, &mut own_reloads).await;
-            problems.update::<()>(Topic::Pods, &Err(error));
-            sleep(PATH_CHECK_INTERVAL).await;
+            serve(
+                reports.clone(),
+                cluster_ip,
+                config,
+                problems,
+                &mut own_reloads,
+            )
+            .await
         };
         // While the agent's file is wrong, the agent keeps its last setting too.
         let differs =
             |new: &Option<Config>| new.as_ref().is_some_and(|new| new.steer_pods != cluster_ip);
         tokio::select! {
-            () = work => {}
+            never = work => match never {},
             _ = reloads.wait_for(differs) => {
                 problems.update(Topic::Pods, &Ok(()));
                 problems.set_pods(None);
@@ -82,37 +79,23 @@ pub(super) async fn withdraw(config: &Config) {
 }
 
 async fn serve(
-    agent: Account,
+    mut reports: watch::Receiver<AgentReport>,
     cluster_ip: SocketAddr,
     config: &Config,
     problems: &Problems,
     reloads: &mut Reloads,
-) -> Result<Infallible> {
-    let path = Path::new(state::DIRECTORY).join(SOCKET);
-    let listener =
-        listen(&path, agent).with_context(|| format!("cannot listen at {}", path.display()))?;
+) -> Infallible {
     let (mut planner, mut tasks) = (Planner::new(cluster_ip, config), Tasks::new());
-    let mut link: Option<Link> = None;
     let mut next_tick = Instant::now();
     loop {
         let mut is_tick = false;
         tokio::select! {
-            accepted = listener.accept() => {
-                sleep(AGENT_PAUSE).await;
-                let (stream, _) = accepted.context("cannot accept the agent's connection")?;
-                if stream.peer_cred().is_ok_and(|peer| peer.uid() == agent.user) {
-                    link = Some(Link::new(stream));
-                }
+            Ok(()) = reports.changed() => {
+                let AgentReport { sent, orders, .. } = reports.borrow().clone();
+                let age = uptime().zip(sent).map(|(now, sent)| now.saturating_sub(sent));
+                is_tick = planner.is_idle();
+                planner.set_orders(orders, STEERING_EXPIRY.saturating_sub(age.unwrap_or_default()));
             }
-            received = receive(&mut link) => match received {
-                Ok((orders, validity)) => {
-                    is_tick = planner.is_idle();
-                    planner.set_orders(orders, validity);
-                    sleep(AGENT_PAUSE).await;
-                }
-                // The orders expire by themselves.
-                Err(_) => link = None,
-            },
             () = tasks.next_outcome() => {}
             Ok(()) = reloads.changed() => {
                 if let Some(config) = &*reloads.borrow() {
@@ -129,22 +112,4 @@ async fn serve(
         }
         problems.set_pods(Some(tasks.status()));
     }
-}
-
-fn listen(path: &Path, agent: Account) -> io::Result<UnixListener> {
-    let _ = fs::remove_file(path);
-    let listener = UnixListener::bind(path)?;
-    chown(path, None, Some(agent.group))?;
-    fs::set_permissions(path, Permissions::from_mode(0o660))?;
-    Ok(listener)
-}
-
-/// The next orders, and for how much longer they are valid. After a freeze of this service, they are old.
-async fn receive(link: &mut Option<Link>) -> io::Result<(PodOrders, Duration)> {
-    let Some(link) = link else {
-        return pending().await;
-    };
-    let (sent, orders): (Option<Uptime>, _) = link.receive().await?;
-    let age = sent.and_then(|sent| sent.elapsed()).unwrap_or_default();
-    Ok((orders, STEERING_EXPIRY.saturating_sub(age)))
 }

@@ -1,13 +1,13 @@
 # The parts of redirect.sh that try `enable`, the root service, `key rotate` and `disable`.
 # shellcheck disable=SC2154 # The script that sources this file sets the variables.
 
-# Prints all that the commands may change on a machine. The root service keeps rewriting `problems`, to show that it runs.
-# It also counts in cluster.json for how many minutes a departed apiserver has been silent.
+# Prints all that the commands may change on a machine.
+# The root service counts in cluster.json for how many minutes a departed apiserver has been silent.
 state_of_prismesh() {
     on "$1" 'set -o pipefail
         find /etc/systemd/system -not -type d -printf "%p %l\n" | sort
         for directory in /etc/prismesh /var/lib/prismesh-root; do
-            if [ -d $directory ]; then find $directory -type f -not -name "*lock" -not -name problems -not -name cluster.json -exec sha256sum {} + | sort; fi
+            if [ -d $directory ]; then find $directory -type f -not -name "*lock" -not -name cluster.json -exec sha256sum {} + | sort; fi
         done
         if [ -f /var/lib/prismesh-root/cluster.json ]; then jq ".departed[]? = 0" /var/lib/prismesh-root/cluster.json; fi
         systemctl show --property ActiveState,MainPID prismesh.service prismesh.socket prismesh-root.service

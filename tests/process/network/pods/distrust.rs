@@ -6,28 +6,17 @@ use std::os::unix::net::UnixStream;
 use lab::fault::Fault;
 use lab::machine::USER;
 use lab::process::command;
-use rustix::process::{Gid, Uid};
 use serde_json::json;
 
 use super::node::*;
+use crate::support::fake_agent::FakeAgent;
 use crate::support::*;
-
-/// Connects to the root service as this user, with the agent's group.
-fn connect_as(user: u32) -> Result<UnixStream> {
-    let connect = move || {
-        let (uid, gid) = (Uid::from_raw(user), Gid::from_raw(USER));
-        rustix::thread::set_thread_res_gid(gid, gid, gid)?;
-        rustix::thread::set_thread_res_uid(uid, uid, uid)?;
-        Ok(UnixStream::connect(SOCKET)?)
-    };
-    std::thread::spawn(connect).join().ok().context("a panic")?
-}
 
 /// Orders the service to evict from one address at once, and to steer to another.
 fn order(link: &mut UnixStream, from: &str, to: &str) -> Result<()> {
     let evicted = json!({from: {"secs": 0, "nanos": 0}});
     let orders = json!({"avoided": [from], "targets": [to], "evicted": evicted});
-    Ok(link.write_all(format!("[null, {orders}]\n").as_bytes())?)
+    Ok(link.write_all(format!("{}\n", json!({"orders": orders})).as_bytes())?)
 }
 
 #[test]
@@ -45,7 +34,7 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
         let watcher = start_watch(&pod).await?;
 
         for (user, target) in [(USER + 1, 1), (USER, 3)] {
-            let mut link = connect_as(user)?;
+            let mut link = FakeAgent::listen(&node.env, user)?.accept().await?;
             // The service closes the connection of another user.
             let _ = order(&mut link, &addresses[0], &addresses[target]);
             sleep(secs(2)).await;
@@ -54,11 +43,12 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
                 "{user}, {target}"
             );
         }
-        for garbage in [&b"{\"avoided\": 1}\n"[..], &[b'['; 100_000], b"\xff\n"] {
-            let _ = connect_as(USER)?.write_all(garbage);
+        let agent = FakeAgent::listen(&node.env, USER)?;
+        for garbage in [&b"{\"orders\": 1}\n"[..], &[b'['; 100_000], b"\xff\n"] {
+            let _ = agent.accept().await?.write_all(garbage);
         }
 
-        let mut link = connect_as(USER)?;
+        let mut link = agent.accept().await?;
         for round in 0..12 {
             let (from, to) = (round % 3, (round + 1) % 3);
             order(&mut link, &addresses[from], &addresses[to])?;
@@ -84,14 +74,13 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
 
         // A flood of messages leaves the service time for its other work.
         let (before, began) = (lab::procfs::cpu(service.pid())?, Instant::now());
-        let orders = json!([null, {"avoided": [], "targets": [], "evicted": {}}]);
+        let orders = json!({"orders": {"avoided": [], "targets": [], "evicted": {}}});
         let burst = format!("{orders}\n").repeat(100);
         link.set_write_timeout(Some(millis(100)))?;
+        let mut position = 0;
         while began.elapsed() < secs(3) {
-            if link.write_all(burst.as_bytes()).is_err() {
-                link = connect_as(USER)?;
-                link.set_write_timeout(Some(millis(100)))?;
-            }
+            position += link.write(&burst.as_bytes()[position..]).unwrap_or(0);
+            position %= burst.len();
         }
         let cpu = lab::procfs::cpu(service.pid())? - before;
         ensure!(cpu < began.elapsed() / 4, "{cpu:?}");

@@ -173,9 +173,8 @@ impl Node {
         self.etc
             .write("prismesh/config.yaml", self.settings.config())?;
         let service = Process::start("root", self.env.dir(), root_service(prismesh, USER))?;
-        // The service sets the mode last.
-        let listens = async || fs::metadata(SOCKET).is_ok_and(|file| file.mode() & 0o777 == 0o660);
-        wait_until("the root service listens", START_TIMEOUT, listens)
+        let has_written = async || fs::metadata(lab::machine::AGENT_FILE).is_ok();
+        wait_until("the agent has its file", START_TIMEOUT, has_written)
             .await
             .with_context(|| service.output())?;
         Ok(service)
@@ -238,8 +237,6 @@ impl Node {
         .map(drop)
     }
 }
-
-pub(super) const SOCKET: &str = "/var/lib/prismesh-root/pods.socket";
 
 /// Its certificate covers `covered`.
 pub(super) async fn start_apiserver(

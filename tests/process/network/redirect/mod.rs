@@ -172,10 +172,11 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         host.store(0, Relaxed);
         service.kill();
         agent.process.suspend()?;
-        shell("nft flush set ip prismesh active; rm /var/lib/prismesh-root/problems")?;
+        shell("nft flush set ip prismesh active")?;
+        // The test stands in for the frozen agent. A report with a check follows the first pass.
+        let socket = crate::support::fake_agent::FakeAgent::listen(&node.env, USER)?;
         let _service = node.start_service("second", USER, "").await?;
-        let has_passed = async || fs::exists("/var/lib/prismesh-root/problems").unwrap_or(false);
-        wait_until("the first pass", TIMEOUT, has_passed).await?;
+        socket.wait_for_report("subject").await?;
         agent.process.resume()?;
         // The last answer was this address.
         wait_for_path(&address(10), Path::Agent).await.map(drop)
@@ -470,8 +471,13 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
             .flag("--listen", "127.0.0.1:7555")
             .flag("--steer-pods", "192.0.2.96:443");
         node.write_config()?;
-        // The service listens for orders only after the pass that has read the edit.
-        let has_edit = async || fs::exists("/var/lib/prismesh-root/pods.socket").unwrap_or(false);
+        // The service reports on pods only after the pass that has read the edit.
+        let has_edit = async || {
+            first
+                .status()
+                .await
+                .is_ok_and(|status| status["pods"].is_object())
+        };
         wait_until("the edit is applied", TIMEOUT, has_edit).await?;
         if shell("nft list ruleset")?.contains(":7555") {
             // Only a redirect that has lapsed before, as on a busy machine, has nothing to lose.

@@ -1,0 +1,157 @@
+//! The agent's end of the Unix socket to root.
+//!
+//! A command of root asks for the status, and gets one answer. The root service stays connected, and
+//! each side sends its report at once and after each change. Both reports are states, not events, so a
+//! new connection repairs everything after a restart of either side.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tracing::warn;
+
+use super::backend::AdminBackend;
+use super::root_problems::{RootReport, has_root_service};
+use crate::admin::Backend as _;
+use crate::config::HostPort;
+use crate::engine::event::PodOrders;
+use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
+use crate::world::real::{ANSWER_TIMEOUT, Link, uptime};
+
+const MAX_CONNECTIONS: usize = 16;
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    Status,
+    Report(RootReport),
+}
+
+/// What the agent tells the root service, which trusts none of it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct AgentReport {
+    /// The machine's [`uptime`]. A root service that was frozen reads old orders.
+    pub(crate) sent: Option<Duration>,
+    pub(crate) orders: PodOrders,
+    /// An apiserver has answered its last probe with 401 or 403.
+    pub(crate) is_probe_refused: bool,
+}
+
+/// `reloads` changes with each reload of the configuration.
+pub(super) async fn run(
+    backend: Arc<AdminBackend>,
+    orders: watch::Receiver<PodOrders>,
+    mut reloads: watch::Receiver<Vec<HostPort>>,
+) -> Infallible {
+    let mut connections = JoinSet::new();
+    loop {
+        let config = backend.config.load_full();
+        if has_root_service(&config) {
+            let Err(error) = listen(&backend, &orders, &mut connections).await;
+            let path = Link::path(&config.state_dir);
+            let problem = format!(
+                "cannot listen for the root service at {}: {error}",
+                path.display()
+            );
+            let before = backend
+                .conditions
+                .lock()
+                .socket_problem
+                .replace(problem.clone());
+            if before.is_none() {
+                warn!("{problem}");
+            }
+        }
+        let retry = backend.world.clock.next_beat(PATH_CHECK_INTERVAL / 2);
+        let _ = timeout_at(retry, reloads.changed()).await;
+    }
+}
+
+async fn listen(
+    backend: &Arc<AdminBackend>,
+    orders: &watch::Receiver<PodOrders>,
+    connections: &mut JoinSet<io::Result<()>>,
+) -> io::Result<Infallible> {
+    let state_dir = backend.config.load().state_dir.clone();
+    let users = [0, rustix::process::geteuid().as_raw()];
+    let mut listener = Link::listen(&state_dir).await?;
+    backend.conditions.lock().socket_problem = None;
+    loop {
+        let renewal = Instant::now() + PATH_CHECK_INTERVAL;
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
+                if let Ok(link) = Link::new(accepted?.0, &users, MAX_REQUEST_BYTES) {
+                    connections.spawn(serve(link, backend.clone(), orders.clone()));
+                }
+                yield_now().await;
+            }
+            Some(_) = connections.join_next() => {}
+            // The root service may stay away because the socket was deleted.
+            () = sleep_until(renewal), if connections.is_empty() => {
+                listener = Link::listen(&state_dir).await?;
+            }
+        }
+    }
+}
+
+async fn serve(
+    mut link: Link,
+    backend: Arc<AdminBackend>,
+    orders: watch::Receiver<PodOrders>,
+) -> io::Result<()> {
+    let Request::Report(report) = timeout(ANSWER_TIMEOUT, link.receive()).await?? else {
+        return link
+            .send(&backend.status().await.map_err(io::Error::other)?)
+            .await;
+    };
+    backend.conditions.lock().root_links += 1;
+    store(&backend, report);
+    let Err(error) = exchange_reports(link, &backend, orders).await;
+    // The last report stays, because the rules outlive the service. Its check expires by itself.
+    backend.conditions.lock().root_links -= 1;
+    backend.verdict_wanted.notify_one();
+    Err(error)
+}
+
+async fn exchange_reports(
+    mut link: Link,
+    backend: &AdminBackend,
+    mut orders: watch::Receiver<PodOrders>,
+) -> io::Result<Infallible> {
+    let mut refusals = backend.is_probe_refused.subscribe();
+    loop {
+        let own = AgentReport {
+            sent: uptime(),
+            orders: orders.borrow_and_update().clone(),
+            is_probe_refused: *refusals.borrow_and_update(),
+        };
+        link.send(&own).await?;
+        let repetition = Instant::now() + POD_VISIT_INTERVAL;
+        loop {
+            // Orders expire unless they are repeated, so that a frozen agent steers no pod.
+            let has_orders =
+                !own.orders.avoided.is_empty() && backend.config.load().steer_pods.is_some();
+            tokio::select! {
+                request = link.receive() => match request? {
+                    Request::Report(report) => store(backend, report),
+                    Request::Status => return Err(io::ErrorKind::InvalidData.into()),
+                },
+                Ok(()) = orders.changed() => break,
+                Ok(()) = refusals.changed() => break,
+                () = sleep_until(repetition), if has_orders => break,
+            }
+        }
+    }
+}
+
+fn store(backend: &AdminBackend, report: RootReport) {
+    backend.conditions.lock().root = report;
+    backend.verdict_wanted.notify_one();
+}

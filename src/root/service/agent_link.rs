@@ -1,0 +1,79 @@
+//! The service's end of the agent's Unix socket.
+
+use std::convert::Infallible;
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::inputs::Reloads;
+use super::problems::Problems;
+use crate::agent::root_link::{AgentReport, Request};
+use crate::engine::policy::HEARTBEAT_INTERVAL;
+use crate::report::output::print_error;
+use crate::root::user::Account;
+use crate::world::real::Link;
+
+/// Four lists of 32 IPv6 addresses need 8 KiB.
+const MAX_REPORT_BYTES: usize = 16 << 10;
+/// Follows each message of the agent, so that a flood cannot occupy the service's only thread.
+const AGENT_PAUSE: Duration = Duration::from_millis(5);
+
+/// Sends the service's report, and passes the agent's reports to `received`.
+pub(super) async fn run(
+    agent: Account,
+    problems: &Problems,
+    reloads: Reloads,
+    received: &watch::Sender<AgentReport>,
+) -> Infallible {
+    let mut logged = None;
+    loop {
+        let state_dir = reloads
+            .borrow()
+            .as_ref()
+            .map(|config| config.state_dir.clone());
+        if let Some(state_dir) = state_dir {
+            match Link::connect(&state_dir, agent.user, MAX_REPORT_BYTES).await {
+                // The agent's verdict reports a link that keeps failing, and its orders expire.
+                Ok(link) => _ = exchange_reports(link, problems, received).await,
+                // No agent runs.
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::NotFound | ErrorKind::ConnectionRefused
+                    ) => {}
+                Err(error) if logged == Some(error.kind()) => {}
+                Err(error) => {
+                    logged = Some(error.kind());
+                    print_error(&format!(
+                        "cannot connect to {}: {error}",
+                        Link::path(&state_dir).display()
+                    ));
+                }
+            }
+        }
+        sleep(HEARTBEAT_INTERVAL / 2).await;
+    }
+}
+
+async fn exchange_reports(
+    mut link: Link,
+    problems: &Problems,
+    received: &watch::Sender<AgentReport>,
+) -> io::Result<Infallible> {
+    let mut own = problems.subscribe();
+    own.mark_changed();
+    loop {
+        tokio::select! {
+            Ok(()) = own.changed() => {
+                let report = Request::Report(own.borrow().clone());
+                link.send(&report).await?;
+            }
+            report = link.receive() => {
+                received.send_replace(report?);
+                sleep(AGENT_PAUSE).await;
+            }
+        }
+    }
+}

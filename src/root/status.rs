@@ -1,0 +1,30 @@
+//! How root's commands read the agent's status.
+//!
+//! The agent is less trusted than root: an answer may make a command refuse, but is never written
+//! unchecked.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use anyhow::{Context as _, Result};
+use tokio::time::timeout;
+
+use crate::admin::Status;
+use crate::agent::root_link::Request;
+use crate::config::Config;
+use crate::report::admin::MAX_ANSWER_BYTES;
+use crate::world::real::{ANSWER_TIMEOUT, Link};
+
+/// Asks over the Unix socket of the agent with this configuration.
+pub(super) async fn ask(config: &Config) -> Result<Status> {
+    let directory = &config.state_dir;
+    let answer = async {
+        let user = directory.metadata()?.uid();
+        let mut link = Link::connect(directory, user, MAX_ANSWER_BYTES).await?;
+        link.send(&Request::Status).await?;
+        timeout(ANSWER_TIMEOUT, link.receive()).await?
+    };
+    let path = Link::path(directory);
+    answer
+        .await
+        .with_context(|| format!("the agent does not answer at {}", path.display()))
+}
