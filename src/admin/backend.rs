@@ -9,7 +9,7 @@ use crate::support::metrics::Metrics;
 use crate::world::BoxFuture;
 
 /// Time limit for a health check. An agent that needs longer counts as hung.
-pub(super) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the admin port serves. The agent implements this trait.
 pub(crate) trait Backend: Send + Sync {

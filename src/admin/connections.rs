@@ -6,13 +6,10 @@
 //! idle connections cannot evict a scrape, and accepting never waits. No connection is exempt,
 //! because a client could fill the port with exempt connections.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use tokio_util::sync::CancellationToken;
-
-use crate::support::mutex::Mutex;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum number of connections. A further connection evicts an old connection.
 pub(super) const MAX_CONNECTIONS: usize = 64;
@@ -36,78 +33,26 @@ impl Rejections {
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Connections {
-    table: Mutex<Table>,
+/// Dropping this value closes the connection.
+pub(super) struct Connection {
+    pub(super) task: AbortOnDropHandle<()>,
+    /// The task sets this when the request has arrived.
+    pub(super) has_request: Arc<AtomicBool>,
 }
 
-#[derive(Debug, Default)]
-struct Table {
-    next_id: u64,
-    /// The connections that have sent no request yet, the oldest first.
-    silent: BTreeMap<u64, CancellationToken>,
-    /// The other connections, the oldest first.
-    active: BTreeMap<u64, CancellationToken>,
-}
-
-impl Table {
-    fn longer_queue(&mut self) -> &mut BTreeMap<u64, CancellationToken> {
-        if self.silent.len() > self.active.len() {
-            &mut self.silent
-        } else {
-            &mut self.active
-        }
+/// Evicts a connection if the port is full, and counts that. `open` has the oldest connection first.
+pub(super) fn make_room(open: &mut Vec<Connection>, rejections: &Rejections) {
+    open.retain(|one| !one.task.is_finished());
+    if open.len() < MAX_CONNECTIONS {
+        return;
     }
-}
-
-/// The permit of one open connection. Dropping the permit makes room for another connection.
-#[derive(Debug)]
-pub(super) struct Permit {
-    connections: Arc<Connections>,
-    /// Ascending in the order of admission.
-    id: u64,
-    evicted: CancellationToken,
-}
-
-impl Connections {
-    /// Evicts a connection if the port is full, and counts that.
-    pub(super) fn admit(self: &Arc<Connections>, rejections: &Rejections) -> Permit {
-        let mut table = self.table.lock();
-        if table.silent.len() + table.active.len() >= MAX_CONNECTIONS
-            && let Some((_, oldest)) = table.longer_queue().pop_first()
-        {
-            oldest.cancel();
-            rejections.evicted.fetch_add(1, Ordering::Relaxed);
-        }
-        table.next_id += 1;
-        let permit = Permit {
-            connections: self.clone(),
-            id: table.next_id,
-            evicted: CancellationToken::new(),
-        };
-        table.silent.insert(permit.id, permit.evicted.clone());
-        permit
-    }
-}
-
-impl Permit {
-    /// The connection has sent its request.
-    pub(super) fn mark_active(&self) {
-        let mut table = self.connections.table.lock();
-        if let Some(evicted) = table.silent.remove(&self.id) {
-            table.active.insert(self.id, evicted);
-        }
-    }
-
-    pub(super) async fn evicted(&self) {
-        self.evicted.cancelled().await;
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        let mut table = self.connections.table.lock();
-        table.silent.remove(&self.id);
-        table.active.remove(&self.id);
-    }
+    let (active, silent): (Vec<_>, Vec<_>) =
+        (0..open.len()).partition(|index| open[*index].has_request.load(Ordering::Relaxed));
+    let longer = if silent.len() > active.len() {
+        silent
+    } else {
+        active
+    };
+    open.remove(longer[0]);
+    rejections.evicted.fetch_add(1, Ordering::Relaxed);
 }

@@ -12,7 +12,7 @@
 //! No request changes anything.
 //!
 //! The port shares a thread with the data path, so its costs are bounded: the number of
-//! connections, their lifetime, the time for a request's head and the size of a request. A
+//! connections, their lifetime and the size of a request. A
 //! connection carries one request, so pipelining gains nothing.
 //!
 //! All requests are charged to a [`Budget`], but only the expensive ones wait for it. A liveness
@@ -26,7 +26,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::ready;
 use std::time::Duration;
 
@@ -35,11 +35,12 @@ use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, X_CONTENT_TYPE_OPTIONS
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use tokio::sync::Mutex;
-use tokio::task::{JoinHandle, JoinSet, yield_now};
+use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::support::budget::Budget;
 use crate::support::supervise::Supervised;
@@ -57,9 +58,9 @@ pub(crate) mod status;
 mod tests;
 
 use crate::support::metrics::{self, Metrics};
-pub(crate) use backend::{Backend, Unavailable};
+pub(crate) use backend::{Backend, HEALTH_TIMEOUT, Unavailable};
 pub(crate) use connections::Rejections;
-use connections::{Connections, Permit};
+use connections::{Connection, make_room};
 use quota::Quota;
 use server::{Answer, Server, method_not_allowed, respond, text};
 pub(crate) use status::{PeerStatus, Status};
@@ -74,14 +75,10 @@ const BATCH: u64 = 8;
 /// After so many polls, a connection is polled at most once in the interval.
 const UNPACED_POLLS: u8 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time limit for a request's head. This limit also ends idle connections.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a request's head in bytes.
 const MAX_HEAD: usize = 16 << 10;
 /// Maximum lifetime of a connection.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
-/// Backoff after a failed accept, so that a lack of file descriptors does not cause a busy loop.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted.
 /// Open connections end with the task. The server restarts after a panic.
@@ -103,16 +100,15 @@ pub(crate) fn serve(
 }
 
 async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
-    let connections = Arc::new(Connections::default());
-    let mut tasks = JoinSet::new();
+    let mut connections = Vec::new();
     let (mut quota, mut since, mut is_healthy) = (Quota::default(), Instant::now(), None);
     for number in 0_u64.. {
-        while tasks.try_join_next().is_some() {}
         let (mut stream, from) = match listener.accept().await {
             Ok((stream, from)) => (stream, from.ip().to_canonical()),
             Err(error) => {
                 tracing::debug!(%error, "cannot accept an admin connection");
-                sleep(ACCEPT_RETRY_DELAY).await;
+                // A lack of file descriptors must not cause a busy loop.
+                sleep(QUOTA_INTERVAL).await;
                 continue;
             }
         };
@@ -121,8 +117,8 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
         }
         // A simulated stream has no queue in the kernel that could overflow.
         let Some(socket) = socket_of(&*stream).filter(|_| !quota.admits(from)) else {
-            let permit = connections.admit(&server.rejections);
-            tasks.spawn(serve_connection(stream, permit, server.clone()));
+            make_room(&mut connections, &server.rejections);
+            connections.push(serve_connection(stream, server.clone()));
             // Let the new task read a request that has already arrived, before the next accept can
             // evict its connection.
             yield_now().await;
@@ -145,11 +141,14 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
 }
 
 /// Serves a connection until its client closes it, it is evicted or its lifetime is over.
-async fn serve_connection(stream: Box<dyn Stream>, permit: Permit, server: Arc<Server>) {
-    tokio::select! {
-        biased;
-        () = permit.evicted() => {}
-        _ = timeout(CONNECTION_LIFETIME, server.budget.measure(paced(serve_request(stream, &permit, &server)))) => {}
+fn serve_connection(stream: Box<dyn Stream>, server: Arc<Server>) -> Connection {
+    let has_request = Arc::new(AtomicBool::new(false));
+    Connection {
+        has_request: has_request.clone(),
+        task: AbortOnDropHandle::new(tokio::spawn(async move {
+            let work = paced(serve_request(stream, &has_request, &server));
+            let _ = timeout(CONNECTION_LIFETIME, server.budget.measure(work)).await;
+        })),
     }
 }
 
@@ -171,17 +170,15 @@ async fn paced<T>(work: impl Future<Output = T>) -> T {
 
 async fn serve_request(
     stream: Box<dyn Stream>,
-    permit: &Permit,
+    has_request: &AtomicBool,
     server: &Server,
 ) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| async move {
-        permit.mark_active();
+        has_request.store(true, Ordering::Relaxed);
         Ok::<_, Infallible>(answer(request, server).await)
     });
     http1::Builder::new()
         .keep_alive(false)
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(MAX_HEAD)
         .serve_connection(TokioIo::new(stream), service)
         .await

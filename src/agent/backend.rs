@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -32,9 +31,6 @@ use crate::support::mutex::Mutex;
 use crate::support::supervise::{self, Supervised};
 use crate::world::real::ProcessStats;
 use crate::world::{BoxFuture, Prober, World};
-
-/// Time limit for the driver's answer. A driver that needs longer counts as stuck.
-const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes a command of the channel for its answer.
 type Question<T> = fn(oneshot::Sender<T>) -> Command;
@@ -158,7 +154,7 @@ impl AdminBackend {
 
     /// Asks the driver, which answers between two events.
     pub(super) async fn ask_in_time<T>(&self, command: Question<T>) -> Result<T, Unavailable> {
-        let answer = timeout(DRIVER_TIMEOUT, self.ask_driver(command)).await;
+        let answer = timeout(admin::HEALTH_TIMEOUT, self.ask_driver(command)).await;
         answer.unwrap_or(Err(Unavailable::DriverStuck))
     }
 

@@ -21,7 +21,8 @@ use crate::admin::Backend as _;
 use crate::config::HostPort;
 use crate::engine::event::PodOrders;
 use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
-use crate::world::real::{ANSWER_TIMEOUT, Link, uptime};
+use crate::world::ANSWER_TIMEOUT;
+use crate::world::real::{Link, uptime};
 
 const MAX_CONNECTIONS: usize = 16;
 const MAX_REQUEST_BYTES: usize = 1 << 20;

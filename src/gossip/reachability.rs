@@ -1,17 +1,15 @@
 //! Asks a node whether it answers, for `doctor`.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use tokio::time::timeout;
 
 use super::cookies::Header;
 use super::crypto::{Cipher, Keyring, Kind, MAX_DATAGRAM};
-use crate::world::Datagram;
 use crate::world::address::wildcard_for;
+use crate::world::{ANSWER_TIMEOUT, Datagram};
 
 const ATTEMPTS: u32 = 3;
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Sends a request without a cookie, which changes nothing at the receiver. A retry shows that UDP
 /// passes, and that the receiver has the same key and cluster.
@@ -29,7 +27,8 @@ pub(crate) async fn answers(
     let mut buffer = [0; MAX_DATAGRAM];
     for _ in 0..ATTEMPTS {
         if socket.send(to, &request).await.is_ok()
-            && let Ok(Ok(received)) = timeout(ANSWER_TIMEOUT, socket.receive(&mut buffer)).await
+            && let Ok(Ok(received)) =
+                timeout(ANSWER_TIMEOUT / ATTEMPTS, socket.receive(&mut buffer)).await
             && let Ok(answer) = cipher.open(&buffer[..received.length])
             && answer.kind == Kind::Retry
         {

@@ -19,10 +19,7 @@ use super::Trust;
 use super::verify::{Chain, ChainStatus, parse};
 use crate::engine::event::ProbeOutcome;
 use crate::engine::ownership::DIRECT_PROTOCOL;
-use crate::world::Net;
-
-/// Limit for each of dial, TLS handshake and answer.
-const TIMEOUT: Duration = Duration::from_secs(5);
+use crate::world::{ANSWER_TIMEOUT, Net};
 
 /// What a server showed.
 #[derive(Clone, Debug)]
@@ -74,11 +71,11 @@ impl Trust {
             .server_name_for(name)
             .context("the server name is invalid")?;
         let (connector, observed) = self.inspection_connector(protocols);
-        let stream = timeout(TIMEOUT, net.connect(addr))
+        let stream = timeout(ANSWER_TIMEOUT, net.connect(addr))
             .await
             .ok()
             .context("the connection timed out")??;
-        let handshake = timeout(TIMEOUT, connector.connect(server_name, stream))
+        let handshake = timeout(ANSWER_TIMEOUT, connector.connect(server_name, stream))
             .await
             .ok();
         let stream = handshake
@@ -90,7 +87,7 @@ impl Trust {
         let request = Request::get("/version")
             .header(HOST, addr.to_string())
             .body(Empty::<Bytes>::new())?;
-        let response = timeout(TIMEOUT, sender.send_request(request))
+        let response = timeout(ANSWER_TIMEOUT, sender.send_request(request))
             .await
             .ok()
             .context("the request timed out")??;

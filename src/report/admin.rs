@@ -22,7 +22,7 @@ use crate::agent::runtime::runtime;
 use crate::config::{AGENT_FILE, Config, OPERATOR_FILE, Settings, Sources};
 use crate::report::output::{Failure, print_error};
 use crate::world::address::dialable;
-use crate::world::real::{self, ANSWER_TIMEOUT};
+use crate::world::{ANSWER_TIMEOUT, real};
 
 /// Maximum size of an answer: a few hundred bytes a node for a very large cluster.
 pub(crate) const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;

@@ -12,7 +12,8 @@ use crate::admin::Status;
 use crate::agent::root_link::Request;
 use crate::config::Config;
 use crate::report::admin::MAX_ANSWER_BYTES;
-use crate::world::real::{ANSWER_TIMEOUT, Link};
+use crate::world::ANSWER_TIMEOUT;
+use crate::world::real::Link;
 
 /// Asks over the Unix socket of the agent with this configuration.
 pub(super) async fn ask(config: &Config) -> Result<Status> {

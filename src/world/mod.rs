@@ -42,6 +42,9 @@ pub(crate) mod testing;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// Time limit for an answer to a command or to the root service. A healthy peer needs milliseconds.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The seams of one agent.
 #[derive(Clone)]
 pub struct World {

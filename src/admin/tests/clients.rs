@@ -1,12 +1,13 @@
 //! Clients that are idle, slow or too many delay no other client.
 
 use socket2::{Domain, Socket, Type};
+use tokio::task::JoinSet;
 
 use super::*;
 use crate::world::real::RealListener;
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_client_without_a_complete_head_is_closed_after_2_s() {
+async fn a_client_without_a_complete_head_is_closed() {
     for sent in [
         "",
         "GET /healthz HT",
@@ -16,7 +17,7 @@ async fn a_client_without_a_complete_head_is_closed_after_2_s() {
         ask(HEALTHY, sent).await;
         assert_eq!(
             begun.elapsed().as_secs(),
-            HEAD_TIMEOUT.as_secs(),
+            CONNECTION_LIFETIME.as_secs(),
             "{sent:?}"
         );
     }

@@ -5,7 +5,6 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use serde::Serialize;
@@ -16,9 +15,7 @@ use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LinesCodec};
 
 use super::store::run_blocking;
-
-/// Time limit for another process of prismesh to read or answer a message. It needs milliseconds.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::world::ANSWER_TIMEOUT;
 
 /// After any error, the link must be dropped.
 pub(crate) struct Link(FramedRead<UnixStream, LinesCodec>);

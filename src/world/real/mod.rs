@@ -15,7 +15,7 @@ mod wall;
 
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub(crate) use datagram::{has_route, is_own_address, reaches, routable};
-pub(crate) use link::{ANSWER_TIMEOUT, Link};
+pub(crate) use link::Link;
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{
     answer_at_once, dial_from_own_port, socket_for_any_mtu, socket_of, stream_of,
