@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::event::{ApiserverState, HealthState, Role};
 pub(crate) use crate::engine::redirect::RedirectState;
 use crate::engine::verdict::{Finding, Verdict};
-use crate::engine::{Endpoint, Source};
+use crate::engine::{Endpoint, Explanation, Source};
 use crate::gossip::Peer;
 
 /// A node, the endpoints that it knows and the other nodes that it knows.
@@ -19,8 +19,6 @@ use crate::gossip::Peer;
 pub(crate) struct Status {
     pub node: String,
     pub role: Role,
-    /// Whether the node gossips as a control-plane node, and so knows all other nodes.
-    pub core: bool,
     pub cluster: String,
     /// The number of nodes in the cluster, this one included, as far as this node knows.
     pub cluster_size: u32,
@@ -40,7 +38,7 @@ pub(crate) struct Status {
     /// Seconds since the agent started.
     pub started_s_ago: f64,
     /// All known endpoints, the best first.
-    pub upstreams: Vec<UpstreamStatus>,
+    pub upstreams: Vec<Explanation>,
     /// The other nodes. Only a control-plane node lists workers.
     pub peers: Vec<PeerStatus>,
     /// The addresses whose clients the configuration leads to this agent.
@@ -53,6 +51,10 @@ pub(crate) struct Status {
 }
 
 impl Status {
+    pub(crate) fn is_control_plane(&self) -> bool {
+        self.role == Role::ControlPlane
+    }
+
     pub(crate) fn active_redirects(&self) -> impl Iterator<Item = &RedirectStatus> {
         (self.redirects.iter()).filter(|one| one.state == RedirectState::Active)
     }
@@ -75,36 +77,6 @@ impl Status {
         answering
             .map(|upstream| upstream.endpoint)
             .find(|endpoint| peer.endpoints.contains(endpoint))
-    }
-}
-
-/// An endpoint, its rank and the reasons for it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct UpstreamStatus {
-    pub endpoint: Endpoint,
-    pub state: HealthState,
-    /// The main evidence for that state, or why the endpoint gets no new connections.
-    pub reason: String,
-    /// Why the endpoint is known.
-    pub sources: Vec<Source>,
-    /// The round trip that this node measures, in milliseconds; [`None`] before its first sample.
-    pub rtt_ms: Option<f64>,
-    /// The median round trip that peers report, in milliseconds; [`None`] without a report.
-    pub peer_rtt_ms: Option<f64>,
-    /// This node's own established connections to this endpoint.
-    pub connections: u32,
-    /// Whether new connections go to this endpoint first. Several endpoints can be equally good.
-    pub best: bool,
-    /// Whether the endpoint may receive connections at all.
-    pub eligible: bool,
-    /// Whether the last probe was answered with 401 or 403, as by an apiserver that is starting.
-    #[serde(default)]
-    pub readiness_unknown: bool,
-}
-
-impl UpstreamStatus {
-    pub(crate) fn can_serve(&self) -> bool {
-        self.eligible && self.state != HealthState::Down
     }
 }
 

@@ -17,12 +17,12 @@ use super::retrying_store::RetryingStore;
 use super::root_problems::RootReport;
 use super::timeline::Timeline;
 use crate::admin::cluster::ClusterView;
-use crate::admin::status::{PeerStatus, RedirectStatus, Status, UpstreamStatus};
+use crate::admin::status::{PeerStatus, RedirectStatus, Status};
 use crate::admin::{self, Unavailable};
 use crate::config::{Config, Listen, is_roots_file};
 use crate::engine::event::{HealthState, Role};
 use crate::engine::verdict::{Finding, Level};
-use crate::engine::{Explanation, Moment, Routing};
+use crate::engine::{Moment, Routing};
 use crate::gossip::Gossip;
 use crate::names::Unresolved;
 use crate::proxy::Proxy;
@@ -30,7 +30,7 @@ use crate::support::metrics::{Metrics, label_values};
 use crate::support::mutex::Mutex;
 use crate::support::supervise::{self, Supervised};
 use crate::world::real::ProcessStats;
-use crate::world::{BoxFuture, Prober, World};
+use crate::world::{BoxFuture, World};
 
 /// Makes a command of the channel for its answer.
 type Question<T> = fn(oneshot::Sender<T>) -> Command;
@@ -258,10 +258,17 @@ impl admin::Backend for AdminBackend {
             // Gossip and the readiness probe should not lag behind this answer.
             self.verdict_wanted.notify_one();
             let (keys, peers) = self.keys_and_peers();
+            let mut upstreams = engine.endpoints;
+            for one in &mut upstreams {
+                if one.state == HealthState::NotReady
+                    && let Some(problem) = self.world.prober.validity_problem(one.endpoint)
+                {
+                    one.reason = problem;
+                }
+            }
             Ok(Status {
                 node: config.node.clone(),
                 role: role(&config),
-                core: config.is_core(),
                 cluster: config.cluster.clone(),
                 cluster_size: engine.cluster_size,
                 version: env!("CARGO_PKG_VERSION").into(),
@@ -282,11 +289,7 @@ impl admin::Backend for AdminBackend {
                 keys,
                 isolated: self.gossip.get().and_then(Gossip::isolation).is_some(),
                 started_s_ago: self.world.clock.now().since(Moment::START).as_secs_f64(),
-                upstreams: engine
-                    .endpoints
-                    .into_iter()
-                    .map(|upstream| upstream_status(upstream, &*self.world.prober))
-                    .collect(),
+                upstreams,
                 peers,
                 redirects: self.conditions.lock().redirects.clone(),
                 pods,
@@ -346,25 +349,5 @@ pub(super) fn role(config: &Config) -> Role {
         Role::Worker
     } else {
         Role::ControlPlane
-    }
-}
-
-fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamStatus {
-    if upstream.state == HealthState::NotReady
-        && let Some(problem) = prober.validity_problem(upstream.endpoint)
-    {
-        upstream.reason = problem;
-    }
-    UpstreamStatus {
-        endpoint: upstream.endpoint,
-        state: upstream.state,
-        reason: upstream.reason,
-        sources: upstream.sources,
-        rtt_ms: upstream.own_rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
-        peer_rtt_ms: upstream.peer_rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
-        connections: upstream.connections,
-        best: upstream.best,
-        eligible: upstream.eligible,
-        readiness_unknown: upstream.readiness_unknown,
     }
 }

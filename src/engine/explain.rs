@@ -3,25 +3,28 @@
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::event::{ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, ResetReason};
 use super::monitor::Monitor;
 use super::selection::{Distance, Locality, Path, Score};
 use super::{Endpoint, Source};
 
 /// An endpoint as `/status` shows it.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Explanation {
     pub endpoint: Endpoint,
     pub state: HealthState,
     /// The main evidence for the state, or why the endpoint gets no new connections.
     pub reason: String,
     pub sources: Vec<Source>,
-    /// The estimated round trip.
+    /// The estimated round trip, for the metrics.
+    #[serde(skip)]
     pub rtt: Option<Duration>,
     /// The round trip from this node's own samples.
-    pub own_rtt: Option<Duration>,
+    pub rtt_ms: Option<f64>,
     /// The median round trip that peers report.
-    pub peer_rtt: Option<Duration>,
+    pub peer_rtt_ms: Option<f64>,
     /// This node's own connections.
     pub connections: u32,
     /// Whether the endpoint may receive new connections.
@@ -29,8 +32,10 @@ pub struct Explanation {
     /// Whether the endpoint is in the best group of the routing.
     pub best: bool,
     /// Whether the last probe was answered with 401 or 403.
+    #[serde(default)]
     pub readiness_unknown: bool,
     /// Whether the endpoint has declined HTTP/2, so that it cannot be pinged.
+    #[serde(default)]
     pub lacks_http2: bool,
 }
 
@@ -44,8 +49,8 @@ impl Explanation {
             reason: "the reason".to_owned(),
             sources: vec![source],
             rtt: None,
-            own_rtt: None,
-            peer_rtt: None,
+            rtt_ms: None,
+            peer_rtt_ms: None,
             connections: 0,
             eligible: true,
             best: false,
@@ -56,6 +61,10 @@ impl Explanation {
 }
 
 impl Explanation {
+    pub(crate) fn can_serve(&self) -> bool {
+        self.eligible && self.state != HealthState::Down
+    }
+
     /// `best` is the best score of all endpoints.
     pub(super) fn of(monitor: &Monitor, best: Option<Score>) -> Explanation {
         let reason = if !monitor.is_answering() || monitor.score.is_some() {
@@ -67,14 +76,15 @@ impl Explanation {
         } else {
             health(monitor)
         };
+        let milliseconds = |time: Duration| time.as_secs_f64() * 1e3;
         Explanation {
             endpoint: monitor.endpoint,
             state: monitor.state(),
             reason,
             sources: monitor.entry.sources.clone(),
             rtt: monitor.latency.estimate(),
-            own_rtt: monitor.latency.own_estimate(),
-            peer_rtt: monitor.latency.peer_reported(),
+            rtt_ms: monitor.latency.own_estimate().map(milliseconds),
+            peer_rtt_ms: monitor.latency.peer_reported().map(milliseconds),
             connections: monitor.connections,
             eligible: monitor.score.is_some(),
             best: monitor.score.is_some() && monitor.score == best,

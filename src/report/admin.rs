@@ -46,31 +46,18 @@ pub(crate) struct StatusOptions {
     pub(crate) json: bool,
 }
 
-/// An answer as JSON, with fields that this version does not know, and parsed.
-pub(crate) struct ParsedResponse<T> {
-    pub(crate) json: serde_json::Value,
-    pub(crate) parsed: T,
-}
-
 impl StatusOptions {
-    pub(crate) fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
+    pub(crate) fn status(&self) -> Result<Status, Failure> {
         self.get("/status")
     }
 
-    pub(crate) fn get<T: DeserializeOwned>(
-        &self,
-        path: &str,
-    ) -> Result<ParsedResponse<T>, Failure> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         let flags = Settings {
             admin: self.admin.clone(),
             ..Settings::default()
         };
         let sources = Sources::from_process(self.config.clone(), flags);
-        let json =
-            runtime()?.block_on(async { ask(admin_address(&sources).await?, path).await })?;
-        let parsed =
-            T::deserialize(&json).context("the answer is not that of a compatible agent")?;
-        Ok(ParsedResponse { json, parsed })
+        runtime()?.block_on(async { ask(admin_address(&sources).await?, path).await })
     }
 }
 
@@ -169,7 +156,6 @@ pub(crate) mod testing {
     /// The status of a worker that knows these nodes.
     pub(crate) fn status(peers: Vec<PeerStatus>) -> Status {
         Status {
-            core: false,
             node: "me".to_owned(),
             role: Role::Worker,
             cluster: "c".to_owned(),

@@ -57,7 +57,7 @@ impl ClusterOptions {
         };
         let view = loop {
             let answer = options.get::<ClusterView>("/cluster.json");
-            let answer = answer.map(|view| view.parsed.expecting(self.nodes));
+            let answer = answer.map(|view| view.expecting(self.nodes));
             let reason = match &answer {
                 _ if began.elapsed() >= patience => None,
                 Err(_) if !self.wait => None,
@@ -65,13 +65,7 @@ impl ClusterOptions {
                 Ok(view) => (view.findings.iter())
                     .find_map(|finding| finding.is_problem().then(|| finding.text.clone())),
                 Err(Failure::Config(_)) => None,
-                Err(_)
-                    if options
-                        .status()
-                        .is_ok_and(|status| has_no_view(&status.parsed)) =>
-                {
-                    None
-                }
+                Err(_) if options.status().is_ok_and(|status| has_no_view(&status)) => None,
                 // The agent may be restarting.
                 Err(error) => Some(error.to_string()),
             };
@@ -104,7 +98,7 @@ fn has_lasting_fault(view: &ClusterView) -> bool {
 }
 
 fn has_no_view(status: &Status) -> bool {
-    !status.core || status.gossip.is_none()
+    !status.is_control_plane() || status.gossip.is_none()
 }
 
 fn text(view: &ClusterView) -> Text {

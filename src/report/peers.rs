@@ -18,9 +18,9 @@ impl Peers {
     pub(crate) fn execute(self) -> Result<(), Failure> {
         let answer = self.options.status()?;
         if self.options.json {
-            return print_json(&answer.json["peers"]);
+            return print_json(&answer.peers);
         }
-        text(&answer.parsed).print()
+        text(&answer).print()
     }
 }
 
@@ -35,7 +35,7 @@ fn text(status: &Status) -> Text {
         _ => table(heading, &rows),
     };
     let size = status.cluster_size;
-    if !status.core && size as usize > 1 + rows.len() {
+    if !status.is_control_plane() && size as usize > 1 + rows.len() {
         text.paragraph(&format!(
             "The cluster has about {size} nodes. Run this on a control-plane node to see all."
         ));

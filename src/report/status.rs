@@ -6,10 +6,9 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::admin;
-use crate::admin::status::UpstreamStatus;
-use crate::engine::Source;
 use crate::engine::event::HealthState;
 use crate::engine::verdict::{CONFIRMATION_TIME, Level};
+use crate::engine::{Explanation, Source};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
 use crate::report::table::{milliseconds, optional, state, table};
@@ -39,18 +38,18 @@ impl Status {
         }
         let mut answer = self.options.status()?;
         for _ in 0..CONFIRMATION_TIME.as_secs() {
-            if !answer.parsed.verdict.needs_confirmation() {
+            if !answer.verdict.needs_confirmation() {
                 break;
             }
             std::thread::sleep(Duration::from_secs(1));
             answer = self.options.status()?;
         }
         let printed = if self.options.json {
-            print_json(&answer.json)
+            print_json(&answer)
         } else {
-            text(&answer.parsed).print()
+            text(&answer).print()
         };
-        match answer.parsed.verdict.level {
+        match answer.verdict.level {
             Level::Protected | Level::Degraded => printed,
             Level::Unprotected => Err(Failure::Reported(1)),
         }
@@ -71,12 +70,14 @@ impl Status {
             }
             match answer {
                 Err(error @ Failure::Config(_)) => Err(error),
-                Ok(answer) if self.options.json => print(&format!("{}\n", answer.json)),
+                Ok(answer) if self.options.json => {
+                    print(&format!("{}\n", serde_json::json!(answer)))
+                }
                 Err(error) if self.options.json => print(&format!(
                     "{}\n",
                     serde_json::json!({"error": error.to_string()})
                 )),
-                Ok(answer) => text(&answer.parsed).print(),
+                Ok(answer) => text(&answer).print(),
                 Err(error) => Text::from(error.to_string()).print(),
             }?;
             std::thread::sleep(Duration::from_secs(1));
@@ -124,7 +125,7 @@ fn text(status: &admin::Status) -> Text {
         field(Tone::Warning.paint(label), line);
     }
     text.paragraph("");
-    let row = |upstream: &UpstreamStatus| -> [Span; 7] {
+    let row = |upstream: &Explanation| -> [Span; 7] {
         let (mark, endpoint) = (if upstream.best { '*' } else { ' ' }, upstream.endpoint);
         let is_fine = upstream.state == HealthState::Ready
             && upstream.eligible
@@ -158,14 +159,14 @@ fn text(status: &admin::Status) -> Text {
     text
 }
 
-fn sources(upstream: &UpstreamStatus) -> String {
+fn sources(upstream: &Explanation) -> String {
     list(upstream.sources.iter().map(|source| source.as_str()))
 }
 
 /// The name of the control-plane node whose apiserver has this address.
 fn node_of(status: &admin::Status, addr: SocketAddr) -> Option<&String> {
     let is_own =
-        |one: &UpstreamStatus| one.endpoint.addr() == addr && one.sources.contains(&Source::Local);
+        |one: &Explanation| one.endpoint.addr() == addr && one.sources.contains(&Source::Local);
     if status.upstreams.iter().any(is_own) {
         return Some(&status.node);
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::backend::HEALTH_TIMEOUT;
 use super::cluster::ClusterView;
 use super::connections::MAX_CONNECTIONS;
-use super::status::{PeerStatus, UpstreamStatus};
+use super::status::PeerStatus;
 use super::*;
 use crate::engine::event::{ApiserverState, HealthState, Role};
 use crate::engine::{Endpoint, Source};
@@ -103,7 +103,6 @@ fn endpoint() -> Endpoint {
 
 fn a_status() -> Status {
     Status {
-        core: true,
         node: "worker-1".to_owned(),
         role: Role::Worker,
         cluster: "test".to_owned(),
@@ -120,7 +119,9 @@ fn a_status() -> Status {
         isolated: false,
         server_name: "kubernetes".to_owned(),
         started_s_ago: 1.5,
-        upstreams: vec![UpstreamStatus {
+        upstreams: vec![crate::engine::Explanation {
+            rtt: None,
+            lacks_http2: false,
             endpoint: endpoint(),
             state: HealthState::Ready,
             sources: vec![Source::Gossip],
@@ -292,7 +293,7 @@ async fn the_status_is_json_with_the_documented_fields() {
         serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4, "peer_rtt_ms": null,
             "reason": "",
             "connections": 2, "best": true, "eligible": true,
-            "readiness_unknown": false})
+            "readiness_unknown": false, "lacks_http2": false})
     );
     let mut fields: Vec<&str> = value
         .as_object()
@@ -305,7 +306,6 @@ async fn the_status_is_json_with_the_documented_fields() {
         "admin",
         "cluster",
         "cluster_size",
-        "core",
         "gossip",
         "isolated",
         "keys",

@@ -47,5 +47,7 @@ pub(super) async fn wait() -> Result<Verdict> {
 /// the first node.
 fn is_complete(status: &Status) -> bool {
     status.verdict.findings.is_empty()
-        && (status.core || status.gossip.is_none() || status.peers.iter().any(|peer| peer.alive))
+        && (status.is_control_plane()
+            || status.gossip.is_none()
+            || status.peers.iter().any(|peer| peer.alive))
 }

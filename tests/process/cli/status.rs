@@ -94,21 +94,6 @@ fn only_a_terminal_gets_colours_and_only_if_they_are_wanted() {
 }
 
 #[test]
-fn json_output_keeps_unknown_fields() {
-    let dir = Directory::new();
-    let json = |command: &str| -> serde_json::Value {
-        let output = dir.run(&format!(
-            "{command} --json --admin {}",
-            admin("200 OK", STATUS)
-        ));
-        serde_json::from_slice(&output.stdout).unwrap()
-    };
-    let whole: serde_json::Value = serde_json::from_str(STATUS).unwrap();
-    assert_eq!(json("status"), whole);
-    assert_eq!(json("peers"), whole["peers"]);
-}
-
-#[test]
 fn the_admin_port_is_taken_from_the_agents_configuration() {
     let dir = Directory::new();
     dir.write("c.yaml", &format!("admin: {}\n", admin("200 OK", STATUS)));
