@@ -379,7 +379,7 @@ async fn a_request_with_a_body_is_answered_without_reading_it() {
     )
     .await;
     assert!(answer.starts_with("HTTP/1.1 405 "), "{answer}");
-    assert!(begun.elapsed() <= CONNECTION_LIFETIME);
+    assert_eq!(begun.elapsed(), Duration::ZERO);
 }
 
 async fn code(listener: &str, request: &str) -> (String, u64) {

@@ -89,6 +89,33 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
 }
 
 #[test]
+fn with_the_rights_of_the_chart_the_service_reaches_each_new_agent() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new(Network::Routed).await?;
+        shell(&format!(
+            "chmod 700 {}",
+            node.env.path("agent-state").display()
+        ))?;
+        let mut limited = command("setpriv");
+        limited.args([
+            "--regid",
+            &USER.to_string(),
+            "--clear-groups",
+            "--pdeathsig=KILL",
+        ]);
+        limited.arg("--bounding-set=-all,+net_admin,+net_raw,+sys_admin");
+        limited.arg(node.env.path("prismesh"));
+        let _service = node.start_service(limited).await?;
+        for _ in 0..2 {
+            let mut agent = node.start_agent().await?;
+            agent.wait_for_verdict("protected", "").await?;
+            agent.process.kill();
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn a_pod_that_fights_its_steering_delays_no_other_pod() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new(Network::Routed).await?;

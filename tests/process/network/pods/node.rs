@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use lab::client::Client;
@@ -173,7 +172,7 @@ impl Node {
         self.etc
             .write("prismesh/config.yaml", self.settings.config())?;
         let service = Process::start("root", self.env.dir(), root_service(prismesh, USER))?;
-        let has_written = async || fs::metadata(lab::machine::AGENT_FILE).is_ok();
+        let has_written = async || fs::metadata(AGENT_FILE).is_ok();
         wait_until("the agent has its file", START_TIMEOUT, has_written)
             .await
             .with_context(|| service.output())?;

@@ -174,7 +174,7 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         agent.process.suspend()?;
         shell("nft flush set ip prismesh active")?;
         // The test stands in for the frozen agent. A report with a check follows the first pass.
-        let socket = crate::support::fake_agent::FakeAgent::listen(&node.env, USER)?;
+        let socket = fake_agent::FakeAgent::listen(&node.env, USER)?;
         let _service = node.start_service("second", USER, "").await?;
         socket.wait_for_report("subject").await?;
         agent.process.resume()?;
