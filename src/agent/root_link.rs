@@ -31,7 +31,7 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
     Status,
-    Report(RootReport),
+    Report(Box<RootReport>),
 }
 
 /// What the agent tells the root service, which trusts none of it.
@@ -113,7 +113,7 @@ async fn serve(
             .await;
     };
     backend.conditions.lock().root_links += 1;
-    store(&backend, report);
+    store(&backend, *report);
     let Err(error) = exchange_reports(link, &backend, orders).await;
     // The last report stays, because the rules outlive the service. Its check expires by itself.
     backend.conditions.lock().root_links -= 1;
@@ -141,7 +141,7 @@ async fn exchange_reports(
                 !own.orders.avoided.is_empty() && backend.config.load().steer_pods.is_some();
             tokio::select! {
                 request = link.receive() => match request? {
-                    Request::Report(report) => store(backend, report),
+                    Request::Report(report) => store(backend, *report),
                     Request::Status => return Err(io::ErrorKind::InvalidData.into()),
                 },
                 Ok(()) = orders.changed() => break,

@@ -10,7 +10,7 @@ use self::outcome::Outcome;
 use crate::admin::Status;
 use crate::agent::runtime::runtime;
 use crate::config::{Config, ConfigOptions, MAX_FILE_BYTES, Sources};
-use crate::engine::verdict::{Level, Verdict};
+use crate::engine::verdict::{CONFIRMATION_TIME, Level, Verdict};
 use crate::gossip::Keyring;
 use crate::probe::{PreviousCa, Trust};
 use crate::report::admin::{admin_address, ask};
@@ -78,7 +78,15 @@ impl Doctor {
 /// Each check runs if its own inputs exist, so that one mistake does not hide the others.
 pub(super) async fn examine(sources: &Sources) -> Vec<Check> {
     let loaded = load(sources).await;
-    let status = status(sources, loaded.as_ref().ok().map(|(config, ..)| config)).await;
+    let config = loaded.as_ref().ok().map(|(config, ..)| config);
+    let mut status = ask_agent(sources, config).await;
+    if status
+        .as_ref()
+        .is_ok_and(|status| status.verdict.needs_confirmation())
+    {
+        tokio::time::sleep(CONFIRMATION_TIME).await;
+        status = ask_agent(sources, config).await;
+    }
     let verdict = match &status {
         Ok(status) => verdict(&status.verdict),
         Err(error) => Outcome::Error(error.to_string()),
@@ -138,7 +146,7 @@ async fn load(sources: &Sources) -> anyhow::Result<(Config, Trust, Option<Keyrin
 }
 
 /// An agent without a root service has no Unix socket, and that of a DaemonSet is known only in its pod.
-async fn status(sources: &Sources, config: Option<&Config>) -> Result<Status, Failure> {
+async fn ask_agent(sources: &Sources, config: Option<&Config>) -> Result<Status, Failure> {
     if let Some(config) = config
         && let Ok(status) = super::status::ask(config).await
     {

@@ -67,7 +67,7 @@ async fn exchange_reports(
     loop {
         tokio::select! {
             Ok(()) = own.changed() => {
-                let report = Request::Report(own.borrow().clone());
+                let report = Request::Report(Box::new(own.borrow().clone()));
                 link.send(&report).await?;
             }
             report = link.receive() => {
