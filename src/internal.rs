@@ -3,22 +3,16 @@
 //! Everything else is `pub(crate)`, so that the compiler finds dead code.
 
 pub mod agent {
-    pub use crate::agent::{Agent, CaStatus, Sockets};
+    pub use crate::agent::{Agent, Sockets};
     pub use crate::proxy::handover::Handover;
 
     pub mod policy_engine {
         pub use crate::agent::policy_engine::PolicyEngine;
     }
-
-    pub mod process {
-        pub use crate::agent::process::{Signals, StartError, run};
-    }
 }
 
 pub mod config {
-    pub use crate::config::{
-        Config, ConfigError, Listen, Loaded, LogFormat, Setting, Settings, Snapshot, Sources,
-    };
+    pub use crate::config::{Config, ConfigError, Settings, Sources};
 }
 
 pub mod engine {
@@ -52,7 +46,7 @@ pub mod names {
 }
 
 pub mod probe {
-    pub use crate::probe::{PreviousCa, TlsProber, Trust, dial};
+    pub use crate::probe::{TlsProber, Trust, dial};
 }
 
 pub mod proxy {

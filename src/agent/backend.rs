@@ -9,7 +9,6 @@ use arc_swap::ArcSwap;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::ca::CaStatus;
 use super::cluster_view;
 use super::counters::Counters;
 use super::driver::{Command, EngineStatus};
@@ -19,7 +18,7 @@ use super::timeline::Timeline;
 use crate::admin::cluster::ClusterView;
 use crate::admin::status::{PeerStatus, RedirectStatus, Status};
 use crate::admin::{self, Unavailable};
-use crate::config::{Config, Listen, is_roots_file};
+use crate::config::{Config, Listen};
 use crate::engine::event::{HealthState, Role};
 use crate::engine::verdict::{Finding, Level};
 use crate::engine::{Moment, Routing};
@@ -51,7 +50,6 @@ label_values! {
         GossipPort = "gossip_port",
         Keyring = "keyring",
         NodeName = "node_name",
-        ProbeCredentials = "probe_credentials",
         ProxyPort = "proxy_port",
     }
 }
@@ -60,7 +58,6 @@ label_values! {
 /// the redirects.
 #[derive(Debug)]
 pub(super) struct Conditions {
-    pub(super) ca: CaStatus,
     pub(super) reload_failures: u64,
     /// Why the configuration was rejected, at the start or by the last reload.
     pub(super) reload_error: Option<String>,
@@ -80,13 +77,8 @@ pub(super) struct Conditions {
 
 impl Conditions {
     /// The conditions before anything was reported.
-    pub(super) fn new(config: &Config) -> Conditions {
-        let ca = CaStatus {
-            in_force: config.ca.is_some(),
-            problem: None,
-        };
+    pub(super) fn new() -> Conditions {
         Conditions {
-            ca,
             reload_failures: 0,
             reload_error: None,
             waiting: BTreeMap::new(),
@@ -112,7 +104,7 @@ impl Conditions {
         }
         if let Some(error) = &self.reload_error {
             findings.push(Finding::degraded(
-                format!("the configuration was rejected, and the last good configuration is in force, except for a valid new CA: {error}"),
+                format!("the configuration was rejected, and the last good configuration is in force: {error}"),
                 "correct the file, and the agent loads it again",
             ));
         }
@@ -230,13 +222,7 @@ impl admin::Backend for AdminBackend {
     }
 
     fn ready(&self) -> Result<(), Unavailable> {
-        if self
-            .config
-            .load()
-            .file
-            .as_deref()
-            .is_some_and(is_roots_file)
-        {
+        if self.config.load().is_managed() {
             // A pod that has been ready stays so, or an outage would block the rollout of its repair.
             match self.conditions.lock().not_yet_protected.clone() {
                 Some(verdict) => Err(Unavailable::NotYetProtected(verdict)),

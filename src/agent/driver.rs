@@ -40,9 +40,7 @@ pub(super) enum Command {
     /// Send the recent intervals of each endpoint, for a handover.
     ListHistories(oneshot::Sender<Vec<(Endpoint, History)>>),
     /// Apply a new configuration, and the keys of gossip from the same reload.
-    Configure(Arc<Config>, Option<Keyring>),
-    /// Probes use another CA, server name or token.
-    TrustChanged,
+    Configure(Arc<Config>),
     /// Start gossip, which could not start with the agent.
     StartGossip(Arc<dyn DatagramSocket>, Keyring),
     /// Use the addresses that an earlier run has learnt.
@@ -136,19 +134,17 @@ impl Driver {
                 });
             }
             Command::ListHistories(reply) => _ = reply.send(self.engine.inner().histories()),
-            Command::TrustChanged => {
-                let ca = self.world.prober.ca_fingerprints();
-                if !ca.is_empty() {
-                    self.learnt.send_modify(|learnt| learnt.ca = ca);
-                }
-                self.dispatch(Event::TrustChanged);
-            }
-            Command::Configure(config, keyring) => {
-                self.config = config;
-                if let (Some(gossip), Some(keyring)) = (self.gossip.get(), keyring) {
-                    gossip.set_keyring(&keyring);
+            Command::Configure(config) => {
+                let old = std::mem::replace(&mut self.config, config);
+                if let (Some(gossip), Some(keyring)) = (self.gossip.get(), self.config.keyring()) {
+                    gossip.set_keyring(keyring);
                 }
                 self.configure_endpoints();
+                if !self.config.has_trust_of(&old) {
+                    let ca = self.world.prober.ca_fingerprints();
+                    self.learnt.send_modify(|learnt| learnt.ca = ca);
+                    self.dispatch(Event::TrustChanged);
+                }
             }
             Command::StartGossip(socket, keyring) => self.start_gossip(socket, keyring),
             Command::Restore(learnt) => {

@@ -89,7 +89,7 @@ pub(super) async fn follow(
 
 /// Fails if another user could have chosen the content.
 async fn read(store: &dyn Store, path: &Path) -> io::Result<Learnt> {
-    access::state_directory(path, &store.access(path).await?, store.user())
+    access::state_file(path, &store.access(path).await?, store.user())
         .map_err(|invalid| io::Error::other(invalid.problem))?;
     Ok(serde_json::from_slice(
         &store.read(path, MAX_FILE_BYTES).await?,

@@ -7,7 +7,6 @@ use std::fmt::Display;
 use std::io;
 
 use anyhow::Context as _;
-use tracing::dispatcher::{self, DefaultGuard};
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Level, Metadata};
 use tracing_subscriber::EnvFilter;
@@ -16,10 +15,9 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::agent::log::Log;
 use crate::agent::service_manager;
-use crate::config::{Config, LogFormat, Sources};
+use crate::config::{Config, LogFormat};
 use crate::support::log_limit;
 use crate::support::text::takes_colour;
-use crate::world::real;
 
 /// Starts logging as configured. A subscriber that is already installed, as in a test, stays.
 pub(crate) fn start(config: &Config, log: &'static Log) -> anyhow::Result<()> {
@@ -29,20 +27,6 @@ pub(crate) fn start(config: &Config, log: &'static Log) -> anyhow::Result<()> {
     // An error means that a subscriber is installed already.
     let _ = subscriber(filter, config.log_format == LogFormat::Json, log).try_init();
     Ok(())
-}
-
-/// Logs on this thread for as long as the guard lives, before the configuration file can be read.
-/// The format comes from the flags and the environment.
-pub(crate) async fn start_early(sources: &Sources, log: &'static Log) -> DefaultGuard {
-    let without_file = Sources {
-        file: None,
-        ..sources.clone()
-    };
-    let is_json = match without_file.merge(&real::Files).await {
-        Ok((settings, _)) => settings.log_format.as_deref() == Some("json"),
-        Err(_) => false,
-    };
-    dispatcher::set_default(&subscriber(EnvFilter::new("info"), is_json, log))
 }
 
 /// Writes the reason why the agent exits, whether or not logging has started.

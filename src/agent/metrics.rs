@@ -76,13 +76,7 @@ impl AdminBackend {
         );
         let conditions = self.conditions.lock();
         let help = "1 if no CA is in force, so that apiservers cannot be verified";
-        metrics.gauge("prismesh_ca_missing", help, !conditions.ca.in_force);
-        let help = "1 if the file of a CA that is configured, or was in force, cannot be read";
-        metrics.gauge(
-            "prismesh_ca_unreadable",
-            help,
-            conditions.ca.problem.is_some(),
-        );
+        metrics.gauge("prismesh_ca_missing", help, self.config.load().ca.is_none());
         let waiting = WaitingFor::ALL.map(|what| {
             let is_waiting = match what {
                 WaitingFor::Address => self.missing_addresses().next().is_some(),
@@ -360,8 +354,8 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::agent::{Agent, CaStatus, Sockets};
-    use crate::config::{Config, Settings, Sources};
+    use crate::agent::{Agent, Sockets};
+    use crate::config::Settings;
     use crate::engine::{Endpoint, Source};
     use crate::gossip::Keyring;
     use crate::support::metrics::Family;
@@ -410,16 +404,7 @@ pub(super) mod tests {
             keyring: Some("/etc/prismesh/keyring".into()),
             ..Settings::default()
         };
-        let config = Config::load(
-            &Sources {
-                flags,
-                ..Sources::default()
-            },
-            &Unused,
-        )
-        .await
-        .unwrap()
-        .config;
+        let config = flags.validate(None).unwrap();
         let keyring =
             Keyring::parse(b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n")
                 .unwrap();
@@ -530,15 +515,7 @@ pub(super) mod tests {
     async fn the_conditions_of_an_agent_are_in_its_metrics() {
         let agent = agent().await;
         agent.reload_failed("a test".to_owned(), true);
-        agent
-            .set_trust(
-                CaStatus {
-                    in_force: false,
-                    problem: Some("a test".to_owned()),
-                },
-                false,
-            )
-            .await;
+
         agent
             .backend
             .conditions
@@ -554,7 +531,6 @@ pub(super) mod tests {
             ),
             "prismesh_verdict{level=\"protected\"} 0",
             "prismesh_ca_missing 1",
-            "prismesh_ca_unreadable 1",
             "prismesh_reload_failures_total 1",
             "prismesh_waiting{for=\"keyring\"} 0",
             "prismesh_waiting{for=\"node_name\"} 1",

@@ -28,7 +28,6 @@ use crate::support::supervise::{Ended, Essential, Supervised};
 use crate::world::{DatagramSocket, Listener, World};
 
 mod backend;
-mod ca;
 pub(crate) mod cluster_view;
 mod counters;
 mod driver;
@@ -47,7 +46,6 @@ mod retrying_store;
 pub(crate) mod root_link;
 pub(crate) mod root_problems;
 pub(crate) mod runtime;
-pub(crate) mod secrets;
 pub(crate) mod service_manager;
 mod sockets;
 pub(crate) mod start;
@@ -58,7 +56,6 @@ mod timeline;
 mod verdict;
 
 use backend::{Addresses, AdminBackend, Conditions, WaitingFor, role};
-pub use ca::CaStatus;
 use counters::Counters;
 use driver::{Command, Driver, Inputs};
 use learnt::Learnt;
@@ -194,7 +191,7 @@ impl Agent {
             unresolved: names.unresolved.clone(),
             counters,
             timeline,
-            conditions: Mutex::new(Conditions::new(&config)),
+            conditions: Mutex::new(Conditions::new()),
             is_probe_refused: watch::Sender::new(false),
             verdict_wanted: Notify::new(),
             rejections: Arc::default(),
@@ -223,24 +220,14 @@ impl Agent {
             .get_or_init(|| serve_admin(listener, &self.backend));
     }
 
-    /// Applies a new configuration, except for settings that need a restart. Established
+    /// Applies a new configuration that needs no restart. Established
     /// connections are not affected.
-    pub async fn reload(&self, config: Config, keyring: Option<Keyring>) {
+    pub async fn reload(&self, config: Config) {
         self.backend.conditions.lock().reload_error = None;
         self.resolved_hosts.send_replace(hosts_to_resolve(&config));
         let config = Arc::new(config);
         self.backend.config.store(config.clone());
-        self.command(Command::Configure(config, keyring)).await;
-    }
-
-    /// Tells the agent which CA the prober uses, at the start and after each reload. If the trust
-    /// `has_changed`, all endpoints are examined anew.
-    pub async fn set_trust(&self, ca: CaStatus, has_changed: bool) {
-        let before = std::mem::replace(&mut self.backend.conditions.lock().ca, ca.clone());
-        ca.log_change(&before);
-        if has_changed {
-            self.command(Command::TrustChanged).await;
-        }
+        self.command(Command::Configure(config)).await;
     }
 
     /// The engine's orders for the root service.
@@ -260,15 +247,15 @@ impl Agent {
         let _ = self.backend.commands.send(command).await;
     }
 
-    /// Counts and logs the error of a reload once, and again if the error differs or a file has
-    /// `changed`.
-    fn reload_failed(&self, reason: String, changed: bool) {
+    /// Counts and logs the error of a reload once, and again if the error differs or the reload
+    /// `is_requested`.
+    fn reload_failed(&self, reason: String, is_requested: bool) {
         let mut conditions = self.backend.conditions.lock();
-        if changed || conditions.reload_error.as_ref() != Some(&reason) {
+        if is_requested || conditions.reload_error.as_ref() != Some(&reason) {
             conditions.reload_failures += 1;
             error!(
                 reason,
-                "reload failed: the old configuration stays in force, except for a valid new CA. prismesh tries again"
+                "reload failed: the old configuration stays in force. prismesh tries again"
             );
             conditions.reload_error = Some(reason);
         }

@@ -15,31 +15,20 @@ use tokio::time::{sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use super::ca::{self, CaStatus};
 use super::heartbeat::Heartbeat;
-use super::policy_engine::PolicyEngine;
-use super::secrets::{LoadError, Secrets};
 use super::sockets::SocketError;
 use super::{Agent, Sockets, WaitingFor, handover, sockets, state_files};
 use crate::agent::service_manager::{self, Inherited};
-use crate::config::{
-    Config, Host, Loaded, MissingFile, Reload, Setting, Settings, Snapshot, Sources, Start,
-};
-use crate::engine::Engine;
-use crate::gossip::crypto::Keyring;
+use crate::config::{Config, ConfigError, Host, Settings, Sources};
 use crate::names::SystemResolver;
-use crate::probe::{PreviousCa, TlsProber};
+use crate::probe::{TlsProber, Trust};
 use crate::proxy::forward::PIPES;
 use crate::support::text::{list, printable};
 use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
-/// How often files are checked for changes. SIGHUP checks at once.
-const FILE_CHECK_INTERVAL: Duration = ca::RETRY_INTERVAL;
-/// The shorter interval that applies while a file is missing.
-pub(super) const MISSING_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the driver and the accept loops are checked for the watchdog.
-const STUCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// They count as stuck after this time without an answer. Established connections need neither.
+/// How often the process reads its configuration, and checks the driver and the accept loops.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Those tasks count as stuck after this time without an answer. Established connections need neither.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// File descriptors that connections may not use: 64 for probes, gossip, cache and admin port, the
 /// others for connection attempts.
@@ -51,10 +40,10 @@ const DEFAULT_MAX_CONNECTIONS: usize = 20_000;
 
 /// Why [`run`] ended other than by a signal.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub(crate) enum StartError {
     /// Nothing was started.
     #[error(transparent)]
-    Load(#[from] LoadError),
+    Config(#[from] ConfigError),
     /// Nothing was started.
     #[error(transparent)]
     Socket(#[from] SocketError),
@@ -70,55 +59,27 @@ pub enum StartError {
 }
 
 /// Runs an agent until SIGTERM or SIGINT stops it, or SIGUSR1 has it hand over its connections. It
-/// also hands over when the root service has changed the node's cluster or role.
+/// also ends when the root service has changed a setting that needs a restart.
 ///
-/// `loaded` is the configuration, and `files` the snapshot through which it was loaded. `sources`
-/// are loaded again on SIGHUP and when a file has changed. `inherited` are sockets from the service
-/// manager. `wrap_engine` is passed to [`Agent::start`]. A signal during the start takes effect
-/// when the start is complete.
-///
-/// # Errors
-/// See [`StartError`].
-pub async fn run(
-    loaded: Loaded,
-    files: Arc<Snapshot>,
+/// `config` was parsed from `settings`, which were read from `sources`. `inherited` are sockets from
+/// the service manager. A signal during the start takes effect when the start is complete.
+pub(super) async fn run(
+    config: Config,
+    settings: Settings,
     sources: Sources,
     mut inherited: Inherited,
     mut signals: Signals,
-    wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
 ) -> Result<(), StartError> {
     let descriptors = service_manager::raise_descriptor_limit();
     let store: Arc<dyn Store> = Arc::new(real::Files);
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
-    let heartbeat = Arc::new(Heartbeat::new(&loaded.config));
+    let heartbeat = Arc::new(Heartbeat::new(&config));
     let net: Arc<dyn Net> = heartbeat.clone();
-    let clock = Clock::start().with_beat(real::BEATS.next_beat(FILE_CHECK_INTERVAL));
-    let ca_copy = ca::previous(&loaded.config).await;
-    let previous_ca = ca_copy
-        .as_deref()
-        .map_or(PreviousCa::Never, PreviousCa::EarlierRun);
-    let secrets = Secrets::load(&loaded, files.clone(), wall.clone(), previous_ca).await?;
-    for warning in loaded
-        .warnings
-        .iter()
-        .chain(&secrets.warning(&loaded.config))
-    {
+    let clock = Clock::start().with_beat(real::BEATS.next_beat(CHECK_INTERVAL));
+    for warning in config.warnings() {
         warn!("{warning}");
     }
-    let (
-        Secrets { trust, keyring },
-        Loaded {
-            config,
-            missing,
-            effective: settings,
-            start,
-            ..
-        },
-    ) = (secrets, loaded);
-    // The fingerprint covers the files as they are, so that their repair causes a reload.
-    files.reveal_all().await;
-    let fingerprint = config.fingerprint(&*files).await;
-    files.release().await;
+    let trust = Trust::new(wall.clone(), &config)?;
     let prober = Arc::new(TlsProber::new(net.clone(), clock, trust));
     let world = World {
         datagram: Arc::new(real::RealDatagram),
@@ -129,19 +90,19 @@ pub async fn run(
         wall,
         clock,
     };
-    let (sockets, late) = bind(&config, keyring.clone(), &mut inherited, &heartbeat)?;
+    let (sockets, late) = bind(&config, &mut inherited, &heartbeat)?;
     for socket in inherited.take_rest() {
         warn!(%socket, "closed an inherited socket: no setting names it. Set its FileDescriptorName=, or configure its address");
     }
     PIPES.set_limit(max_pipes(descriptors));
     let max_connections = max_connections(config.max_connections, descriptors);
-    let agent = Agent::start(config, &world, sockets, max_connections, wrap_engine)?;
+    let agent = Agent::start(config, &world, sockets, max_connections, |engine| {
+        Box::new(engine)
+    })?;
     if let Some(carrier) = inherited.stored.take() {
         let handover = handover::receive(&carrier, allowed_connections(descriptors));
         agent.take_over(handover).await;
     }
-    let ca = CaStatus::of(&prober.trust());
-    report_start(&agent, &start, ca).await;
     service_manager::ready();
     let process = Process {
         agent: &agent,
@@ -152,13 +113,10 @@ pub async fn run(
     let mut files = FileState {
         sources,
         settings,
-        keyring,
-        fingerprint,
-        missing,
         late,
         status: String::new(),
     };
-    process.report(&mut files, start == Start::Again);
+    process.report(&mut files);
     let (resolved, reloads) = (
         agent.names.resolved.clone(),
         agent.resolved_hosts.subscribe(),
@@ -182,24 +140,13 @@ pub async fn run(
     Ok(())
 }
 
-async fn report_start(agent: &Agent, start: &Start, ca: CaStatus) {
-    let Start::WithoutWrongFiles(reason) = start else {
-        return agent.set_trust(ca, false).await;
-    };
-    // The wrong file may be the CA, whose problem must not become a second ERROR.
-    error!(
-        reason,
-        ca = ca.problem,
-        "a file that the configuration names is rejected: prismesh starts without it, and tries again"
-    );
-    let mut conditions = agent.backend.conditions.lock();
-    (conditions.ca, conditions.reload_error) = (ca, Some(reason.clone()));
-}
-
 /// Hands over if that is asked for and possible, and drains otherwise. A second signal ends the
 /// drain at once.
 async fn end(agent: Agent, stop: Stop, mut signals: Signals, heartbeat: &Heartbeat) {
     heartbeat.note_orderly_end(&agent.backend).await;
+    if stop == Stop::Reset {
+        return;
+    }
     if stop == Stop::HandOver {
         match handover::Sender::open().await {
             Ok(sender) => {
@@ -237,11 +184,8 @@ struct Process<'a> {
 /// The configuration's sources, and what was found when they were last loaded.
 struct FileState {
     sources: Sources,
+    /// The settings that are in force.
     settings: Settings,
-    keyring: Option<Keyring>,
-    fingerprint: [u8; 32],
-    /// Files that have been missing since the start.
-    missing: Vec<MissingFile>,
     late: LateSockets,
     /// The text that `systemctl status` shows.
     status: String,
@@ -256,41 +200,6 @@ struct LateSockets {
     unbound: BTreeMap<WaitingFor, String>,
 }
 
-impl FileState {
-    /// Stores the settings and keys that a reload has read. Logs each change, and returns the
-    /// names of the changed settings.
-    fn log_changes(&mut self, settings: Settings, keyring: Option<&Keyring>) -> Vec<&'static str> {
-        let mut changed = Vec::new();
-        for Setting { key, .. } in Setting::all() {
-            let from = self.settings.values(key).join(" ");
-            let to = settings.values(key).join(" ");
-            if from != to {
-                info!(setting = key, from, to, "setting changed");
-                changed.push(key.as_str());
-            }
-        }
-        let (from, to) = (describe(self.keyring.as_ref()), describe(keyring));
-        if from != to {
-            info!(from, to, "gossip keys changed");
-            changed.push("gossip keys");
-        }
-        (self.settings, self.keyring) = (settings, keyring.cloned());
-        changed
-    }
-}
-
-/// The IDs of the keys and their kind.
-fn describe(keyring: Option<&Keyring>) -> String {
-    let Some(keyring) = keyring else {
-        return "none".to_owned();
-    };
-    format!(
-        "{} ({})",
-        list(keyring.key_ids()),
-        if keyring.is_full() { "full" } else { "reader" }
-    )
-}
-
 impl Process<'_> {
     /// Serves until a signal asks to stop, or a task without which the agent is of no use has
     /// ended.
@@ -298,7 +207,7 @@ impl Process<'_> {
         tokio::select! {
             () = self.follow_names() => Ok(Stop::Drain),
             stop = self.follow_signals(signals) => Ok(stop),
-            () = self.follow_files(files) => Ok(Stop::HandOver),
+            stop = self.follow_files(files) => Ok(stop),
             () = self.feed_watchdog() => Ok(Stop::Drain),
             never = self.agent.backend.follow_verdict() => match never {},
             () = service_manager::retry_notifications() => Ok(Stop::Drain),
@@ -331,7 +240,7 @@ impl Process<'_> {
         while service_manager::watchdog_interval().is_some() {
             let stuck = async {
                 while let Ok(Ok(())) = timeout(STUCK_TIMEOUT, self.agent.healthy()).await {
-                    sleep_until(self.world.clock.next_beat(STUCK_CHECK_INTERVAL)).await;
+                    sleep_until(self.world.clock.next_beat(CHECK_INTERVAL)).await;
                 }
             };
             tokio::select! {
@@ -348,71 +257,26 @@ impl Process<'_> {
         std::future::pending::<()>().await;
     }
 
-    /// Reloads when a file has changed or SIGHUP asks for it. Completes when the agent has to restart.
-    async fn follow_files(&self, mut state: FileState) {
-        let config = self.agent.config();
-        let started = config.state_dir.join(state_files::STARTED);
-        let cluster = serde_json::to_vec(&config.cluster).unwrap_or_default();
-        state_files::write(&*self.agent.backend.store, &started, &cluster).await;
-        self.remember_ca().await;
+    /// Reloads periodically and at SIGHUP. Completes when the agent has to restart.
+    async fn follow_files(&self, mut state: FileState) -> Stop {
         loop {
-            // A file of the root service may be missing for ever.
-            let expected = state.missing.iter().filter(|one| one.is_expected).count();
-            let pause = if self.agent.backend.conditions.lock().waiting.len() > expected {
-                MISSING_FILE_CHECK_INTERVAL
-            } else {
-                FILE_CHECK_INTERVAL
-            };
-            let due = self.world.clock.next_beat(pause);
-            let requested = timeout_at(due, self.reload_requested.notified())
+            let due = self.world.clock.next_beat(CHECK_INTERVAL);
+            let is_requested = timeout_at(due, self.reload_requested.notified())
                 .await
                 .is_ok();
-            state.sources.refresh_hostname();
-            let config = self.agent.config();
-            let files = Arc::new(Snapshot::new(self.world.store.clone()));
-            let has_failed = self.agent.backend.conditions.lock().reload_error.is_some();
-            // The machine has just got a hostname, for which gossip has been waiting.
-            let named = config.is_unnamed() && state.sources.has_hostname() && !has_failed;
-            let changed =
-                requested || named || config.fingerprint(&*files).await != state.fingerprint;
-            if changed && self.has_to_restart(&state.sources, &files).await {
-                return;
+            match self.reload(&mut state, is_requested).await {
+                Ok(Some(stop)) => return stop,
+                Ok(None) => {}
+                Err(error) => self.agent.reload_failed(error.to_string(), is_requested),
             }
-            if requested {
-                service_manager::reloading();
-            }
-            // The cause of a failed reload may be gone although no watched file has changed: a
-            // mode, an owner, or a file that only the new configuration names.
-            if changed || has_failed {
-                state.fingerprint = self.reload(&mut state, &files, changed).await;
-            }
-            self.start_late(&mut state).await;
-            self.report(&mut state, false);
-            if requested {
-                service_manager::ready();
-            }
+            self.start_late(&mut state.late).await;
+            self.report(&mut state);
         }
-    }
-
-    /// Whether the settings are valid and need a new agent. The files that they name do not count:
-    /// the keyring may be gone, or fit only the new role, and a start survives a wrong file.
-    async fn has_to_restart(&self, sources: &Sources, files: &Snapshot) -> bool {
-        if let Ok((settings, _)) = sources.merge(files).await
-            && let Ok(new) = Config::parse(&settings, sources)
-            && let Some(setting) = self.agent.config().restarts_for(&new)
-        {
-            info!(
-                setting,
-                "the setting has changed: prismesh ends, to be started again"
-            );
-            return true;
-        }
-        false
     }
 
     /// Starts the admin port and gossip as soon as they have what they lacked at the start.
-    async fn start_late(&self, state: &mut FileState) {
-        let (config, late) = (self.agent.config(), &mut state.late);
+    async fn start_late(&self, late: &mut LateSockets) {
+        let config = self.agent.config();
         let none = &mut Inherited::default();
         if late.unbound.contains_key(&WaitingFor::AdminPort)
             && let Ok(listener) = sockets::admin(config.admin.addr, none)
@@ -427,162 +291,70 @@ impl Process<'_> {
             late.unbound.remove(&WaitingFor::GossipPort);
             late.gossip = Some(socket);
         }
-        if let Some(keyring) = state.keyring.as_ref().filter(|_| !config.is_unnamed())
+        if !config.is_unnamed()
+            && let Some(keyring) = config.keyring()
             && let Some(socket) = late.gossip.take()
         {
             self.agent.start_gossip(socket, keyring.clone()).await;
         }
     }
 
-    /// Loads the configuration and its files, and applies them if all are valid. Otherwise the
-    /// agent keeps its configuration and tries again at the next check. Returns the fingerprint of
-    /// the files that were read.
+    /// Applies the whole configuration, or nothing. Returns how to stop if it needs a new agent.
     async fn reload(
         &self,
         state: &mut FileState,
-        files: &Arc<Snapshot>,
-        changed: bool,
-    ) -> [u8; 32] {
-        let before = self.agent.config();
-        match self.load(state, &before, files).await {
-            Ok((
-                reload,
-                Loaded {
-                    missing, effective, ..
-                },
-                Secrets { trust, keyring },
-            )) => {
-                // Gossip goes on with its last keys if the root service has removed the keyring.
-                let keyring = keyring.or_else(|| state.keyring.clone());
-                let mut changed = state.log_changes(effective, keyring.as_ref());
-                for setting in reload.needs_restart {
-                    warn!(
-                        setting,
-                        "the setting has changed, and takes effect after a restart"
-                    );
-                }
-                // The fingerprint comes from the snapshot, so that a file that changed during the
-                // load causes another reload.
-                let fingerprint = reload.config.fingerprint(&**files).await;
-                files.release().await;
-                let (ca, has_changed) = (CaStatus::of(&trust), self.prober.replace(trust));
-                changed.extend(has_changed.then_some("trusted certificates"));
-                self.agent.reload(reload.config, keyring).await;
-                self.agent.set_trust(ca, has_changed).await;
-                self.remember_ca().await;
-                info!(
-                    changed = if changed.is_empty() {
-                        "no setting".into()
-                    } else {
-                        list(changed)
-                    },
-                    "configuration reloaded"
-                );
-                state.missing = missing;
-                fingerprint
-            }
-            Err(error) => {
-                self.agent.reload_failed(error.to_string(), changed);
-                if changed {
-                    self.reload_ca(&before, files).await;
-                }
-                before.fingerprint(&**files).await
+        is_requested: bool,
+    ) -> anyhow::Result<Option<Stop>> {
+        let old = self.agent.config();
+        if old.is_unnamed() {
+            state.sources.refresh_hostname();
+        }
+        let settings = state.sources.read(&*self.world.store).await?;
+        let has_failed = self.agent.backend.conditions.lock().reload_error.is_some();
+        if settings == state.settings && !is_requested && !has_failed {
+            return Ok(None);
+        }
+
+        let new = state.sources.parse(&settings)?;
+        if let Some(setting) = old.needs_restart(&new) {
+            // Any other agent may have no supervisor that would start it again.
+            anyhow::ensure!(
+                old.is_managed(),
+                "the change of `{setting}` needs a restart"
+            );
+            info!(
+                setting,
+                "the setting has changed: prismesh ends, to be started again"
+            );
+            return Ok(Some(if old.cluster == new.cluster {
+                Stop::HandOver
+            } else {
+                Stop::Reset
+            }));
+        }
+        if !new.has_trust_of(&old) {
+            self.prober
+                .replace(Trust::new(self.world.wall.clone(), &new)?);
+        }
+        for warning in new.warnings() {
+            if !old.warnings().contains(&warning) {
+                warn!("{warning}");
             }
         }
-    }
-
-    /// Reloads the CA alone. A new CA must take effect even if another file is wrong, because the
-    /// old CA will soon verify no apiserver.
-    async fn reload_ca(&self, config: &Config, files: &Arc<Snapshot>) {
-        let before = self.prober.trust();
-        let trust = match before
-            .with_ca(&**files, &config.with_default_ca(&**files).await)
-            .await
-        {
-            Ok(trust) => trust,
-            Err(error) => return error!(%error, "the CA stays as it was too"),
-        };
-        let ca = CaStatus::of(&trust);
-        if trust.is_equivalent_to(&before) && ca == CaStatus::of(&before) {
-            return;
-        }
-        if !trust.is_equivalent_to(&before) {
-            info!("the CA was loaded again although the reload failed");
-        }
-        let has_changed = self.prober.replace(trust);
-        self.agent.set_trust(ca, has_changed).await;
-        self.remember_ca().await;
-    }
-
-    /// Keeps the CA that is in force for the next start.
-    async fn remember_ca(&self) {
-        ca::remember(
-            &*self.agent.backend.store,
-            &self.agent.config(),
-            &self.prober.trust(),
-        )
-        .await;
-    }
-
-    /// Loads configuration, trust and keyring. A file that was there at the last load must still be
-    /// there, unless the root service has removed it.
-    async fn load(
-        &self,
-        state: &FileState,
-        before: &Config,
-        files: &Arc<Snapshot>,
-    ) -> Result<(Reload, Loaded, Secrets), LoadError> {
-        let mut loaded = Config::load(&state.sources, &**files).await?;
-        let was_missing = |one: &&MissingFile| {
-            state
-                .missing
-                .iter()
-                .any(|before| before.setting == one.setting)
-        };
-        if let Some(gone) = loaded
-            .missing
-            .iter()
-            .find(|one| !one.is_expected && !was_missing(one))
-        {
-            return Err(gone.error.clone().into());
-        }
-        let reload = before.reload(loaded.config);
-        loaded.config = reload.config.clone();
-        let trust = self.prober.trust();
-        let secrets = Secrets::load(
-            &loaded,
-            files.clone(),
-            self.world.wall.clone(),
-            PreviousCa::Loaded(&trust),
-        )
-        .await?;
-        if let Some(warning) = secrets.warning(&loaded.config) {
-            warn!("{warning}");
-        }
-        Ok((reload, loaded, secrets))
+        self.agent.reload(new).await;
+        let changed = list(state.settings.changed_keys(&settings));
+        info!(changed, "configuration reloaded");
+        state.settings = settings;
+        Ok(None)
     }
 
     /// Reports what the agent waits for: once in the log, and in `status`, the metrics and
-    /// `systemctl status` for as long as the wait lasts. A missing file is normal before the first
-    /// start, and an error if the agent `has_run_before` and the file is the operator's.
-    fn report(&self, state: &mut FileState, has_run_before: bool) {
+    /// `systemctl status` for as long as the wait lasts.
+    fn report(&self, state: &mut FileState) {
         let mut waiting = state.late.unbound.clone();
-        let mut expected = Vec::new();
-        for file in &state.missing {
-            let (what, effect) = match file.setting {
-                "keyring" if state.keyring.is_some() => continue,
-                "keyring" => (WaitingFor::Keyring, "gossip waits for its keyring"),
-                _ => (
-                    WaitingFor::ProbeCredentials,
-                    "probes are sent without credentials",
-                ),
-            };
-            if file.is_expected {
-                expected.push(what);
-                waiting.insert(what, format!("{effect}: the root service has none"));
-            } else {
-                waiting.insert(what, format!("{effect}: {}", file.error));
-            }
+        if state.late.gossip.is_some() && self.agent.config().keyring().is_none() {
+            let note = "gossip waits for its keyring: the root service has none";
+            waiting.insert(WaitingFor::Keyring, note.to_owned());
         }
         if state.late.gossip.is_some() && self.agent.config().is_unnamed() {
             let name = &self.agent.config().node;
@@ -599,11 +371,8 @@ impl Process<'_> {
         waiting.retain(|what, _| !before.contains_key(what));
         for (what, note) in waiting {
             match what {
-                _ if expected.contains(&what) => info!("{note}"),
+                WaitingFor::Keyring => info!("{note}"),
                 WaitingFor::AdminPort | WaitingFor::GossipPort | WaitingFor::ProxyPort => {
-                    error!("{note}");
-                }
-                WaitingFor::Keyring | WaitingFor::ProbeCredentials if has_run_before => {
                     error!("{note}");
                 }
                 _ => warn!("{note}"),
@@ -660,7 +429,6 @@ async fn follow_names(agent: &Agent) {
 /// ports, and clients do not need them.
 fn bind(
     config: &Config,
-    keyring: Option<Keyring>,
     inherited: &mut Inherited,
     heartbeat: &Arc<Heartbeat>,
 ) -> Result<(Sockets, LateSockets), SocketError> {
@@ -686,7 +454,7 @@ fn bind(
             }
         }
     }
-    let keyring = keyring.filter(|_| !config.is_unnamed());
+    let keyring = config.keyring().cloned().filter(|_| !config.is_unnamed());
     let sockets = Sockets {
         proxy: (proxy.into_iter().map(|one| heartbeat.receive_at(one))).collect(),
         admin: admin.ok(),
@@ -725,7 +493,7 @@ fn max_connections(configured: Option<usize>, descriptors: u64) -> usize {
 }
 
 #[derive(Debug)]
-pub struct Signals {
+pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
@@ -739,14 +507,16 @@ enum Request {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stop {
+enum Stop {
     Drain,
     HandOver,
+    /// Resets all connections, because they lead to a cluster that the node has left.
+    Reset,
 }
 
 impl Signals {
     /// Installs the signal handlers.
-    pub fn new() -> std::io::Result<Signals> {
+    pub(super) fn new() -> std::io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -756,7 +526,7 @@ impl Signals {
     }
 
     /// Completes at SIGTERM, SIGINT or SIGUSR1.
-    pub(crate) async fn stop_requested(&mut self) -> Stop {
+    async fn stop_requested(&mut self) -> Stop {
         loop {
             if let Request::Stop(stop) = self.next().await {
                 return stop;

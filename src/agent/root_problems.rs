@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::status::PodStatus;
-use crate::config::{Config, is_roots_file};
+use crate::config::Config;
 use crate::engine::verdict::{Check, Finding, Paths};
 use crate::support::metrics::{Kind, Metrics};
 use crate::world::real::uptime;
@@ -114,7 +114,7 @@ impl RootReport {
 
 pub(super) fn has_root_service(config: &Config) -> bool {
     // Only the root service loads rules, wherever the agent's settings come from.
-    config.needs_root_service() || config.file.as_deref().is_some_and(is_roots_file)
+    config.needs_root_service() || config.is_managed()
 }
 
 /// The settings that say which clients are to be protected.

@@ -61,14 +61,6 @@ pub(crate) fn stopping() {
     notify(STATE, &[NotifyState::Stopping]);
 }
 
-/// Reports that the service reloads its configuration. Call [`ready`] after the reload.
-pub(crate) fn reloading() {
-    match NotifyState::monotonic_usec_now() {
-        Ok(now) => notify(STATE, &[NotifyState::Reloading, now]),
-        Err(error) => tracing::warn!(%error, "cannot report the reload to the service manager"),
-    }
-}
-
 /// Sets the text that `systemctl status` shows.
 pub(crate) fn status(text: &str) {
     // systemd ignores a notification of more than 4,096 bytes.
@@ -445,7 +437,6 @@ mod tests {
         }
         println!("watchdog {:?}", watchdog_interval());
         ready();
-        reloading();
         notify_watchdog();
         stopping();
     }
@@ -526,16 +517,8 @@ mod tests {
             path.display()
         );
         assert!(run_child(&listener, &datagrams, &environment).contains("watchdog Some(500ms)\n"));
-        let states: Vec<String> = (0..4).map(|_| received(&manager)).collect();
-        assert_eq!(
-            (&*states[0], &*states[2], &*states[3]),
-            ("READY=1\n", "WATCHDOG=1\n", "STOPPING=1\n")
-        );
-        assert!(
-            states[1].starts_with("RELOADING=1\nMONOTONIC_USEC="),
-            "{}",
-            states[1]
-        );
+        let states = [(); 3].map(|()| received(&manager));
+        assert_eq!(states, ["READY=1\n", "WATCHDOG=1\n", "STOPPING=1\n"]);
     }
 
     fn received(manager: &UnixDatagram) -> String {

@@ -51,9 +51,9 @@ impl SocketError {
     }
 }
 
-const PROXY: &str = "--listen (PRISMESH_LISTEN, `listen:`)";
-const ADMIN: &str = "--admin (PRISMESH_ADMIN, `admin:`)";
-const GOSSIP: &str = "--gossip-listen (PRISMESH_GOSSIP_LISTEN, `gossip-listen:`)";
+const PROXY: &str = "--listen (`listen:`)";
+const ADMIN: &str = "--admin (`admin:`)";
+const GOSSIP: &str = "--gossip-listen (`gossip-listen:`)";
 
 /// The proxy's listeners. Inherited sockets replace the default addresses, and the explicit
 /// addresses that they cover. With inherited sockets, an address that cannot be bound is no error:

@@ -1,5 +1,4 @@
-//! The files of the state directory, such as the last good CA. Only their
-//! owner and mode show that the agent wrote them.
+//! The files of the state directory. Only their owner and mode show that the agent wrote them.
 
 use std::io;
 use std::path::Path;
@@ -7,22 +6,16 @@ use std::path::Path;
 use crate::config::{MAX_FILE_BYTES, access};
 use crate::world::{Store, real};
 
-/// Shows that an agent has run with this state directory, and names its cluster, as JSON.
-pub(super) const STARTED: &str = "started";
 /// The addresses of the configured names, as JSON.
 pub(super) const NAMES: &str = "names";
-/// The last good CA.
-pub(super) const CA: &str = "ca-in-force";
 /// The addresses that gossip has taught, as JSON.
 pub(super) const LEARNT: &str = "learnt.json";
-/// The copy of a CA can have a longer encoding than the original.
-const MAX_COPY: usize = 2 * MAX_FILE_BYTES;
 
 /// Reads a file of the state directory. Fails if another user could have chosen
 /// its content.
 pub(super) async fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let (found, content) = real::Files.read_with_access(path, MAX_COPY).await?;
-    access::state_directory(path, &found, real::Files.user())
+    let (found, content) = real::Files.read_with_access(path, MAX_FILE_BYTES).await?;
+    access::state_file(path, &found, real::Files.user())
         .map_err(|invalid| io::Error::other(invalid.problem))?;
     Ok(content)
 }
@@ -33,17 +26,6 @@ pub(super) async fn write(store: &dyn Store, path: &Path, bytes: &[u8]) {
         // The agent's store reports and repeats a failed write.
         let _ = store.write(path, bytes).await;
     }
-}
-
-/// Removes what earlier agents have learnt about their cluster.
-pub(super) async fn forget_cluster(directory: &Path) -> io::Result<()> {
-    for name in [CA, NAMES, LEARNT] {
-        match real::Files.remove(&directory.join(name)).await {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -70,9 +70,9 @@ impl AdminBackend {
 
         let mut conditions = self.conditions.lock();
         let mut findings = conditions.findings();
-        if let Some(reason) = conditions.ca.note() {
+        if config.ca.is_none() {
             findings.push(Finding::degraded(
-                reason,
+                "no CA is configured: apiservers cannot be verified",
                 "let `ca` name a readable file with the cluster's CA",
             ));
         }

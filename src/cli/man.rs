@@ -1,12 +1,8 @@
-//! `prismesh man`: the manual pages. Options and settings come from the code, and all other
+//! `prismesh man`: the manual pages. Options come from the code, and all other
 //! sections from `docs/deploy/man`.
 
 use std::fs;
 use std::path::Path;
-
-use clap_mangen::roff::{Roff, bold, roman};
-
-use crate::config::Setting;
 
 /// The sections that all commands share, and then the examples. Each line `.\" for` names the pages
 /// of the examples below it.
@@ -27,22 +23,5 @@ pub(super) fn write(command: clap::Command, directory: &Path) -> anyhow::Result<
             fs::write(path, options + ".SH EXAMPLES\n" + examples + shared)?;
         }
     }
-    let mut settings = Roff::new();
-    for about in Setting::all() {
-        let list = if about.is_list { ", a list" } else { "" };
-        let restart = if about.is_reloadable {
-            ""
-        } else {
-            " A change needs a restart."
-        };
-        settings
-            .control("TP", [])
-            .text([bold(&about.key), roman(format!(": {}{list}", about.value))])
-            .text([roman(format!(
-                "{}. Default: {}.{restart}",
-                about.help, about.default
-            ))]);
-    }
-    let page = CONFIG.replace(".\\\" settings\n", &settings.to_roff());
-    Ok(fs::write(directory.join("prismesh-config.5"), page)?)
+    Ok(fs::write(directory.join("prismesh-config.5"), CONFIG)?)
 }

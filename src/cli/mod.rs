@@ -96,7 +96,7 @@ enum CliCommand {
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
     /// Validate the configuration as `run` does, and print each value with its origin.
-    Check(Box<config_check::Check>),
+    Check(Box<ConfigOptions>),
 }
 
 /// Runs the command line `args`, which starts with the program's name, and returns the exit code.
@@ -141,33 +141,9 @@ mod tests {
     use clap::CommandFactory;
 
     use super::Cli;
-    use crate::config::Setting;
 
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn help_lists_every_setting_with_its_variable_and_default() {
-        let mut command = Cli::command();
-        command.build();
-        let run = command.find_subcommand_mut("run").unwrap();
-        let help = run
-            .render_long_help()
-            .to_string()
-            .split_whitespace()
-            .collect::<Vec<_>>()
-            .join(" ");
-        for setting in Setting::all() {
-            for part in [
-                &format!("--{}", setting.flag),
-                &setting.variable,
-                &setting.default,
-            ] {
-                assert!(help.contains(part), "{part} is missing in:\n{help}");
-            }
-        }
-        assert!(help.contains("PRISMESH_CONFIG"));
     }
 }

@@ -1,8 +1,7 @@
 //! Errors in a configuration, worded so that an operator can correct them.
 
 use std::fmt;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// A configuration that cannot be used.
 ///
@@ -10,14 +9,10 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {problem}; {fix}")]
 pub struct ConfigError {
-    /// The file and line, environment variable, or flag.
+    /// The file and line, or the flag.
     pub place: String,
     pub problem: String,
     pub fix: String,
-    /// A file is missing or cannot be read at the moment, so loading again later may succeed.
-    pub is_missing_file: bool,
-    /// The wrong file, if the error is about a file that a setting names.
-    pub file: Option<PathBuf>,
 }
 
 impl ConfigError {
@@ -30,33 +25,6 @@ impl ConfigError {
             place: one_line(&place.to_string()),
             problem: one_line(&problem.into()),
             fix: one_line(&fix.into()),
-            is_missing_file: false,
-            file: None,
-        }
-    }
-
-    #[must_use]
-    pub(crate) fn in_file(self, path: &Path) -> ConfigError {
-        ConfigError {
-            file: Some(path.to_owned()),
-            ..self
-        }
-    }
-
-    /// Sets [`ConfigError::is_missing_file`], unless `error` shows that waiting for the file cannot
-    /// help.
-    #[must_use]
-    pub(super) fn unreadable(self, error: &io::Error) -> ConfigError {
-        use io::ErrorKind::{
-            FileTooLarge, InvalidFilename, InvalidInput, IsADirectory, NotADirectory,
-        };
-        let is_permanent = matches!(
-            error.kind(),
-            FileTooLarge | InvalidFilename | InvalidInput | IsADirectory | NotADirectory
-        );
-        ConfigError {
-            is_missing_file: !is_permanent,
-            ..self
         }
     }
 }
@@ -74,7 +42,7 @@ pub(crate) enum Origin {
         /// The lines of a list's items, if each follows a dash.
         items: Vec<u64>,
     },
-    Variable(String),
+
     Flag(String),
 }
 
@@ -98,7 +66,7 @@ impl Origin {
         fix: impl Into<String>,
     ) -> ConfigError {
         match self {
-            Origin::Variable(_) | Origin::Flag(_) => ConfigError::new(self, problem, fix),
+            Origin::Flag(_) => ConfigError::new(self, problem, fix),
             _ => ConfigError::new(format!("{self}: {key}"), problem, fix),
         }
     }
@@ -110,7 +78,6 @@ impl fmt::Display for Origin {
             Origin::Default => f.write_str("default"),
             Origin::Found => f.write_str("found by the root service"),
             Origin::File { path, line, .. } => write!(f, "{}:{line}", path.display()),
-            Origin::Variable(name) => write!(f, "environment {name}"),
             Origin::Flag(name) => write!(f, "flag --{name}"),
         }
     }

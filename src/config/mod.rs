@@ -1,37 +1,30 @@
 //! The configuration of an agent.
 //!
-//! Values come as text from the [`Sources`]: flags, environment, file, what the root service has
-//! found, and defaults. Each source is one [`Settings`]. The sources are merged setting by setting
-//! and then parsed once into a [`Config`]. Its types are valid by
-//! construction, so no other module checks the values again. An error is reported before any port
-//! is bound, as one line with the place, the problem and how to fix it.
+//! [`Settings`] are the text that a person or the root service has written. [`Sources::read`] puts
+//! the flags on top of the file, and adds the content of the CA, keyring and token files. The result
+//! is parsed once into a [`Config`], which is valid by its types, so no other module reads those files
+//! or checks a value again. An error is one line with the place, the problem and the remedy.
 //!
-//! A running agent loads the same sources again; [`Config::reload`] says which changes the agent
-//! can apply.
+//! The root service takes the same steps, and writes the result to one file that names no other
+//! file. An agent therefore applies a configuration as a whole or not at all, and keeps no copy of it.
 
 pub(crate) mod access;
-mod bundle;
+pub(crate) mod ca;
 mod error;
 mod files;
-mod load;
+pub(crate) mod keyring;
 mod parse;
 pub(crate) mod redirect;
-mod reload;
 mod settings;
-mod snapshot;
 mod sources;
 mod types;
 mod validate;
 mod yaml;
 
-pub(crate) use bundle::{Bundle, to_pem};
+pub(crate) use ca::to_pem;
 pub use error::ConfigError;
-pub(crate) use files::{DEFAULT_CA, MAX_FILE_BYTES, MissingFile, is_roots_file, read_ca};
-pub use load::Loaded;
-pub(crate) use load::Start;
-pub(crate) use reload::Reload;
-pub use settings::{Setting, Settings};
-pub use snapshot::Snapshot;
+pub(crate) use files::{DEFAULT_CA, MAX_FILE_BYTES};
+pub use settings::Settings;
 pub use sources::Sources;
 pub(crate) use sources::{AGENT_FILE, ConfigOptions, OPERATOR_FILE};
 pub use types::{Config, Listen, LogFormat};

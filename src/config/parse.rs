@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use hyper::header::HeaderValue;
 use ipnet::IpNet;
 use rustls_pki_types::{DnsName, ServerName};
 use tracing_subscriber::EnvFilter;
@@ -145,7 +146,7 @@ fn host_and_port<'a>(text: &'a str, fix: &str) -> Result<(&'a str, u16), Invalid
 
 /// Rejects several values that were written as one.
 fn check_single(text: &str) -> Result<(), InvalidValue> {
-    const FIX: &str = "for a list, repeat the flag, write a YAML list in the file, or use spaces in an environment variable";
+    const FIX: &str = "for a list, repeat the flag, or write a YAML list in the file";
     // Only parts that look like an address count. `server-name=NAME` is an option of the same
     // value.
     let values = text
@@ -306,6 +307,21 @@ pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
         format!("{} is not a log filter", quoted(text)),
         fix,
     ))
+}
+
+/// The header `Authorization` for a bearer token.
+pub(super) fn token(text: &str) -> Result<HeaderValue, InvalidValue> {
+    let token = text.trim();
+    match HeaderValue::from_str(&format!("Bearer {token}")) {
+        Ok(mut header) if token.bytes().all(|byte| byte.is_ascii_graphic()) => {
+            header.set_sensitive(true);
+            Ok(header)
+        }
+        _ => Err(InvalidValue::new(
+            "the token is not one word of printable ASCII",
+            "give one token and nothing else",
+        )),
+    }
 }
 
 pub(super) fn path(text: &str) -> Result<PathBuf, InvalidValue> {

@@ -4,7 +4,10 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use hyper::header::HeaderValue;
 use ipnet::IpNet;
+
+use super::keyring::Keyring;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -39,11 +42,11 @@ pub struct Config {
     /// Whether the root service may write the name of `redirect` to `/etc/hosts`.
     pub hosts_fallback: bool,
     /// The cluster's CA, PEM. Without a CA no certificate can be verified.
-    pub ca: Option<PathBuf>,
+    pub ca: Option<String>,
     /// The name that apiserver certificates must cover.
     pub server_name: String,
-    /// A bearer token for probes, which is read again for each connection.
-    pub probe_token_file: Option<PathBuf>,
+    /// The header `Authorization` for probes.
+    pub probe_token: Option<HeaderValue>,
     /// Networks that discovered and listed endpoints must be in. Empty: any.
     pub allow_cidrs: Vec<IpNet>,
     /// Maximum number of client connections. [`None`]: derived from the limit of descriptors.
@@ -57,6 +60,71 @@ pub struct Config {
 }
 
 impl Config {
+    /// Whether the root service writes this configuration. Such an agent has a supervisor.
+    pub(crate) fn is_managed(&self) -> bool {
+        let file = self.file.as_ref();
+        file.is_some_and(|file| file.ends_with("prismesh-root/agent.yaml"))
+    }
+
+    pub(crate) fn keyring(&self) -> Option<&Keyring> {
+        self.gossip.as_ref()?.keyring.as_ref()
+    }
+
+    /// Whether probes have the same outcome with both configurations.
+    pub(crate) fn has_trust_of(&self, other: &Config) -> bool {
+        self.ca == other.ca
+            && self.server_name == other.server_name
+            && self.probe_token == other.probe_token
+    }
+
+    /// The first setting whose change a running agent cannot apply.
+    pub(crate) fn needs_restart(&self, new: &Config) -> Option<&'static str> {
+        let gossip = |config: &Config| config.gossip.as_ref().map(|gossip| gossip.listen);
+        let advertise = |config: &Config| config.gossip.as_ref()?.advertise;
+        let changes = [
+            ("cluster", self.cluster != new.cluster),
+            ("node", self.node != new.node && !self.is_unnamed()),
+            ("listen", self.listen != new.listen),
+            ("admin", self.admin != new.admin),
+            ("gossip-listen", gossip(self) != gossip(new)),
+            ("gossip-advertise", advertise(self) != advertise(new)),
+            ("apiservers", self.apiservers != new.apiservers),
+            (
+                "local-apiserver",
+                self.local_apiserver != new.local_apiserver,
+            ),
+            // A CA file that vanishes must not make a running agent trust any server.
+            ("ca", self.ca.is_some() && new.ca.is_none()),
+            (
+                "max-connections",
+                self.max_connections != new.max_connections,
+            ),
+            ("state-dir", self.state_dir != new.state_dir),
+            ("log-format", self.log_format != new.log_format),
+            ("log-level", self.log_level != new.log_level),
+        ];
+        let (setting, _) = changes.into_iter().find(|(_, differs)| *differs)?;
+        Some(setting)
+    }
+
+    /// What is valid but unsafe.
+    pub(crate) fn warnings(&self) -> Vec<&'static str> {
+        let mut warnings = Vec::new();
+        if self.ca.is_none() {
+            warnings.push(
+                "no CA is configured, so any server may be taken for an apiserver; set `ca`. \
+                 This is normal until the node has joined",
+            );
+        }
+        if !self.is_core() && self.keyring().is_some_and(Keyring::is_full) {
+            warnings.push(
+                "this worker has a full keyring, with which an intruder could sign for the control plane; \
+                 use the output of `prismesh key reader` instead",
+            );
+        }
+        warnings
+    }
+
     /// The addresses that the Service `kubernetes` lists, or has listed until recently.
     pub(crate) fn all_service_endpoints(&self) -> Vec<SocketAddr> {
         [&self.service_endpoints[..], &self.former_service_endpoints].concat()
@@ -99,10 +167,8 @@ pub struct GossipConfig {
     pub advertise: Option<SocketAddr>,
     /// Nodes to join the cluster through.
     pub seeds: Vec<HostPort>,
-    /// The file with the keys.
-    pub keyring: PathBuf,
-    /// This node gossips as a control-plane node.
-    pub is_core: bool,
+    /// [`None`] while the cluster has no keys.
+    pub keyring: Option<Keyring>,
 }
 
 /// A host and a port other than 0.

@@ -4,13 +4,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use super::error::{ConfigError, InvalidValue, Origin};
-use super::files::DEFAULT_CA;
-use super::parse;
+use super::keyring::Keyring;
 use super::redirect::{HEARTBEAT_PORT, SETTLED_PORT};
-use super::settings::{Setting, Settings};
+use super::settings::Settings;
 use super::types::{
     Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, is_placeholder,
 };
+use super::{ca, parse};
 use crate::engine::policy;
 use crate::world::address::covers;
 
@@ -41,9 +41,11 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
         former_service_endpoints: service_endpoints(given, "former-service-endpoints")?,
         evict: given.required("evict", parse::boolean)?,
         hosts_fallback: given.required("hosts-fallback", parse::boolean)?,
-        ca: given.optional("ca", parse::path)?,
+        ca: given.content("ca", "ca-data", |pem| {
+            ca::parse(pem.as_bytes()).map(ca::to_pem)
+        })?,
         server_name: given.required("server-name", parse::server_name)?,
-        probe_token_file: given.optional("probe-token-file", parse::path)?,
+        probe_token: given.content("probe-token-file", "probe-token-data", parse::token)?,
         allow_cidrs: given.list("allow-cidrs", parse::network)?,
         max_connections: given.optional("max-connections", parse::max_connections)?,
         state_dir: given.required("state-dir", parse::path)?,
@@ -71,8 +73,8 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
 }
 
 impl Settings {
-    /// The configuration that these settings and the defaults give. Reads no file, so the default CA
-    /// is not looked for.
+    /// The configuration that these settings and the defaults give. Reads no file, so only the
+    /// settings that end in `-data` give a CA, keys and a token.
     ///
     /// # Errors
     ///
@@ -81,16 +83,11 @@ impl Settings {
         config(&self.with_defaults(hostname), None)
     }
 
-    pub(super) fn with_defaults(&self, hostname: Option<&str>) -> Settings {
+    pub(crate) fn with_defaults(&self, hostname: Option<&str>) -> Settings {
         let mut defaults = Settings::fixed_defaults();
         let hostname = hostname.filter(|name| !name.is_empty());
         defaults.node = Some(hostname.unwrap_or("localhost").into());
         defaults.local_apiserver = self.apiservers.iter().flatten().next().cloned();
-        // A probe token is sent only to servers that a CA has signed, so with a token the default
-        // CA is expected to appear.
-        if self.probe_token_file.is_some() {
-            defaults.ca = Some(DEFAULT_CA.into());
-        }
         // An invalid address is reported when all settings are parsed.
         if let Some(redirect) = &self.redirect
             && let Ok(address) = redirect.parse::<HostPort>()
@@ -120,15 +117,31 @@ impl Settings {
         parse: impl Fn(&str) -> Result<T, InvalidValue>,
     ) -> Result<T, ConfigError> {
         self.optional(key, parse)?.ok_or_else(|| {
-            let Setting {
-                flag,
-                value,
-                variable,
-                ..
-            } = Setting::named(key).expect("the key of a setting");
-            let fix = format!("give --{flag} {value}, {variable}, or {key}: in the file");
+            let fix = format!("give --{key}, or {key}: in the file");
             ConfigError::new(key, "not set, and it is required", fix)
         })
+    }
+
+    /// Parses the setting `data`, unless it is empty. If it was read from the file that the setting
+    /// `file` names, an error has the place of that setting.
+    fn content<T>(
+        &self,
+        file: &str,
+        data: &str,
+        parse: impl Fn(&str) -> Result<T, InvalidValue>,
+    ) -> Result<Option<T>, ConfigError> {
+        let text = self.values(data).concat();
+        if text.is_empty() {
+            return Ok(None);
+        }
+        let key = if self.values(file).is_empty() {
+            data
+        } else {
+            file
+        };
+        parse(&text)
+            .map(Some)
+            .map_err(|invalid| self.error(key, invalid.problem, invalid.fix))
     }
 
     /// Parses each value of a setting. An error names the place of the value.
@@ -205,17 +218,26 @@ fn admin(given: &Settings, listen: &[Listen]) -> Result<Listen, ConfigError> {
 fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
     let advertise = given.optional("gossip-advertise", parse::destination)?;
     let seeds = given.list("seeds", str::parse)?;
-    let keyring = given.optional("keyring", parse::path)?;
     let listen = given.required("gossip-listen", |text| match text {
         "off" => Ok(None),
         _ => parse::listen(text).map(Some),
     })?;
     let Some(addr) = listen else { return Ok(None) };
-    let keyring = keyring.ok_or_else(|| {
+    if given.keyring.is_none() && given.keyring_data.is_none() {
         let fix = "copy the cluster's keyring, or make the first one with `prismesh key generate FILE`, and \
-                   give --keyring FILE (PRISMESH_KEYRING, keyring: in the file), \
-                   or turn gossip off with --gossip-listen off";
-        ConfigError::new("keyring", "not set, and gossip needs its keys", fix)
+                   give --keyring FILE, or turn gossip off with --gossip-listen off";
+        return Err(ConfigError::new(
+            "keyring",
+            "not set, and gossip needs its keys",
+            fix,
+        ));
+    }
+    let keyring = given.content("keyring", "keyring-data", |text| {
+        let has_to_sign = !given.values("apiservers").is_empty();
+        Keyring::parse_for(text.as_bytes(), has_to_sign).map_err(|error| {
+            let problem = format!("not a keyring that this node can use: {error}");
+            InvalidValue::new(problem, "copy it from another node with the same role")
+        })
     })?;
     let gossip = GossipConfig {
         listen: Listen {
@@ -225,7 +247,6 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
         advertise,
         seeds,
         keyring,
-        is_core: !given.values("apiservers").is_empty(),
     };
     check_seeds_can_answer(given, &gossip)?;
     Ok(Some(gossip))
@@ -300,7 +321,7 @@ fn check_can_be_announced(gossip: &GossipConfig, ip: IpAddr) -> Result<(), Inval
     } else {
         return Ok(());
     };
-    let fix = "write the address where other nodes reach it, and this one with --local-apiserver";
+    let fix = "write the address where other nodes reach it, and this one as local-apiserver";
     Err(InvalidValue::new(format!("{ip} {problem}"), fix))
 }
 

@@ -7,11 +7,11 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_json::Value;
+use serde_json::{Value, json};
 use serde_saphyr::{Error, NonFiniteFloatPolicy, Spanned, UserMessageFormatter};
 
 use super::error::{ConfigError, Origin, quoted};
-use super::settings::{Setting, Settings};
+use super::settings::Settings;
 
 impl Settings {
     /// Parses the text of a configuration file. `path` is used in messages and origins only.
@@ -46,13 +46,13 @@ impl Settings {
         let values = settings.to_map();
         for ((line, _), setting) in keys {
             // A key without a value is more likely a mistake than a wish for the default.
-            if !values.contains_key(&setting.key) {
-                return Err(file.wrong_type(line, setting));
+            if !values.contains_key(&setting) {
+                return Err(file.wrong_type(line, &setting));
             }
             let (path, items) = (path.to_owned(), file.items_after(line));
             settings
                 .origins
-                .insert(setting.key.clone(), Origin::File { path, line, items });
+                .insert(setting, Origin::File { path, line, items });
         }
         Ok(settings)
     }
@@ -61,7 +61,7 @@ impl Settings {
     pub fn to_yaml(&self) -> String {
         let values = self.to_map();
         let mut text = String::new();
-        for Setting { key, .. } in Setting::all() {
+        for key in &Settings::keys() {
             if let Some(value) = values.get(key)
                 && *self.origin(key) != Origin::Default
             {
@@ -72,13 +72,16 @@ impl Settings {
     }
 
     /// A configuration file with the origin of each value in a comment. Unset settings are
-    /// commented out.
+    /// commented out, and so are those that may be secret.
     pub fn to_commented_yaml(&self) -> String {
         let values = self.to_map();
         let mut text = String::new();
-        for Setting { key, .. } in Setting::all() {
+        for key in &Settings::keys() {
             let origin = self.origin(key);
             match values.get(key) {
+                Some(_) if key.ends_with("-data") => {
+                    text += &commented(&format!("# {key}:"), &"not shown")
+                }
                 None => text += &commented(&format!("# {key}:"), &"not set"),
                 Some(Value::Array(items)) if !items.is_empty() => {
                     text += &format!("{key}:\n");
@@ -143,7 +146,7 @@ impl File<'_> {
     }
 
     /// The settings that the file names, in its order.
-    fn keys(&self) -> Result<Vec<(Place, &'static Setting)>, ConfigError> {
+    fn keys(&self) -> Result<Vec<(Place, String)>, ConfigError> {
         let mapping: HashMap<Spanned<String>, IgnoredAny> =
             self.parse().map_err(|error| self.invalid(&error))?;
         let mut keys: Vec<_> = mapping
@@ -151,12 +154,11 @@ impl File<'_> {
             .map(|key| ((key.referenced.line(), key.referenced.column()), key.value))
             .collect();
         keys.sort();
-        keys.into_iter()
-            .map(|(place, key)| match Setting::named(&key) {
-                Some(setting) => Ok((place, setting)),
-                None => Err(self.unknown(place.0, &key)),
-            })
-            .collect()
+        let known = Settings::keys();
+        match keys.iter().find(|(_, key)| !known.contains(key)) {
+            Some(((line, _), key)) => Err(self.unknown(*line, key, &known)),
+            None => Ok(keys),
+        }
     }
 
     /// The numbers of the lines with a dash that directly follow this line.
@@ -169,22 +171,24 @@ impl File<'_> {
             .collect()
     }
 
-    fn unknown(&self, line: u64, key: &str) -> ConfigError {
-        let known: Vec<&str> = Setting::all().iter().map(|one| &*one.key).collect();
-        let fix = match Setting::closest(key) {
-            Some(setting) => format!("did you mean {}?", setting.key),
-            None => format!("known are {}", known.join(", ")),
+    fn unknown(&self, line: u64, key: &str, known: &[String]) -> ConfigError {
+        const MAX_EDITS: usize = 2;
+        let start: String = key.to_ascii_lowercase().chars().take(40).collect();
+        let edits = |known: &&String| strsim::levenshtein(&start, known);
+        let fix = match known.iter().min_by_key(edits) {
+            Some(closest) if edits(&closest) <= MAX_EDITS => format!("did you mean {closest}?"),
+            _ => format!("known are {}", known.join(", ")),
         };
         self.error(line, &format!("unknown setting {}", quoted(key)), &fix)
     }
 
-    fn wrong_type(&self, line: u64, setting: &Setting) -> ConfigError {
-        let Setting { key, value, .. } = setting;
-        if setting.is_list {
-            let fix = format!("write {key}: [\"{value}\"], or an item a line, each after a dash");
+    fn wrong_type(&self, line: u64, key: &str) -> ConfigError {
+        let is_list = serde_json::from_value::<Settings>(json!({key: []})).is_ok();
+        if is_list {
+            let fix = format!("write {key}: [\"VALUE\"], or an item a line, each after a dash");
             self.error(line, &format!("{key} is a list of texts"), &fix)
         } else {
-            let fix = format!("write {key}: {value}");
+            let fix = format!("write {key}: VALUE");
             self.error(line, &format!("{key} is a single text"), &fix)
         }
     }
@@ -266,22 +270,22 @@ mod tests {
             rejected("state_dir: /x\n"),
             "p.yaml:1: unknown setting \"state_dir\"; did you mean state-dir?"
         );
-        assert!(rejected("colour: red\n").contains("known are cluster, node, "));
+        assert!(rejected("colour: red\n").contains("known are admin, "));
     }
 
     #[test]
     fn a_wrong_type_is_rejected_with_what_the_setting_expects() {
         assert_eq!(
             rejected("cluster: [a]\n"),
-            "p.yaml:1: cluster is a single text; write cluster: ID"
+            "p.yaml:1: cluster is a single text; write cluster: VALUE"
         );
         assert_eq!(
             rejected("\nseeds: a:1\n"),
-            "p.yaml:2: seeds is a list of texts; write seeds: [\"HOST:PORT\"], or an item a line, each after a dash"
+            "p.yaml:2: seeds is a list of texts; write seeds: [\"VALUE\"], or an item a line, each after a dash"
         );
         assert_eq!(
             rejected("cluster: {a: b}\n"),
-            "p.yaml:1: cluster is a single text; write cluster: ID"
+            "p.yaml:1: cluster is a single text; write cluster: VALUE"
         );
         assert!(rejected("seeds:\n- [a]\n").starts_with("p.yaml:2: seeds is a list"));
         assert!(rejected("cluster:\n").starts_with("p.yaml:1: cluster is a single text"));

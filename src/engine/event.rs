@@ -204,8 +204,6 @@ pub enum Certificate {
     Valid,
     /// Only the validity period is wrong. This node's clock may be the cause.
     Expired,
-    /// The CA is not available; the text says why.
-    Unverifiable(String),
     /// The endpoint is not an apiserver of this cluster.
     Rejected,
 }
@@ -280,9 +278,6 @@ pub enum ProbeOutcome {
         /// The certificate's chain is valid, but its validity period has ended or not begun.
         expired: bool,
     },
-    /// An HTTP answer from a server whose certificate this node could neither verify nor reject,
-    /// because the CA cannot be read.
-    Unverified { code: u16, reason: String },
     /// The TLS handshake succeeded, but the answer was not HTTP.
     NotHttp,
     /// The server refused, reset or closed the connection before an answer.

@@ -111,9 +111,6 @@ pub(super) fn health(monitor: &Monitor) -> String {
     }
     let is_reported = monitor.readiness.is_reported() && !monitor.entry.is_local();
     match (&monitor.certificate, monitor.readiness.state()) {
-        (Some(Certificate::Unverifiable(reason)), _) => {
-            return format!("its certificate cannot be verified: {reason}");
-        }
         (Some(Certificate::Expired), _) => "answers with a certificate outside its validity period",
         (None, _) | (_, None) => "not probed yet",
         (_, Some(ApiserverState::Ready)) => "passes its health check",
@@ -136,7 +133,7 @@ pub(super) fn health(monitor: &Monitor) -> String {
 impl Display for ProbeOutcome {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         match self {
-            Self::Status { code, .. } | Self::Unverified { code, .. } => {
+            Self::Status { code, .. } => {
                 write!(f, "answered {code} to /readyz")
             }
             Self::AnswerTimedOut => {

@@ -416,7 +416,6 @@ impl Monitor {
         let (code, certificate) = match probe.outcome.clone() {
             ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
             ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),
-            ProbeOutcome::Unverified { code, reason } => (code, Certificate::Unverifiable(reason)),
             // The pings show the same, and will also show when it is over.
             ProbeOutcome::HandshakeTimedOut if !self.is_calm(now) && !self.entry.is_local() => {
                 return;

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use x509_parser::prelude::GeneralName;
 
 use super::Trust;
-use super::verify::{Chain, ChainStatus, parse};
+use super::verify::{Chain, parse};
 use crate::engine::event::ProbeOutcome;
 use crate::engine::ownership::DIRECT_PROTOCOL;
 use crate::world::{ANSWER_TIMEOUT, Net};
@@ -97,13 +97,7 @@ impl Trust {
             .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         let chain = observed.lock().chain.clone();
         let (rejection, validity_problem) = match self.verify(&chain, name) {
-            Ok(ChainStatus::Trusted { expired }) => {
-                (None, self.validity_problem(&chain).filter(|_| expired))
-            }
-            Ok(ChainStatus::Unverified(reason)) => (
-                Some(format!("its certificate cannot be verified: {reason}")),
-                None,
-            ),
+            Ok(expired) => (None, self.validity_problem(&chain).filter(|_| expired)),
             Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => {
                 (Some(reason), None)
             }

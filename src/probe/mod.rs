@@ -37,8 +37,8 @@ pub use connection::dial;
 use http::{HTTP1, HTTP2, Http2Pings};
 pub(crate) use inspection::Inspection;
 use refusals::Refusals;
-pub use trust::{PreviousCa, Trust};
-pub(crate) use trust::{TrustError, with_identity};
+pub use trust::Trust;
+pub(crate) use trust::with_identity;
 use verify::{Chain, ObservedCertificate};
 
 /// After this time, one more anonymous probe finds out whether the token is still needed.
@@ -79,16 +79,13 @@ impl TlsProber {
     }
 
     /// The trust that new connections use.
-    pub fn trust(&self) -> Arc<Trust> {
+    fn trust(&self) -> Arc<Trust> {
         self.state.lock().trust.clone()
     }
 
-    /// Replaces the trust. Returns whether a probe can have another outcome now.
-    pub fn replace(&self, trust: Trust) -> bool {
+    pub fn replace(&self, trust: Trust) {
         let mut state = self.state.lock();
-        let has_changed = !trust.is_equivalent_to(&state.trust);
         (state.trust, state.refusals) = (Arc::new(trust), Refusals::default());
-        has_changed
     }
 
     async fn handshake(
@@ -111,16 +108,10 @@ impl TlsProber {
         let token = trust.token_for(&observed);
         let wants_token = self.state.lock().refusals.wants_token(endpoint);
         let authorization = match token {
-            Some(token) if wants_token => Some(token.header().await),
+            Some(token) if wants_token => Some(token.clone()),
             _ => None,
         };
-        let answer = match http::get_readyz(stream, request, authorization).await {
-            // The handshake of an unverified server proves nothing, so the timeout must not either.
-            Err(ProbeOutcome::AnswerTimedOut) if let Some(reason) = observed.unverified_reason => {
-                return Err(ProbeOutcome::Unverified { code: 503, reason });
-            }
-            answer => answer?,
-        };
+        let answer = http::get_readyz(stream, request, authorization).await?;
 
         let refusals = &mut self.state.lock().refusals;
         refusals.expire(REFUSAL_LIFETIME);
@@ -132,10 +123,7 @@ impl TlsProber {
         }
         let (code, expired) = (answer.status.as_u16(), observed.is_expired);
         Ok(Exchange {
-            outcome: match observed.unverified_reason {
-                Some(reason) => ProbeOutcome::Unverified { code, reason },
-                None => ProbeOutcome::Status { code, expired },
-            },
+            outcome: ProbeOutcome::Status { code, expired },
             failed_check: answer.failed_check,
             needs_token,
         })
@@ -151,10 +139,10 @@ impl Prober for TlsProber {
         Box::pin(async move {
             let (trust, protocols) = (self.trust(), [HTTP2, HTTP1]);
             let (stream, observed) = self.handshake(stream, &request, &trust, &protocols).await?;
-            let certificate = match observed.unverified_reason {
-                Some(reason) => Certificate::Unverifiable(reason),
-                None if observed.is_expired => Certificate::Expired,
-                None => Certificate::Valid,
+            let certificate = if observed.is_expired {
+                Certificate::Expired
+            } else {
+                Certificate::Valid
             };
             if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
                 return Ok((certificate, None));

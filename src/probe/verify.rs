@@ -24,28 +24,12 @@ use crate::support::mutex::Mutex;
 /// or one.
 const MAX_INTERMEDIATES: usize = 4;
 
-const COPY_FAILS: &str = "the CA file cannot be read, and its last good copy does not fit";
-
-/// What is known of the cluster's CA.
-#[derive(Clone, Debug)]
-pub(super) enum CaState {
-    /// No CA was ever configured. Every certificate is accepted if its key signed the handshake.
-    NeverConfigured,
-    Loaded(Arc<CaBundle>),
-    /// A CA is or was configured, and cannot be read; the text says why. No certificate can be
-    /// verified.
-    Unavailable(String),
-}
-
 /// The certificates of a CA file.
 #[derive(Debug)]
 pub(super) struct CaBundle {
     pub(super) verifier: Arc<WebPkiServerVerifier>,
     pub(super) certificates: Vec<CertificateDer<'static>>,
     pub(super) provider: Arc<CryptoProvider>,
-    /// The certificates are the copy of an earlier run. The cluster may have another CA by now, so
-    /// the copy can verify a server, and cannot reject a server.
-    pub(super) is_copy: bool,
 }
 
 impl CaBundle {
@@ -88,8 +72,6 @@ pub(super) struct ObservedCertificate {
     pub(super) chain: Chain,
     /// The chain is outside its validity period.
     pub(super) is_expired: bool,
-    /// Why the CA cannot judge the chain; [`None`] if the chain was verified.
-    pub(super) unverified_reason: Option<String>,
 }
 
 /// When the server's own certificate expires, in seconds since 1970.
@@ -100,7 +82,7 @@ pub(super) fn not_after(chain: &Chain) -> Option<i64> {
 /// The verifier of one connection.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    pub(super) ca: CaState,
+    pub(super) ca: Option<Arc<CaBundle>>,
     pub(super) provider: Arc<CryptoProvider>,
     /// Filled during the handshake.
     pub(super) observed: Arc<Mutex<ObservedCertificate>>,
@@ -115,20 +97,18 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let status = verify_chain(&self.ca, end_entity, intermediates, server_name, now)?;
-        let (is_expired, unverified_reason) = match status {
-            ChainStatus::Trusted { expired } => (expired, None),
-            ChainStatus::Unverified(reason) => (is_outside_validity(end_entity, now), Some(reason)),
-        };
+        let is_expired = verify_chain(
+            self.ca.as_deref(),
+            end_entity,
+            intermediates,
+            server_name,
+            now,
+        )?;
         let chain = std::iter::once(end_entity)
             .chain(intermediates)
             .map(|presented| presented.clone().into_owned())
             .collect();
-        *self.observed.lock() = ObservedCertificate {
-            chain,
-            is_expired,
-            unverified_reason,
-        };
+        *self.observed.lock() = ObservedCertificate { chain, is_expired };
         Ok(ServerCertVerified::assertion())
     }
 
@@ -159,38 +139,19 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// The result for a chain that was not rejected.
-pub(super) enum ChainStatus {
-    /// The chain is signed by the cluster's CA.
-    Trusted {
-        /// The chain is outside its validity.
-        expired: bool,
-    },
-    /// The CA is not available; the text says why.
-    Unverified(String),
-}
-
-/// Verifies a chain without I/O.
+/// Verifies a chain without I/O. Returns whether the chain is outside its validity period.
 ///
 /// # Errors
 /// The chain is rejected.
 pub(super) fn verify_chain(
-    ca: &CaState,
+    ca: Option<&CaBundle>,
     end_entity: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     server_name: &ServerName<'_>,
     now: UnixTime,
-) -> Result<ChainStatus, Error> {
-    let bundle = match ca {
-        CaState::NeverConfigured => {
-            return Ok(ChainStatus::Trusted {
-                expired: is_outside_validity(end_entity, now),
-            });
-        }
-        CaState::Unavailable(reason) => {
-            return Ok(ChainStatus::Unverified(reason.clone()));
-        }
-        CaState::Loaded(bundle) => bundle,
+) -> Result<bool, Error> {
+    let Some(bundle) = ca else {
+        return Ok(is_outside_validity(end_entity, now));
     };
     let verify_at = |time| match bundle.certificates.iter().any(|known| known == end_entity) {
         true => verify_bundled(end_entity, server_name, time),
@@ -199,19 +160,15 @@ pub(super) fn verify_chain(
             .verify_server_cert(end_entity, intermediates, server_name, &[], time)
             .map(drop),
     };
-    let trusted = |expired| ChainStatus::Trusted {
-        expired: expired
+    Ok(
+        verify_ignoring_validity(verify_at, now, end_entity, intermediates)?
             || !bundle.verifies_with_valid_certificates(
                 end_entity,
                 intermediates,
                 server_name,
                 now,
             ),
-    };
-    match verify_ignoring_validity(verify_at, now, end_entity, intermediates) {
-        Err(_) if bundle.is_copy => Ok(ChainStatus::Unverified(COPY_FAILS.to_owned())),
-        verified => verified.map(trusted),
-    }
+    )
 }
 
 /// Verifies a server certificate that is itself in the CA file, such as a self-signed one. The TLS

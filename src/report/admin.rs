@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::admin::Status;
 use crate::agent::runtime::runtime;
-use crate::config::{AGENT_FILE, Config, OPERATOR_FILE, Settings, Sources};
+use crate::config::{AGENT_FILE, OPERATOR_FILE, Settings, Sources};
 use crate::report::output::{Failure, print_error};
 use crate::world::address::dialable;
 use crate::world::{ANSWER_TIMEOUT, real};
@@ -63,7 +63,7 @@ impl StatusOptions {
 
 /// An agent keeps running after a mistake in its configuration file, so such a file is left out.
 pub(crate) async fn admin_address(sources: &Sources) -> Result<SocketAddr, Failure> {
-    let mut admin = Config::admin_of(sources, &real::Files).await;
+    let mut admin = sources.admin(&real::Files).await;
     if let Err(error) = &admin
         && sources.file.as_deref().is_some_and(Path::exists)
     {
@@ -72,7 +72,7 @@ pub(crate) async fn admin_address(sources: &Sources) -> Result<SocketAddr, Failu
             file: None,
             ..sources.clone()
         };
-        admin = Config::admin_of(&without_file, &real::Files).await;
+        admin = without_file.admin(&real::Files).await;
     }
     Ok(dialable(admin?))
 }

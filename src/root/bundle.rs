@@ -68,7 +68,7 @@ async fn collect(sources: Sources) -> String {
             sources
                 .merge(&real::Files)
                 .await
-                .map(|(settings, _)| settings.to_commented_yaml())
+                .map(|settings| settings.to_commented_yaml())
                 .map_err(Failure::from),
         ),
         ("status", page("/status").await),
@@ -125,7 +125,7 @@ async fn secrets(sources: &Sources) -> Vec<String> {
         "LS0tLS1",
         "eyJ",
     ];
-    let (settings, _) = sources.merge(&real::Files).await.unwrap_or_default();
+    let settings = sources.merge(&real::Files).await.unwrap_or_default();
     let values = [&settings.keyring, &settings.probe_token_file];
     let misplaced = values
         .into_iter()

@@ -28,6 +28,9 @@ pub(crate) struct Choices {
     /// keyring [default: the installer's, such as /etc/kubernetes/pki/sa.key]
     #[arg(long, value_name = "FILE", value_parser = absolute, help_heading = KEPT)]
     pub(crate) service_account_key: Option<PathBuf>,
+    /// The name of the Node object. Only a pod of the chart is told that name.
+    #[arg(skip)]
+    pub(crate) node: Option<String>,
 }
 
 pub(super) fn absolute(text: &str) -> std::io::Result<PathBuf> {

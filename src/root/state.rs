@@ -1,4 +1,4 @@
-//! The root service's directory. Only root writes there, and the agent reads some of the files.
+//! The root service's directory. Only root writes there, and the agent reads only [`File::Agent`].
 //!
 //! Everything that the service learns from the operator or from the API is stored here first. A
 //! pass of the service therefore needs no network, also after a reboot during an outage.
@@ -43,20 +43,18 @@ pub(crate) enum File {
     SealingKey,
     /// The last valid content of the operator's file.
     Accepted,
-    /// The validated configuration from which the agent runs.
+    /// The validated configuration from which the agent runs, with CA, keys and token.
     Agent,
-    Keyring,
-    /// The CA of the node's kubeconfig. For an agent that is configured by hand, kubeadm's CA.
+    /// The last known CA of the node's kubeconfig.
     Ca,
 }
 
 impl File {
     /// What a node forgets when it leaves its cluster. [`File::Joined`] is last, so that the next
     /// pass completes a removal that was interrupted.
-    pub(super) const LEARNED: [File; 7] = [
+    pub(super) const LEARNED: [File; 6] = [
         File::Cluster,
         File::Secret,
-        File::Keyring,
         File::ProbeToken,
         File::LastAnswer,
         File::Ca,
@@ -74,7 +72,6 @@ impl File {
             File::SealingKey => "sealing-key",
             File::Accepted => "accepted.yaml",
             File::Agent => return AGENT_FILE.to_owned(),
-            File::Keyring => "keyring",
             File::Ca => "ca.crt",
         };
         format!("{DIRECTORY}/{name}")
@@ -82,8 +79,8 @@ impl File {
 
     fn mode(self) -> u32 {
         match self {
-            File::Secret | File::SealingKey | File::Accepted => 0o600,
-            File::Keyring | File::ProbeToken => 0o640,
+            File::Secret | File::SealingKey | File::Accepted | File::ProbeToken => 0o600,
+            File::Agent => 0o640,
             _ => 0o644,
         }
     }
@@ -206,7 +203,7 @@ pub(super) fn is_deleted(path: &Path) -> bool {
     fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// The sources of the agent's configuration, with this process's environment.
+/// The sources of the agent's configuration.
 pub(super) fn agent_sources() -> Sources {
     Sources::from_process(Some(AGENT_FILE.into()), Settings::default())
 }
@@ -216,6 +213,12 @@ pub(super) async fn agent_status() -> Result<Status> {
     let sources = agent_sources();
     let (settings, _) = sources.merge(&crate::world::real::Files).await?;
     super::status::ask(&crate::config::Config::parse(&settings, &sources)?).await
+}
+
+/// The settings in a file; none if the file does not exist.
+pub(super) fn read_settings(path: &str) -> Result<Settings> {
+    let text = read(path)?.unwrap_or_default();
+    Ok(Settings::from_yaml(path.as_ref(), &text)?)
 }
 
 /// Reads a regular file without following another user's links; [`None`] if it does not exist.

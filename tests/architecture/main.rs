@@ -11,8 +11,6 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use prismesh::internal::config::Setting;
-
 use markdown::pages;
 use rust::SOURCES;
 
@@ -406,11 +404,7 @@ fn settings_metrics_and_constants_in_the_documentation_exist() {
         .iter()
         .map(|source| source.text.as_str())
         .chain(scripts.iter().map(String::as_str));
-    let variables = Setting::all().iter().map(|setting| &*setting.variable);
-    let known: HashSet<&str> = texts
-        .flat_map(|text| words(text, "_"))
-        .chain(variables)
-        .collect();
+    let known: HashSet<&str> = texts.flat_map(|text| words(text, "_")).collect();
     let is_constant = |word: &str| {
         word.contains('_') && !word.contains(|character: char| character.is_lowercase())
     };

@@ -1,14 +1,13 @@
 //! Tests of the whole path from sources to a valid configuration, with files in memory.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
-use clap::{Args as _, Command, FromArgMatches as _};
+use serde_json::{Value, json};
 
-use super::files::DEFAULT_CA;
-use super::reload::needs_restart;
+use super::keyring::Keyring;
 use super::*;
 use crate::world::{Access, BoxFuture, Store};
 
@@ -55,29 +54,36 @@ impl Store for Files {
     }
 }
 
-fn pem() -> (String, String) {
-    let made = rcgen::generate_simple_self_signed(["kubernetes".to_owned()]).unwrap();
-    (made.cert.pem(), made.signing_key.serialize_pem())
-}
+static CA: LazyLock<String> = LazyLock::new(|| {
+    let made = rcgen::generate_simple_self_signed(["kubernetes".to_owned()]);
+    made.unwrap().cert.pem()
+});
+static KEYS: LazyLock<String> = LazyLock::new(Keyring::generate);
 
 /// A valid keyring, CA and probe credentials.
 fn files() -> Files {
-    let (cert, key) = pem();
     Files::default()
-        .with("/k", 0o600, "key\n")
-        .with("/ca", 0o644, cert.clone())
-        .with("/cert", 0o644, cert)
-        .with("/key", 0o600, key)
+        .with("/k", 0o600, KEYS.clone())
+        .with("/ca", 0o644, CA.clone())
         .with("/token", 0o600, "abc.def\n")
 }
 
-/// Parses `--a b --c d`. The last of several values for a single setting wins.
+/// Parses `--a b --c d`, as if every setting had a flag. The last value of a single setting wins.
 fn flags(line: &str) -> Settings {
-    let command = Command::new("run")
-        .no_binary_name(true)
-        .args_override_self(true);
-    let matches = Settings::augment_args(command).try_get_matches_from(line.split_whitespace());
-    Settings::from_arg_matches(&matches.unwrap()).unwrap()
+    let mut values = json!({});
+    for pair in Vec::from_iter(line.split_whitespace()).chunks(2) {
+        let name = &pair[0][2..];
+        let key = Settings::keys()
+            .into_iter()
+            .find(|key| key == name || *key == format!("{name}s"))
+            .unwrap();
+        match &mut values[&key] {
+            Value::Array(list) => list.push(pair[1].into()),
+            value if key != name || key == "listen" => *value = json!([pair[1]]),
+            value => *value = pair[1].into(),
+        }
+    }
+    serde_json::from_value(values).unwrap()
 }
 
 fn sources(line: &str) -> Sources {
@@ -96,14 +102,14 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-fn load(line: &str) -> Result<Loaded, String> {
-    block_on(Config::load(&sources(line), &files())).map_err(|error| error.to_string())
+fn load(line: &str) -> Result<Config, String> {
+    block_on(Sources::load(&sources(line), &files())).map_err(|error| error.to_string())
 }
 
 const GOOD: &str = "--cluster prod --keyring /k --ca /ca";
 
 fn good(more: &str) -> Config {
-    load(&format!("{GOOD} {more}")).unwrap().config
+    load(&format!("{GOOD} {more}")).unwrap()
 }
 
 fn rejected(more: &str) -> String {
@@ -152,56 +158,22 @@ fn the_defaults_are_the_documented_ones() {
 }
 
 #[test]
-fn flags_override_the_environment_which_overrides_the_file() {
-    let files = files().with(
-        "/c.yaml",
-        0o644,
-        "cluster: file\nnode: file\nlog-level: warn\nseeds: [\"f1:1\", \"f2:2\"]\nkeyring: /k\n",
-    );
-    let environment = [
-        ("PRISMESH_NODE", "env"),
-        ("PRISMESH_LOG_LEVEL", "error"),
-        ("PRISMESH_CA", "/ca"),
-    ];
+fn flags_override_the_file_and_replace_its_lists() {
+    let text = "cluster: file\nlog-level: warn\nseeds: [f1:1, f2:2]\nkeyring: /k\n";
     let sources = Sources {
-        file: Some("/c.yaml".into()),
-        environment: environment
-            .map(|(name, value)| (OsString::from(name), OsString::from(value)))
-            .to_vec(),
-        flags: flags("--log-level debug --seed x:9"),
-        found: flags("--cluster found --hosts-fallback false"),
-        hostname: None,
+        file: Some("/c".into()),
+        ..sources("--log-level debug --seed x:9")
     };
-    let loaded = block_on(Config::load(&sources, &files)).unwrap();
-    let origin = |setting| loaded.effective.origin(setting).to_string();
-    assert_eq!(
-        (loaded.config.cluster.as_str(), origin("cluster").as_str()),
-        ("file", "/c.yaml:1")
-    );
-    assert_eq!(
-        (loaded.config.node.as_str(), origin("node").as_str()),
-        ("env", "environment PRISMESH_NODE")
-    );
-    assert_eq!(
-        (
-            loaded.config.log_level.as_str(),
-            origin("log-level").as_str()
-        ),
-        ("debug", "flag --log-level")
-    );
-    assert!(!loaded.config.hosts_fallback);
-    assert_eq!(origin("hosts-fallback"), "found by the root service");
-    assert_eq!(origin("state-dir"), "default");
-    let seeds: Vec<String> = loaded
-        .config
-        .gossip
-        .unwrap()
-        .seeds
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    assert_eq!(seeds, ["x:9"], "a list replaces the one of a lower source");
-    assert_eq!(loaded.config.file.as_deref(), Some(Path::new("/c.yaml")));
+    let settings = block_on(sources.read(&files().with("/c", 0o644, text))).unwrap();
+    for (key, value, origin) in [
+        ("cluster", "file", "/c:1"),
+        ("log-level", "debug", "flag --log-level"),
+        ("seeds", "x:9", "flag --seed"),
+        ("node", "host", "default"),
+    ] {
+        assert_eq!(settings.values(key), [value]);
+        assert_eq!(settings.origin(key).to_string(), origin);
+    }
 }
 
 #[test]
@@ -238,7 +210,7 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
                 ..sources
             }
         };
-        let error = block_on(Config::load(
+        let error = block_on(Sources::load(
             &sources,
             &files().with("/c.yaml", 0o644, text),
         ))
@@ -255,24 +227,21 @@ fn a_missing_unreadable_or_too_long_file_is_rejected_by_name() {
             file: Some("/c".into()),
             ..sources(GOOD)
         };
-        block_on(Config::load(&sources, &files))
+        block_on(Sources::load(&sources, &files))
             .unwrap_err()
             .to_string()
     };
-    assert!(
-        with(files())
-            .starts_with("/c: the configuration file (--config, PRISMESH_CONFIG) does not exist; ")
-    );
+    assert!(with(files()).starts_with("/c: the configuration file does not exist; "));
     assert!(with(files().with_unreadable("/c")).contains("permission denied"));
-    assert!(with(files().with("/c", 0o644, vec![b'#'; 2 * 1024 * 1024])).contains("longer than"));
+    assert!(with(files().with("/c", 0o644, vec![b'#'; 2 * 1024 * 1024])).contains("too large"));
 }
 
 #[test]
 fn the_cluster_is_required_and_a_node_name_is_printable() {
     assert!(
-        load("--keyring /k").unwrap_err().starts_with(
-            "cluster: not set, and it is required; give --cluster ID, PRISMESH_CLUSTER"
-        )
+        load("--keyring /k")
+            .unwrap_err()
+            .starts_with("cluster: not set, and it is required; give --cluster")
     );
     assert!(
         rejected(&format!("--cluster {}", "c".repeat(65)))
@@ -291,7 +260,6 @@ fn gossip_needs_a_keyring_unless_it_is_off() {
     assert_eq!(
         load("--cluster a --gossip-listen off --seed a:1")
             .unwrap()
-            .config
             .gossip,
         None
     );
@@ -300,9 +268,9 @@ fn gossip_needs_a_keyring_unless_it_is_off() {
 #[test]
 fn a_keyring_that_others_can_read_is_rejected() {
     for mode in [0o640, 0o604, 0o644, 0o620, 0o601] {
-        let error = block_on(Config::load(
+        let error = block_on(Sources::load(
             &sources(GOOD),
-            &files().with("/k", mode, "key"),
+            &files().with("/k", mode, KEYS.clone()),
         ))
         .unwrap_err()
         .to_string();
@@ -313,9 +281,9 @@ fn a_keyring_that_others_can_read_is_rejected() {
     }
     for mode in [0o600, 0o400] {
         assert!(
-            block_on(Config::load(
+            block_on(Sources::load(
                 &sources(GOOD),
-                &files().with("/k", mode, "key")
+                &files().with("/k", mode, KEYS.clone())
             ))
             .is_ok()
         );
@@ -323,28 +291,21 @@ fn a_keyring_that_others_can_read_is_rejected() {
 }
 
 #[test]
-fn an_unreadable_keyring_is_missing_and_an_empty_one_is_rejected() {
-    let missing = load(&format!("{GOOD} --keyring /none")).unwrap().missing;
-    let message = missing[0].error.to_string();
-    assert_eq!(
-        message,
-        "flag --keyring: /none does not exist; write the path of an existing file"
-    );
-    let missing = block_on(Config::load(&sources(GOOD), &files().with_unreadable("/k")))
-        .unwrap()
-        .missing;
-    assert!(
-        missing[0]
-            .error
-            .to_string()
-            .contains("cannot be read: permission denied")
-    );
-    let with = |files: Files| {
-        block_on(Config::load(&sources(GOOD), &files))
-            .unwrap_err()
-            .to_string()
-    };
-    assert!(with(files().with("/k", 0o600, " \n")).contains("is empty"));
+fn a_named_file_that_is_missing_or_wrong_is_rejected_without_its_content() {
+    for flag in ["--ca", "--keyring", "--probe-token-file"] {
+        for files in [
+            files(),
+            files().with_unreadable("/x"),
+            files().with("/x", 0o600, " \n"),
+            files().with("/x", 0o600, "top secret"),
+        ] {
+            let sources = sources(&format!("{GOOD} {flag} /x"));
+            let error = block_on(sources.load(&files)).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("flag {flag}: ")), "{error}");
+            assert!(!error.contains("secret"), "{error}");
+        }
+        assert!(!rejected(&format!("{flag} top.secret")).contains("secret"));
+    }
 }
 
 #[test]
@@ -505,239 +466,19 @@ fn more_than_64_endpoints_are_rejected() {
 }
 
 #[test]
-fn a_probe_token_implies_the_default_ca_even_if_it_is_missing() {
-    let expects = load("--cluster a --keyring /k --probe-token-file /token")
-        .unwrap()
-        .config
-        .ca;
-    assert_eq!(expects, Some(DEFAULT_CA.into()));
-    assert_eq!(
-        good("--probe-token-file /token").probe_token_file,
-        Some("/token".into())
-    );
-}
-
-#[test]
-fn a_ca_file_may_be_missing_but_not_wrong() {
-    assert!(rejected("--ca /k").contains("/k holds no certificate in PEM"));
-    assert_eq!(
-        good("--ca /none").ca,
-        Some("/none".into()),
-        "it may appear later"
-    );
-}
-
-#[test]
 fn the_ca_of_kubeadm_is_the_default_and_having_none_is_a_warning() {
-    let without = load("--cluster a --keyring /k").unwrap();
-    assert_eq!(without.config.ca, None);
-    assert!(
-        without
-            .warnings
-            .iter()
-            .any(|warning| warning.starts_with("no CA")),
-        "{:?}",
-        without.warnings
-    );
-    let files = files().with("/etc/kubernetes/pki/ca.crt", 0o644, pem().0);
-    let with = block_on(Config::load(&sources("--cluster a --keyring /k"), &files)).unwrap();
-    assert_eq!(
-        (with.config.ca.as_deref(), with.warnings.len()),
-        (Some(Path::new("/etc/kubernetes/pki/ca.crt")), 0)
-    );
-}
-
-#[test]
-fn a_reload_applies_what_it_can_and_names_what_needs_a_restart() {
-    let old = good("--seed a:1");
-    let new = good(
-        "--seed b:2 --load-balancer lb:6443 --static-endpoint e:1 --allow-cidr 10.0.0.0/8 --server-name x --probe-token-file /token",
-    );
-    let reload = old.reload(new.clone());
-    assert_eq!((&reload.config, reload.needs_restart.len()), (&new, 0));
-
-    let elsewhere = good(
-        "--listen 127.0.0.1:1 --node other --gossip-listen off --log-level debug --seed c:3 --load-balancer lb:1",
-    );
-    let reload = old.reload(elsewhere);
-    assert_eq!(
-        reload.needs_restart,
-        ["node", "listen", "gossip-listen", "log-level"]
-    );
-    assert_eq!(
-        reload.config,
-        Config {
-            load_balancers: vec!["lb:1".parse().unwrap()],
-            ..old
-        },
-        "other settings stay"
-    );
+    let load = |files| block_on(sources("--cluster a --gossip-listen off").load(&files));
+    assert!(load(files()).unwrap().warnings()[0].starts_with("no CA"));
+    let config = load(files().with(DEFAULT_CA, 0o644, CA.clone())).unwrap();
+    assert_eq!((config.warnings().len(), config.ca), (0, good("").ca));
+    load(files().with_unreadable(DEFAULT_CA)).unwrap_err();
 }
 
 #[test]
 fn a_reload_never_removes_the_ca() {
-    let old = good("");
-    let reload = old.reload(load("--cluster prod --keyring /k").unwrap().config);
-    assert_eq!(
-        (reload.config.ca, reload.needs_restart),
-        (old.ca, vec!["ca"])
-    );
-}
-
-#[test]
-fn a_reload_applies_exactly_the_settings_marked_reloadable() {
-    let changes = [
-        "--cluster x",
-        "--node x",
-        "--listen 127.0.0.1:1",
-        "--admin 127.0.0.1:1",
-        "--max-connections 5",
-        "--state-dir /x",
-        "--gossip-listen 127.0.0.1:1",
-        "--gossip-advertise 10.0.0.1:1",
-        "--seed x:1",
-        "--keyring /token",
-        "--allow-cidr 10.0.0.0/8",
-        "--apiserver 10.0.0.1:1",
-        "--apiserver 10.0.0.9:9 --local-apiserver 10.0.0.1:1",
-        "--load-balancer x:1",
-        "--static-endpoint x:1",
-        "--service-endpoint 10.0.0.1:1",
-        "--redirect x:1",
-        "--steer-pods 10.96.0.1:443",
-        "--hosts-fallback false",
-        "--ca /cert",
-        "--server-name x",
-        "--probe-token-file /token",
-        "--log-format json",
-        "--log-level warn",
-    ];
-    let files = files().with("/key2", 0o600, pem().1);
-    for (setting, change) in Setting::all().iter().zip(changes) {
-        let kept: String = ["--cluster prod", "--keyring /k", "--ca /ca"]
-            .into_iter()
-            .filter(|kept| !change.starts_with(&kept[..5]))
-            .collect::<Vec<_>>()
-            .join(" ");
-        let old = if setting.key == "local-apiserver" {
-            good("--apiserver 10.0.0.9:9")
-        } else {
-            good("")
-        };
-        let new = block_on(Config::load(&sources(&format!("{kept} {change}")), &files))
-            .unwrap()
-            .config;
-        let restart = needs_restart(&old, &new);
-        assert_eq!(
-            restart.contains(&setting.key.as_str()),
-            !setting.is_reloadable,
-            "{change}: {restart:?}"
-        );
-    }
-}
-
-#[test]
-fn a_change_of_any_watched_file_changes_the_fingerprint() {
-    let config = good("--probe-token-file /key");
-    let before =
-        block_on(config.fingerprint(&files().with("/ca", 0o644, "x").with("/key", 0o600, "x")));
-    let after = |path: &str| {
-        let same = files().with("/ca", 0o644, "x").with("/key", 0o600, "x");
-        block_on(config.fingerprint(&same.with(path, 0o600, "changed")))
-    };
-    for path in ["/k", "/ca", "/key"] {
-        assert_ne!(after(path), before, "{path}");
-    }
-    assert_eq!(after("/token"), before, "not named by this configuration");
-}
-
-#[test]
-fn the_default_ca_is_watched_before_it_exists() {
-    let config = load("--cluster a --keyring /k").unwrap().config;
-    assert!(
-        config
-            .watched_files()
-            .contains(&PathBuf::from("/etc/kubernetes/pki/ca.crt"))
-    );
-}
-
-/// A file that grows by one byte with each read.
-#[derive(Default)]
-struct Growing(std::sync::atomic::AtomicUsize);
-
-impl Store for Growing {
-    fn read<'a>(&'a self, _: &'a Path, _: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
-        let length = self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        Box::pin(async move { Ok(vec![b'#'; length]) })
-    }
-
-    fn write<'a>(&'a self, _: &'a Path, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        unreachable!("loading a configuration writes nothing")
-    }
-
-    fn access<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
-        Box::pin(async {
-            Ok(Access {
-                owner: self.user(),
-                mode: 0o600,
-                link_owners: [].into(),
-            })
-        })
-    }
-}
-
-#[test]
-fn the_fingerprint_covers_the_bytes_that_were_loaded() {
-    let config = good("");
-    let growing = std::sync::Arc::new(Growing::default());
-    let loaded = Snapshot::new(growing.clone());
-    let (bytes, later) = (
-        block_on(loaded.read(Path::new("/ca"), 100)).unwrap(),
-        block_on(loaded.read(Path::new("/ca"), 100)).unwrap(),
-    );
-    assert_eq!(
-        bytes, later,
-        "each read through the snapshot returns the same"
-    );
-    let fingerprint = block_on(config.fingerprint(&loaded));
-    assert_eq!(block_on(config.fingerprint(&loaded)), fingerprint);
-    assert_ne!(
-        block_on(config.fingerprint(&Snapshot::new(growing))),
-        fingerprint,
-        "the next snapshot sees the change"
-    );
-    block_on(loaded.release());
-    assert_ne!(
-        block_on(loaded.read(Path::new("/ca"), 100)).unwrap(),
-        bytes,
-        "a released snapshot reads the current file"
-    );
-}
-
-#[test]
-fn a_file_that_may_appear_later_is_missing_and_not_an_error() {
-    let loaded = load("--cluster prod --keyring /none --ca /ca --probe-token-file /none").unwrap();
-    let missing: Vec<&str> = loaded
-        .missing
-        .iter()
-        .map(|missing| missing.setting)
-        .collect();
-    assert_eq!(missing, ["keyring", "probe-token-file"]);
-    let unreadable = files().with_unreadable("/k");
-    let loaded = block_on(Config::load(&sources(GOOD), &unreadable)).unwrap();
-    assert_eq!(loaded.missing[0].setting, "keyring");
-    let error = block_on(Config::load(
-        &Sources {
-            file: Some("/none".into()),
-            ..sources(GOOD)
-        },
-        &files(),
-    ))
-    .unwrap_err();
-    assert!(error.is_missing_file, "{error}");
-    let long = files().with("/k", 0o600, vec![b'x'; 2 << 20]);
-    let error = block_on(Config::load(&sources(GOOD), &long)).unwrap_err();
-    assert!(!error.is_missing_file, "{error}");
+    let without = load("--cluster prod --keyring /k").unwrap();
+    assert_eq!(good("").needs_restart(&without), Some("ca"));
+    assert_eq!(without.needs_restart(&good("")), None);
 }
 
 #[test]
@@ -747,7 +488,7 @@ fn a_node_is_unnamed_until_its_machine_has_a_hostname() {
             hostname: hostname.map(str::to_owned),
             ..sources(GOOD)
         };
-        block_on(Config::load(&sources, &files())).unwrap().config
+        block_on(Sources::load(&sources, &files())).unwrap()
     };
     for hostname in [
         None,
@@ -759,16 +500,7 @@ fn a_node_is_unnamed_until_its_machine_has_a_hostname() {
     ] {
         assert!(named(hostname).is_unnamed(), "{hostname:?}");
     }
-    let reload = named(None).reload(named(Some("worker-7")));
-    assert_eq!(
-        (reload.config.node.as_str(), reload.needs_restart.as_slice()),
-        ("worker-7", [].as_slice())
-    );
-    let reload = reload.config.reload(named(Some("worker-8")));
-    assert_eq!(
-        (reload.config.node.as_str(), reload.needs_restart.as_slice()),
-        ("worker-7", ["node"].as_slice())
-    );
+    assert_eq!(named(None).needs_restart(&named(Some("worker-7"))), None);
     assert!(
         rejected("--node localhost")
             .starts_with("flag --node: localhost is the name of every machine; ")
@@ -783,15 +515,13 @@ fn core_members_are_the_nodes_with_an_apiserver() {
 }
 
 #[test]
-fn written_settings_leave_out_defaults_and_give_the_same_configuration() {
-    let loaded = load(&format!("{GOOD} --seed [::1]:1 --redirect lb:1")).unwrap();
-    let text = loaded.effective.to_yaml();
-    assert_eq!(
-        text,
-        "cluster: \"prod\"\nseeds: [\"[::1]:1\"]\nkeyring: \"/k\"\nredirect: \"lb:1\"\nca: \"/ca\"\n"
-    );
-    let again = Settings::from_yaml(Path::new("f"), text.as_bytes()).unwrap();
-    assert_eq!(again.validate(Some("host")), Ok(loaded.config));
+fn written_settings_give_the_same_configuration_without_other_files() {
+    let more = "--seed [::1]:1 --redirect lb:1 --probe-token-file /token";
+    let settings = block_on(sources(&format!("{GOOD} {more}")).read(&files())).unwrap();
+    let again = Settings::from_yaml(Path::new("f"), settings.to_yaml().as_bytes()).unwrap();
+    assert_eq!(again.validate(Some("host")), Ok(good(more)));
+    let shown = settings.to_commented_yaml();
+    assert!(!shown.contains("abc.def") && !shown.contains("prismesh-full"));
 }
 
 #[test]

@@ -17,7 +17,7 @@ use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-use super::keyring::{Key, KeyId, Keyring};
+use crate::config::keyring::{Key, KeyId, Keyring};
 use crate::gossip::stats::DropReason;
 
 const FORMAT: u8 = 1;

@@ -51,7 +51,7 @@ async fn certificates_that_go_accepts_are_verified() {
             .unwrap();
         let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
         let mut fixture = Fixture::without_ca();
-        fixture.config.ca = Some(fixture.file("ca.crt", ca));
+        fixture.config.ca = Some(ca);
         assert_eq!(
             fixture.outcome(server.endpoint).await,
             answered(200),
@@ -86,7 +86,7 @@ async fn an_unsupported_algorithm_is_rejected_with_the_librarys_error() {
         .unwrap();
     let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
     let mut fixture = Fixture::without_ca();
-    fixture.config.ca = Some(fixture.file("ca.crt", ca));
+    fixture.config.ca = Some(ca);
     let outcome = fixture.outcome(server.endpoint).await;
     assert!(
         matches!(&outcome, ProbeOutcome::Untrusted(why) if why.contains("UnsupportedSignatureAlgorithm")),
@@ -135,7 +135,7 @@ async fn a_server_without_the_certificates_key_does_not_pass_roots_check() {
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
         let (wall, path) = (Arc::new(SystemClock), "ca.crt".as_ref());
-        let trust = Trust::of_client(wall, path, ca.as_bytes(), None, "kubernetes").unwrap();
+        let trust = Trust::of_client(wall, Some(ca.as_bytes()), None, "kubernetes").unwrap();
         let found = trust.inspect(&RealNet, server.endpoint.addr(), None).await;
         let error = found.expect_err(name);
         assert_eq!(error.to_string(), "the TLS handshake failed", "{name}");

@@ -21,11 +21,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::{Config, Listen, LogFormat};
+use crate::config::{Config, Settings};
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
-use crate::probe::{PreviousCa, TlsProber, Trust, TrustError};
-use crate::world::real::Files;
+use crate::probe::{TlsProber, Trust};
 use crate::world::testing::Plain;
 use crate::world::{BoxFuture, Clock, Listener, Net, Prober as _, Store, Stream, WallClock};
 
@@ -378,91 +377,41 @@ impl Net for Loopback {
 
 /// A prober, and the directory its files are in.
 pub(super) struct Fixture {
-    pub(super) directory: tempfile::TempDir,
     pub(super) config: Config,
     pub(super) net: Arc<Loopback>,
-    pub(super) store: Arc<dyn Store>,
 }
 
 impl Fixture {
     /// A fixture without a CA, so that nothing is verified.
     pub(super) fn without_ca() -> Fixture {
-        let directory = tempfile::tempdir().unwrap();
-        let loopback = Listen {
-            addr: "127.0.0.1:0".parse().unwrap(),
-            is_explicit: true,
-        };
-        let config = Config {
-            redirect: None,
-            steer_pods: None,
-            hosts_fallback: false,
-            cluster: "test".to_owned(),
-            node: "here".to_owned(),
-            listen: vec![loopback],
-            admin: loopback,
-            gossip: None,
-            apiservers: vec![],
-            local_apiserver: None,
-            load_balancers: vec![],
-            static_endpoints: vec![],
-            service_endpoints: vec![],
-            former_service_endpoints: vec![],
-            evict: true,
-            ca: None,
-            server_name: "kubernetes".to_owned(),
-            probe_token_file: None,
-            allow_cidrs: vec![],
-            max_connections: None,
-            state_dir: directory.path().to_owned(),
-            log_format: LogFormat::Human,
-            log_level: String::new(),
-            file: None,
+        let settings = Settings {
+            cluster: Some("test".into()),
+            gossip_listen: Some("off".into()),
+            ..Settings::default()
         };
         Fixture {
-            directory,
-            config,
+            config: settings.validate(None).unwrap(),
             net: Arc::default(),
-            store: Arc::new(Files),
         }
     }
 
     /// A fixture that trusts this CA.
     pub(super) fn with_ca(ca: &TestCa) -> Fixture {
         let mut fixture = Fixture::without_ca();
-        fixture.config.ca = Some(fixture.file("ca.crt", ca.pem()));
+        fixture.config.ca = Some(ca.pem());
         fixture
     }
 
-    pub(super) fn file(&self, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
-        let path = self.directory.path().join(name);
-        std::fs::write(&path, bytes).unwrap();
-        path
-    }
-
     pub(super) fn with_token(mut self, token: &str) -> Fixture {
-        self.config.probe_token_file = Some(self.file("token", token));
+        self.config.probe_token = format!("Bearer {token}").parse().ok();
         self
-    }
-
-    pub(super) async fn trust(&self) -> Result<Trust, TrustError> {
-        self.trust_after(PreviousCa::Never).await
-    }
-
-    pub(super) async fn trust_after(&self, before: PreviousCa<'_>) -> Result<Trust, TrustError> {
-        Trust::load(
-            self.store.clone(),
-            Arc::new(FixedClock),
-            &self.config,
-            before,
-        )
-        .await
     }
 
     pub(super) async fn prober(&self) -> TlsProber {
         TlsProber::new(
             self.net.clone(),
             Clock::start(),
-            self.trust().await.unwrap(),
+            Trust::new(Arc::new(FixedClock), &self.config).unwrap(),
         )
     }
 

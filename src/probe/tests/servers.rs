@@ -165,7 +165,7 @@ async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_ca_file() {
     let server = Server::tls(own.tls(), Behaviour::Answers(status(200))).await;
     let trusting = |identity: &TestIdentity| {
         let mut fixture = Fixture::without_ca();
-        fixture.config.ca = Some(fixture.file("ca.crt", identity.pem()));
+        fixture.config.ca = Some(identity.pem());
         fixture
     };
     assert_eq!(trusting(&own).outcome(server.endpoint).await, answered(200));
@@ -190,7 +190,7 @@ async fn a_certificate_of_an_expired_ca_counts_as_expired() {
         TestCa::new(),
     );
     let mut fixture = Fixture::without_ca().with_token("secret");
-    fixture.config.ca = Some(fixture.file("ca.crt", old.pem() + &new.pem()));
+    fixture.config.ca = Some(old.pem() + &new.pem());
     for (ca, expired) in [(&old, true), (&new, false)] {
         let server = Server::tls(
             ca.server(&["kubernetes"], VALID).tls(),

@@ -9,13 +9,12 @@ use serde::Serialize;
 use self::outcome::Outcome;
 use crate::admin::Status;
 use crate::agent::runtime::runtime;
-use crate::config::{Config, ConfigOptions, MAX_FILE_BYTES, Sources};
+use crate::config::{Config, ConfigOptions, Sources};
 use crate::engine::verdict::{CONFIRMATION_TIME, Level, Verdict};
-use crate::gossip::Keyring;
-use crate::probe::{PreviousCa, Trust};
+use crate::probe::Trust;
 use crate::report::admin::{admin_address, ask};
 use crate::report::output::{Failure, Text, Tone, print_json};
-use crate::world::{Store as _, real};
+use crate::world::real;
 
 mod apiservers;
 mod clients;
@@ -93,16 +92,16 @@ pub(super) async fn examine(sources: &Sources) -> Vec<Check> {
     };
     let status = status.as_ref().ok();
     let [certificates, clock, ports, udp] = match &loaded {
-        Ok((config, trust, keyring)) => {
+        Ok((config, trust)) => {
             let ([certificates, clock], udp) = tokio::join!(
                 apiservers::certificates_and_clock(config, trust, status),
-                network::udp(config, keyring.as_ref(), status)
+                network::udp(config, config.keyring(), status)
             );
             [certificates, clock, network::ports(config), udp]
         }
         Err(error) => std::array::repeat(Outcome::Skipped(format!("{error:#}"))),
     };
-    let trust = loaded.as_ref().ok().map(|(_, trust, _)| trust);
+    let trust = loaded.as_ref().ok().map(|(_, trust)| trust);
     let [kubelet, kube_proxy, bypass] = match status {
         Some(status) => [
             clients::kubelet(status, trust).await,
@@ -125,24 +124,15 @@ pub(super) async fn examine(sources: &Sources) -> Vec<Check> {
 }
 
 /// The agent's configuration, with its CA and its keys.
-async fn load(sources: &Sources) -> anyhow::Result<(Config, Trust, Option<Keyring>)> {
-    let (settings, _) = sources.merge(&real::Files).await?;
+async fn load(sources: &Sources) -> anyhow::Result<(Config, Trust)> {
+    let settings = sources.read(&real::Files).await?;
     anyhow::ensure!(
         settings.cluster.is_some(),
         "found no readable configuration of the agent"
     );
-    let mut config = Config::parse(&settings, sources)?;
-    // No check sends a token.
-    config.probe_token_file = None;
-    let (files, clock) = (Arc::new(real::Files), Arc::new(real::SystemClock));
-    let trust = Trust::load(files, clock, &config, PreviousCa::Never).await?;
-    let mut keyring = None;
-    if let Some(gossip) = &config.gossip
-        && let Ok(text) = real::Files.read(&gossip.keyring, MAX_FILE_BYTES).await
-    {
-        keyring = Keyring::parse(&text).ok();
-    }
-    Ok((config, trust, keyring))
+    let config = sources.parse(&settings)?;
+    let trust = Trust::new(Arc::new(real::SystemClock), &config)?;
+    Ok((config, trust))
 }
 
 /// An agent without a root service has no Unix socket, and that of a DaemonSet is known only in its pod.

@@ -38,10 +38,15 @@ impl Options {
                 && file == File::Agent
                 && let Some(text) = content
             {
+                let text = String::from_utf8_lossy(&text);
+                let public: Vec<&str> = text
+                    .lines()
+                    .filter(|line| !line.contains("-data: "))
+                    .collect();
                 print(&format!(
-                    "{} would be:\n{}",
+                    "{} would be, without CA, keys and token:\n{}\n",
                     file.path(),
-                    String::from_utf8_lossy(&text)
+                    public.join("\n")
                 ))?;
             }
         }

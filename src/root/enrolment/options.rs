@@ -58,6 +58,7 @@ impl Options {
             control_plane: (old.control_plane || given.control_plane) && !self.no_control_plane,
             dedicated_port: old.dedicated_port || given.dedicated_port,
             service_account_key: given.service_account_key.or(old.service_account_key),
+            node: None,
         }
     }
 }
@@ -73,6 +74,7 @@ mod tests {
     #[test]
     fn a_flag_that_is_left_out_keeps_its_value() {
         let all = Choices {
+            node: None,
             no_redirect: true,
             pods: true,
             dedicated_port: true,

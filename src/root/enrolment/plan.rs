@@ -18,7 +18,7 @@ use crate::root::kubernetes::{Client, Kubeconfig, cluster_info, is_refused};
 use crate::root::redirect::check_no_other_agent;
 use crate::root::service::desired::{Node, desired};
 use crate::root::service::pass;
-use crate::root::state::{Access, Enrolment, File};
+use crate::root::state::{self, Access, Enrolment, File};
 use crate::root::user::Account;
 
 pub(super) type Files = Vec<(File, Option<Vec<u8>>)>;
@@ -37,7 +37,7 @@ impl Plan {
     /// # Errors
     /// The node would be unprotected, or a redirect would break clients.
     pub(super) async fn new(options: &Options) -> Result<Plan> {
-        let operator = pass::read_settings(OPERATOR_FILE)?;
+        let operator = state::read_settings(OPERATOR_FILE)?;
         ensure!(
             operator.keyring.is_none(),
             "{OPERATOR_FILE} names a keyring, but an enabled node takes its keys from the cluster's Secret. \
@@ -211,20 +211,20 @@ impl Plan {
         Ok(files)
     }
 
-    /// Which of the enrolment, the keyring and the agent's configuration will change, and how.
+    /// Which of the enrolment and the agent's configuration will change, and how.
     ///
     /// # Errors
     /// The root service would reject the operator's file.
     pub(super) async fn changed_files(&self) -> Result<Files> {
         let mut member = pass::membership(&self.node, self.cluster.clone());
         member.secret = self.secret();
-        member.has_probe_token |= self.objects.probe_token().is_some();
+        member.ca.clone_from(&self.kubeconfig.ca);
         let agent = Account::of_agent().unwrap_or_default();
-        let desired = desired(pass::observe(Node::Member(member.into()), agent.user).await);
+        let desired = desired(pass::observe(Node::Member(member.into())).await);
         desired.problem.map_or(Ok(()), pass::ignore_finding)?;
         let mut files = [self.inputs()?, desired.files].concat();
         files.retain(|(file, content)| {
-            matches!(file, File::Enrolment | File::Keyring | File::Agent)
+            matches!(file, File::Enrolment | File::Agent)
                 && !file.holds(content.as_deref(), agent.group)
         });
         Ok(files)

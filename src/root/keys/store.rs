@@ -9,7 +9,7 @@ use super::secret::{SealingKey, Shared};
 use crate::gossip::crypto::Keyring;
 use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
 use crate::root::kubernetes::{Client, Stored, explain, objects};
-use crate::root::state::{Access, Enrolment, File, is_deleted};
+use crate::root::state::{Access, Enrolment, File, is_deleted, read_settings};
 
 /// The cluster's Secret in the API.
 pub(crate) struct SecretStore {
@@ -97,7 +97,8 @@ pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>
 
 /// The keyring that the agent has now, if that is a full keyring.
 pub(crate) fn full_keyring() -> Option<Keyring> {
-    Keyring::parse_for(&File::Keyring.read().ok()??, true).ok()
+    let agent = read_settings(&File::Agent.path()).ok()?;
+    Keyring::parse_for(agent.keyring_data?.as_bytes(), true).ok()
 }
 
 /// The key that opens the full keyring; [`None`] if this node has no such key.

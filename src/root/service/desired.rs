@@ -1,4 +1,4 @@
-//! What the agent's files should hold. This module reads and writes nothing.
+//! What the agent's file should hold. This module reads and writes nothing.
 //!
 //! One rule covers all failures: a file whose inputs are wrong or missing keeps its content. A
 //! mistake therefore changes nothing for the agent, now or after a reboot.
@@ -7,28 +7,29 @@ use std::net::SocketAddr;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Error, Result, anyhow, bail};
 
-use crate::config::{Bundle, ConfigError, OPERATOR_FILE, Settings, to_pem};
+use crate::config::{OPERATOR_FILE, Settings, ca};
 use crate::engine::verdict::Finding;
 use crate::gossip::crypto::Keyring;
+use crate::root::choices::Choices;
 use crate::root::cluster::{Cluster, ClusterEndpoint};
 use crate::root::keys::secret::{DEFAULT_CLUSTER, SealingKey, Shared};
 use crate::root::state::File;
 
 /// The inputs of a pass.
 pub(crate) struct Observed {
-    /// The operator's file, or why it cannot be used. A missing file is empty.
-    pub(crate) operator: Result<Vec<u8>>,
+    /// The settings and the text of the operator's file. A missing file is empty.
+    pub(crate) operator: Result<(Settings, Vec<u8>)>,
     /// The last valid content of the operator's file.
-    pub(crate) accepted: Option<Vec<u8>>,
+    pub(crate) accepted: Option<Settings>,
     pub(crate) node: Node,
 }
 
 pub(crate) enum Node {
-    /// Not enabled. `ca` is kubeadm's CA file; [`None`] if it does not exist.
+    /// Not enabled. `last_ca` is the CA that the agent has now.
     ConfiguredByHand {
-        ca: Result<Option<Vec<u8>>>,
+        last_ca: Option<String>,
     },
     Member(Box<Membership>),
     /// Enabled, but the node has left its cluster, and knows no other cluster yet.
@@ -37,23 +38,19 @@ pub(crate) enum Node {
 
 pub(crate) struct Membership {
     pub(crate) cluster: Cluster,
-    /// [`None`] before the join, and while the kubeconfig cannot be read.
-    pub(crate) ca: Option<NodeCa>,
-    pub(crate) has_pods: bool,
-    pub(crate) has_probe_token: bool,
+    /// The last known CA of the node's kubeconfig, as PEM.
+    pub(crate) ca: Vec<u8>,
+    /// The file that is deleted when the node leaves. [`None`] before the join, and while the
+    /// kubeconfig cannot be read.
+    pub(crate) ca_file: Option<PathBuf>,
+    pub(crate) choices: Choices,
+    pub(crate) probe_token: Option<Vec<u8>>,
     /// [`None`] while the cluster has no keys.
     pub(crate) secret: Option<Shared>,
     /// [`None`] on a worker.
     pub(crate) sealing_key: Result<Option<SealingKey>>,
     /// The full keyring that the agent has now.
     pub(crate) full_keyring: Option<Keyring>,
-}
-
-/// The CA of the node's kubeconfig.
-pub(crate) struct NodeCa {
-    pub(crate) pem: Vec<u8>,
-    /// The file that is deleted when the node leaves.
-    pub(crate) file: PathBuf,
 }
 
 #[derive(Default)]
@@ -68,24 +65,18 @@ pub(crate) struct Desired {
 pub(crate) fn desired(observed: Observed) -> Desired {
     let mut desired = Desired::default();
     let node = &observed.node;
-    match node {
-        Node::ConfiguredByHand { ca } => desired.files.push((File::Ca, copy_of_ca(ca))),
-        Node::Member(member) => {
-            if let Some(ca) = &member.ca {
-                desired.files.push((File::Ca, Some(ca.pem.clone())));
-                desired.files.push((
-                    File::Joined,
-                    Some(ca.file.clone().into_os_string().into_vec()),
-                ));
-            }
-        }
-        Node::Outside => {}
+    if let Node::Member(member) = node
+        && let Some(ca_file) = &member.ca_file
+    {
+        let path = ca_file.clone().into_os_string().into_vec();
+        desired.files.push((File::Ca, Some(member.ca.clone())));
+        desired.files.push((File::Joined, Some(path)));
     }
 
     let current = observed
         .operator
-        .and_then(|text| Ok((agent_settings(&text, node)?, text)));
-    let settings = match current {
+        .and_then(|(settings, text)| Ok((agent_settings(settings, node)?, text)));
+    let mut settings = match current {
         Ok((settings, text)) => {
             desired.files.push((File::Accepted, Some(text)));
             settings
@@ -99,73 +90,61 @@ pub(crate) fn desired(observed: Observed) -> Desired {
                 "{OPERATOR_FILE} is rejected, and its last valid content stays in force"
             )));
             // Keys and apiservers go on following the cluster while the operator's file is wrong.
-            match agent_settings(&accepted, node) {
+            match agent_settings(accepted, node) {
                 Ok(settings) => settings,
                 Err(_) => return desired,
             }
         }
     };
+
+    // The agent gets the content of these files, so it reads no other file.
+    (settings.ca, settings.keyring, settings.probe_token_file) = (None, None, None);
     let agent = format!(
         "# Written by the root service of prismesh. Make your changes in {OPERATOR_FILE}.\n{}",
         settings.to_yaml()
     );
 
-    // A file is written before the agent's file names it, and removed afterwards.
-    let mut removed: &[File] = &[];
+    desired.files.push((File::Agent, Some(agent.into())));
     match node {
         Node::Member(member) => {
-            let keyring = match settings.apiservers.as_deref() {
-                Some([_, ..]) => member.core_keyring(),
-                _ => member
-                    .secret
-                    .as_ref()
-                    .and_then(|secret| secret.keyring(None).ok()),
-            };
-            desired.files.push((
-                File::Keyring,
-                keyring.map(|keyring| keyring.to_text().into()),
-            ));
-            desired.problem = desired.problem.or(member.problem_of_role(&settings));
+            desired.problem = desired.problem.or(member.problem_of_role(&settings))
         }
-        Node::ConfiguredByHand { .. } => removed = &[File::Keyring],
-        Node::Outside => removed = &File::LEARNED,
+        Node::Outside => desired.files.extend(File::LEARNED.map(|file| (file, None))),
+        Node::ConfiguredByHand { .. } => {}
     }
-    desired.files.push((File::Agent, Some(agent.into())));
     desired
-        .files
-        .extend(removed.iter().map(|file| (*file, None)));
-    desired
-}
-
-/// The copy has only certificates, because some installers keep the CA's key in the same file.
-fn copy_of_ca(ca: &Result<Option<Vec<u8>>>) -> Option<Vec<u8>> {
-    // An empty copy tells the agent that the cluster has no CA yet. Without a copy the agent knows
-    // that it cannot read the CA, and keeps the CA that it has.
-    let Some(pem) = ca.as_ref().ok()? else {
-        return Some(Vec::new());
-    };
-    Some(to_pem(&Bundle::parse(pem).ok()?.certificates).into())
 }
 
 /// The operator's settings on top of the found settings, validated.
-fn agent_settings(operator: &[u8], node: &Node) -> Result<Settings, ConfigError> {
-    let mut settings = Settings::from_yaml(OPERATOR_FILE.as_ref(), operator)?;
+pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Settings> {
     match node {
-        Node::ConfiguredByHand { .. } => {}
+        // A CA file that has vanished must not make the agent trust any server.
+        Node::ConfiguredByHand { last_ca } => {
+            settings
+                .ca_data
+                .get_or_insert(last_ca.clone().unwrap_or_default());
+        }
         Node::Member(member) => {
             if let (Some(own), Some(secret)) = (&settings.cluster, &member.secret)
                 && *own != secret.cluster
             {
                 let problem = format!("the Secret names the cluster {}", secret.cluster);
-                return Err(settings.error("cluster", problem, "remove this setting"));
+                bail!(settings.error("cluster", problem, "remove this setting"));
             }
-            // A keyring that was made by hand would miss the next rotation.
-            settings.keyring = None;
-            settings = found_settings(node, &settings).overlay(&settings);
+            settings = found_settings(member, &settings)?.overlay(&settings);
+            let keyring = match (settings.apiservers.as_deref(), &member.secret) {
+                (Some([_, ..]), _) => member.core_keyring(),
+                (_, Some(secret)) => secret.keyring(None).ok(),
+                (_, None) => None,
+            };
+            settings.keyring_data = Some(keyring.map(|keys| keys.to_text()).unwrap_or_default());
         }
         // Even the operator's addresses would lead the next join to the old cluster.
         Node::Outside => {
             settings = Settings {
+                cluster: Some("none".into()),
+                gossip_listen: Some("off".into()),
+                ca_data: Some(String::new()),
                 apiservers: None,
                 local_apiserver: None,
                 load_balancers: None,
@@ -174,7 +153,7 @@ fn agent_settings(operator: &[u8], node: &Node) -> Result<Settings, ConfigError>
                 former_service_endpoints: None,
                 redirect: None,
                 steer_pods: None,
-                ..settings.clone().overlay(&found_settings(node, &settings))
+                ..settings
             };
         }
     }
@@ -183,18 +162,7 @@ fn agent_settings(operator: &[u8], node: &Node) -> Result<Settings, ConfigError>
 }
 
 /// The settings that the root service has found, for a node whose `operator` has written these.
-pub(crate) fn found_settings(node: &Node, operator: &Settings) -> Settings {
-    let member = match node {
-        Node::Member(member) => member,
-        Node::ConfiguredByHand { .. } => return Settings::default(),
-        Node::Outside => {
-            return Settings {
-                cluster: Some("none".into()),
-                gossip_listen: Some("off".into()),
-                ..Settings::default()
-            };
-        }
-    };
+fn found_settings(member: &Membership, operator: &Settings) -> Result<Settings> {
     let cluster = &member.cluster;
     let name = member
         .secret
@@ -202,12 +170,12 @@ pub(crate) fn found_settings(node: &Node, operator: &Settings) -> Settings {
         .map_or(DEFAULT_CLUSTER, |secret| &secret.cluster);
     let mut found = Settings {
         cluster: Some(name.to_owned()),
-        keyring: Some(File::Keyring.path()),
+        node: member.choices.node.clone(),
         seeds: Some(seeds(cluster, operator)),
         service_endpoints: Some(cluster.listed.iter().map(ToString::to_string).collect()),
         former_service_endpoints: Some(cluster.departed.keys().map(ToString::to_string).collect()),
         redirect: cluster.endpoint.redirect().map(str::to_owned),
-        ca: Some(File::Ca.path()),
+        ca_data: Some(ca::to_pem(ca::parse(&member.ca)?)),
         ..Settings::default()
     };
     // A node with the sealing key takes its role before the cluster has keys, because a new role needs
@@ -218,13 +186,16 @@ pub(crate) fn found_settings(node: &Node, operator: &Settings) -> Settings {
     {
         found.apiservers = Some(vec![own.to_string()]);
     }
-    if member.has_pods && !matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
+    if member.choices.pods && !matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
         found.steer_pods = cluster.cluster_ip.map(|address| address.to_string());
     }
-    if member.has_probe_token {
-        found.probe_token_file = Some(File::ProbeToken.path());
+    // A damaged token must not keep the agent from following the cluster.
+    if let Some(token) = &member.probe_token
+        && token.iter().all(u8::is_ascii_graphic)
+    {
+        found.probe_token_data = String::from_utf8(token.clone()).ok();
     }
-    found
+    Ok(found)
 }
 
 /// The other apiservers' nodes, at the port on which this node gossips.
@@ -286,9 +257,18 @@ impl Membership {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use super::*;
 
-    const BY_HAND: &str = "cluster: own\nkeyring: /k\nredirect: lb:6443\n";
+    const BY_HAND: &str = "cluster: own\nkeyring-data: ''\nredirect: lb:6443\n";
+
+    /// A certificate after its private key.
+    static CA: LazyLock<String> = LazyLock::new(|| {
+        let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
+        ca.signing_key.serialize_pem() + &ca.cert.pem()
+    });
+    static KEYS: LazyLock<Keyring> = LazyLock::new(Keyring::random);
 
     fn sealing_key(letter: u8) -> SealingKey {
         SealingKey::derive(vec![letter; 40]).unwrap()
@@ -302,10 +282,11 @@ mod tests {
                 endpoint: ClusterEndpoint::Redirected("lb:6443".into()),
                 ..Cluster::default()
             },
-            ca: None,
-            has_pods: false,
-            has_probe_token: true,
-            secret: Shared::new(Some("prod"), &Keyring::random(), &sealing_key(b'a')).ok(),
+            ca: CA.clone().into(),
+            ca_file: None,
+            choices: Choices::default(),
+            probe_token: Some("a.token".into()),
+            secret: Shared::new(Some("prod"), &KEYS, &sealing_key(b'a')).ok(),
             sealing_key: Ok(None),
             full_keyring: None,
         }
@@ -319,13 +300,21 @@ mod tests {
     }
 
     fn pass(membership: Option<Membership>, operator: &str, accepted: Option<&str>) -> Desired {
+        let node = match membership {
+            Some(member) => Node::Member(member.into()),
+            None => Node::ConfiguredByHand { last_ca: None },
+        };
+        pass_of(node, operator, accepted)
+    }
+
+    fn pass_of(node: Node, operator: &str, accepted: Option<&str>) -> Desired {
+        let parse = |text: &str| Settings::from_yaml(OPERATOR_FILE.as_ref(), text.as_bytes());
         desired(Observed {
-            operator: Ok(operator.into()),
-            accepted: accepted.map(Vec::from),
-            node: match membership {
-                Some(member) => Node::Member(member.into()),
-                None => Node::ConfiguredByHand { ca: Ok(None) },
-            },
+            operator: parse(operator)
+                .map(|parsed| (parsed, operator.into()))
+                .map_err(Error::from),
+            accepted: accepted.map(|text| parse(text).unwrap()),
+            node,
         })
     }
 
@@ -344,19 +333,17 @@ mod tests {
     fn the_agent_gets_the_operators_settings_on_top_of_the_found_ones() {
         #[rustfmt::skip]
         let table = [
-            (None, BY_HAND, "keyring", "/k"),
             (None, BY_HAND, "redirect", "lb:6443"),
             (Some(worker()), "", "cluster", "prod"),
             (Some(worker()), "{}", "redirect", "lb:6443"),
             (Some(worker()), "", "seeds", "10.0.0.1:7447 10.0.0.2:7447"),
             (Some(worker()), "seeds: [cp:7447]", "seeds", "cp:7447"),
-            (Some(worker()), "keyring: /k", "keyring", "/var/lib/prismesh-root/keyring"),
+            (Some(worker()), "keyring: /k", "keyring", ""),
             (Some(worker()), "", "node", ""),
-            (Some(worker()), "", "ca", "/var/lib/prismesh-root/ca.crt"),
             (Some(worker()), "", "service-endpoints", "10.0.0.1:6443"),
             (Some(worker()), "", "former-service-endpoints", "10.0.0.2:6443"),
             (Some(worker()), "gossip-listen: 0.0.0.0:8000", "seeds", "10.0.0.1:8000 10.0.0.2:8000"),
-            (Some(worker()), "", "probe-token-file", "/var/lib/prismesh-root/probe-token"),
+            (Some(worker()), "", "probe-token-data", "a.token"),
             (Some(Membership { secret: None, ..worker() }), "", "redirect", "lb:6443"),
             (Some(control_plane(Ok(Some(b'a')))), "", "apiservers", "10.0.0.1:6443"),
             (Some(control_plane(Ok(Some(b'a')))), "", "seeds", "10.0.0.2:7447"),
@@ -390,7 +377,7 @@ mod tests {
             assert_eq!(after.text(File::Agent), before.text(File::Agent));
             assert_eq!(after.text(File::Accepted), "kept");
             assert_eq!(
-                after.text(File::Keyring).contains("prismesh-reader"),
+                after.text(File::Agent).contains("prismesh-reader"),
                 is_enabled
             );
             let problem = format!("{:#}", after.problem.unwrap());
@@ -398,10 +385,7 @@ mod tests {
 
             let first = pass(is_enabled.then(worker), wrong, None);
             assert!(first.problem.is_some());
-            assert_eq!(
-                [File::Agent, File::Keyring].map(|file| first.text(file)),
-                ["kept"; 2]
-            );
+            assert_eq!(first.text(File::Agent), "kept");
         }
     }
 
@@ -419,7 +403,7 @@ mod tests {
             node.full_keyring = had_full_keyring.then(Keyring::random);
             let desired = pass(Some(node), "", None);
             assert_eq!(
-                desired.text(File::Keyring).contains("prismesh-full"),
+                desired.text(File::Agent).contains("prismesh-full"),
                 gets_full_keyring
             );
             assert_eq!(
@@ -433,12 +417,8 @@ mod tests {
     #[test]
     fn a_node_that_has_left_forgets_its_cluster_and_redirects_nothing() {
         let old = "redirect: lb:6443\nstatic-endpoints: [cp:6443]\n";
-        for (operator, accepted) in [(old, None), ("typo: 1", Some(old.into()))] {
-            let desired = desired(Observed {
-                operator: Ok(operator.into()),
-                accepted,
-                node: Node::Outside,
-            });
+        for (operator, accepted) in [(old, None), ("typo: 1", Some(old))] {
+            let desired = pass_of(Node::Outside, operator, accepted);
             let agent = desired.text(File::Agent);
             assert!(agent.contains("none") && !agent.contains("6443"), "{agent}");
             assert!(
@@ -472,16 +452,15 @@ mod tests {
     }
 
     #[test]
-    fn the_copy_of_the_ca_has_no_key_and_tells_missing_from_unreadable() {
-        let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
-        let with_key = ca.signing_key.serialize_pem() + &ca.cert.pem();
-        for (found, expected) in [
-            (Ok(Some(with_key.into())), Some(to_pem([ca.cert.der()]))),
-            (Ok(None), Some(String::new())),
-            (Ok(Some("no certificate".into())), None),
-            (Err(anyhow!("unreadable")), None),
-        ] {
-            assert_eq!(copy_of_ca(&found), expected.map(Vec::from));
-        }
+    fn the_agent_gets_the_certificate_of_the_ca_and_not_its_key() {
+        let agent = pass(Some(worker()), "", None).text(File::Agent);
+        assert!(agent.contains("CERTIFICATE") && !agent.contains("PRIVATE"));
+    }
+
+    #[test]
+    fn a_ca_that_has_vanished_stays_in_force() {
+        let last_ca = Some(CA.clone());
+        let desired = pass_of(Node::ConfiguredByHand { last_ca }, BY_HAND, None);
+        assert!(desired.text(File::Agent).contains("CERTIFICATE"));
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::config::{Config, DEFAULT_CA, OPERATOR_FILE};
 use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
-use crate::root::state::{Access, Enrolment, File};
+use crate::root::state::{Access, Enrolment, File, read_settings};
 
 /// Also bounds the delay of an edit that a file system with coarse timestamps hides.
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -55,6 +55,10 @@ impl Inputs {
                 .chain(&File::LEARNED)
                 .map(|one| one.path().into()),
         );
+        if let Ok(operator) = read_settings(OPERATOR_FILE) {
+            let named = [operator.ca, operator.keyring, operator.probe_token_file];
+            files.extend(named.into_iter().flatten().map(PathBuf::from));
+        }
         files.extend(first_existing(SERVICE_ACCOUNT_KEYS).map(PathBuf::from));
         if let Ok(Some(ca_file)) = File::Joined.read() {
             files.push(OsString::from_vec(ca_file).into());

@@ -4,7 +4,7 @@
 //! what should be, and applies the difference to the agent's files and to the nftables rules. A pass
 //! never waits for the network. Beside the passes, [`watch`] copies what the API says to files.
 //!
-//! A key thus travels from the Secret through `secret.json` to `keyring`, which the agent reloads.
+//! A key thus travels from the Secret through `secret.json` to `agent.yaml`, which the agent reloads.
 //! The agent can ask nothing of the service, except the [`steering`] of pods. Files and rules outlive the service, so its death or
 //! restart ends no connection and no redirect.
 

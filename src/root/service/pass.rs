@@ -1,14 +1,13 @@
 //! Reads the inputs of [`desired`], and writes its results.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 
-use super::desired::{Membership, Node, NodeCa, Observed, desired};
-use crate::config::{Bundle, Config, DEFAULT_CA, MAX_FILE_BYTES, OPERATOR_FILE, Settings, access};
+use super::desired::{Membership, Node, Observed, desired};
+use crate::config::{AGENT_FILE, Config, DEFAULT_CA, OPERATOR_FILE, Settings};
 use crate::engine::verdict::Finding;
-use crate::gossip::crypto::Keyring;
 use crate::report::output::print_error;
 use crate::root::cluster::Cluster;
 use crate::root::installers::{CA_FILES, first_existing};
@@ -16,7 +15,7 @@ use crate::root::keys::store;
 use crate::root::kubernetes::Kubeconfig;
 use crate::root::state::{self, Enrolment, File, Writer};
 use crate::root::user::{Account, check_only_root_can_write};
-use crate::world::{Store as _, real};
+use crate::world::real;
 
 /// The longest time until an edit of a file is applied, or a removed table returns.
 pub(super) const PASS_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,7 +26,7 @@ pub(super) const PASS_INTERVAL: Duration = Duration::from_secs(2);
 /// An input is wrong, or a file cannot be written. The agent's files are valid nevertheless.
 pub(super) async fn write_files(agent: Account) -> Result<()> {
     let writer = Writer::lock(agent.group).await?;
-    let desired = desired(observe(node().await?, agent.user).await);
+    let desired = desired(observe(node().await?).await);
     for (file, content) in &desired.files {
         if writer.write(*file, content.as_deref())? {
             let verb = if content.is_some() {
@@ -53,7 +52,7 @@ pub(crate) fn ignore_finding(problem: anyhow::Error) -> Result<()> {
 pub(crate) async fn node() -> Result<Node> {
     let Some(enrolment) = Enrolment::read()? else {
         return Ok(Node::ConfiguredByHand {
-            ca: read_kubeadm_ca().await,
+            last_ca: state::read_settings(AGENT_FILE).unwrap_or_default().ca_data,
         });
     };
     if enrolment.has_left() {
@@ -75,19 +74,18 @@ pub(crate) async fn node() -> Result<Node> {
 /// A member of this cluster, as yet without the Secret.
 pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membership {
     // The watch reports a kubeconfig that cannot be read.
-    let ca = Kubeconfig::of(&enrolment.access)
-        .ok()
-        .map(|kubeconfig| NodeCa {
-            pem: kubeconfig.ca,
-            file: kubeconfig
-                .ca_file
-                .unwrap_or_else(|| installed_ca(enrolment)),
-        });
+    let (ca, ca_file) = match Kubeconfig::of(&enrolment.access) {
+        Ok(Kubeconfig { ca, ca_file, .. }) => {
+            (ca, Some(ca_file.unwrap_or_else(|| installed_ca(enrolment))))
+        }
+        Err(_) => (File::Ca.read().ok().flatten().unwrap_or_default(), None),
+    };
     Membership {
         cluster,
         ca,
-        has_pods: enrolment.choices.pods,
-        has_probe_token: File::ProbeToken.exists(),
+        ca_file,
+        choices: enrolment.choices.clone(),
+        probe_token: File::ProbeToken.read().ok().flatten(),
         secret: None,
         sealing_key: store::sealing_key(enrolment),
         full_keyring: store::full_keyring(),
@@ -107,28 +105,38 @@ fn installed_ca(enrolment: &Enrolment) -> PathBuf {
     }
 }
 
-async fn read_kubeadm_ca() -> Result<Option<Vec<u8>>> {
-    if state::is_deleted(DEFAULT_CA.as_ref()) {
-        return Ok(None);
+pub(crate) async fn observe(node: Node) -> Observed {
+    let text = File::Accepted.read().ok().flatten();
+    let mut accepted = None;
+    if let Some(text) = &text {
+        accepted = operator_settings(OPERATOR_FILE, text, &node).await.ok();
     }
-    Ok(Some(
-        real::Files
-            .read(DEFAULT_CA.as_ref(), MAX_FILE_BYTES)
-            .await?,
-    ))
-}
-
-/// `user` runs the agent.
-pub(crate) async fn observe(node: Node, user: u32) -> Observed {
-    let accepted = File::Accepted.read().ok().flatten();
+    let operator = async {
+        let text = read_operator_file(text.as_deref()).await?;
+        Ok((operator_settings(OPERATOR_FILE, &text, &node).await?, text))
+    };
     Observed {
-        operator: read_operator_file(accepted.as_deref(), user).await,
+        operator: operator.await,
         accepted,
         node,
     }
 }
 
-async fn read_operator_file(accepted: Option<&[u8]>, user: u32) -> Result<Vec<u8>> {
+/// Parses the operator's file at `path`, and reads the files that it names.
+pub(crate) async fn operator_settings(path: &str, text: &[u8], node: &Node) -> Result<Settings> {
+    let mut settings = Settings::from_yaml(path.as_ref(), text)?;
+    match node {
+        Node::ConfiguredByHand { .. } => settings.add_default_ca(&real::Files).await,
+        // A keyring that was made by hand would miss the next rotation.
+        Node::Member(_) => settings.keyring = None,
+        // These files may have been deleted when the node left.
+        Node::Outside => return Ok(settings),
+    }
+    settings.read_files(&real::Files).await?;
+    Ok(settings)
+}
+
+async fn read_operator_file(accepted: Option<&[u8]>) -> Result<Vec<u8>> {
     let text = state::read(OPERATOR_FILE)?.unwrap_or_default();
     if text.is_empty() || accepted == Some(&text) {
         return Ok(text);
@@ -137,68 +145,10 @@ async fn read_operator_file(accepted: Option<&[u8]>, user: u32) -> Result<Vec<u8
     if !matches!(Enrolment::read(), Ok(Some(node)) if node.is_pod()) {
         check_only_root_can_write(OPERATOR_FILE.as_ref()).await?;
     }
-    // A first configuration may name files that come later, and the agent waits for those.
-    if let Some(accepted) = accepted {
-        check_new_paths(accepted, &text, user).await?;
-    }
     Ok(text)
-}
-
-/// Finds a new path that the agent cannot use. A running agent would reject the change, but its next
-/// start would have nothing to fall back on.
-async fn check_new_paths(old: &[u8], new: &[u8], user: u32) -> Result<()> {
-    let old = Settings::from_yaml(OPERATOR_FILE.as_ref(), old).unwrap_or_default();
-    let new = Settings::from_yaml(OPERATOR_FILE.as_ref(), new)?;
-    for key in ["keyring", "ca", "probe-token-file"] {
-        if let [path] = &new.values(key)[..]
-            && !old.values(key).contains(path)
-            && let Err(problem) = check_named_file(key, path.as_ref(), user).await
-        {
-            bail!(new.error(
-                key,
-                format!("{problem:#}"),
-                "name a file that the agent can use"
-            ));
-        }
-    }
-    if let Some(path) = &new.state_dir
-        && let Ok(found) = real::Files.access(path.as_ref()).await
-        && let Err(invalid) = access::state_directory(path.as_ref(), &found, user)
-    {
-        bail!(new.error("state-dir", invalid.problem, invalid.fix));
-    }
-    Ok(())
-}
-
-async fn check_named_file(key: &str, path: &Path, user: u32) -> Result<()> {
-    const READABLE_BY_OTHERS: u32 = 0o044;
-    // The value is left out, because it may be a secret that was written in place of its path.
-    ensure!(path.is_file(), "there is no such file");
-    let found = real::Files.access(path).await?;
-    // The agent reads kubeadm's CA from root's copy if it must.
-    ensure!(
-        found.owner == user || found.mode & READABLE_BY_OTHERS != 0 || path == DEFAULT_CA,
-        "only its owner can read the file"
-    );
-    let content = real::Files.read(path, MAX_FILE_BYTES).await?;
-    if key == "keyring" {
-        access::secret(path, &found, user)?;
-        Keyring::parse(&content)?;
-    } else if key == "ca" {
-        Bundle::parse(&content)?;
-    }
-    Ok(())
-}
-
-/// The settings in a file; none if the file does not exist.
-pub(crate) fn read_settings(path: &str) -> Result<Settings> {
-    let text = state::read(path)?.unwrap_or_default();
-    Ok(Settings::from_yaml(path.as_ref(), &text)?)
 }
 
 /// The configuration from which the agent runs.
 pub(crate) async fn agent_config() -> Result<Config> {
-    let sources = state::agent_sources();
-    let (settings, _) = sources.merge(&real::Files).await?;
-    Ok(Config::parse(&settings, &sources)?)
+    Ok(state::agent_sources().load(&real::Files).await?)
 }

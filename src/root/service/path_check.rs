@@ -192,13 +192,9 @@ impl Certificate {
 
 async fn handshake(config: &Config, host: &HostPort, address: SocketAddr) -> Result<(), Finding> {
     // The agent has a finding of its own for a CA that is missing or wrong.
-    let path = config.ca.clone().unwrap_or(DEFAULT_CA.into());
-    let ca = real::Files
-        .read(&path, MAX_FILE_BYTES)
-        .await
-        .unwrap_or_default();
+    let ca = config.ca.as_deref().unwrap_or_default().as_bytes();
     let name = host.host.to_string();
-    let Ok(trust) = Trust::of_client(Arc::new(SystemClock), &path, &ca, None, &name) else {
+    let Ok(trust) = Trust::of_client(Arc::new(SystemClock), Some(ca), None, &name) else {
         return Ok(());
     };
     let inspection = trust

@@ -10,7 +10,6 @@ use clap::Args;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
-use super::pass;
 use crate::config::OPERATOR_FILE;
 use crate::gossip::crypto::Keyring;
 use crate::report::output::print_error;
@@ -19,7 +18,7 @@ use crate::root::keys::secret::Shared;
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::{Client, Stored};
 use crate::root::redirect::check_no_other_agent;
-use crate::root::state::{Access, Enrolment, File, Writer};
+use crate::root::state::{self, Access, Enrolment, File, Writer};
 use crate::root::user::Account;
 
 /// The volume in which the agent creates its state directory.
@@ -30,6 +29,9 @@ pub(super) struct Options {
     /// The Secret in the pod's namespace. The other options of this section need it
     #[arg(long, value_name = "NAME")]
     secret: Option<String>,
+    /// The name of the pod's node
+    #[arg(long, value_name = "NAME", requires = "secret")]
+    node: Option<String>,
     /// The pod's account may write the Secret, and read the sealing key
     #[arg(long, requires = "secret")]
     core: bool,
@@ -56,7 +58,7 @@ impl Options {
         if File::Enrolment.exists() {
             return Ok(());
         }
-        check_no_other_agent(&pass::read_settings(OPERATOR_FILE)?, &[agent.user])?;
+        check_no_other_agent(&state::read_settings(OPERATOR_FILE)?, &[agent.user])?;
         // kubelet creates a directory of the node for root alone, whatever the pod's `fsGroup` is.
         chown(STATE_VOLUME, None, Some(agent.group))
             .and_then(|()| fs::set_permissions(STATE_VOLUME, Permissions::from_mode(0o770)))
@@ -69,6 +71,7 @@ impl Options {
             choices: Choices {
                 no_redirect: self.no_redirect,
                 pods: self.pods,
+                node: self.node.clone(),
                 dedicated_port: self.dedicated_port,
                 ..Choices::default()
             },

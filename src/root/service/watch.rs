@@ -15,8 +15,8 @@ use hyper::StatusCode;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::inputs::Reloads;
+use super::pod;
 use super::problems::{Problems, Topic};
-use super::{pass, pod};
 use crate::config::OPERATOR_FILE;
 use crate::engine::policy::RETRY_INTERVAL;
 use crate::engine::verdict::Finding;
@@ -277,9 +277,9 @@ impl Watcher<'_> {
     ) -> Result<()> {
         // A pod has accepted no file before its first pass.
         let operator = if File::Accepted.exists() {
-            pass::read_settings(&File::Accepted.path())?
+            state::read_settings(&File::Accepted.path())?
         } else {
-            pass::read_settings(OPERATOR_FILE)?
+            state::read_settings(OPERATOR_FILE)?
         };
         let mut cluster = Cluster::last_known();
         let before = cluster.listed.clone();

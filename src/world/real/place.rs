@@ -94,13 +94,8 @@ impl Place {
                     return Err(Errno::LOOP.into());
                 }
                 check_link([found.uid(), place.directory.metadata()?.uid()])?;
-                // Only the kernel can follow links such as /proc/PID/root. While root acts as another
-                // user, /proc/self/cwd would lead that user into a directory that is closed to it.
-                let is_caller = rustix::process::getuid() == rustix::process::geteuid();
-                if is_caller
-                    && !rest.is_empty()
-                    && fs::fstatfs(&entry)?.f_type == fs::PROC_SUPER_MAGIC
-                {
+                // Only the kernel can follow links such as /proc/PID/root.
+                if !rest.is_empty() && fs::fstatfs(&entry)?.f_type == fs::PROC_SUPER_MAGIC {
                     let flags = OFlags::PATH | OFlags::CLOEXEC;
                     fs::openat(&place.directory, &place.name, flags, Mode::empty())?.into()
                 } else {

@@ -57,11 +57,6 @@ impl Store for Files {
 }
 
 impl Files {
-    pub(crate) async fn remove(&self, path: &Path) -> io::Result<()> {
-        let file = path.to_owned();
-        run_blocking(path, move || fs::remove_file(file)).await
-    }
-
     /// Reads a file that is no symbolic link. The access is that of the file that was read, even if
     /// another user replaces the file meanwhile.
     pub(crate) async fn read_with_access(

@@ -2,7 +2,7 @@
 source "$(dirname "$0")/../guides.sh"
 
 # has_keyring MACHINE full|reader
-has_keyring() { within 120 prints "^prismesh-$2" on "$1" cat /var/lib/prismesh-root/keyring; }
+has_keyring() { within 120 prints "^prismesh-$2" keyring_of "$1"; }
 
 init() { quietly on "$1" kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.88.0.10:6443; }
 
@@ -10,7 +10,7 @@ reset() {
     quietly on "$1" kubeadm reset --force
     gets_verdict "$1" unprotected 'has left its cluster'
     within 30 has_no_table "$1"
-    on "$1" test ! -e /var/lib/prismesh-root/keyring
+    lacks keyring on "$1" cat /var/lib/prismesh-root/agent.yaml
 }
 
 step "kubeadm $version creates a cluster"

@@ -5,7 +5,7 @@ source "$(dirname "$0")/../guides.sh"
 create_cluster worker-1
 enable_nodes worker-1
 install_package lb
-on worker-1 cat /var/lib/prismesh-root/keyring | on lb 'umask 077; cat >/run/keyring'
+keyring_of worker-1 | on lb 'umask 077; cat >/run/keyring'
 cluster=$(on worker-1 prismesh status --json | jq -r .cluster)
 on lb systemd-run --quiet --unit agent prismesh run --cluster "$cluster" --keyring /run/keyring --seed 10.88.0.11:7447 \
     --ca /shared/ca.crt --state-dir /run/agent

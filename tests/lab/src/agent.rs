@@ -1,8 +1,11 @@
 //! Agents: `prismesh run` as a child process, observed through its admin port and its log.
 
 use std::ffi::{OsStr, OsString};
+use std::fs::{self, Permissions};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -32,6 +35,10 @@ const LISTS: [&str; 8] = [
     "service-endpoints",
     "former-service-endpoints",
 ];
+
+/// The flags that `prismesh run` has. The builder writes all other settings to a file.
+const FLAGS: &str = "--config --cluster --node --listen --admin --state-dir --gossip-listen --seed --keyring \
+                     --apiserver --load-balancer --static-endpoint --ca --log-format --log-level";
 
 /// An agent that is not started yet. [`Lab::agent`] creates it.
 #[derive(Clone)]
@@ -174,34 +181,42 @@ impl AgentBuilder {
             .set_flag("--keyring", keyring)
     }
 
-    /// All flags with their values. Other subcommands than `run` take them too.
+    /// The arguments for all settings. Other subcommands than `run` take them too. If the test gives
+    /// `--config`, that file must have the settings for which there is no flag.
     pub fn settings(&self) -> Vec<OsString> {
+        let is_flag = |name| FLAGS.split(' ').any(|flag| flag == name);
+        let (mut flags, others): (Vec<_>, Vec<_>) =
+            self.all().into_iter().partition(|(name, _)| is_flag(*name));
+        if !others.is_empty() && self.value("--config").is_none() {
+            // Each content has a file of its own, because a running agent follows its file.
+            let text = to_yaml(&others);
+            let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&text);
+            let file = self.dir.join(format!("settings-{hash:x}.yaml"));
+            if !file.exists() {
+                fs::write(&file, text)
+                    .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(0o644)))
+                    .expect("the lab's directory is writable");
+            }
+            flags.push(("--config", file.into()));
+        }
+        flags
+            .into_iter()
+            .flat_map(|(name, value)| [name.into(), value])
+            .collect()
+    }
+
+    fn all(&self) -> Vec<(&'static str, OsString)> {
         let addrs = [("--listen", self.proxy), ("--admin", self.admin)]
             .map(|(name, addr)| (name, addr.to_string().into()));
         let unset = addrs
             .into_iter()
             .filter(|(name, _)| self.flags.iter().all(|(flag, _)| flag != name));
-        unset
-            .chain(self.flags.clone())
-            .flat_map(|(name, value)| [name.into(), value])
-            .collect()
+        unset.chain(self.flags.clone()).collect()
     }
 
     /// The same settings as the text of a configuration file.
     pub fn config(&self) -> String {
-        let mut config = serde_json::Map::new();
-        for flag in self.settings().chunks(2) {
-            let (name, value) = (flag[0].to_string_lossy(), flag[1].to_string_lossy());
-            let name = name.trim_start_matches('-');
-            let Some(list) = LISTS.iter().find(|key| key.trim_end_matches('s') == name) else {
-                config.insert(name.to_owned(), value.into());
-                continue;
-            };
-            if let Value::Array(values) = config.entry(*list).or_insert(Value::Array(Vec::new())) {
-                values.push(value.into());
-            }
-        }
-        Value::Object(config).to_string()
+        to_yaml(&self.all())
     }
 
     /// Starts the agent without waiting for it.
@@ -299,6 +314,21 @@ impl AgentBuilder {
         );
         Ok(agent.log())
     }
+}
+
+fn to_yaml(settings: &[(&str, OsString)]) -> String {
+    let mut config = serde_json::Map::new();
+    for (name, value) in settings {
+        let (name, value) = (name.trim_start_matches('-'), value.to_string_lossy());
+        let Some(list) = LISTS.iter().find(|key| key.trim_end_matches('s') == name) else {
+            config.insert(name.to_owned(), value.into());
+            continue;
+        };
+        if let Value::Array(values) = config.entry(*list).or_insert(Value::Array(Vec::new())) {
+            values.push(value.into());
+        }
+    }
+    Value::Object(config).to_string()
 }
 
 /// A running agent. It is killed when dropped.

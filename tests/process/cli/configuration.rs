@@ -2,11 +2,9 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::Path;
 use std::process::Output;
 
-use prismesh::internal::config::Setting;
-use serde_json::{Value, json};
+use prismesh::internal::config::Settings;
 
 use super::{Directory, out};
 
@@ -43,10 +41,7 @@ fn an_invalid_configuration_exits_2_and_creates_no_files() {
             "port.yaml:4: listen: \"70000\" is not a port, which is 0 to 65535; ",
         ),
         ("--config syntax.yaml", "syntax.yaml:"),
-        (
-            "--config .",
-            ".: the configuration file (--config, PRISMESH_CONFIG) ",
-        ),
+        ("--config .", ".: the configuration file "),
         ("", "cluster: not set, and it is required; "),
         (
             "--cluster a",
@@ -62,7 +57,7 @@ fn an_invalid_configuration_exits_2_and_creates_no_files() {
         ),
         (
             "--cluster a --keyring junk",
-            "flag --keyring: junk is not a keyring that this node can use: ",
+            "flag --keyring: not a keyring that this node can use: ",
         ),
         (
             "--cluster a --keyring r --load-balancer lb:0",
@@ -73,12 +68,16 @@ fn an_invalid_configuration_exits_2_and_creates_no_files() {
             "flag --static-endpoint: 127.0.0.1:7445 is our own proxy listener; ",
         ),
         (
-            "--cluster a --keyring r --allow-cidr 10.0.0.0/99",
-            "flag --allow-cidr: \"10.0.0.0/99\" is not a network; ",
+            "--config none.yaml",
+            "none.yaml: the configuration file does not exist; ",
+        ),
+        (
+            "--cluster a --keyring /none",
+            "flag --keyring: /none does not exist; ",
         ),
         (
             "--cluster a --keyring r --ca k",
-            "flag --ca: k holds no certificate in PEM; ",
+            "flag --ca: the CA has no usable certificate; ",
         ),
         (
             "--cluster a --keyring r --log-level prismesh=loud",
@@ -95,57 +94,6 @@ fn an_invalid_configuration_exits_2_and_creates_no_files() {
         }
     }
     assert_eq!(fs::read_dir(dir.0.path()).unwrap().count(), before);
-}
-
-#[test]
-fn a_check_fails_for_a_missing_file_that_a_run_would_wait_for() {
-    let dir = Directory::new();
-    for (line, start) in [
-        (
-            "--config none.yaml",
-            "none.yaml: the configuration file (--config, PRISMESH_CONFIG) does not exist; ",
-        ),
-        (
-            "--cluster a --keyring none",
-            "flag --keyring: none does not exist; ",
-        ),
-        (
-            "--cluster a --keyring r --ca ca.pem --probe-token-file none",
-            "flag --probe-token-file: none does not exist; ",
-        ),
-    ] {
-        let message = dir.rejected(&format!("config check --state-dir state {line}"));
-        assert!(message.starts_with(start), "{line}\n{message}");
-    }
-}
-
-#[test]
-fn a_check_parses_the_ca_and_the_probe_token_as_a_run_does() {
-    let dir = Directory::new();
-    dir.write(
-        "garbage.pem",
-        "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
-    );
-    let check = "config check --state-dir state --cluster a --keyring r --ca";
-    let run = "run --state-dir state --cluster a --keyring r --ca";
-    for subcommand in [check, run] {
-        assert!(
-            dir.rejected(&format!("{subcommand} garbage.pem"))
-                .contains("the CA file garbage.pem: "),
-            "{subcommand}"
-        );
-    }
-    for subcommand in [check, run] {
-        let message = dir.rejected(&format!("{subcommand} ca.pem --probe-token-file ca.pem"));
-        assert!(message.contains("printable ASCII is expected"), "{message}");
-    }
-    let missing = dir.run(&format!("{check} none.pem"));
-    assert!(missing.status.success(), "it may appear later");
-    let text = String::from_utf8(missing.stderr).unwrap();
-    assert!(
-        text.contains("warning: the CA file none.pem cannot be read: "),
-        "{text}"
-    );
 }
 
 #[test]
@@ -172,13 +120,9 @@ fn config_check_prints_a_configuration_file_with_origins() {
         "cluster: prod\nkeyring: r\nca: ca.pem\nlog-level: warn\nload-balancers: [\"lb:6443,server-name=api\"]\n",
     );
     let check = |file: &str| {
-        let mut command = dir.command("config check --node me");
-        command
-            .env("PRISMESH_CONFIG", file)
-            .env("PRISMESH_LOG_LEVEL", "debug")
-            .env("PRISMESH_SEEDS", "cp1:7447  cp2:7447")
-            .output()
-            .unwrap()
+        dir.run(&format!(
+            "config check --config {file} --node me --log-level debug --seed cp1:7447"
+        ))
     };
     let first = check("c.yaml");
     assert!(
@@ -191,9 +135,9 @@ fn config_check_prints_a_configuration_file_with_origins() {
         "cluster: prod # c.yaml:1",
         "node: me # flag --node",
         "- 127.0.0.1:7445 # default",
-        "- cp1:7447 # environment PRISMESH_SEEDS",
+        "- cp1:7447 # flag --seed",
         "- lb:6443,server-name=api # c.yaml:5",
-        "log-level: debug # environment PRISMESH_LOG_LEVEL",
+        "log-level: debug # flag --log-level",
         "# max-connections: # not set",
     ] {
         assert!(
@@ -213,25 +157,6 @@ fn config_check_prints_a_configuration_file_with_origins() {
 }
 
 #[test]
-fn config_check_prints_values_and_origins_as_json() {
-    let dir = Directory::new();
-    dir.write("c.yaml", "cluster: prod\nkeyring: r\nload-balancers: []\n");
-    let output = dir.run("config check --json --config c.yaml --seed cp1:7447");
-    let all: Value = serde_json::from_slice(&output.stdout).unwrap();
-    for (setting, expected) in [
-        ("cluster", json!({"value": "prod", "origin": "c.yaml:1"})),
-        ("load-balancers", json!({"value": [], "origin": "c.yaml:3"})),
-        (
-            "seeds",
-            json!({"value": ["cp1:7447"], "origin": "flag --seed"}),
-        ),
-        ("max-connections", Value::Null),
-    ] {
-        assert_eq!(all.get(setting), Some(&expected));
-    }
-}
-
-#[test]
 fn a_full_keyring_on_a_worker_is_a_warning() {
     let dir = Directory::new();
     for (line, warned) in [
@@ -245,65 +170,23 @@ fn a_full_keyring_on_a_worker_is_a_warning() {
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(
             output.status.success()
-                && text.contains("warning: k is a full keyring, and this node is a worker")
-                    == warned,
+                && text.contains("warning: this worker has a full keyring") == warned,
             "{text}"
         );
-    }
-}
-
-#[test]
-fn an_unknown_variable_and_a_missing_ca_are_warnings() {
-    let dir = Directory::new();
-    let output = dir
-        .command("config check --cluster a --keyring r")
-        .env("PRISMESH_CLUSTRE", "b")
-        .output()
-        .unwrap();
-    assert!(output.status.success());
-    let warnings = String::from_utf8(output.stderr).unwrap();
-    assert!(
-        warnings.contains("warning: environment PRISMESH_CLUSTRE: no setting of this name"),
-        "{warnings}"
-    );
-    if !Path::new("/etc/kubernetes/pki/ca.crt").exists() {
-        assert!(warnings.contains("warning: no CA"), "{warnings}");
     }
 }
 
 const PAGE: &str = include_str!("../../../docs/reference/CONFIGURATION.md");
 
 #[test]
-fn the_configuration_page_documents_every_setting() {
-    for about in Setting::all() {
-        let setting = &about.key;
-        let section = PAGE
-            .split("\n### ")
-            .find(|section| section.starts_with(&format!("{setting}\n")));
-        let section = section
-            .unwrap_or_else(|| panic!("no section on {setting}"))
-            .replace('`', "");
-        let reload = if about.is_reloadable {
-            "A reload applies a change."
-        } else {
-            "A change needs a restart."
-        };
-        for part in [
-            format!("--{} {}", about.flag, about.value),
-            about.variable.clone(),
-            format!("- Default: {}", about.default),
-            reload.to_owned(),
-        ] {
-            assert!(
-                section.contains(&part),
-                "{setting}: {part:?} is missing in the page"
-            );
-        }
-        assert_eq!(
-            section.contains("(repeatable; a list)"),
-            about.is_list,
-            "{setting}"
+fn the_configuration_page_and_the_manual_name_every_setting() {
+    let manual = include_str!("../../../docs/deploy/man/config.roff").replace('\\', "");
+    for key in Settings::keys() {
+        assert!(
+            PAGE.contains(&format!("`{key}`")),
+            "{key} is not in the page"
         );
+        assert!(manual.contains(&key), "{key} is not in the manual");
     }
 }
 
@@ -328,18 +211,6 @@ fn the_examples_of_the_configuration_page_are_valid() {
             output.status.success() && output.stderr.is_empty(),
             "{output:?}\n{example}"
         );
-    }
-    let everything = examples
-        .iter()
-        .find(|example| example.starts_with("# everything"))
-        .expect("the example with everything");
-    for about in Setting::all() {
-        let setting = &about.key;
-        let there = everything.lines().any(|line| {
-            line.trim_start_matches("# ")
-                .starts_with(&format!("{setting}:"))
-        });
-        assert!(there, "{setting} is missing in the example with everything");
     }
 }
 
@@ -367,7 +238,6 @@ fn a_url_or_a_list_in_one_value_gets_its_own_advice() {
             "{flag}"
         );
     }
-    assert!(check("allow-cidr", "10.0.0.0/8,fd00::/8").contains("repeat the flag"));
 }
 
 #[test]

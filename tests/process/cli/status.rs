@@ -97,23 +97,7 @@ fn only_a_terminal_gets_colours_and_only_if_they_are_wanted() {
 fn the_admin_port_is_taken_from_the_agents_configuration() {
     let dir = Directory::new();
     dir.write("c.yaml", &format!("admin: {}\n", admin("200 OK", STATUS)));
-    assert!(
-        dir.command("status")
-            .env("PRISMESH_CONFIG", "c.yaml")
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
-    let addr = admin("200 OK", STATUS).to_string();
-    assert!(
-        dir.command("peers")
-            .env("PRISMESH_ADMIN", addr)
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
+    assert!(dir.run("status --config c.yaml").status.success());
     let wildcard = format!("0.0.0.0:{}", admin("200 OK", STATUS).port());
     assert!(
         dir.run(&format!("peers --admin {wildcard}"))

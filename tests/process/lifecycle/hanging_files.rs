@@ -129,49 +129,15 @@ async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Res
 }
 
 #[tokio::test]
-async fn an_agent_waits_for_files_that_hang_at_its_start() -> Result<()> {
+async fn a_file_that_hangs_fails_the_start() -> Result<()> {
     if Need::Fuse.is_missing() {
         return Ok(());
     }
     let env = TestEnv::new().await?;
     let _dir = HangingDir::mount(&env.path("mount"))?;
-    let _apiserver = env.start_apiserver(11).await?;
-    set_link(&env.keyring(), &env.path("mount/keyring"))?;
-    let mut agent = env
-        .agent()
-        .endpoint(11)
-        .gossip(env.keyring())
-        .start_ready(&[11])
-        .await?;
-    agent
-        .wait_for_log(
-            &[
-                "WARN",
-                "gossip waits for its keyring",
-                "has not answered within",
-            ],
-            TIMEOUT,
-        )
-        .await?;
-    std::fs::remove_file(env.keyring())?;
-    env.create_keyring()?;
-    agent
-        .wait_for_log(&["gossip started"], START_TIMEOUT)
-        .await?;
-    agent.stop().await?;
-    // Without its configuration file the agent cannot serve, but it must exit on SIGTERM.
-    let mut agent = env
-        .agent()
-        .name("waiting")
-        .flag("--config", env.path("mount/agent.yaml"))
-        .spawn()?;
-    agent
-        .wait_for_log(&["WARN", "agent.yaml", "waiting for it"], START_TIMEOUT)
-        .await?;
-    sleep(millis(200)).await;
-    let begin = Instant::now();
-    agent.stop().await?;
-    ensure!(begin.elapsed() < allowed(secs(1)), "{:?}", begin.elapsed());
+    let agent = env.agent().gossip(env.path("mount/keyring"));
+    let log = agent.check_exits_with(2).await?;
+    ensure!(log.contains("has not answered within"), "{log}");
     Ok(())
 }
 
@@ -182,7 +148,7 @@ async fn a_file_that_changes_while_it_is_loaded_is_loaded_again() -> Result<()> 
     let file = env.path("agent.yaml");
     let text = |number: usize| {
         format!(
-            "static-endpoints:\n  - {}\nmax-connections: {}\n",
+            "static-endpoints:\n  - {}\nallow-cidrs: ['fd00::{}/128']\n",
             env.endpoint(11),
             100 + number
         )

@@ -9,12 +9,12 @@ async fn only_the_port_of_the_proxy_ends_the_start_if_it_is_in_use() -> Result<(
     let env = TestEnv::new().await?;
     let agent = env.agent();
     let _admin = TcpListener::bind(agent.admin)?;
-    let words = ["ERROR", &agent.admin.to_string(), "--admin (PRISMESH_ADMIN"];
+    let words = ["ERROR", &agent.admin.to_string(), "--admin ("];
     agent.spawn()?.wait_for_log(&words, START_TIMEOUT).await?;
     let agent = agent.node("second", 32);
     let _proxy = TcpListener::bind(agent.proxy)?;
     let output = agent.check_exits_with(1).await?;
-    let (addr, setting) = (agent.proxy.to_string(), "--listen (PRISMESH_LISTEN");
+    let (addr, setting) = (agent.proxy.to_string(), "--listen (");
     let errors = output
         .lines()
         .filter(|line| line.contains(&addr) && line.contains(setting));

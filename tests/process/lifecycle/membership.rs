@@ -1,5 +1,5 @@
-//! An agent follows the root service's files while its node joins, changes its role and leaves. The
-//! tests write these files themselves.
+//! An agent follows the root service's file while its node joins, changes its role and leaves. The
+//! tests write that file themselves.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -36,8 +36,8 @@ impl Node {
             .flag("--config", directory.join("agent.yaml"));
         let settings = json!({
             "cluster": CLUSTER,
-            "ca": env.ca.cert_file(),
-            "keyring": directory.join("keyring"),
+            "ca-data": fs::read_to_string(env.ca.cert_file())?,
+            "keyring-data": "",
             "gossip-listen": env.gossip_addr(HOST),
             "seeds": [env.gossip_addr(CONTROL_PLANE)],
         });
@@ -59,8 +59,9 @@ impl Node {
         self.write("agent.yaml", self.settings.to_string().as_bytes())
     }
 
-    fn write_keyring(&self, from: &Path) -> Result<()> {
-        self.write("keyring", &fs::read(from)?)
+    fn set_keyring(&mut self, from: &Path) -> Result<()> {
+        self.settings["keyring-data"] = fs::read_to_string(from)?.into();
+        Ok(())
     }
 
     /// Writes the settings, waits until the agent has ended by itself, and starts the next agent.
@@ -100,13 +101,13 @@ async fn a_worker_becomes_a_control_plane_node_and_a_worker_again() -> Result<()
     let cluster = GossipCluster::start().await?;
     let (env, [full, reader, _]) = (&cluster.env, cluster.keyrings()?);
     let mut node = Node::new(env)?;
-    node.write_keyring(&reader)?;
+    node.set_keyring(&reader)?;
     node.write_settings()?;
     let mut agent = node.manager.agent.start_ready(&[11]).await?;
     let mut clients = connect_nine(env, &agent).await?;
 
     let mut apiserver = env.start_apiserver(12).await?;
-    node.write_keyring(&full)?;
+    node.set_keyring(&full)?;
     node.settings["apiservers"] = json!([env.endpoint(12)]);
     node.restart(&mut agent).await?;
     wait_for_role(&cluster.control_plane, "control-plane").await?;
@@ -115,9 +116,8 @@ async fn a_worker_becomes_a_control_plane_node_and_a_worker_again() -> Result<()
         .wait_for_state(env.endpoint(12), "ready", START_TIMEOUT)
         .await?;
 
-    // The running agent would reject this keyring.
     apiserver.kill();
-    node.write_keyring(&reader)?;
+    node.set_keyring(&reader)?;
     node.settings["apiservers"] = json!([]);
     node.restart(&mut agent).await?;
     wait_for_role(&cluster.control_plane, "worker").await?;
@@ -139,13 +139,12 @@ async fn a_node_that_leaves_forgets_its_cluster() -> Result<()> {
     let (env, [_, reader, _]) = (&cluster.env, cluster.keyrings()?);
     let mut node = Node::new(env)?;
     node.settings["redirect"] = json!("localhost.:1");
-    node.write_keyring(&reader)?;
+    node.set_keyring(&reader)?;
     node.write_settings()?;
     let mut agent = node.manager.agent.start_ready(&[11]).await?;
     let _clients = connect_nine(env, &agent).await?;
     let state = env.path("node-state");
-    let files = ["ca-in-force", "learnt.json", "names"].map(|name| state.join(name));
-    let is_stored = async || files.iter().all(|file| file.exists());
+    let is_stored = async || state.join("learnt.json").exists();
     agent
         .wait_until("the state is stored", TIMEOUT, is_stored)
         .await?;
@@ -154,44 +153,42 @@ async fn a_node_that_leaves_forgets_its_cluster() -> Result<()> {
     agent.reload("reload failed").await?;
     env.check_serves(&agent).await?;
 
-    fs::remove_file(node.directory.join("keyring"))?;
-    node.settings = json!({"cluster": "none", "gossip-listen": "off"});
-    node.restart(&mut agent).await?;
+    node.settings = json!({"cluster": "none", "gossip-listen": "off", "ca-data": ""});
+    node.write_settings()?;
+    agent.process.signal(Signal::HUP)?;
+    ensure!(agent.process.wait_for_exit(TIMEOUT).await?.success());
+    agent.check_logged(0, &["handed over"])?;
+    let mut agent = node.manager.agent.start().await?;
     agent.reload(RELOADED).await?;
     ensure!(fs::read(state.join("running"))?.is_empty(), "a crash");
     // The old apiserver still runs, and had connections at the restart.
     ensure!(env.client(&agent, "/")?.get(secs(1)).await.is_err());
-    for file in files {
-        ensure!(!file.exists(), "{} is left", file.display());
-    }
     Ok(())
 }
 
 #[tokio::test]
-async fn keyring_and_token_of_the_root_service_may_be_missing() -> Result<()> {
+async fn gossip_starts_when_the_cluster_gets_keys() -> Result<()> {
     let env = TestEnv::new().await?;
     let mut node = Node::new(&env)?;
-    node.settings["probe-token-file"] = json!(node.directory.join("probe-token"));
     node.write_settings()?;
-    let builder = node.manager.agent.clone().after_shell("true");
-    let mut agent = builder.start().await?;
-    agent.reload(RELOADED).await?;
-    agent.stop().await?;
-    let mut agent = builder.start().await?;
-    agent.check_logged(2, &["INFO", "gossip waits for its keyring"])?;
-    let mut check = lab::process::command(&env.prismesh);
-    lab::process::output(check.args(["config", "check"]).args(builder.settings()))?;
-
+    let mut agent = node.manager.agent.start().await?;
+    agent.check_logged(1, &["INFO", "gossip waits for its keyring"])?;
     env.create_keyring()?;
-    node.write_keyring(&env.keyring())?;
-    node.write("probe-token", b"a.token")?;
-    agent.reload("gossip started").await?;
+    node.set_keyring(&env.keyring())?;
+    node.write_settings()?;
+    agent.reload("gossip started").await
+}
 
-    fs::remove_file(node.directory.join("keyring"))?;
-    fs::remove_file(node.directory.join("probe-token"))?;
+#[tokio::test]
+async fn a_setting_that_needs_a_restart_applies_by_a_handover() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let mut node = Node::new(&env)?;
     node.settings["static-endpoints"] = json!([env.endpoint(11)]);
     node.write_settings()?;
-    agent.reload(RELOADED).await?;
-    agent.wait_for_endpoint(env.endpoint(11), TIMEOUT).await?;
-    agent.check_logged(0, &["ERROR"])
+    let mut agent = node.manager.agent.start_ready(&[11]).await?;
+    let mut clients = connect_nine(&env, &agent).await?;
+    node.settings["max-connections"] = json!("100");
+    node.restart(&mut agent).await?;
+    check_all_kept(&mut clients, &agent).await
 }

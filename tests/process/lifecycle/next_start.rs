@@ -1,15 +1,14 @@
-//! What a running agent survives, its next start survives too, except for a wrong setting. Each
+//! What a running agent survives, its next start survives too, except for a wrong configuration. Each
 //! test breaks one file, port or address at a time, and starts a worker again that knows its
 //! apiserver only from gossip.
 
 use std::fs::{self, Permissions};
 use std::net::{TcpListener, UdpSocket};
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use lab::netns::run;
 use lab::service_manager::ServiceManager;
-use rustix::process::Signal;
 use tokio::net::TcpSocket;
 
 use crate::commands::doctor::{checks, expect};
@@ -22,7 +21,7 @@ const TOKEN: &str = "a.secret.token";
 
 struct Setup {
     env: TestEnv,
-    apiserver: Process,
+    _apiserver: Process,
     control_plane: Agent,
     worker: AgentBuilder,
 }
@@ -47,19 +46,12 @@ impl Setup {
             .flag("--config", env.write("config.yaml", config)?);
         let setup = Setup {
             env,
-            apiserver,
+            _apiserver: apiserver,
             control_plane,
             worker,
         };
         let mut agent = setup.worker.start_ready(&[11]).await?;
         setup.env.check_serves(&agent).await?;
-        let is_stored = async || {
-            let state = |name| setup.env.path("worker-state").join(name).exists();
-            state("ca-in-force")
-        };
-        agent
-            .wait_until("the state is stored", TIMEOUT, is_stored)
-            .await?;
         gossip_cluster::wait_until_cached(&setup.env, 11).await?;
         agent.stop().await?;
         Ok(setup)
@@ -85,22 +77,6 @@ impl Setup {
         agent.check_note(text).await?;
         ensure!(agent.metric(gauge).await? == 1.0, "{gauge} is not 1");
         Ok(())
-    }
-
-    /// Damages a file, and repairs it while the restarted worker runs.
-    async fn check_file(&self, name: &str, damage: Damage, gauge: &str) -> Result<()> {
-        let (path, kept) = (self.env.path(name), self.env.path("kept"));
-        fs::copy(&path, &kept)?;
-        damage(&path)?;
-        let check = async {
-            let mut agent = self.restart(&self.worker).await?;
-            self.check_reported(&agent, name, gauge).await?;
-            let _ = fs::remove_dir(&path);
-            fs::rename(&kept, &path)?;
-            agent.process.signal(Signal::HUP)?;
-            check_recovers(&agent).await
-        };
-        check.await.with_context(|| format!("with a broken {name}"))
     }
 }
 
@@ -136,90 +112,30 @@ fn set_mode(path: &Path, mode: u32) -> std::io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-type Damage = fn(&Path) -> std::io::Result<()>;
-const DELETE: Damage = |path| fs::remove_file(path);
-/// Not even root can read a link to itself.
-const MAKE_UNREADABLE: Damage = |path| DELETE(path).and_then(|()| symlink(path, path));
-const EMPTY: Damage = |path| fs::write(path, "");
-const GARBLE: Damage = |path| fs::write(path, b"[ \xff\n");
-const MAKE_DIRECTORY: Damage = |path| DELETE(path).and_then(|()| fs::create_dir(path));
-const DOUBLE: Damage = |path| fs::write(path, fs::read(path)?.repeat(2));
-const OPEN: Damage = |path| set_mode(path, 0o644);
-
 #[tokio::test]
-async fn a_wrong_configuration_file_fails_a_later_start_too() -> Result<()> {
-    let setup = Setup::start(no_settings).await?;
-    DOUBLE(&setup.env.path("config.yaml"))?;
-    setup.worker.check_exits_with(2).await.map(drop)
-}
-
-#[tokio::test]
-async fn the_last_good_ca_verifies_endpoints_while_the_file_is_broken() -> Result<()> {
-    let setup = Setup::start(no_settings).await?;
-    for damage in [DELETE, MAKE_UNREADABLE, MAKE_DIRECTORY, EMPTY, GARBLE] {
-        setup
-            .check_file("trusted.crt", damage, "prismesh_ca_unreadable")
-            .await?;
+async fn a_wrong_file_fails_a_later_start_too() -> Result<()> {
+    let setup = Setup::start(with_token).await?;
+    for name in ["config.yaml", "trusted.crt", "reader", "token"] {
+        let content = fs::read(setup.env.path(name))?;
+        setup.env.write(name, "[ wrong")?;
+        setup.worker.check_exits_with(2).await.context(name)?;
+        setup.env.write(name, content)?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn the_last_good_ca_rejects_nothing_and_a_valid_file_wins() -> Result<()> {
+async fn the_cached_endpoints_are_used_with_another_keyring() -> Result<()> {
     let mut setup = Setup::start(no_settings).await?;
-    let (env, file) = (&setup.env, setup.env.path("trusted.crt"));
-    // The cluster is set up anew.
-    setup.apiserver.kill();
-    let (new_ca, _apiserver) = env.start_foreign_apiserver(12).await?;
-    DELETE(&file)?;
-    let mut agent = setup.worker.clone().endpoint(12).start().await?;
-    let has_answered = async || {
-        let upstream = agent.upstream(env.endpoint(12)).await.ok().flatten();
-        upstream.is_some_and(|upstream| upstream["rtt_ms"].is_number())
-    };
-    agent
-        .wait_until("a probe has ended", TIMEOUT, has_answered)
-        .await?;
-    let client = lab::client::Client::new(agent.proxy, "/", &new_ca.cert_file(), None)?;
-    client.get(TIMEOUT).await.with_context(|| agent.log())?;
-    // The same certificates as in the copy do reject when they come from the file.
-    for (ca, state) in [(&env.ca, "down"), (&new_ca, "ready")] {
-        fs::copy(ca.cert_file(), &file)?;
-        agent.reload("configuration reloaded").await?;
-        agent
-            .wait_for_state(env.endpoint(12), state, TIMEOUT)
-            .await?;
-    }
-    Ok(())
-}
-
-#[tokio::test]
-async fn the_cached_endpoints_are_used_without_the_keyring() -> Result<()> {
-    let mut setup = Setup::start(no_settings).await?;
-    let waiting = "prismesh_waiting{for=\"keyring\"}";
-    for damage in [DELETE, MAKE_UNREADABLE, MAKE_DIRECTORY, EMPTY, GARBLE, OPEN] {
-        setup.check_file("reader", damage, waiting).await?;
-    }
     setup.control_plane.process.kill();
-    DELETE(&setup.env.path("reader"))?;
+    fs::remove_file(setup.env.path("reader"))?;
     setup.env.create_keyring_at(&setup.env.path("reader"))?;
     setup.restart(&setup.worker).await.map(drop)
 }
 
 #[tokio::test]
-async fn probes_do_without_broken_credentials() -> Result<()> {
-    let waiting = "prismesh_waiting{for=\"probe_credentials\"}";
-    let setup = Setup::start(with_token).await?;
-    for damage in [EMPTY, DELETE] {
-        setup.check_file("token", damage, waiting).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test]
 async fn the_state_directory_holds_no_secret() -> Result<()> {
     let setup = Setup::start(with_token).await?;
-    setup.check_file("token", GARBLE, DEGRADED).await?;
     let keyring = fs::read_to_string(setup.env.path("reader"))?;
     let key = keyring.trim().rsplit(':').next().context("a key")?;
     for file in fs::read_dir(setup.env.path("worker-state"))? {
@@ -234,27 +150,11 @@ async fn the_state_directory_holds_no_secret() -> Result<()> {
 }
 
 #[tokio::test]
-async fn no_single_file_of_the_state_directory_is_needed() -> Result<()> {
-    let mut setup = Setup::start(no_settings).await?;
-    let (state, kept) = (setup.env.path("worker-state"), setup.env.path("kept"));
-    for name in ["learnt.json", "started", "ca-in-force"] {
-        // Only gossip can replace the learnt addresses.
-        if name == "started" {
-            setup.control_plane.process.kill();
-        }
-        for damage in [DELETE, GARBLE] {
-            let path = state.join(name);
-            fs::copy(&path, &kept)?;
-            damage(&path)?;
-            setup.restart(&setup.worker).await.context(name)?;
-            fs::rename(&kept, &path)?;
-        }
-    }
-    set_mode(&state, 0o777)?;
-    let agent = setup.restart(&setup.worker).await?;
-    setup
-        .check_reported(&agent, "written by others", DEGRADED)
-        .await
+async fn a_damaged_state_directory_does_not_fail_a_start() -> Result<()> {
+    let setup = Setup::start(no_settings).await?;
+    setup.env.write("worker-state/learnt.json", b"[ \xff")?;
+    set_mode(&setup.env.path("worker-state"), 0o777)?;
+    setup.restart(&setup.worker).await.map(drop)
 }
 
 #[tokio::test]

@@ -9,13 +9,9 @@ use lab::client::Client;
 use lab::status::admin_page;
 use lab::watcher::Watcher;
 use prismesh::internal::agent::Sockets;
-use prismesh::internal::agent::policy_engine::PolicyEngine;
-use prismesh::internal::agent::process::{self, StartError};
-use prismesh::internal::config::{Config, Snapshot, Sources};
+use prismesh::internal::config::Sources;
 use prismesh::internal::engine::event::{ProbeRequest, ProbeResult};
-use prismesh::internal::engine::{Effect, Engine, Event, Moment};
-use prismesh::internal::service::Inherited;
-use prismesh::internal::world::real::{Files, SystemClock};
+use prismesh::internal::world::real::SystemClock;
 use prismesh::internal::world::{
     BoxFuture, DatagramSocket, Listener, Lookup, PingHandshake, Prober, Received, Resolver, Stream,
     World,
@@ -112,17 +108,6 @@ impl Resolver for OneAddress {
                 complete: true,
             })
         })
-    }
-}
-
-impl PolicyEngine for Panicking<Engine> {
-    fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
-        self.1.check("the engine");
-        self.0.handle(now, event)
-    }
-
-    fn inner(&self) -> &Engine {
-        &self.0
     }
 }
 
@@ -369,42 +354,6 @@ async fn an_accept_loop_survives_one_panic_and_many_end_the_agent() -> Result<()
     ensure!(
         agent.healthy().await.is_err(),
         "the watchdog would still be notified"
-    );
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_panic_of_the_engine_ends_the_process_with_its_reason() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let _apiserver = env.start_apiserver(11).await?;
-    let sources = sources(&env)?;
-    let files = Arc::new(Snapshot::new(Arc::new(Files)));
-    let loaded = Config::load(&sources, &*files).await?;
-    let engine = PanicSwitch::default();
-    let switch = engine.clone();
-    tokio::spawn(async move {
-        sleep(secs(1)).await;
-        switch.set(true);
-    });
-    let wrap_engine =
-        |inner| -> Box<dyn PolicyEngine> { Box::new(Panicking::<Engine>(inner, engine)) };
-    let run = process::run(
-        loaded,
-        files,
-        sources,
-        Inherited::default(),
-        process::Signals::new()?,
-        wrap_engine,
-    );
-    let result = timeout(START_TIMEOUT, run)
-        .await
-        .context("it does not end")?;
-    let Err(StartError::Ended(reason)) = result else {
-        anyhow::bail!("{result:?}")
-    };
-    ensure!(
-        reason.contains("the engine's driver has ended: panicked: the engine panics"),
-        "{reason}"
     );
     Ok(())
 }

@@ -274,44 +274,12 @@ async fn a_failed_reload_is_repeated_until_it_succeeds() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_new_ca_is_used_even_if_another_file_is_invalid() -> Result<()> {
+async fn nothing_applies_of_a_change_that_needs_a_restart() -> Result<()> {
     let mut setup = Setup::start().await?;
-    let dir = setup.env.dir().to_owned();
-    std::fs::set_permissions(setup.env.keyring(), std::fs::Permissions::from_mode(0o644))?;
-    setup.agent.reload(FAILED).await?;
-    // The old CA stays in the file, so verified endpoints stay verified.
-    let before = std::fs::read_to_string(trusted(&setup.env))?;
-    let next = Ca::create(&dir, "next")?;
-    std::fs::write(
-        trusted(&setup.env),
-        before + &std::fs::read_to_string(next.cert_file())?,
-    )?;
+    let config = config(&setup.env, &[12], "max-connections: 7\n");
     setup
-        .agent
-        .wait_for_log(&["CA was loaded again"], START_TIMEOUT)
+        .configure(&config, "`max-connections` needs a restart")
         .await?;
-    setup.agent.check_logged(0, &[RELOADED])?;
-    setup
-        .agent
-        .wait_for_state(setup.env.endpoint(11), "ready", TIMEOUT)
-        .await?;
-    setup.check_watch_undisturbed().await
-}
-
-#[tokio::test]
-async fn a_setting_that_needs_a_restart_is_named_and_keeps_its_value() -> Result<()> {
-    let mut setup = Setup::start().await?;
-    let config = config(
-        &setup.env,
-        &[11],
-        "max-connections: 7\napiservers: [\"10.0.0.1:6443\"]\n",
-    );
-    setup.configure(&config, RELOADED).await?;
-    for setting in ["max-connections", "apiservers", "local-apiserver"] {
-        setup
-            .agent
-            .check_logged(1, &["WARN", "restart", &format!("\"{setting}\"")])?;
-    }
-    ensure!(setup.agent.status().await?["role"] == "worker");
+    ensure!(setup.agent.does_not_know(setup.env.endpoint(12)).await);
     setup.check_watch_undisturbed().await
 }

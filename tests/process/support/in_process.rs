@@ -8,11 +8,11 @@ use lab::status::{Status, metric};
 use lab::subnet::{ADMIN_PORT, PROXY_PORT};
 use prismesh::internal::agent::policy_engine::PolicyEngine;
 use prismesh::internal::agent::{Agent, Sockets};
-use prismesh::internal::config::{Config, Sources};
+use prismesh::internal::config::Sources;
 use prismesh::internal::engine::Engine;
 use prismesh::internal::gossip::Keyring;
 use prismesh::internal::names::SystemResolver;
-use prismesh::internal::probe::{PreviousCa, TlsProber, Trust};
+use prismesh::internal::probe::{TlsProber, Trust};
 use prismesh::internal::world::real::{
     Files, RealDatagram, RealDatagramSocket, RealListener, RealNet,
 };
@@ -58,10 +58,10 @@ impl InProcessAgent {
         replace: impl FnOnce(World, Sockets) -> (World, Sockets),
         wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
     ) -> Result<InProcessAgent> {
-        let config = Config::load(sources, &Files).await?.config;
+        let config = sources.load(&Files).await?;
         let keyring = Keyring::parse(&Files.read(&env.keyring(), 4096).await?)?;
         let (clock, net, store) = (Clock::start(), Arc::new(RealNet), Arc::new(Files));
-        let trust = Trust::load(store.clone(), wall.clone(), &config, PreviousCa::Never).await?;
+        let trust = Trust::new(wall.clone(), &config)?;
         let world = World {
             datagram: Arc::new(RealDatagram),
             net: net.clone(),

@@ -248,51 +248,11 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
         .await?;
     ensure!(watchers.iter().all(is_undisturbed), "{}", agent.log());
     agent.check_ready(env.endpoint(11)).await?;
-    wait_until("the use of a CA is recorded", TIMEOUT, async || {
-        env.path("agent-state/ca-in-force").exists()
-    })
-    .await?;
-    agent.process.kill();
-    // If the CA was used before and cannot be read at the next start, only configured endpoints are
-    // used.
+    // A CA that vanishes stays in force.
     std::fs::remove_file(&ca)?;
-    std::os::unix::fs::symlink(&ca, &ca)?;
-    let agent = builder.start().await?;
-    agent
-        .wait_for_log(&["ERROR", "/etc/kubernetes/pki/ca.crt"], TIMEOUT)
-        .await?;
-    std::fs::remove_file(&ca)?;
-    std::fs::copy(env.ca.cert_file(), &ca)?;
-    agent
-        .wait_for_state(env.endpoint(11), "ready", secs(8))
-        .await?;
-    agent
-        .wait_for_state(env.endpoint(12), "down", TIMEOUT)
-        .await?;
-    agent.check_no_panic().await
-}
-
-#[tokio::test]
-async fn a_default_ca_that_appears_is_used_although_another_file_is_invalid() -> Result<()> {
-    if Need::Namespaces.is_missing() {
-        return Ok(());
-    }
-    let setup = Setup::start().await?;
-    let (env, file) = (&setup.env, setup.env.path("agent.yaml"));
-    write_allowed_networks(&file, &[])?;
-    let (agent, ca) = with_own_etc(env, setup.agent())?;
-    let mut agent = agent
-        .flag("--config", &file)
-        .endpoints(&[11, 12])
-        .start_ready(&[11, 12])
-        .await?;
-    std::fs::write(&file, "[")?;
-    std::fs::copy(env.ca.cert_file(), &ca)?;
     agent.reload("reload failed").await?;
-    agent
-        .wait_for_state(env.endpoint(12), "down", TIMEOUT)
-        .await?;
-    env.check_serves(&agent).await
+    ensure!(agent.state(env.endpoint(12)).await == "down");
+    agent.check_no_panic().await
 }
 
 /// Writes a configuration file with these networks in `allow-cidrs`.

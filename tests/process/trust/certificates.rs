@@ -8,8 +8,6 @@ use serde_json::Value;
 use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent};
 use crate::support::*;
 
-/// The agent checks every 5 s whether a missing CA file exists.
-const CA_TIMEOUT: Duration = secs(8);
 const END_OF_CERTIFICATE: &str = "-----END CERTIFICATE-----\n";
 
 fn prepared_certificate(kind: &str) -> PathBuf {
@@ -187,13 +185,6 @@ impl RogueSetup {
         })
     }
 
-    /// A worker without a CA.
-    fn worker(&self) -> AgentBuilder {
-        gossip_agent(&self.env, "worker", WORKER)
-            .without_flag("--ca")
-            .endpoint(11)
-    }
-
     /// Checks that the configured apiserver serves all clients, and that the other one receives
     /// neither clients nor a token.
     async fn check_rogue_is_unused(&self, agent: &Agent) -> Result<()> {
@@ -226,76 +217,13 @@ impl RogueSetup {
 }
 
 #[tokio::test]
-async fn until_the_ca_exists_only_configured_endpoints_are_used() -> Result<()> {
+async fn a_server_of_another_ca_gets_neither_clients_nor_the_token() -> Result<()> {
     let setup = RogueSetup::start().await?;
-    let (env, ca) = (&setup.env, setup.env.path("late.crt"));
-    let agent = with_token(env, setup.worker().flag("--ca", &ca))?
-        .start()
-        .await?;
-    agent
-        .wait_for_log(&["ERROR", &ca.display().to_string()], TIMEOUT)
-        .await?;
-    ensure!(agent.metric("prismesh_ca_missing").await? == 1.0);
-    agent.check_note("late.crt").await?;
-    setup.check_rogue_is_unused(&agent).await?;
-    let output = setup.apiserver.output();
-    ensure!(
-        count_requests(&setup.apiserver).1 == 0,
-        "the token was sent without a CA:\n{output}"
-    );
-    std::fs::copy(env.ca.cert_file(), &ca)?;
-    agent
-        .wait_for_state(env.endpoint(11), "ready", CA_TIMEOUT)
-        .await?;
-    agent
-        .wait_for_state(env.endpoint(12), "down", TIMEOUT)
-        .await?;
-    agent
-        .wait_for_metric("prismesh_ca_missing", TIMEOUT, |missing| missing == 0.0)
-        .await?;
-    wait_until("the token is sent", TIMEOUT, async || {
-        count_requests(&setup.apiserver).1 > 0
-    })
-    .await?;
-    setup.check_rogue_is_unused(&agent).await?;
-    agent.check_no_panic().await
-}
-
-#[tokio::test]
-async fn a_ca_that_is_missing_after_a_restart_admits_no_other_endpoint() -> Result<()> {
-    let setup = RogueSetup::start().await?;
-    let ca = setup.env.path("trusted.crt");
-    std::fs::copy(setup.env.ca.cert_file(), &ca)?;
-    let mut agent = setup.worker().flag("--ca", &ca).start_ready(&[11]).await?;
-    let marker = setup.env.path("worker-state/ca-in-force");
-    wait_until("the use of a CA is recorded", TIMEOUT, async || {
-        marker.exists()
-    })
-    .await?;
-    agent.process.kill();
-    for case in ["missing", "unreadable", "a directory", "not configured"] {
-        match case {
-            "missing" => std::fs::remove_file(&ca)?,
-            // Not even root can read a link to itself.
-            "unreadable" => std::os::unix::fs::symlink(&ca, &ca)?,
-            "a directory" => std::fs::remove_file(&ca).and_then(|()| std::fs::create_dir(&ca))?,
-            _ => {}
-        }
-        let agent = if case == "not configured" {
-            setup.worker()
-        } else {
-            setup.worker().flag("--ca", &ca)
-        };
-        let mut agent = agent.name(case).start().await.context(case)?;
-        agent
-            .wait_for_log(&["ERROR", "CA"], TIMEOUT)
-            .await
-            .context(case)?;
-        setup.check_rogue_is_unused(&agent).await.context(case)?;
-        agent.check_no_panic().await?;
-        agent.process.kill();
-    }
-    Ok(())
+    let worker = gossip_agent(&setup.env, "worker", WORKER).endpoint(11);
+    let agent = with_token(&setup.env, worker)?.start().await?;
+    let is_sent = async || count_requests(&setup.apiserver).1 > 0;
+    wait_until("the token is sent", TIMEOUT, is_sent).await?;
+    setup.check_rogue_is_unused(&agent).await
 }
 
 #[tokio::test]

@@ -227,96 +227,6 @@ fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<(
     Ok(())
 }
 
-#[test]
-fn a_state_directory_that_others_can_write_is_rejected() -> Result<()> {
-    if Need::Root.is_missing() {
-        return Ok(());
-    }
-    let shared = SharedDir::create()?;
-    let keyring = shared.create_keyring("keyring", (ROOT, USER, 0o640))?;
-    let cases = [
-        (USER, (USER, USER, 0o700), true),
-        (USER, (USER, USER, 0o775), true),
-        (USER, (ROOT, USER, 0o2775), true),
-        (ROOT, (ROOT, ROOT, 0o755), true),
-        (USER, (USER, USER, 0o777), false),
-        (USER, (ROOT, ROOT, 0o1777), false),
-        (USER, (OTHER, USER, 0o770), false),
-        (USER, (USER, USER, 0o702), false),
-        (ROOT, (USER, USER, 0o700), true),
-    ];
-    for (number, (user, access, expected)) in cases.into_iter().enumerate() {
-        let state = shared.path(&format!("state-{number}"));
-        fs::create_dir(&state)?;
-        set_access(&state, access)?;
-        let (accepted, errors) = shared.check_config(user, &keyring, &state)?;
-        ensure!(
-            accepted == expected,
-            "user {user}, state directory {access:?}: {errors}"
-        );
-        ensure!(
-            expected || errors.contains(&state.display().to_string()),
-            "the error does not name the directory: {errors}"
-        );
-    }
-    let link = shared.path("link-to-state");
-    symlink(shared.path("state-0"), &link)?;
-    lchown(&link, Some(OTHER), Some(OTHER))?;
-    ensure!(
-        !shared.check_config(USER, &keyring, &link)?.0,
-        "a link of another user is accepted"
-    );
-    Ok(())
-}
-
-/// `sudo prismesh config check` reports what the service would report.
-#[test]
-fn root_checks_a_configuration_as_the_owner_of_the_state_directory() -> Result<()> {
-    if Need::Root.is_missing() {
-        return Ok(());
-    }
-    let shared = SharedDir::create()?;
-    let state = shared.path("state");
-    fs::create_dir(&state)?;
-    let note = format!("note: checking as user {USER}, which runs the service");
-    let cases = [
-        ((ROOT, USER, 0o640), 0o700, "keyring-0", None),
-        ((USER, USER, 0o600), 0o700, "keyring-1", None),
-        (
-            (ROOT, ROOT, 0o600),
-            0o700,
-            "keyring-2",
-            Some("cannot be read: permission denied"),
-        ),
-        (
-            (OTHER, USER, 0o640),
-            0o700,
-            "keyring-3",
-            Some("belongs to user"),
-        ),
-        (
-            (ROOT, USER, 0o640),
-            0o702,
-            "keyring-4",
-            Some("can be written by others"),
-        ),
-    ];
-    for (keyring, mode, name, problem) in cases {
-        set_access(&state, (USER, USER, mode))?;
-        let keyring = shared.create_keyring(name, keyring)?;
-        let (accepted, errors) = shared.check_config(ROOT, &keyring, &state)?;
-        ensure!(
-            accepted == problem.is_none() && errors.contains(&note),
-            "{name}: {errors}"
-        );
-        ensure!(
-            problem.is_none_or(|problem| errors.contains(problem)),
-            "{name}: {errors}"
-        );
-    }
-    Ok(())
-}
-
 /// The link was created while other users could write the directory.
 #[tokio::test]
 async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Result<()> {
@@ -328,13 +238,14 @@ async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Resu
     let (state, target) = (shared.path("state"), shared.path("target"));
     fs::create_dir(&state)?;
     fs::write(&target, "precious\n")?;
-    let link = state.join("ca-in-force");
+    let link = state.join("names");
     symlink(&target, &link)?;
     lchown(&link, Some(OTHER), Some(OTHER))?;
     let keyring = shared.create_keyring("keyring", (ROOT, ROOT, 0o600))?;
     let agent = env
         .agent()
         .set_flag("--state-dir", &state)
+        .flag("--load-balancer", "localhost:1")
         .gossip(keyring)
         .start()
         .await?;
@@ -367,6 +278,7 @@ async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Resul
         .endpoint(11)
         .set_flag("--ca", ca)
         .set_flag("--state-dir", &state)
+        .flag("--load-balancer", "localhost:1")
         .gossip(keyring);
     let as_user = format!(r#"exec setpriv --reuid {USER} --regid {USER} --clear-groups "$0" "$@""#);
     let agent = agent

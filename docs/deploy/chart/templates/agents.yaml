@@ -12,6 +12,7 @@ kind: ConfigMap
 data:
   config.yaml: |
     {{- with .Values.config }}{{ toYaml . | nindent 4 }}{{ end }}
+    admin: "{{ $adminHost }}:{{ .Values.adminPort }}"
     hosts-fallback: {{ .Values.hostsFallback }}
     state-dir: /var/lib/prismesh/{{ $user }}
 {{- range $role := list "core" "worker" }}
@@ -29,8 +30,8 @@ spec:
     metadata:
       annotations:
         kubectl.kubernetes.io/default-container: prismesh
-        # Some settings need a restart.
-        checksum/config: {{ toYaml $.Values.config | sha256sum | quote }}
+        # A change of the settings causes a rollout.
+        checksum/config: {{ toYaml (list $.Values.config $adminHost) | sha256sum | quote }}
       labels:
         {{- include "prismesh.labels" $ | nindent 8 }}
         app.kubernetes.io/component: {{ $role }}
@@ -66,6 +67,7 @@ spec:
             - /prismesh
             - root-service
             - --user={{ $user }}
+            - --node=$(NODE)
             - --secret={{ $.Release.Name }}-chart
             {{- range $flag, $isSet := dict "core" (eq $role "core") "pods" $.Values.pods "no-redirect" (not $.Values.redirect) "dedicated-port" (and $.Values.redirect $.Values.dedicatedPort) }}
             {{- if $isSet }}
@@ -73,10 +75,8 @@ spec:
             {{- end }}
             {{- end }}
           env:
-            - name: PRISMESH_NODE
+            - name: NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - name: PRISMESH_ADMIN
-              value: "{{ $adminHost }}:{{ $.Values.adminPort }}"
           terminationMessagePolicy: FallbackToLogsOnError
           # The agent cannot start before its files exist.
           startupProbe:
@@ -91,7 +91,8 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW{{ if $.Values.pods }}, SYS_ADMIN{{ end }}]}
           volumeMounts:
-            - {name: config, mountPath: /etc/prismesh, readOnly: true}
+            # kubelet does not update a subPath, so a change cannot restart all agents at once.
+            - {name: config, mountPath: /etc/prismesh/config.yaml, subPath: config.yaml, readOnly: true}
             - {name: root-service, mountPath: /var/lib/prismesh-root}
             - {name: state, mountPath: /var/lib/prismesh}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
@@ -105,14 +106,7 @@ spec:
         - name: prismesh
           image: {{ include "prismesh.image" $ }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          command: [/prismesh, run]
-          env:
-            - name: PRISMESH_CONFIG
-              value: /var/lib/prismesh-root/agent.yaml
-            - name: PRISMESH_NODE
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - name: PRISMESH_ADMIN
-              value: "{{ $adminHost }}:{{ $.Values.adminPort }}"
+          command: [/prismesh, run, --config=/var/lib/prismesh-root/agent.yaml]
           ports:
             - {name: admin, containerPort: {{ $.Values.adminPort }}}
           startupProbe:
@@ -137,7 +131,6 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: config, mountPath: /etc/prismesh, readOnly: true}
             - {name: root-service, mountPath: /var/lib/prismesh-root, readOnly: true}
             - {name: state, mountPath: /var/lib/prismesh}
       volumes:

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use prismesh::internal::agent::{Agent, CaStatus, Handover, Sockets};
-use prismesh::internal::config::{Config, Sources};
+use prismesh::internal::agent::{Agent, Handover, Sockets};
+use prismesh::internal::config::Sources;
 use prismesh::internal::gossip::Keyring;
 use prismesh::internal::world::{Clock, Datagram, Net, World};
 use tokio::sync::mpsc;
@@ -87,10 +87,9 @@ impl Service {
             file: Some(PathBuf::from(CONFIG)),
             ..Sources::default()
         };
-        let loaded = Config::load(&sources, &host).await;
+        let loaded = sources.load(&host).await;
         let config = loaded
-            .context("prismesh rejects the file that the cluster's names and `config` make")?
-            .config;
+            .context("prismesh rejects the file that the cluster's names and `config` make")?;
         let mut sockets = Sockets {
             proxy: vec![Net::listen(&host, PROXY).await?],
             admin: None,
@@ -121,11 +120,6 @@ impl Service {
         if let Some(handover) = handover {
             agent.take_over(handover).await;
         }
-        let ca = CaStatus {
-            in_force: true,
-            problem: None,
-        };
-        agent.set_trust(ca, false).await;
         if agent.config().steer_pods.is_some() {
             tokio::spawn(root_service::serve(host, agent.pod_orders()));
         }

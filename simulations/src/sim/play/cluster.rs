@@ -94,8 +94,9 @@ impl LiveCluster {
         let gossip_address = |seed| SocketAddr::new(address(seed), GOSSIP_PORT);
         let mut shared = json!({
             "cluster": "simulated",
-            "keyring": "/etc/prismesh/keyring",
-            "ca": "/etc/kubernetes/pki/ca.crt",
+            // Agents get their keys with their sockets, and the model decides about certificates.
+            "keyring-data": "",
+            "ca-data": "",
             "listen": [PROXY],
             "seeds": Vec::from_iter(cluster.seed_machines()?.into_iter().map(gossip_address)),
         });

@@ -105,7 +105,7 @@ k0s() {
     enable_nodes_with
     # As after a reboot, before k0s has started.
     on cp-2 'rm -r /run/k0s; systemctl reload prismesh'
-    on cp-2 test -e $state/keyring
+    quietly keyring_of cp-2
     outlasts_load_balancer worker-1 cp-2
 }
 

@@ -77,7 +77,7 @@ short-list() {
 is_still_a_member() {
     on worker-1 "systemctl restart prismesh-root; systemctl reload prismesh"
     becomes worker-1 "$@"
-    on worker-1 test -e $state/keyring
+    quietly keyring_of worker-1
 }
 
 membership() {

@@ -57,7 +57,7 @@ roles() {
     fails_with --service-account-key on cp-2 prismesh enable --admin-kubeconfig /shared/admin.conf
     becomes cp-2 degraded --service-account-key
     [[ $(secret_data) == "$before" ]]
-    diff <(on cp-1 prismesh key reader $state/keyring) <(on cp-2 cat $state/keyring)
+    diff <(keyring_of cp-1 | on cp-1 'cat >/run/keys; prismesh key reader /run/keys' | grep ^prismesh-) <(keyring_of cp-2)
     step "With the signing key, the node gets the full keyring without another enable"
     put cp-2 /etc/kubernetes/pki/sa.key <sa.key
     within 60 has_keyring cp-2 full
@@ -122,4 +122,4 @@ is_repaired_after() {
     [[ $(keyrings) == "$before" ]]
 }
 
-keyrings() { for node in $nodes; do on "$node" cat $state/keyring; done; }
+keyrings() { for node in $nodes; do keyring_of "$node"; done; }

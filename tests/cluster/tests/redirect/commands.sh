@@ -113,7 +113,7 @@ secret() {
     step "The Secret does not reveal the full keyring, and a kubelet can only read it"
     local kubelet="kubectl --kubeconfig /etc/kubernetes/kubelet.conf -n kube-system" key
     on worker-1 "$kubelet get secret prismesh -o json" | jq -r '.data[] | @base64d' >secret
-    keys() { on "$1" cat /var/lib/prismesh-root/keyring | grep -v '^#' | grep -oE '[A-Za-z0-9+/_-]{40,}' | sort -u; }
+    keys() { keyring_of "$1" | grep -v '^#' | grep -oE '[A-Za-z0-9+/_-]{40,}' | sort -u; }
     keys cp-1 >full-keys
     keys worker-1 >reader-keys
     grep -vxFf reader-keys full-keys >signing-keys
@@ -146,7 +146,7 @@ at-rest() {
     diff <(echo "$before") <(requests)
 }
 
-key_ids() { on "$1" prismesh key list /var/lib/prismesh-root/keyring | awk '{ print $1 }' | xargs; }
+key_ids() { keyring_of "$1" | on "$1" 'cat >/run/keys; prismesh key list /run/keys' | awk '{ print $1 }' | xargs; }
 
 has_keys() { [[ $2 && $(key_ids "$1") == "$2" ]]; }
 

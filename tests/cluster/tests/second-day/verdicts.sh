@@ -14,7 +14,7 @@ verdicts() {
     within 30 cluster_says '^All right'
 
     step "A worker's root service is frozen, and its agent rejects the keyring"
-    on worker-1 'systemctl kill --signal STOP prismesh-root; echo damaged >/var/lib/prismesh-root/keyring'
+    on worker-1 'systemctl kill --signal STOP prismesh-root; sed -i "s/^keyring-data: .*/keyring-data: damaged/" /var/lib/prismesh-root/agent.yaml'
     within 20 has_verdict worker-1 degraded 'rejected.*keyring'
     within 15 cluster_says '1 node degraded'
     within 40 prints 'has not checked' on worker-1 prismesh status --json

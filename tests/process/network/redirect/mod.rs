@@ -399,11 +399,7 @@ fn an_edit_that_could_break_the_next_start_never_reaches_the_agent() -> Result<(
         let node = Node::new(LOAD_BALANCER).await?;
         let once = ["root-service", "--once", "--user", &USER.to_string()];
         for (edit, reason) in [
-            ("sed -i s/ca.crt/ca.ctr/ config.yaml", "no such file"),
-            (
-                "sed -i 's|/[^\"]*agent-state|/run|' config.yaml",
-                "written by others",
-            ),
+            ("sed -i s/ca.crt/ca.ctr/ config.yaml", "does not exist"),
             (
                 "echo >>config.yaml; chmod 666 config.yaml",
                 "other than root",
@@ -412,11 +408,7 @@ fn an_edit_that_could_break_the_next_start_never_reaches_the_agent() -> Result<(
             ("rm config.yaml; mkfifo config.yaml", "cannot read"),
             (
                 "sed -i 's|/[^\"]*ca.crt|/etc/hosts|' config.yaml",
-                "no certificate",
-            ),
-            (
-                "chmod 600 ../hosts; sed -i 's|/[^\"]*ca.crt|/etc/hosts|' config.yaml",
-                "only its owner",
+                "no usable certificate",
             ),
             ("rm config.yaml", "cluster"),
         ] {

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use lab::ca::{Ca, CertificateFiles};
 use lab::subnet::{APISERVER_PORT, Subnet};
-use prismesh::internal::config::{Config, Listen, LogFormat};
-use prismesh::internal::probe::{PreviousCa, TlsProber, Trust};
+use prismesh::internal::config::Settings;
+use prismesh::internal::probe::{TlsProber, Trust};
 use prismesh::internal::world::Clock;
-use prismesh::internal::world::real::{Files, RealNet, SystemClock};
+use prismesh::internal::world::real::{RealNet, SystemClock};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -51,44 +51,14 @@ impl Server {
     }
 
     pub(crate) async fn prober(&self) -> TlsProber {
-        let anywhere = Listen {
-            addr: (Ipv4Addr::LOCALHOST, 0).into(),
-            is_explicit: true,
+        let settings = Settings {
+            cluster: Some("test".into()),
+            gossip_listen: Some("off".into()),
+            ca_data: std::fs::read_to_string(self.ours.cert_file()).ok(),
+            ..Settings::default()
         };
-        let config = Config {
-            redirect: None,
-            steer_pods: None,
-            hosts_fallback: false,
-            cluster: "test".to_owned(),
-            node: "here".to_owned(),
-            listen: vec![anywhere],
-            admin: anywhere,
-            gossip: None,
-            apiservers: vec![],
-            local_apiserver: None,
-            load_balancers: vec![],
-            static_endpoints: vec![],
-            service_endpoints: vec![],
-            former_service_endpoints: vec![],
-            evict: true,
-            ca: Some(self.ours.cert_file()),
-            server_name: "kubernetes".to_owned(),
-            probe_token_file: None,
-            allow_cidrs: vec![],
-            max_connections: None,
-            state_dir: self.directory.clone(),
-            log_format: LogFormat::Human,
-            log_level: String::new(),
-            file: None,
-        };
-        let trust = Trust::load(
-            Arc::new(Files),
-            Arc::new(SystemClock),
-            &config,
-            PreviousCa::Never,
-        )
-        .await
-        .expect("a CA");
+        let config = settings.validate(None).expect("valid settings");
+        let trust = Trust::new(Arc::new(SystemClock), &config).expect("a CA");
         TlsProber::new(Arc::new(RealNet), Clock::start(), trust)
     }
 
