@@ -43,7 +43,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::support::budget::Budget;
-use crate::support::supervise::Supervised;
 use crate::world::real::{answer_at_once, socket_of};
 use crate::world::{Listener, Stream};
 
@@ -81,13 +80,12 @@ const MAX_HEAD: usize = 16 << 10;
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted.
-/// Open connections end with the task. The server restarts after a panic.
+/// Open connections end with the task.
 pub(crate) fn serve(
     listener: Box<dyn Listener>,
     address: SocketAddr,
     backend: Arc<dyn Backend>,
     rejections: Arc<Rejections>,
-    task: Arc<Supervised>,
 ) -> JoinHandle<()> {
     let server = Arc::new(Server {
         backend,
@@ -96,7 +94,7 @@ pub(crate) fn serve(
         budget: Budget::default(),
         queue: Mutex::default(),
     });
-    tokio::spawn(async move { task.run(|| accept(&*listener, &server)).await })
+    tokio::spawn(async move { accept(&*listener, &server).await })
 }
 
 async fn accept(listener: &dyn Listener, server: &Arc<Server>) {

@@ -27,7 +27,7 @@ use crate::names::Unresolved;
 use crate::proxy::Proxy;
 use crate::support::metrics::{Metrics, label_values};
 use crate::support::mutex::Mutex;
-use crate::support::supervise::{self, Supervised};
+use crate::support::panics;
 use crate::world::real::ProcessStats;
 use crate::world::{BoxFuture, World};
 
@@ -136,7 +136,6 @@ pub(super) struct AdminBackend {
     pub(super) verdict_wanted: Notify,
     pub(super) rejections: Arc<admin::Rejections>,
     pub(super) store: Arc<RetryingStore>,
-    pub(super) admin_task: Arc<Supervised>,
 }
 
 impl AdminBackend {
@@ -198,14 +197,6 @@ impl AdminBackend {
             let keys = survey.own.keys.iter().map(ToString::to_string).collect();
             (keys, survey.peers.into_iter().map(Into::into).collect())
         })
-    }
-
-    /// The tasks that restart after a panic.
-    pub(super) fn supervised(&self) -> impl Iterator<Item = &Supervised> {
-        let gossip = self.gossip.get().map(Gossip::task);
-        gossip
-            .into_iter()
-            .chain([&*self.admin_task, &self.store.task])
     }
 }
 
@@ -312,7 +303,7 @@ impl admin::Backend for AdminBackend {
         Box::pin(async {
             // The panic hook is installed only if the agent has the process to itself. In a
             // simulation many agents share a process, and its statistics would mislead.
-            let process = if supervise::panics().is_some() {
+            let process = if panics::survived().is_some() {
                 ProcessStats::read().await
             } else {
                 None

@@ -18,7 +18,7 @@ use super::timeline::Timeline;
 use crate::config::Config;
 use crate::engine::event::{
     Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PingEvent, PodOrders,
-    ProbeOutcome, ProbeRequest, ProbeResult, ResetReason,
+    ProbeRequest, ResetReason,
 };
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
 use crate::gossip::crypto::Keyring;
@@ -26,7 +26,6 @@ use crate::gossip::{self, Gossip, News};
 use crate::names::Resolved;
 use crate::proxy::Proxy;
 use crate::support::mutex::Mutex;
-use crate::support::supervise::catch_panic;
 use crate::world::{DatagramSocket, Prober, World};
 
 /// How often the driver checks which addresses this machine has, if the proxy has a wildcard
@@ -314,29 +313,10 @@ impl Driver {
         }
     }
 
-    /// Starts a probe. The engine gets a result in any case, because the engine sends no further
-    /// probe to the endpoint while this probe is pending. A panic counts as an error of this node.
     fn probe(&self, request: ProbeRequest) {
-        let (prober, counters, results) = (
-            self.world.prober.clone(),
-            self.counters.clone(),
-            self.pings.events.clone(),
-        );
-        let (endpoint, sent) = (request.endpoint, self.world.clock.now());
+        let (prober, results) = (self.world.prober.clone(), self.pings.events.clone());
         tokio::spawn(async move {
-            let result = catch_panic(prober.probe(request))
-                .await
-                .unwrap_or_else(|panic| {
-                    let reason = panic.to_string();
-                    counters.count_probe_panic(endpoint, &reason);
-                    let outcome = ProbeOutcome::LocalError(reason);
-                    ProbeResult {
-                        endpoint,
-                        sent,
-                        outcome,
-                        failed_check: None,
-                    }
-                });
+            let result = prober.probe(request).await;
             // The driver may have ended.
             let _ = results.send(Event::ProbeFinished(result)).await;
         });

@@ -5,8 +5,6 @@
 //! no longer knows the endpoint. `docs/reference/METRICS.md` lists the metrics; a test compares the page with
 //! a scrape.
 
-use std::sync::atomic::Ordering;
-
 use super::WaitingFor;
 use super::backend::AdminBackend;
 use super::counters::Counters;
@@ -19,7 +17,7 @@ use crate::gossip;
 use crate::proxy::forward::{PIPES, PipeStats};
 use crate::proxy::{DialOutcome, ProxyStats, UpstreamCounts};
 use crate::support::metrics::{Kind, Metrics};
-use crate::support::supervise::{self, Supervised};
+use crate::support::panics;
 use crate::world::real::ProcessStats;
 
 const HEALTH_STATES: [HealthState; 5] = [
@@ -36,7 +34,7 @@ impl AdminBackend {
         let mut metrics = Metrics::default();
         let proxy = self.proxy.stats();
         self.add_agent(&mut metrics, engine);
-        self.add_faults(&mut metrics, &proxy);
+        self.add_faults(&mut metrics);
         self.add_redirect(&mut metrics);
         proxy.add_client_metrics(&mut metrics);
         add_upstream_gauges(&mut metrics, &engine.endpoints, &proxy);
@@ -111,7 +109,7 @@ impl AdminBackend {
         conditions.root.pods.unwrap_or_default().export(metrics);
     }
 
-    fn add_faults(&self, metrics: &mut Metrics, proxy: &ProxyStats) {
+    fn add_faults(&self, metrics: &mut Metrics) {
         let help = "1 if the last write of a file in the state directory failed";
         metrics.gauge(
             "prismesh_state_write_failing",
@@ -120,24 +118,8 @@ impl AdminBackend {
         );
         metrics.counter(
             "prismesh_panics_total",
-            "Panics of the agent's tasks",
-            self.panics(proxy),
-        );
-        let not_started = self
-            .gossip
-            .get()
-            .is_none()
-            .then(|| (["gossip".to_owned()], 0));
-        let restarts = self
-            .supervised()
-            .map(|task| ([task.name().to_owned()], task.restarts()))
-            .chain(not_started);
-        metrics.add(
-            Kind::Counter,
-            "prismesh_task_restarts_total",
-            "Restarts of a task that panicked or ended",
-            ["task"],
-            restarts,
+            "Panics in gossip. Any other panic ends the agent",
+            panics::survived().unwrap_or(0),
         );
         metrics.counter(
             "prismesh_log_lines_dropped_total",
@@ -156,15 +138,6 @@ impl AdminBackend {
             ["reason"],
             rejections,
         );
-    }
-
-    /// The panics of the process; where agents share a process, as in simulations, those of this
-    /// agent's tasks.
-    fn panics(&self, proxy: &ProxyStats) -> u64 {
-        let of_tasks = || self.supervised().map(Supervised::panics).sum::<u64>();
-        supervise::panics().unwrap_or_else(|| {
-            proxy.panics + of_tasks() + self.counters.probe_panics.load(Ordering::Relaxed)
-        })
     }
 }
 

@@ -24,7 +24,6 @@ use crate::names::Names;
 use crate::proxy::handover::Handover;
 use crate::proxy::{DRAIN_TIMEOUT, Proxy};
 use crate::support::mutex::Mutex;
-use crate::support::supervise::{Ended, Essential, Supervised};
 use crate::world::{DatagramSocket, Listener, World};
 
 mod backend;
@@ -74,7 +73,6 @@ const QUEUE_CAPACITY: usize = 1024;
 pub struct Agent {
     resolved_hosts: watch::Sender<Vec<HostPort>>,
     backend: Arc<AdminBackend>,
-    driver_ended: Ended,
     /// Empty until the admin port is bound.
     admin_task: OnceLock<AbortOnDropHandle<()>>,
     /// Leads to the engine.
@@ -158,7 +156,6 @@ impl Agent {
             inputs,
             pings: Pings {
                 world: world.clone(),
-                counters: counters.clone(),
                 events: checks_in.clone(),
                 tasks: BTreeMap::new(),
             },
@@ -176,14 +173,12 @@ impl Agent {
             driver.start_gossip(socket.into(), keyring);
         }
         let pod_orders = driver.pod_orders.subscribe();
-        let (essential, driver_ended) = Essential::new();
-        let driver = essential.run("the engine's driver", driver.run());
-        tasks.push(AbortOnDropHandle::new(tokio::spawn(driver)));
+        tasks.push(AbortOnDropHandle::new(tokio::spawn(driver.run())));
         log_start(&config, &addresses);
         let backend = Arc::new(AdminBackend {
             addresses,
             world: world.clone(),
-            config: ArcSwap::from(config.clone()),
+            config: ArcSwap::from(config),
             commands,
             proxy,
             gossip,
@@ -196,12 +191,10 @@ impl Agent {
             verdict_wanted: Notify::new(),
             rejections: Arc::default(),
             store,
-            admin_task: Arc::new(Supervised::new("admin")),
         });
         let agent = Agent {
             resolved_hosts,
             backend,
-            driver_ended,
             admin_task: OnceLock::new(),
             events: checks_in,
             pod_orders,
@@ -270,16 +263,6 @@ impl Agent {
     /// time.
     pub async fn healthy(&self) -> Result<(), admin::Unavailable> {
         self.backend.healthy().await
-    }
-
-    /// Completes when the engine's driver or an accept loop has ended, and returns the task's name
-    /// and the reason. The agent is of no use without these tasks, so the process should exit and
-    /// be restarted.
-    pub async fn ended(&self) -> String {
-        tokio::select! {
-            reason = self.driver_ended.clone().reason() => reason,
-            reason = self.backend.proxy.ended().reason() => reason,
-        }
     }
 
     /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes.
@@ -380,13 +363,11 @@ fn log_start(config: &Config, addresses: &Addresses) {
 }
 
 fn serve_admin(listener: Box<dyn Listener>, backend: &Arc<AdminBackend>) -> AbortOnDropHandle<()> {
-    let (rejections, task) = (backend.rejections.clone(), backend.admin_task.clone());
     AbortOnDropHandle::new(admin::serve(
         listener,
         backend.addresses.admin,
         backend.clone(),
-        rejections,
-        task,
+        backend.rejections.clone(),
     ))
 }
 

@@ -15,13 +15,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::counters::Counters;
 use crate::engine::event::{PingEvent, PingOrder, ProbeOutcome, ProbeRequest};
 use crate::engine::policy::DIAL_TIMEOUT;
 use crate::engine::{Endpoint, Event};
 use crate::probe;
 use crate::support::mutex::Mutex;
-use crate::support::supervise::catch_panic;
 use crate::world::connection_error::ConnectionError;
 use crate::world::{AckState, BoxFuture, PingConnection, PingHandshake, Stream, World};
 
@@ -30,7 +28,6 @@ const MIN_RETRANSMISSION_TIME: Duration = Duration::from_millis(100);
 
 pub(super) struct Pings {
     pub(super) world: World,
-    pub(super) counters: Arc<Counters>,
     pub(super) events: mpsc::Sender<Event>,
     /// The queues stay short, because only an event of the task leads to more than a few orders.
     pub(super) tasks: BTreeMap<Endpoint, (mpsc::UnboundedSender<PingOrder>, AbortOnDropHandle<()>)>,
@@ -40,8 +37,7 @@ impl Pings {
     pub(super) fn order(&mut self, endpoint: Endpoint, order: PingOrder) {
         let (orders, _) = self.tasks.entry(endpoint).or_insert_with(|| {
             let (orders, queue) = mpsc::unbounded_channel();
-            let (world, counters) = (self.world.clone(), self.counters.clone());
-            let task = run(world, counters, endpoint, queue, self.events.clone());
+            let task = run(self.world.clone(), endpoint, queue, self.events.clone());
             (orders, AbortOnDropHandle::new(tokio::spawn(task)))
         });
         // Fails only while the agent ends.
@@ -54,36 +50,21 @@ impl Pings {
     }
 }
 
-/// A panic closes the connection, and counts as an error of this node.
 async fn run(
     world: World,
-    counters: Arc<Counters>,
     endpoint: Endpoint,
     mut orders: mpsc::UnboundedReceiver<PingOrder>,
     events: mpsc::Sender<Event>,
 ) {
-    let report = async |event| _ = events.send(Event::Ping(endpoint, event)).await;
-    loop {
-        let mut task = Task {
-            world: &world,
-            endpoint,
-            current: None,
-            successor: None,
-            dials: FuturesUnordered::new(),
-        };
-        let Err(panic) = catch_panic(async {
-            while let Some(event) = task.next_event(&mut orders).await {
-                report(event).await;
-            }
-        })
-        .await
-        else {
-            return;
-        };
-        let reason = panic.to_string();
-        counters.count_probe_panic(endpoint, &reason);
-        report(PingEvent::Closed).await;
-        report(PingEvent::ConnectFailed(ProbeOutcome::LocalError(reason))).await;
+    let mut task = Task {
+        world: &world,
+        endpoint,
+        current: None,
+        successor: None,
+        dials: FuturesUnordered::new(),
+    };
+    while let Some(event) = task.next_event(&mut orders).await {
+        let _ = events.send(Event::Ping(endpoint, event)).await;
     }
 }
 

@@ -38,24 +38,19 @@ const MAX_PIPES: u64 = 128;
 /// Default for the maximum number of connections. Each connection needs two file descriptors.
 const DEFAULT_MAX_CONNECTIONS: usize = 20_000;
 
-/// Why [`run`] ended other than by a signal.
+/// Why the agent has not started.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    /// Nothing was started.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Nothing was started.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// The operating system refused something else. Nothing was started.
+    /// The operating system refused something else.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// The process could not be set up. Nothing was started.
+    /// The process could not be set up.
     #[error("{0:#}")]
     Setup(#[from] anyhow::Error),
-    /// The agent ran, and a task without which it is of no use has ended.
-    #[error("{0}")]
-    Ended(String),
 }
 
 /// Runs an agent until SIGTERM or SIGINT stops it, or SIGUSR1 has it hand over its connections. It
@@ -123,13 +118,11 @@ pub(super) async fn run(
     );
     let mut heartbeats = pin!(heartbeat.run(agent.backend.clone(), resolved, reloads));
     let reloads = agent.resolved_hosts.subscribe();
-    let served = tokio::select! {
+    let stop = tokio::select! {
         never = super::root_link::run(agent.backend.clone(), agent.pod_orders(), reloads) => match never {},
-        served = process.serve(&mut signals, files) => served,
+        stop = process.serve(&mut signals, files) => stop,
         never = &mut heartbeats => match never {},
     };
-    let stop =
-        served.inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
     service_manager::stopping();
     // Stopping can take longer than the watchdog allows.
     tokio::select! {
@@ -201,17 +194,15 @@ struct LateSockets {
 }
 
 impl Process<'_> {
-    /// Serves until a signal asks to stop, or a task without which the agent is of no use has
-    /// ended.
-    async fn serve(&self, signals: &mut Signals, files: FileState) -> Result<Stop, StartError> {
+    /// Serves until a signal asks to stop, or the agent has to restart.
+    async fn serve(&self, signals: &mut Signals, files: FileState) -> Stop {
         tokio::select! {
-            () = self.follow_names() => Ok(Stop::Drain),
-            stop = self.follow_signals(signals) => Ok(stop),
-            stop = self.follow_files(files) => Ok(stop),
-            () = self.feed_watchdog() => Ok(Stop::Drain),
+            () = self.follow_names() => Stop::Drain,
+            stop = self.follow_signals(signals) => stop,
+            stop = self.follow_files(files) => stop,
+            () = self.feed_watchdog() => Stop::Drain,
             never = self.agent.backend.follow_verdict() => match never {},
-            () = service_manager::retry_notifications() => Ok(Stop::Drain),
-            reason = self.agent.ended() => Err(StartError::Ended(reason)),
+            () = service_manager::retry_notifications() => Stop::Drain,
         }
     }
 

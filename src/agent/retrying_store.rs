@@ -12,7 +12,6 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::support::mutex::Mutex;
-use crate::support::supervise::Supervised;
 use crate::world::{Access, BoxFuture, Store};
 
 /// The interval between retries of failed writes.
@@ -28,7 +27,6 @@ pub(super) struct RetryingStore {
     failure: Notify,
     /// Held during each write, so that a repeated write cannot replace newer content.
     writing: tokio::sync::Mutex<()>,
-    pub(super) task: Supervised,
 }
 
 struct FailedWrite {
@@ -43,18 +41,12 @@ impl RetryingStore {
             failed: Mutex::default(),
             failure: Notify::new(),
             writing: tokio::sync::Mutex::default(),
-            task: Supervised::new("state"),
         }
     }
 
     /// Repeats failed writes. Never completes.
     pub(super) async fn keep_retrying(self: Arc<RetryingStore>) {
-        self.task.run(|| self.retry()).await;
-    }
-
-    async fn retry(&self) {
         loop {
-            // After a panic of this task there may be failed writes already.
             while self.is_failing() {
                 sleep(RETRY_INTERVAL).await;
                 self.repeat_writes().await;

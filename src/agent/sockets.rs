@@ -17,7 +17,7 @@ use crate::world::{DatagramSocket, Listener};
 /// A socket cannot be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {addr}: {reason}; {}set another address with {setting}", self.holder())]
-pub struct SocketError {
+pub(crate) struct SocketError {
     addr: SocketAddr,
     reason: io::Error,
     setting: &'static str,

@@ -9,7 +9,7 @@ use super::process::{self, Signals, StartError};
 use super::runtime::runtime;
 use super::service_manager::{self, Inherited};
 use crate::config::Sources;
-use crate::support::supervise::{self, catch_panic};
+use crate::support::panics;
 use crate::world::real;
 
 /// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal
@@ -21,12 +21,14 @@ pub(crate) fn run(sources: Sources) -> Result<(), StartError> {
     // This call changes the environment, so it must run before other threads exist.
     let inherited = service_manager::inherited();
     let log = log::start();
-    supervise::hook_panics();
+    panics::set_hook(|message| {
+        logging::fatal(log, &message);
+        log.finish();
+        std::process::exit(1);
+    });
     let ended = runtime().map_err(StartError::from).and_then(|runtime| {
         let agent = serve(sources, inherited, log);
-        let ended = runtime
-            .block_on(catch_panic(agent))
-            .unwrap_or_else(|panic| Err(StartError::Ended(panic.to_string())));
+        let ended = runtime.block_on(agent);
         // Does not wait for blocking calls, which never return on a file system that hangs.
         runtime.shutdown_background();
         ended

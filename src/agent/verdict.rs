@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::engine::policy::{PATH_CHECK_INTERVAL, PING_INTERVAL};
 use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
 use crate::gossip::Gossip;
-use crate::support::supervise::Supervised;
+use crate::support::panics;
 
 const NO_KEYS_REMEDY: &str = "the keys arrive once prismesh runs on a control-plane node. If that node \
                               does not have its apiserver's address, as behind NAT, set `apiservers` there";
@@ -115,9 +115,9 @@ impl AdminBackend {
                 "check the disk and the directory's owner",
             ));
         }
-        for reason in self.supervised().filter_map(Supervised::note) {
+        if let Some(count @ 1..) = panics::survived() {
             all.push(Finding::warning(
-                reason,
+                format!("panics in gossip since the start: {count}"),
                 "report this bug with `prismesh bundle`",
             ));
         }

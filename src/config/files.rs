@@ -32,26 +32,28 @@ impl Settings {
 
     /// Puts the content of the CA, keyring and token files into the settings that end in `-data`.
     pub(crate) async fn read_files(&mut self, store: &dyn Store) -> Result<(), ConfigError> {
-        let keyring = match self.gossip_listen.as_deref() {
-            Some("off") => &None,
-            _ => &self.keyring,
-        };
-        for (key, path, data) in [
-            ("ca", &self.ca, &mut self.ca_data),
-            ("keyring", keyring, &mut self.keyring_data),
-            (
-                "probe-token-file",
-                &self.probe_token_file,
-                &mut self.probe_token_data,
-            ),
-        ] {
-            let Some(path) = path else { continue };
-            match read(key, path.as_ref(), store).await {
-                Ok(content) => *data = Some(content),
-                Err(invalid) => return Err(self.error(key, invalid.problem, invalid.fix)),
-            }
+        if let Some(path) = &self.ca {
+            self.ca_data = Some(self.read_file("ca", path, store).await?);
+        }
+        if let Some(path) = &self.keyring
+            && self.gossip_listen.as_deref() != Some("off")
+        {
+            self.keyring_data = Some(self.read_file("keyring", path, store).await?);
+        }
+        if let Some(path) = &self.probe_token_file {
+            self.probe_token_data = Some(self.read_file("probe-token-file", path, store).await?);
         }
         Ok(())
+    }
+
+    async fn read_file(
+        &self,
+        key: &str,
+        path: &str,
+        store: &dyn Store,
+    ) -> Result<String, ConfigError> {
+        let content = read(key, path.as_ref(), store).await;
+        content.map_err(|invalid| self.error(key, invalid.problem, invalid.fix))
     }
 }
 

@@ -27,8 +27,8 @@ pub(crate) use files::{DEFAULT_CA, MAX_FILE_BYTES};
 pub use settings::Settings;
 pub use sources::Sources;
 pub(crate) use sources::{AGENT_FILE, ConfigOptions, OPERATOR_FILE};
-pub use types::{Config, Listen, LogFormat};
-pub(crate) use types::{ConfiguredEndpoint, Host, HostPort};
+pub use types::Config;
+pub(crate) use types::{ConfiguredEndpoint, Host, HostPort, Listen, LogFormat};
 
 #[cfg(test)]
 mod tests;

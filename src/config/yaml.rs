@@ -80,7 +80,7 @@ impl Settings {
             let origin = self.origin(key);
             match values.get(key) {
                 Some(_) if key.ends_with("-data") => {
-                    text += &commented(&format!("# {key}:"), &"not shown")
+                    text += &commented(&format!("# {key}:"), &"not shown");
                 }
                 None => text += &commented(&format!("# {key}:"), &"not set"),
                 Some(Value::Array(items)) if !items.is_empty() => {

@@ -230,7 +230,7 @@ pub struct ProbeLimits {
 
 impl ProbeLimits {
     /// `/readyz` has two checks of etcd that can take 2 s each.
-    pub(super) const OF_PROBES: ProbeLimits = ProbeLimits {
+    pub(crate) const OF_PROBES: ProbeLimits = ProbeLimits {
         dial: super::policy::DIAL_TIMEOUT,
         handshake: Duration::from_secs(3),
         answer: Duration::from_secs(5),

@@ -58,7 +58,6 @@ pub(crate) use self::protocol::{News, Settings};
 use self::task::Task;
 use crate::engine::event::LocalHealth;
 use crate::engine::verdict::{Finding, Level};
-use crate::support::supervise::Supervised;
 use crate::world::{DatagramSocket, World};
 
 /// The handle of gossip, which ends when the handle is dropped.
@@ -127,10 +126,6 @@ impl Gossip {
     /// The address that this control-plane node gives to the others.
     pub(crate) fn advertised(&self) -> Option<SocketAddr> {
         self.task.protocol.lock().contacts.own_address
-    }
-
-    pub(crate) fn task(&self) -> &Supervised {
-        &self.task.supervised
     }
 
     fn change(&self, change: impl FnOnce(&mut Protocol, Instant)) {

@@ -20,7 +20,7 @@ use super::stats::DropReason;
 use super::{News, Settings};
 use crate::support::budget::Budget;
 use crate::support::mutex::Mutex;
-use crate::support::supervise::Supervised;
+use crate::support::panics;
 use crate::world::{DatagramSocket, Received, World};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -39,7 +39,6 @@ pub(super) struct Task {
     pub(super) wake: Notify,
     news: watch::Sender<News>,
     budget: Budget,
-    pub(super) supervised: Supervised,
 }
 
 impl Task {
@@ -59,14 +58,15 @@ impl Task {
             wake: Notify::new(),
             news,
             budget: Budget::default(),
-            supervised: Supervised::new("gossip"),
         }
     }
 
     pub(super) async fn keep_running(self: Arc<Task>, settings: Settings) {
         info!("gossip started");
-        let work = || self.budget.measure(self.run(&settings));
-        self.supervised.run(work).await;
+        loop {
+            panics::survive(self.budget.measure(self.run(&settings))).await;
+            sleep(TICK).await;
+        }
     }
 
     async fn run(&self, settings: &Settings) {

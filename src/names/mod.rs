@@ -15,7 +15,6 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::{Host, HostPort};
-use crate::support::supervise::catch_panic;
 use crate::world::{Lookup, Resolver};
 
 mod addresses;
@@ -148,9 +147,6 @@ async fn look_up(
     delay: Duration,
 ) -> (String, io::Result<Lookup>) {
     sleep(delay).await;
-    let answer = catch_panic(resolver.lookup(&name)).await;
-    (
-        name,
-        answer.unwrap_or_else(|panic| Err(io::Error::other(panic))),
-    )
+    let answer = resolver.lookup(&name).await;
+    (name, answer)
 }

@@ -97,6 +97,10 @@ impl Trust {
         Ok(config_builder(None, &provider, wall)?.with_no_client_auth())
     }
 
+    pub(crate) fn has_ca(&self) -> bool {
+        self.ca.is_some()
+    }
+
     pub(super) fn ca_fingerprints(&self) -> BTreeSet<String> {
         let Some(ca) = &self.ca else {
             return BTreeSet::new();

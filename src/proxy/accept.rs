@@ -12,7 +12,6 @@ use super::clients::ConnectionPermit;
 use super::handover::Connection;
 use super::stats::RejectReason;
 use super::{ProxyState, session};
-use crate::support::supervise::catch_panic;
 use crate::world::{Listener, Stream};
 
 /// Backoff after a failed accept (no file descriptors, no memory): short enough to recover at once,
@@ -23,51 +22,24 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// no more than that.
 const MAX_BACKLOG: usize = 4096;
 
-/// The loop ends after this many panics without an accepted client between them, so that the
-/// process is restarted.
-const MAX_PANICS: u32 = 10;
-
 /// Sent to an accept loop, which replies to show that the loop is not stuck.
 pub(super) type HealthPing = oneshot::Sender<()>;
 
 /// Accepts clients until `closing` is cancelled. The listener is only closed, never shut down: an
 /// inherited socket continues to listen for its owner.
-///
-/// # Panics
-/// After [`MAX_PANICS`] panics in a row.
 pub(super) async fn run(
     shared: Arc<ProxyState>,
     listener: Box<dyn Listener>,
     mut pings: mpsc::Receiver<HealthPing>,
     closing: CancellationToken,
 ) {
-    let mut accept_loop = AcceptLoop {
-        shared,
-        listener,
-        panics: 0,
-    };
-    while let Err(panic) = catch_panic(accept_loop.run(&mut pings, &closing)).await {
-        let reason = panic.to_string();
-        accept_loop.shared.stats.count(|counts| counts.panics += 1);
-        accept_loop.panics += 1;
-        if accept_loop.panics == 1 {
-            tracing::error!(
-                reason,
-                "accepting a client panicked; the accept loop continues"
-            );
-        }
-        if accept_loop.panics >= MAX_PANICS {
-            std::panic::resume_unwind(Box::new(reason));
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+    let mut accept_loop = AcceptLoop { shared, listener };
+    accept_loop.run(&mut pings, &closing).await;
 }
 
 struct AcceptLoop {
     shared: Arc<ProxyState>,
     listener: Box<dyn Listener>,
-    /// Panics since a client was last accepted.
-    panics: u32,
 }
 
 impl AcceptLoop {
@@ -116,7 +88,6 @@ impl AcceptLoop {
     fn handle_accepted(&mut self, accepted: io::Result<Box<dyn Stream>>) -> bool {
         match accepted {
             Ok(client) => {
-                self.panics = 0;
                 admit(&self.shared, client);
                 true
             }
@@ -155,19 +126,7 @@ pub(super) async fn serve(
     connection: Box<Connection>,
     permit: ConnectionPermit,
 ) {
-    let _panics = CountPanic(&shared);
     session::serve(&shared, connection, &permit).await;
-}
-
-/// Counts a panic of the task that holds this guard.
-struct CountPanic<'s>(&'s ProxyState);
-
-impl Drop for CountPanic<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.0.stats.count(|counts| counts.panics += 1);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -43,7 +43,6 @@ use crate::engine::event::ResetOrder;
 use crate::engine::ownership::Redirected;
 use crate::engine::{Endpoint, Event, Routing};
 use crate::support::mutex::Mutex;
-use crate::support::supervise::{Ended, Essential};
 use crate::world::{Listener, World};
 
 mod accept;
@@ -84,7 +83,6 @@ pub(crate) struct Proxy {
     accept_loops: TaskTracker,
     /// Stops the accept loops.
     closing: CancellationToken,
-    ended: Ended,
 }
 
 impl Proxy {
@@ -113,11 +111,10 @@ impl Proxy {
         });
         shared.start_reporting();
         let (accept_loops, closing) = (TaskTracker::new(), CancellationToken::new());
-        let (essential, ended) = Essential::new();
         let start_accepting = |listener| {
             let (sender, pings) = mpsc::channel(1);
             let accepting = accept::run(shared.clone(), listener, pings, closing.clone());
-            accept_loops.spawn(essential.run("an accept loop", accepting));
+            accept_loops.spawn(accepting);
             sender
         };
         let health_pings = listeners.into_iter().map(start_accepting).collect();
@@ -127,13 +124,7 @@ impl Proxy {
             health_pings,
             accept_loops,
             closing,
-            ended,
         }
-    }
-
-    /// Completes when an accept loop has ended, for whatever reason, [`Proxy::stop`] included.
-    pub(crate) fn ended(&self) -> Ended {
-        self.ended.clone()
     }
 
     /// How much of the limit of connections is in use, in percent.

@@ -78,8 +78,6 @@ pub(crate) struct ProxyStats {
     pub foreign_open: usize,
     pub rejections: BTreeMap<RejectReason, u64>,
     pub accept_errors: u64,
-    /// Panics of tasks that accept or serve clients.
-    pub panics: u64,
 }
 
 impl ProxyStats {

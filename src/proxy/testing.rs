@@ -52,8 +52,6 @@ pub(super) enum Behaviour {
     LocalError,
     /// A load balancer: each dial gets the next of these behaviours.
     RoundRobin(&'static [Behaviour]),
-    /// Dials panic.
-    Panics,
 }
 
 /// One dial, and what became of the connection.
@@ -370,7 +368,6 @@ impl Net for FakeNet {
                 Behaviour::DropsPackets => std::future::pending().await,
                 Behaviour::LocalError => return Err(io::ErrorKind::OutOfMemory.into()),
                 Behaviour::ConnectsAfter(delay) => sleep(delay).await,
-                Behaviour::Panics => panic!("as scripted"),
                 _ => {}
             }
             let (near, far) = pair();

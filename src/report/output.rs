@@ -160,7 +160,7 @@ impl Failure {
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Failure::Closed => 0,
-            Failure::Config(_) | Failure::Start(StartError::Load(_)) => 2,
+            Failure::Config(_) | Failure::Start(StartError::Config(_)) => 2,
             Failure::Runtime(error) if error.is::<ConfigError>() => 2,
             Failure::Runtime(_) | Failure::Start(_) => 1,
             Failure::Reported(code) => *code,

@@ -4,32 +4,15 @@
 //! machine's NSS modules, which can crash a statically linked program.
 
 use std::fs;
-use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 
-use crate::config::{AGENT_FILE, OPERATOR_FILE, Sources};
 use crate::engine::verdict::Finding;
-use crate::world::{Store as _, real};
 
 /// The account that the packages create.
 const ACCOUNT: &str = "prismesh";
 /// The user of the image. Many other images have this user too.
 const IMAGE_USER: u32 = 65_532;
-
-/// The owner of the state directory. Before the first start that directory does not exist; with the
-/// packages' configuration file, the packages' account is then assumed.
-pub(crate) async fn service_user(sources: &Sources) -> Option<u32> {
-    let settings = sources.merge(&real::Files).await;
-    let settings = settings.map_or_else(|_| sources.defaults(), |(settings, _)| settings);
-    let state = real::Files
-        .access(settings.state_dir.as_deref()?.as_ref())
-        .await;
-    let file = sources.file.as_deref().and_then(Path::to_str);
-    let is_packaged = matches!(file, Some(AGENT_FILE | OPERATOR_FILE));
-    let account = || Some(service_account().ok().filter(|_| is_packaged)?.0);
-    state.ok().map(|state| state.owner).or_else(account)
-}
 
 /// The user and the group of the packages' account.
 pub(crate) fn service_account() -> anyhow::Result<(u32, u32)> {

@@ -26,8 +26,7 @@ use crate::root::interruption::unless_interrupted;
 use crate::root::kubernetes::{Client, Kubeconfig, explain};
 use crate::root::redirect::{Cut, active_addresses, bypassing_programs};
 use crate::root::resolve::resolve;
-use crate::root::service::pass;
-use crate::root::state::{Enrolment, File, agent_status};
+use crate::root::state::{Enrolment, File, agent_config, agent_status};
 use crate::root::user::check_is_root;
 use crate::support::text::list;
 use crate::world::{WallClock as _, real};
@@ -79,7 +78,7 @@ impl Drill {
         if !File::Agent.exists() {
             return Err(anyhow::anyhow!("this node is not enabled; run `prismesh enable`").into());
         }
-        let config = (pass::agent_config().await).context("prismesh does not run on this node")?;
+        let config = (agent_config().await).context("prismesh does not run on this node")?;
         let host = (config.redirect.as_ref())
             .context("this node has no redirect, so a drill would prove nothing")?;
         let mut report = Report::prepare(host).await?;

@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep};
 
 use super::choices::Choices;
 use crate::admin::Status;
-use crate::config::{AGENT_FILE, MAX_FILE_BYTES, Settings, Sources};
-use crate::world::real::Place;
+use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
+use crate::world::real::{Files, Place};
 
 pub(super) const DIRECTORY: &str = "/var/lib/prismesh-root";
 /// A pass holds the lock for milliseconds. A frozen service must not keep the agent from starting.
@@ -37,6 +37,8 @@ pub(crate) enum File {
     Joined,
     /// The token with which the agent probes apiservers that refuse anonymous requests.
     ProbeToken,
+    /// Exists while an apiserver refuses anonymous probes.
+    NeedsToken,
     /// The last addresses of the redirected name: see `root::service::hosts`.
     LastAnswer,
     /// In the chart's pods on control-plane nodes: the key that opens the full keyring.
@@ -52,10 +54,11 @@ pub(crate) enum File {
 impl File {
     /// What a node forgets when it leaves its cluster. [`File::Joined`] is last, so that the next
     /// pass completes a removal that was interrupted.
-    pub(super) const LEARNED: [File; 6] = [
+    pub(super) const LEARNED: [File; 7] = [
         File::Cluster,
         File::Secret,
         File::ProbeToken,
+        File::NeedsToken,
         File::LastAnswer,
         File::Ca,
         File::Joined,
@@ -68,6 +71,7 @@ impl File {
             File::Cluster => "cluster.json",
             File::Joined => "joined",
             File::ProbeToken => "probe-token",
+            File::NeedsToken => "needs-token",
             File::LastAnswer => "last-answer.json",
             File::SealingKey => "sealing-key",
             File::Accepted => "accepted.yaml",
@@ -203,16 +207,15 @@ pub(super) fn is_deleted(path: &Path) -> bool {
     fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// The sources of the agent's configuration.
-pub(super) fn agent_sources() -> Sources {
-    Sources::from_process(Some(AGENT_FILE.into()), Settings::default())
+/// The configuration from which the agent runs.
+pub(super) async fn agent_config() -> Result<Config> {
+    let sources = Sources::from_process(Some(AGENT_FILE.into()), Settings::default());
+    Ok(sources.load(&Files).await?)
 }
 
 /// Asks the agent that runs from [`File::Agent`].
 pub(super) async fn agent_status() -> Result<Status> {
-    let sources = agent_sources();
-    let (settings, _) = sources.merge(&crate::world::real::Files).await?;
-    super::status::ask(&crate::config::Config::parse(&settings, &sources)?).await
+    super::status::ask(&agent_config().await?).await
 }
 
 /// The settings in a file; none if the file does not exist.

@@ -4,6 +4,6 @@ pub(crate) mod budget;
 pub(crate) mod log_limit;
 pub(crate) mod metrics;
 pub(crate) mod mutex;
-pub(crate) mod supervise;
+pub(crate) mod panics;
 pub(crate) mod text;
 pub(crate) mod token_bucket;

@@ -177,8 +177,7 @@ async fn answers_to_flood(backend: FakeBackend, requests: &[([u8; 4], &str)]) ->
         socket
     };
     let clients: Vec<_> = requests.iter().map(connect).collect();
-    let (backend, task) = (Arc::new(backend), Arc::new(Supervised::new("admin")));
-    serve(Box::new(listener), admin, backend, Arc::default(), task);
+    serve(Box::new(listener), admin, Arc::new(backend), Arc::default());
     let answers = clients.into_iter().map(io::read_to_string);
     let read = move || answers.map(Result::unwrap_or_default).collect();
     tokio::task::spawn_blocking(read).await.unwrap()

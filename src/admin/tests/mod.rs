@@ -190,13 +190,11 @@ fn served_at(
 ) -> (mpsc::Sender<Option<DuplexStream>>, Arc<Rejections>) {
     let (clients, queue) = mpsc::channel(1000);
     let rejections = Arc::new(Rejections::default());
-    let task = Arc::new(Supervised::new("admin"));
     serve(
         Box::new(Queue(Mutex::new(queue), listener)),
         listener,
         Arc::new(backend),
         rejections.clone(),
-        task,
     );
     (clients, rejections)
 }

@@ -20,7 +20,6 @@ enum Answer {
     File(&'static [&'static str]),
     Fails,
     Hangs,
-    Panics,
 }
 
 impl Script {
@@ -50,7 +49,6 @@ impl Resolver for Script {
                 Answer::File(addrs) => (addrs, 10, true),
                 Answer::Fails => return Err(io::Error::other("scripted")),
                 Answer::Hangs => std::future::pending().await,
-                Answer::Panics => panic!("scripted"),
             };
             Ok(Lookup {
                 addrs: addrs.iter().map(|addr| addr.parse().unwrap()).collect(),
@@ -192,24 +190,6 @@ async fn an_answer_without_a_change_is_not_published() {
     advance(Duration::from_secs(11)).await;
     sleep(Duration::from_secs(1)).await;
     assert!(!resolved.has_changed().unwrap());
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
-async fn a_look_up_that_panics_is_repeated_and_affects_no_other_name() {
-    let script = Script::of([
-        Answer::Panics,
-        Answer::Addresses(&["10.0.0.2"], 600),
-        Answer::Panics,
-        Answer::Addresses(&["10.0.0.1"], 600),
-    ]);
-    let (_targets, watched) = watch::channel(vec![named("a"), named("b")]);
-    let names = Names::start(script, watched);
-    sleep(Duration::from_millis(1)).await;
-    assert_eq!(addresses(&names, &named("b")).unwrap(), ["10.0.0.2:6443"]);
-    assert!(names.unresolved.borrow()["a"].contains("panicked"));
-    sleep(Duration::from_secs(4)).await;
-    assert_eq!(addresses(&names, &named("a")).unwrap(), ["10.0.0.1:6443"]);
-    assert!(names.unresolved.borrow().is_empty());
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

@@ -134,7 +134,7 @@ async fn a_server_without_the_certificates_key_does_not_pass_roots_check() {
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
-        let (wall, path) = (Arc::new(SystemClock), "ca.crt".as_ref());
+        let wall = Arc::new(SystemClock);
         let trust = Trust::of_client(wall, Some(ca.as_bytes()), None, "kubernetes").unwrap();
         let found = trust.inspect(&RealNet, server.endpoint.addr(), None).await;
         let error = found.expect_err(name);

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -26,7 +25,7 @@ use crate::engine::Endpoint;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
 use crate::probe::{TlsProber, Trust};
 use crate::world::testing::Plain;
-use crate::world::{BoxFuture, Clock, Listener, Net, Prober as _, Store, Stream, WallClock};
+use crate::world::{BoxFuture, Clock, Listener, Net, Prober as _, Stream, WallClock};
 
 /// 2026-07-01, the current time of all tests.
 const NOW: Duration = Duration::from_secs(1_782_864_000);

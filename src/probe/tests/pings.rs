@@ -53,15 +53,15 @@ async fn a_server_without_http2_still_shows_its_certificate() {
     assert!(matches!(opened, Err(ProbeOutcome::Untrusted(_))));
 }
 
-#[tokio::test]
-async fn only_another_ca_or_a_new_token_is_a_change() {
+#[test]
+fn only_another_ca_or_a_new_token_is_a_change() {
     let ca = TestCa::new();
-    let prober = Fixture::with_ca(&ca).prober().await;
+    let before = Fixture::with_ca(&ca).config;
     for (fixture, is_change) in [
         (Fixture::with_ca(&ca), false),
         (Fixture::with_ca(&ca).with_token("secret"), true),
         (Fixture::with_ca(&TestCa::new()), true),
     ] {
-        assert_eq!(prober.replace(fixture.trust().await.unwrap()), is_change);
+        assert_eq!(!fixture.config.has_trust_of(&before), is_change);
     }
 }

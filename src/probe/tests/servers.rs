@@ -352,7 +352,6 @@ async fn without_a_ca_any_certificate_is_accepted_and_its_expiry_reported() {
     )
     .await;
     assert_eq!(fixture.outcome(server.endpoint).await, expired(200));
-    assert!(!fixture.trust().await.unwrap().has_ca());
 }
 
 #[tokio::test]

@@ -1,11 +1,11 @@
-//! Limits and failures: too many clients, failed accepts, panics, a busy engine.
+//! Limits and failures: too many clients, failed accepts, a busy engine.
 
 use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
-use super::Behaviour::{Answers, Echoes, Panics, Refuses, Silent};
+use super::Behaviour::{Answers, Echoes, Refuses, Silent};
 use super::*;
 use crate::engine::Moment;
 use crate::proxy::session::CLIENT_HELLO_TIMEOUT;
@@ -140,24 +140,6 @@ async fn accept_errors_are_counted_and_the_loop_continues() {
         fixture.proxy.stats().accept_errors < 10_000,
         "accepts still fail"
     );
-}
-
-#[tokio::test(crate = "lab::virtual_time")]
-async fn a_panic_is_counted_and_affects_only_its_own_client() {
-    let fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
-    let mut bystander = fixture.served_client().await.0;
-    fixture.net.set_behaviour(1, Panics);
-    let mut victim = fixture.client_with_hello().await;
-    read_to_close(&mut victim).await;
-    fixture.net.set_behaviour(1, Answers);
-    assert_eq!(fixture.served_client().await.1, 1);
-    bystander
-        .write_all(b"alive")
-        .await
-        .expect("still forwarded");
-    sleep(ms(1)).await;
-    let counts = fixture.proxy.stats();
-    assert_eq!((counts.panics, counts.clients), (1, 1));
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

@@ -141,13 +141,6 @@ pub(super) async fn is_apiserver(ca: &[u8], address: SocketAddr) -> bool {
 }
 
 async fn inspect(ca: &[u8], address: SocketAddr, name: &str) -> Option<Inspection> {
-    let trust = Trust::of_client(
-        Arc::new(SystemClock),
-        "the cluster's CA".as_ref(),
-        ca,
-        None,
-        name,
-    )
-    .ok()?;
+    let trust = Trust::of_client(Arc::new(SystemClock), Some(ca), None, name).ok()?;
     trust.inspect(&RealNet, address, None).await.ok()
 }

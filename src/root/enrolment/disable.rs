@@ -15,8 +15,8 @@ use crate::report::output::{Failure, Text, print, print_error};
 use crate::root::client_file::ClientFile;
 use crate::root::clients::{Process, kube_proxy_file, kubelet_file};
 use crate::root::control_plane;
-use crate::root::service::{hosts, pass};
-use crate::root::state::{self, File, agent_status};
+use crate::root::service::hosts;
+use crate::root::state::{self, File, agent_config, agent_status};
 use crate::support::text::list;
 
 #[derive(Debug, Args)]
@@ -145,7 +145,7 @@ async fn check_is_not_pointed(
         ClientFile::read(&path).with_context(|| format!("{client} may be pointed at the agent"))?;
     let listeners = if let Ok(status) = agent_status().await {
         status.listen
-    } else if let Ok(config) = pass::agent_config().await {
+    } else if let Ok(config) = agent_config().await {
         config.listen.iter().map(|listener| listener.addr).collect()
     } else {
         Settings::default_addresses("listen")

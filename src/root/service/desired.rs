@@ -107,7 +107,7 @@ pub(crate) fn desired(observed: Observed) -> Desired {
     desired.files.push((File::Agent, Some(agent.into())));
     match node {
         Node::Member(member) => {
-            desired.problem = desired.problem.or(member.problem_of_role(&settings))
+            desired.problem = desired.problem.or(member.problem_of_role(&settings));
         }
         Node::Outside => desired.files.extend(File::LEARNED.map(|file| (file, None))),
         Node::ConfiguredByHand { .. } => {}

@@ -22,7 +22,7 @@ use self::pass::PASS_INTERVAL;
 use self::problems::{Problems, Topic};
 use super::cluster::Cluster;
 use super::redirect::{Change, Loader, Sweeper};
-use super::state::Enrolment;
+use super::state::{Enrolment, agent_config};
 use super::user::{Account, check_is_root};
 use super::{control_plane, redirect};
 use crate::agent::runtime::runtime;
@@ -40,6 +40,7 @@ mod inputs;
 pub(super) mod pass;
 mod path_check;
 mod pod;
+mod probe_token;
 mod problems;
 mod steering;
 mod watch;
@@ -83,16 +84,17 @@ impl Service {
             never = path_check::run(agent, &problems, reloads.clone()) => match never {},
             never = agent_link::run(agent, &problems, reloads.clone(), &agent_report) => match never {},
             never = steering::run(agent_report.subscribe(), &problems, reloads.clone()) => match never {},
+            never = probe_token::run(agent, agent_report.subscribe()) => match never {},
             never = hosts::run(agent, &problems, reloads) => match never {},
             _ = terminate.recv() => {}
         }
 
-        if let Ok(config) = pass::agent_config().await {
+        if let Ok(config) = agent_config().await {
             steering::withdraw(&config).await;
         }
         // Rules must stay for the connections of a running agent. If the agent was stopped first, the
         // package or the pod is being removed, and nothing else would remove the rules.
-        if let Ok(config) = pass::agent_config().await
+        if let Ok(config) = agent_config().await
             && config.redirect.is_some()
             && !redirect::is_in_use(&config)
         {
@@ -158,7 +160,7 @@ async fn reconcile(
     loop {
         if !inputs.as_ref().is_some_and(Inputs::are_current) {
             let before = Inputs::of_pass();
-            let (written, config) = (pass::write_files(agent).await, pass::agent_config().await);
+            let (written, config) = (pass::write_files(agent).await, agent_config().await);
             problems.update(Topic::Files, &written);
             // The cause of a problem may be in any file, so the next pass tries again.
             inputs = (written.is_ok() && config.is_ok()).then_some(before);

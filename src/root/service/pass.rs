@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 
 use super::desired::{Membership, Node, Observed, desired};
-use crate::config::{AGENT_FILE, Config, DEFAULT_CA, OPERATOR_FILE, Settings};
+use crate::config::{AGENT_FILE, DEFAULT_CA, OPERATOR_FILE, Settings};
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
 use crate::root::cluster::Cluster;
@@ -146,9 +146,4 @@ async fn read_operator_file(accepted: Option<&[u8]>) -> Result<Vec<u8>> {
         check_only_root_can_write(OPERATOR_FILE.as_ref()).await?;
     }
     Ok(text)
-}
-
-/// The configuration from which the agent runs.
-pub(crate) async fn agent_config() -> Result<Config> {
-    Ok(state::agent_sources().load(&real::Files).await?)
 }

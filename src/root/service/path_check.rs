@@ -17,7 +17,7 @@ use super::inputs::Reloads;
 use super::problems::Problems;
 use crate::agent::root_problems::PathCheck;
 use crate::config::redirect::Redirect;
-use crate::config::{Config, DEFAULT_CA, HostPort, MAX_FILE_BYTES};
+use crate::config::{Config, HostPort};
 use crate::engine::policy::{IDLE_CHECK_INTERVAL, PATH_CHECK_INTERVAL};
 use crate::engine::verdict::{Finding, Paths};
 use crate::probe::Trust;
@@ -28,7 +28,6 @@ use crate::root::redirect::{active_addresses, connect_through, pods};
 use crate::root::resolve::resolve;
 use crate::root::user::Account;
 use crate::support::text::printable;
-use crate::world::Store as _;
 use crate::world::real::{self, RealNet, SystemClock};
 
 const RULES_REMEDY: &str =

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use lab::status::{Status, metric};
+use lab::status::Status;
 use lab::subnet::{ADMIN_PORT, PROXY_PORT};
 use prismesh::internal::agent::policy_engine::PolicyEngine;
 use prismesh::internal::agent::{Agent, Sockets};
@@ -43,7 +43,7 @@ pub(crate) fn write_config(env: &TestEnv, host: u8, settings: &str) -> Result<So
 
 /// A running agent.
 pub(crate) struct InProcessAgent {
-    pub(crate) agent: Agent,
+    _agent: Agent,
     pub(crate) proxy: SocketAddr,
     pub(crate) admin: SocketAddr,
 }
@@ -85,7 +85,7 @@ impl InProcessAgent {
         };
         let (world, sockets) = replace(world, sockets);
         Ok(InProcessAgent {
-            agent: Agent::start(config, &world, sockets, 1000, wrap_engine)?,
+            _agent: Agent::start(config, &world, sockets, 1000, wrap_engine)?,
             proxy,
             admin,
         })
@@ -105,14 +105,5 @@ impl InProcessAgent {
         )
         .await?;
         Ok(())
-    }
-
-    /// The sum of all metrics whose line starts with `prefix`; 0 if there is none.
-    pub(crate) async fn metric(&self, prefix: &str) -> f64 {
-        metric(self.admin, prefix, "")
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or_default()
     }
 }

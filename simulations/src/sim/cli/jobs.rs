@@ -136,7 +136,7 @@ impl Runner {
 /// The child's part: reads a job from standard input, and writes its outcome to standard output.
 pub(super) fn run_job() -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-    // An agent restarts some of its tasks after a panic, which would hide the bug.
+    // A panic that ends only one task of an agent would hide the bug.
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print_panic(panic);

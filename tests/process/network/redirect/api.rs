@@ -3,11 +3,13 @@
 use std::convert::Infallible;
 use std::fs;
 use std::future::pending;
+use std::ops::Range;
 
 use http_body_util::Full;
 use hyper::server::conn::{http1, http2};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use lab::machine::AGENT_FILE;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -15,6 +17,8 @@ use super::node::*;
 use crate::support::*;
 
 const APISERVER: &str = "192.0.2.11:6443";
+/// Refuses all probes.
+const HARDENED: &str = "192.0.2.12:6443";
 const RELAY: &str = "192.0.2.66:6443";
 
 /// A node that was enabled with a kubeconfig for this user.
@@ -54,12 +58,13 @@ fn serve(
     let listener = inside("servers", || std::net::TcpListener::bind(address))?;
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
+    let readyz = if address == HARDENED { 401 } else { 200 };
     let service = hyper::service::service_fn(move |request: Request<_>| {
         let answer = match request.uri().path() {
             path if path.starts_with("/api") => {
                 answer(path).map(|(status, body)| (status, body.to_string()))
             }
-            _ => Some((200, "ok".to_owned())),
+            _ => Some((readyz, "ok".to_owned())),
         };
         async move {
             let Some((status, body)) = answer else {
@@ -95,27 +100,60 @@ fn failure(code: u16, reason: &str) -> (u16, Value) {
     )
 }
 
+/// An API whose Service lists these hosts.
+fn api_with(listed: watch::Receiver<Range<u8>>) -> impl Fn(&str) -> Option<(u16, Value)> + Clone {
+    move |path: &str| {
+        if !path.contains("/endpointslices/") {
+            return Some(failure(403, "Forbidden"));
+        }
+        let hosts = listed
+            .borrow()
+            .clone()
+            .map(|host| format!("192.0.2.{host}"));
+        let slice = json!({
+            "metadata": {"name": "kubernetes"},
+            "ports": [{"port": 6443}],
+            "endpoints": [{"addresses": Vec::from_iter(hosts)}],
+        });
+        Some((200, slice))
+    }
+}
+
+#[test]
+fn the_agent_gets_the_token_only_after_a_refused_probe() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = enabled_node(json!({"token": "a"})).await?;
+        let (list, listed) = watch::channel(11..12);
+        for address in [LOAD_BALANCER, APISERVER, HARDENED] {
+            serve(&node, address, api_with(listed.clone()))?;
+        }
+        let service = node.start_service("root", USER, LOADED).await?;
+        fs::write("/var/lib/prismesh-root/probe-token", "the.token")?;
+        let agent = node.agent_of_service().start().await?;
+        agent
+            .wait_for_state(APISERVER.parse()?, "ready", TIMEOUT)
+            .await?;
+        ensure!(run_prismesh(&["root-service", "--once", "--user", &USER.to_string()])?.0);
+        let has_token =
+            async || fs::read_to_string(AGENT_FILE).is_ok_and(|text| text.contains("the.token"));
+        ensure!(
+            !has_token().await,
+            "the agent has a token that it does not need"
+        );
+
+        list.send_replace(11..13);
+        let waited = wait_until("the agent has the token", secs(60), has_token).await;
+        waited.map(drop).with_context(|| service.output())
+    })
+}
+
 #[test]
 fn a_listed_relay_cannot_hide_the_repair_of_the_list() -> Result<()> {
     in_namespace_as_root(async {
         let node = enabled_node(json!({"token": "a"})).await?;
         // The relay, and 31 dead addresses.
         let (list, listed) = watch::channel(66..98);
-        let api = move |path: &str| {
-            if !path.contains("/endpointslices/") {
-                return Some(failure(403, "Forbidden"));
-            }
-            let hosts = listed
-                .borrow()
-                .clone()
-                .map(|host| format!("192.0.2.{host}"));
-            let slice = json!({
-                "metadata": {"name": "kubernetes"},
-                "ports": [{"port": 6443}],
-                "endpoints": [{"addresses": Vec::from_iter(hosts)}],
-            });
-            Some((200, slice))
-        };
+        let api = api_with(listed);
         serve(&node, LOAD_BALANCER, api.clone())?;
         serve(&node, APISERVER, api)?;
         let (stall, mut stalled) = watch::channel(());

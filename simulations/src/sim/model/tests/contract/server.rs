@@ -1,7 +1,7 @@
 //! A real TLS server that behaves like a modelled apiserver, and a real prober that trusts its CA.
 
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +26,6 @@ pub(crate) struct Server {
     pub(crate) addr: SocketAddr,
     /// No other test can take the address while the port is closed.
     _subnet: Subnet,
-    directory: PathBuf,
     ours: Ca,
     foreign: Ca,
     mode: watch::Sender<Mode>,
@@ -40,7 +39,6 @@ impl Server {
         let mut server = Server {
             addr: subnet.addr(1, APISERVER_PORT),
             _subnet: subnet,
-            directory: directory.to_owned(),
             ours: ca("ours"),
             foreign: ca("foreign"),
             mode: watch::Sender::new(Mode::Ready),
@@ -51,12 +49,10 @@ impl Server {
     }
 
     pub(crate) async fn prober(&self) -> TlsProber {
-        let settings = Settings {
-            cluster: Some("test".into()),
-            gossip_listen: Some("off".into()),
-            ca_data: std::fs::read_to_string(self.ours.cert_file()).ok(),
-            ..Settings::default()
-        };
+        let mut settings = Settings::default();
+        settings.cluster = Some("test".into());
+        settings.gossip_listen = Some("off".into());
+        settings.ca_data = std::fs::read_to_string(self.ours.cert_file()).ok();
         let config = settings.validate(None).expect("valid settings");
         let trust = Trust::new(Arc::new(SystemClock), &config).expect("a CA");
         TlsProber::new(Arc::new(RealNet), Clock::start(), trust)

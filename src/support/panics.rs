@@ -1,0 +1,73 @@
+//! A panic ends the agent, except in gossip.
+//!
+//! The redirect fails open, and the supervisor starts a new agent, so an exit costs clients one new
+//! connection. Gossip only restarts, because one crafted datagram must not end the agents of all nodes.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::FutureExt as _;
+
+use super::text::printable;
+
+static SURVIVED: OnceLock<AtomicU64> = OnceLock::new();
+
+tokio::task_local! {
+    /// Is set while [`survive`] polls its future.
+    static IS_SURVIVABLE: ();
+}
+
+/// Calls `exit` with the message of each panic that the process cannot survive. Other panics are
+/// logged. None is written to standard error directly, where a stalled reader would block the thread.
+pub(crate) fn set_hook(exit: impl Fn(&str) + Send + Sync + 'static) {
+    let survived = SURVIVED.get_or_init(AtomicU64::default);
+    std::panic::set_hook(Box::new(move |panic| {
+        // A library may quote what another node has sent.
+        let message = printable(&panic.to_string().replace('\n', " "));
+        // chitchat spawns a task of its own, which gossip restarts.
+        let is_in_chitchat = panic
+            .location()
+            .is_some_and(|at| at.file().contains("chitchat"));
+        if is_in_chitchat || IS_SURVIVABLE.try_get().is_ok() {
+            survived.fetch_add(1, Ordering::Relaxed);
+            tracing::error!("gossip {message}");
+        } else {
+            exit(&message);
+        }
+    }));
+}
+
+/// How many panics this process has survived; [`None`] without [`set_hook`].
+pub(crate) fn survived() -> Option<u64> {
+    Some(SURVIVED.get()?.load(Ordering::Relaxed))
+}
+
+/// Runs a future until it completes or panics.
+pub(crate) async fn survive(work: impl Future<Output = ()>) {
+    let _ = AssertUnwindSafe(IS_SURVIVABLE.scope((), work))
+        .catch_unwind()
+        .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A test in virtual time has a process of its own, so the hook affects no other test.
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn only_a_panic_outside_gossip_ends_the_process() {
+        let (exit, exits) = std::sync::mpsc::channel();
+        set_hook(move |message| _ = exit.send(message.to_owned()));
+        survive(async { panic!("in gossip") }).await;
+        let _ = tokio::spawn(async { panic!("in a task") }).await;
+        drop(std::panic::take_hook());
+
+        let exits: Vec<String> = exits.try_iter().collect();
+        assert!(
+            matches!(&exits[..], [one] if one.ends_with("in a task")),
+            "{exits:?}"
+        );
+        assert_eq!(survived(), Some(1));
+    }
+}
