@@ -24,7 +24,7 @@ use super::event::{
 use super::jitter::Jitter;
 use super::latency::Latency;
 use super::membership::Entry;
-use super::pinger::Pinger;
+use super::pinger::{OVERLOAD_INTERVALS, Pinger};
 use super::readiness::Readiness;
 use super::selection::{Candidate, Distance, Locality, Path, Score};
 use super::{Endpoint, EndpointTag, Moment};
@@ -300,7 +300,11 @@ impl Monitor {
         }
         // A new connection through a load balancer may reach another apiserver. That helps only if
         // another one answers in time, or if the wait is longer than an overload can explain.
-        let patience = if context.has_calm_apiserver { 1 } else { 10 };
+        let patience = if context.has_calm_apiserver {
+            1
+        } else {
+            OVERLOAD_INTERVALS
+        };
         let has_other_backend =
             self.entry.is_load_balancer() && self.pinger.history.unanswered() > patience;
         if self.pinger.wants_connection(now, has_other_backend) && self.take_token(now, 0) {

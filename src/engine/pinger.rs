@@ -35,6 +35,8 @@ const FAST_INTERVALS: u32 = 5;
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(85);
 /// Without HTTP/2, only the handshakes of new connections measure the endpoint.
 const HTTP1_CONNECTION_LIFETIME: Duration = Duration::from_secs(20);
+/// An apiserver that leaves a ping unanswered for more intervals than this serves no client either.
+pub(super) const OVERLOAD_INTERVALS: u32 = 10;
 /// A ping that has waited this long is retransmitted too rarely to measure a path that works again.
 const MAX_BACKOFF: Duration = Duration::from_secs(7);
 
@@ -251,9 +253,11 @@ impl Pinger {
             return true;
         };
         match &self.outstanding {
-            // Handshakes with a hung or overloaded apiserver would only pile up.
             Some(ping) if ping.is_counted && ping.is_acknowledged => {
-                ping.is_abandoned || has_other_backend
+                // Handshakes with a hung apiserver would only pile up. An overloaded apiserver gets them on
+                // schedule: it answers all nodes at about the same time, so postponed ones would be a burst.
+                let is_hung = self.history.unanswered() > OVERLOAD_INTERVALS;
+                ping.is_abandoned || has_other_backend || now >= connection.replace_at && !is_hung
             }
             Some(ping) if ping.is_counted => ping.is_abandoned,
             _ => now >= connection.replace_at,

@@ -250,3 +250,22 @@ fn an_apiserver_that_leaves_the_service_to_shut_down_keeps_its_connections() {
     node.run_for(secs(180));
     assert_eq!(node.count(|effect| matches!(effect, Effect::Reset(..))), 0);
 }
+
+#[test]
+fn an_overdue_ping_postpones_the_next_handshake_only_in_a_long_hang() {
+    let is_handshake = |effect: &Effect| matches!(effect, Effect::Ping(to, PingOrder::Connect(_)) if *to == apiserver(1));
+    let mut calm = Harness::new(&[1]);
+    calm.run_for(secs(30));
+    let (due, _) = calm
+        .effects
+        .iter()
+        .rfind(|(_, effect)| is_handshake(effect))
+        .unwrap();
+    for (silence, handshakes) in [(4, 2), (20, 1)] {
+        let mut node = Harness::unstarted(&[1]);
+        node.run_for(due.since(Moment::START + secs(silence)));
+        node.set(1, Server::Hung);
+        node.run_for(secs(silence + 1));
+        assert_eq!(node.count(is_handshake), handshakes, "after {silence} s");
+    }
+}
