@@ -333,8 +333,12 @@ impl Process<'_> {
             }
         }
         self.agent.reload(new).await;
-        let changed = list(state.settings.changed_keys(&settings));
-        info!(changed, "configuration reloaded");
+        let changed = state.settings.changed_keys(&settings);
+        for setting in changed.iter().filter(|key| !key.ends_with("-data")) {
+            let [from, to] = [&state.settings, &settings].map(|one| one.values(setting).join(" "));
+            info!(setting, from, to, "setting changed");
+        }
+        info!(changed = list(changed), "configuration reloaded");
         state.settings = settings;
         Ok(None)
     }

@@ -66,7 +66,12 @@ async fn read(key: &str, path: &Path, store: &dyn Store) -> Result<String, Inval
     let content = store.read(path, MAX_FILE_BYTES).await;
     let content = content.map_err(|error| unreadable(name, &error))?;
     if key == "ca" {
-        return ca::parse(&content).map(ca::to_pem);
+        return ca::parse(&content).map(ca::to_pem).map_err(|invalid| {
+            InvalidValue::new(
+                format!("{}: {}", path.display(), invalid.problem),
+                invalid.fix,
+            )
+        });
     }
 
     // Another user's link must not make the root service pass one of root's files to the agent.

@@ -80,12 +80,16 @@ pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membership 
         }
         Err(_) => (File::Ca.read().ok().flatten().unwrap_or_default(), None),
     };
+    let mut probe_token = None;
+    if File::NeedsToken.exists() {
+        probe_token = File::ProbeToken.read().ok().flatten();
+    }
     Membership {
         cluster,
         ca,
         ca_file,
         choices: enrolment.choices.clone(),
-        probe_token: File::ProbeToken.read().ok().flatten(),
+        probe_token,
         secret: None,
         sealing_key: store::sealing_key(enrolment),
         full_keyring: store::full_keyring(),

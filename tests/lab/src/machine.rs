@@ -116,8 +116,10 @@ pub fn with_own_user(lab: &Lab, agent: AgentBuilder) -> Result<AgentBuilder> {
     fs::set_permissions(lab.dir(), Permissions::from_mode(0o755))?;
     let state = agent.value("--state-dir").context("no state directory")?;
     fs::create_dir_all(state)?;
-    for path in agent.value("--keyring").into_iter().chain([state]) {
-        chown(path, Some(USER), Some(USER))?;
+    chown(state, Some(USER), Some(USER))?;
+    if let Some(keyring) = agent.value("--keyring") {
+        chown(keyring, None, Some(USER))?;
+        fs::set_permissions(keyring, Permissions::from_mode(0o640))?;
     }
     // The target directory may be in root's home.
     let program = lab.path(PROGRAM);

@@ -77,7 +77,7 @@ fn an_invalid_configuration_exits_2_and_creates_no_files() {
         ),
         (
             "--cluster a --keyring r --ca k",
-            "flag --ca: the CA has no usable certificate; ",
+            "flag --ca: k: the CA has no usable certificate; ",
         ),
         (
             "--cluster a --keyring r --log-level prismesh=loud",

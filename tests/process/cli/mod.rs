@@ -136,7 +136,7 @@ fn completions_contain_commands_and_settings() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = out(&dir.run(&format!("completions {shell}")));
         assert!(
-            script.contains("gossip-advertise") && script.contains("rotate"),
+            script.contains("gossip-listen") && script.contains("rotate"),
             "{shell}"
         );
     }

@@ -223,10 +223,8 @@ async fn lines_for_the_journal_have_a_priority_and_no_time() -> Result<()> {
             .agent()
             .node(&format!("agent-{number}"), 31 + u8::try_from(number)?);
         let agent = agent.after_shell(shell).set_flag("--log-format", format);
-        let agent = agent.set_flag("--ca", env.path("missing.crt")).spawn()?;
-        let line = agent
-            .wait_for_log(&["ERROR", "missing.crt"], START_TIMEOUT)
-            .await?;
+        let agent = agent.endpoint(11).spawn()?;
+        let line = agent.wait_for_log(&["ERROR"], START_TIMEOUT).await?;
         ensure!(line.starts_with(start), "{line}");
     }
     let wrong = env

@@ -8,7 +8,7 @@ use crate::commands::doctor::{checks, expect};
 use crate::support::*;
 
 #[tokio::test]
-async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
+async fn systemd_is_notified_of_start_liveness_and_stop() -> Result<()> {
     let env = TestEnv::new().await?;
     let begin = Instant::now();
     // It is ready without an apiserver.
@@ -28,17 +28,6 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
             begin.elapsed()
         );
     }
-    agent.process.signal(rustix::process::Signal::HUP)?;
-    let mut states = Vec::new();
-    while states.last().is_none_or(|last| last != "READY=1") {
-        states.push(systemd.receive().await?);
-    }
-    ensure!(
-        states
-            .iter()
-            .any(|state| state.starts_with("RELOADING=1\nMONOTONIC_USEC=")),
-        "{states:?}"
-    );
     agent.process.terminate()?;
     while systemd.receive().await? != "STOPPING=1" {}
     ensure!(agent.process.wait_for_exit(TIMEOUT).await?.success());

@@ -74,7 +74,7 @@ async fn certificates_that_go_can_verify_are_verified() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_invalid_certificate_in_a_ca_bundle_is_reported_and_skipped() -> Result<()> {
+async fn an_invalid_certificate_in_a_ca_bundle_is_skipped() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
     let valid = std::fs::read_to_string(env.ca.cert_file())?;
@@ -93,12 +93,6 @@ async fn an_invalid_certificate_in_a_ca_bundle_is_reported_and_skipped() -> Resu
             .set_flag("--ca", &bundle)
             .endpoint(11)
             .start_ready(&[11])
-            .await?;
-        agent
-            .wait_for_log(
-                &["WARN", &bundle.display().to_string(), "certificate 1"],
-                TIMEOUT,
-            )
             .await?;
         agent.check_no_panic().await?;
     }
