@@ -27,7 +27,7 @@ make_keyrings() {
     on cp-1 cp full-keyring reader-keyring /shared
 }
 
-keyring_of() { [[ $1 == cp-* ]] && echo /shared/full-keyring || echo /shared/reader-keyring; }
+keyring_file_for() { [[ $1 == cp-* ]] && echo /shared/full-keyring || echo /shared/reader-keyring; }
 
 install_package() {
     on "$1" 'ln -sf /shared/packages/*.deb .'
@@ -45,7 +45,7 @@ prepare_for_containers() {
 }
 
 configure_and_start() {
-    on "$1" cp "$(keyring_of "$1")" .
+    on "$1" cp "$(keyring_file_for "$1")" .
     case $1 in
         cp-*) follow "$1" manual#configure-a-control-plane-node "ADDRESS=$(address "$1")" ;;
         *) follow "$1" manual#configure-a-worker ;;

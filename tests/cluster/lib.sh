@@ -40,8 +40,8 @@ trap 'on_error >&2' ERR
 
 step() { printf '\n%4d s  %s\n' $SECONDS "$*"; }
 
-# keyring_of MACHINE: prints the keys that the root service has given to the agent. Fails if there are none.
-keyring_of() { on "$1" cat /var/lib/prismesh-root/agent.yaml | sed -n 's/^keyring-data: //p' | jq -r . | grep ^prismesh-; }
+# keyring_of MACHINE [ROOT]: prints the keys that the root service has given to the agent. Fails if there are none.
+keyring_of() { on "$1" cat "${2-}/var/lib/prismesh-root/agent.yaml" | sed -n 's/^keyring-data: //p' | jq -r . | grep ^prismesh-; }
 
 # each "MACHINE..." FUNCTION ARGUMENT...: calls a function for all machines at once, with the machine as its first argument.
 each() {

@@ -2,7 +2,7 @@
 source "$(dirname "$0")/../guides.sh"
 
 start_agent() {
-    on "$1" "install -D -m 0640 -g prismesh $(keyring_of "$1") /etc/prismesh/keyring
+    on "$1" "install -D -m 0640 -g prismesh $(keyring_file_for "$1") /etc/prismesh/keyring
         cat >/etc/prismesh/config.yaml
         systemctl --quiet enable --now prismesh" <<-EOF
 		cluster: test

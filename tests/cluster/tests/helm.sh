@@ -17,7 +17,7 @@ is_protected() {
 
 agent_of() { on "$1" pgrep --full "'^/prismesh run'"; }
 
-keys_of() { on "$1" "cd /proc/$(agent_of "$1")/root/var/lib/prismesh-root; prismesh key list keyring" | cut -d' ' -f1; }
+keys_of() { keyring_of "$1" "/proc/$(agent_of "$1")/root" | on "$1" 'cat >/run/keys; prismesh key list /run/keys' | cut -d' ' -f1; }
 
 all_have_keys() { for node in $protected; do [[ $1 && $(keys_of "$node") == "$1" ]] || return; done; }
 
