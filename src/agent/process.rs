@@ -308,7 +308,10 @@ impl Process<'_> {
 
         let new = state.sources.parse(&settings)?;
         if let Some(setting) = old.needs_restart(&new) {
-            // Any other agent may have no supervisor that would start it again.
+            if old.listen != new.listen {
+                sockets::check_new_ports(&new, &self.agent.backend.addresses.proxy)?;
+            }
+            // An agent without the root service may have no supervisor that would start it again.
             anyhow::ensure!(
                 old.is_managed(),
                 "the change of `{setting}` needs a restart"

@@ -110,6 +110,16 @@ pub(super) fn proxy(
     Ok(listeners)
 }
 
+/// Fails if the next agent could not bind a port that this agent does not have yet.
+pub(super) fn check_new_ports(config: &Config, bound: &[SocketAddr]) -> Result<(), SocketError> {
+    for &Listen { addr, is_explicit } in &config.listen {
+        if is_explicit && bound.iter().all(|own| own.port() != addr.port()) {
+            listener(RealListener::bind_with(addr, true), addr, PROXY)?;
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn admin(
     addr: SocketAddr,
     inherited: &mut Inherited,

@@ -298,7 +298,10 @@ pub(super) fn log_format(text: &str) -> Result<LogFormat, InvalidValue> {
 
 /// A log filter. Only ASCII, because the filter's own parser panics on some other characters.
 pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
-    if text.is_ascii() && !text.trim().is_empty() && EnvFilter::builder().parse(text).is_ok() {
+    // The filter would take a misspelt level for a module, and log nothing.
+    let has_level = |part: &str| part.contains('=') || part.parse::<tracing::Level>().is_ok();
+    if text.is_ascii() && text.split(',').all(has_level) && EnvFilter::builder().parse(text).is_ok()
+    {
         return Ok(text.to_owned());
     }
     let fix =
@@ -468,6 +471,7 @@ mod tests {
         assert!(log_level("info,prismesh::gossip=debug").is_ok());
         assert!(log_level("prismesh=loud").is_err());
         assert!(log_level("").is_err());
+        assert!(log_level("infoo").is_err());
     }
 
     fn any_host_port() -> impl Strategy<Value = HostPort> {

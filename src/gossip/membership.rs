@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::engine::Beat;
 use crate::support::mutex::Mutex;
+use crate::support::panics;
 use crate::world::BoxFuture;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -163,6 +164,7 @@ impl Socket for Queues {
     }
 
     fn recv<'a: 'b, 'b>(&'a mut self) -> BoxFuture<'b, anyhow::Result<Addressed>> {
+        panics::survive_in_library_task();
         Box::pin(async {
             let message = self.received.recv().await;
             message.ok_or_else(|| anyhow::anyhow!("gossip has ended"))

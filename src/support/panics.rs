@@ -3,6 +3,7 @@
 //! The redirect fails open, and the supervisor starts a new agent, so an exit costs clients one new
 //! connection. Gossip only restarts, because one crafted datagram must not end the agents of all nodes.
 
+use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,6 +13,10 @@ use futures_util::FutureExt as _;
 use super::text::printable;
 
 static SURVIVED: OnceLock<AtomicU64> = OnceLock::new();
+
+thread_local! {
+    static LIBRARY_TASK: Cell<Option<tokio::task::Id>> = const { Cell::new(None) };
+}
 
 tokio::task_local! {
     /// Is set while [`survive`] polls its future.
@@ -25,11 +30,8 @@ pub(crate) fn set_hook(exit: impl Fn(&str) + Send + Sync + 'static) {
     std::panic::set_hook(Box::new(move |panic| {
         // A library may quote what another node has sent.
         let message = printable(&panic.to_string().replace('\n', " "));
-        // chitchat spawns a task of its own, which gossip restarts.
-        let is_in_chitchat = panic
-            .location()
-            .is_some_and(|at| at.file().contains("chitchat"));
-        if is_in_chitchat || IS_SURVIVABLE.try_get().is_ok() {
+        let task = tokio::task::try_id();
+        if task.is_some() && task == LIBRARY_TASK.get() || IS_SURVIVABLE.try_get().is_ok() {
             survived.fetch_add(1, Ordering::Relaxed);
             tracing::error!("gossip {message}");
         } else {
@@ -50,6 +52,11 @@ pub(crate) async fn survive(work: impl Future<Output = ()>) {
         .await;
 }
 
+/// A panic of the calling task ends only that task. For the one task that chitchat spawns itself.
+pub(crate) fn survive_in_library_task() {
+    LIBRARY_TASK.set(tokio::task::try_id());
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,6 +68,11 @@ mod tests {
         set_hook(move |message| _ = exit.send(message.to_owned()));
         survive(async { panic!("in gossip") }).await;
         let _ = tokio::spawn(async { panic!("in a task") }).await;
+        let _ = tokio::spawn(async {
+            survive_in_library_task();
+            panic!("in chitchat")
+        })
+        .await;
         drop(std::panic::take_hook());
 
         let exits: Vec<String> = exits.try_iter().collect();
@@ -68,6 +80,6 @@ mod tests {
             matches!(&exits[..], [one] if one.ends_with("in a task")),
             "{exits:?}"
         );
-        assert_eq!(survived(), Some(1));
+        assert_eq!(survived(), Some(2));
     }
 }

@@ -75,8 +75,7 @@ impl Cluster {
 
     pub(crate) async fn update(&mut self, inputs: &Inputs<'_>) {
         self.follow_list(&inputs.objects.listed, inputs.operator);
-        let mut candidates = self.listed.iter().copied().chain(self.own_apiserver);
-        self.own_apiserver = candidates.find(|address| is_own_address(*address));
+        self.find_own_apiserver(&inputs.kubeconfig.ca).await;
         self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
         self.endpoint = match self.find_endpoint(inputs).await {
             Ok(endpoint) => endpoint,
@@ -86,6 +85,16 @@ impl Cluster {
             },
         };
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
+    }
+
+    /// A change restarts the agent, so a forged list must not move a known apiserver to another port.
+    async fn find_own_apiserver(&mut self, ca: &[u8]) {
+        let known = self.own_apiserver.filter(|own| is_own_address(*own));
+        let listed = self.listed.iter().copied().find(|one| is_own_address(*one));
+        self.own_apiserver = match (known, listed) {
+            (Some(old), Some(new)) if old != new && !checks::is_apiserver(ca, new).await => known,
+            _ => listed.or(known),
+        };
     }
 
     /// The setting replaces a list that does not name the apiservers, also for the seeds and the role.
@@ -319,6 +328,18 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_listed_port_without_an_apiserver_does_not_change_the_role() {
+        let own = "127.0.0.1:6443".parse().ok();
+        let mut cluster = Cluster {
+            own_apiserver: own,
+            listed: ["127.0.0.1:1".parse().unwrap()].into(),
+            ..Cluster::default()
+        };
+        cluster.find_own_apiserver(b"").await;
+        assert_eq!(cluster.own_apiserver, own);
+    }
 
     fn at(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 6443))

@@ -17,7 +17,7 @@ use crate::root::kubernetes::objects::{NAMESPACE, Objects};
 use crate::root::kubernetes::{Client, Kubeconfig, cluster_info, is_refused};
 use crate::root::redirect::check_no_other_agent;
 use crate::root::service::desired::{Node, desired};
-use crate::root::service::pass;
+use crate::root::service::{pass, probe_token};
 use crate::root::state::{self, Access, Enrolment, File};
 use crate::root::user::Account;
 
@@ -31,6 +31,8 @@ pub(super) struct Plan {
     client: Client,
     objects: Objects,
     cluster: Cluster,
+    /// Decided here too, so that the agent has its token from the start.
+    needs_token: bool,
 }
 
 impl Plan {
@@ -99,7 +101,10 @@ impl Plan {
                 objects: &objects,
             })
             .await;
+        let listed = Vec::from_iter(cluster.listed.iter().copied());
+        let needs_token = probe_token::is_needed(&kubeconfig.ca, &listed).await;
         let plan = Plan {
+            needs_token: needs_token.unwrap_or(false),
             node,
             operator,
             kubeconfig,
@@ -198,6 +203,9 @@ impl Plan {
             ),
             (File::Cluster, Some(self.cluster.to_json()?)),
         ];
+        if self.needs_token {
+            files.push((File::NeedsToken, Some(Vec::new())));
+        }
         if let Some(token) = self.objects.probe_token() {
             files.push((File::ProbeToken, Some(token)));
         }

@@ -40,7 +40,7 @@ mod inputs;
 pub(super) mod pass;
 mod path_check;
 mod pod;
-mod probe_token;
+pub(super) mod probe_token;
 mod problems;
 mod steering;
 mod watch;

@@ -1,11 +1,11 @@
 //! Reads the inputs of [`desired`], and writes its results.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 
-use super::desired::{Membership, Node, Observed, desired};
+use super::desired::{Membership, Node, Observed, agent_settings, desired};
 use crate::config::{AGENT_FILE, DEFAULT_CA, OPERATOR_FILE, Settings};
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
@@ -110,20 +110,50 @@ fn installed_ca(enrolment: &Enrolment) -> PathBuf {
 }
 
 pub(crate) async fn observe(node: Node) -> Observed {
-    let text = File::Accepted.read().ok().flatten();
+    let last_text = File::Accepted.read().ok().flatten();
     let mut accepted = None;
-    if let Some(text) = &text {
-        accepted = operator_settings(OPERATOR_FILE, text, &node).await.ok();
+    if let Some(text) = &last_text {
+        accepted = accepted_settings(text, &node).await.ok();
     }
     let operator = async {
-        let text = read_operator_file(text.as_deref()).await?;
-        Ok((operator_settings(OPERATOR_FILE, &text, &node).await?, text))
+        let text = read_operator_file(last_text.as_deref()).await?;
+        let settings = operator_settings(OPERATOR_FILE, &text, &node).await?;
+        // A typo would restart a working agent with a directory that its sandbox forbids it to create.
+        if let (Some(old), Some(path)) = (&accepted, &settings.state_dir)
+            && old.state_dir != settings.state_dir
+            && !Path::new(path).is_dir()
+        {
+            let fix = "create it for the agent's user, and add it to the unit's ReadWritePaths=";
+            bail!(settings.error("state-dir", format!("{path} is no directory"), fix));
+        }
+        Ok((settings, text))
     };
     Observed {
         operator: operator.await,
         accepted,
         node,
     }
+}
+
+/// The operator's last valid settings. If a file that they name has become unusable, the agent keeps
+/// the content that it has, and so goes on following its cluster.
+async fn accepted_settings(text: &[u8], node: &Node) -> Result<Settings> {
+    if let Ok(settings) = operator_settings(OPERATOR_FILE, text, node).await
+        && agent_settings(settings.clone(), node).is_ok()
+    {
+        return Ok(settings);
+    }
+    ensure!(File::Agent.exists(), "the agent has no content to keep");
+    let mut settings = Settings::from_yaml(OPERATOR_FILE.as_ref(), text)?;
+    let agent = state::read_settings(AGENT_FILE)?;
+    settings.keyring_data = agent.keyring_data;
+    if settings.ca.is_some() {
+        settings.ca_data = agent.ca_data;
+    }
+    if settings.probe_token_file.is_some() {
+        settings.probe_token_data = agent.probe_token_data;
+    }
+    Ok(settings)
 }
 
 /// Parses the operator's file at `path`, and reads the files that it names.

@@ -4,9 +4,10 @@
 //! that was taken over could lie to get the token.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -15,6 +16,7 @@ use crate::agent::root_link::AgentReport;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
 use crate::engine::policy::RETRY_INTERVAL;
 use crate::probe::{TlsProber, Trust};
+use crate::root::kubernetes::{API_TIMEOUT, APISERVER_NAME};
 use crate::root::state::{File, Writer, agent_config};
 use crate::root::user::Account;
 use crate::world::real::{RealNet, SystemClock};
@@ -28,7 +30,7 @@ pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport
         }
         // A pass reports a directory that cannot be written, and the next check tries again.
         let _ = check(agent).await;
-        // An apiserver that starts refuses probes for a moment, so the first repetition comes soon.
+        // A refusal that has lasted is likely to last, so the checks become rare.
         pause = if File::NeedsToken.exists() {
             (2 * pause).min(100 * RETRY_INTERVAL)
         } else {
@@ -39,27 +41,40 @@ pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport
 }
 
 async fn check(agent: Account) -> Result<()> {
-    let mut config = agent_config().await?;
-    config.probe_token = None;
-    let trust = Trust::new(Arc::new(SystemClock), &config)?;
-    let prober = TlsProber::new(Arc::new(RealNet), Clock::start(), trust);
-    let probes = config.service_endpoints.iter().map(|&address| {
-        prober.probe(ProbeRequest {
-            endpoint: address.into(),
-            server_name: None,
-            limits: ProbeLimits::OF_PROBES,
-        })
-    });
-    let mut codes = Vec::new();
-    for result in join_all(probes).await {
-        if let ProbeOutcome::Status { code, .. } = result.outcome {
-            codes.push(code);
-        }
-    }
-    if !codes.is_empty() {
-        let is_refused = codes.contains(&401) || codes.contains(&403);
-        let writer = Writer::lock(agent.group).await?;
-        writer.write(File::NeedsToken, is_refused.then_some(b""))?;
-    }
+    let config = agent_config().await?;
+    let ca = config.ca.unwrap_or_default();
+    let is_needed = is_needed(ca.as_bytes(), &config.service_endpoints).await?;
+    let writer = Writer::lock(agent.group).await?;
+    writer.write(File::NeedsToken, is_needed.then_some(b""))?;
     Ok(())
+}
+
+/// Whether one of these apiservers refuses anonymous probes. Fails if none answers.
+pub(crate) async fn is_needed(ca: &[u8], apiservers: &[SocketAddr]) -> Result<bool> {
+    let trust = Trust::of_client(Arc::new(SystemClock), Some(ca), None, APISERVER_NAME)?;
+    let prober = TlsProber::new(Arc::new(RealNet), Clock::start(), trust);
+    let answers = join_all(apiservers.iter().map(|address| refuses(&prober, *address))).await;
+    answers
+        .into_iter()
+        .flatten()
+        .max()
+        .context("no apiserver answers")
+}
+
+async fn refuses(prober: &TlsProber, address: SocketAddr) -> Option<bool> {
+    let request = ProbeRequest {
+        endpoint: address.into(),
+        server_name: None,
+        limits: ProbeLimits::OF_PROBES,
+    };
+    let mut outcome = prober.probe(request.clone()).await.outcome;
+    // An apiserver that starts answers 403 until it has read its roles.
+    if let ProbeOutcome::Status { code: 403, .. } = outcome {
+        sleep(API_TIMEOUT).await;
+        outcome = prober.probe(request).await.outcome;
+    }
+    match outcome {
+        ProbeOutcome::Status { code, .. } => Some(code == 401 || code == 403),
+        _ => None,
+    }
 }

@@ -31,8 +31,6 @@ use crate::world::{AckState, BoxFuture, Listener, Net, Stream};
 /// The idle time before a keepalive to an upstream, and the time between two. A client's own
 /// keepalives end at this agent, so the agent sends them in its place. The value is Go's default.
 const UPSTREAM_KEEPALIVE: Duration = Duration::from_secs(15);
-/// Time between two keepalives to a client. Linux waits this long after an acknowledged keepalive too.
-const CLIENT_KEEPALIVE_INTERVAL: Duration = CLIENT_KEEPALIVE_IDLE;
 /// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all.
 /// The kernel's defaults (9 keepalives, 75 s apart) take twelve minutes.
 const CLIENT_KEEPALIVE_PROBES: u32 = 14;
@@ -214,7 +212,7 @@ impl Listener for RealListener {
 fn set_client_options(socket: &Socket) -> io::Result<()> {
     let keepalive = TcpKeepalive::new()
         .with_time(CLIENT_KEEPALIVE_IDLE)
-        .with_interval(CLIENT_KEEPALIVE_INTERVAL)
+        .with_interval(CLIENT_KEEPALIVE_IDLE)
         .with_retries(CLIENT_KEEPALIVE_PROBES);
     socket.set_tcp_keepalive(&keepalive)?;
     socket.set_tcp_nodelay(true)
@@ -393,7 +391,7 @@ mod tests {
                 true,
                 false,
                 CLIENT_KEEPALIVE_IDLE,
-                CLIENT_KEEPALIVE_INTERVAL,
+                CLIENT_KEEPALIVE_IDLE,
                 Duration::ZERO
             )
         );
@@ -419,7 +417,7 @@ mod tests {
                 true,
                 false,
                 CLIENT_KEEPALIVE_IDLE,
-                CLIENT_KEEPALIVE_INTERVAL,
+                CLIENT_KEEPALIVE_IDLE,
                 Duration::ZERO
             )
         );

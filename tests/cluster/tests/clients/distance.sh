@@ -12,7 +12,7 @@ serves() {
 zones() { for n in 1 2 3; do links worker-2 cp-$n delay="${!n}" jitter=0.1 "${@:4}"; done; }
 
 # reconfigure MACHINE EXPRESSION: edits the configuration with sed, and starts the agent without its cache.
-reconfigure() { on "$1" "sed -Ei '$2' /etc/prismesh/config.yaml; pkill -KILL -x -u prismesh prismesh; rm -f /var/lib/prismesh/{peers,endpoints}; systemctl restart prismesh"; }
+reconfigure() { on "$1" "sed -Ei '$2' /etc/prismesh/config.yaml; pkill -KILL -x -u prismesh prismesh; rm -f /var/lib/prismesh/learnt.json; systemctl restart prismesh"; }
 
 step "Zones with round trips of 1, 20 and 80 ms"
 zones 0.5 10 40

@@ -148,6 +148,26 @@ fn the_agent_gets_the_token_only_after_a_refused_probe() -> Result<()> {
 }
 
 #[test]
+fn a_node_follows_its_cluster_while_a_named_file_is_missing() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = enabled_node(json!({"token": "a"})).await?;
+        let (list, listed) = watch::channel(11..12);
+        for address in [LOAD_BALANCER, APISERVER] {
+            serve(&node, address, api_with(listed.clone()))?;
+        }
+        let service = node.start_service("root", USER, LOADED).await?;
+        fs::remove_file(node.env.ca.cert_file())?;
+        list.send_replace(11..13);
+        let follows = async || {
+            fs::read_to_string(AGENT_FILE)
+                .is_ok_and(|text| text.contains(HARDENED) && text.contains("CERTIFICATE"))
+        };
+        let waited = wait_until("the agent has the new list", TIMEOUT, follows).await;
+        waited.map(drop).with_context(|| service.output())
+    })
+}
+
+#[test]
 fn a_listed_relay_cannot_hide_the_repair_of_the_list() -> Result<()> {
     in_namespace_as_root(async {
         let node = enabled_node(json!({"token": "a"})).await?;

@@ -410,6 +410,7 @@ fn an_edit_that_could_break_the_next_start_never_reaches_the_agent() -> Result<(
                 "sed -i 's|/[^\"]*ca.crt|/etc/hosts|' config.yaml",
                 "no usable certificate",
             ),
+            ("sed -i s/agent-state/typo/ config.yaml", "is no directory"),
             ("rm config.yaml", "cluster"),
         ] {
             node.write_config()?;
