@@ -286,10 +286,14 @@ impl Pinger {
         } else {
             HTTP1_CONNECTION_LIFETIME
         };
+        // After a restart of the apiserver or a gap, all nodes connect together. With similar lifetimes,
+        // their handshakes would return as a wave, and the waves would flatten only slowly.
+        let is_renewal = self.connection.is_some_and(|old| now >= old.replace_at);
+        let spread = if has_http2 && !is_renewal { 0.75 } else { 0.2 };
         self.is_connecting = false;
         self.connection = Some(Connection {
             has_http2,
-            replace_at: now + lifetime.mul_f64(1.0 - random / 5.0),
+            replace_at: now + lifetime.mul_f64(1.0 - random * spread),
         });
         self.handle_answer(self.path_rtt, false);
     }

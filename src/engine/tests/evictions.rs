@@ -256,12 +256,12 @@ fn an_overdue_ping_postpones_the_next_handshake_only_in_a_long_hang() {
     let is_handshake = |effect: &Effect| matches!(effect, Effect::Ping(to, PingOrder::Connect(_)) if *to == apiserver(1));
     let mut calm = Harness::new(&[1]);
     calm.run_for(secs(30));
-    let (due, _) = calm
+    let mut handshakes = calm
         .effects
         .iter()
-        .rfind(|(_, effect)| is_handshake(effect))
-        .unwrap();
-    for (silence, handshakes) in [(4, 2), (20, 1)] {
+        .filter(|(_, effect)| is_handshake(effect));
+    let (due, _) = handshakes.nth(1).unwrap();
+    for (silence, handshakes) in [(4, 2), (15, 1)] {
         let mut node = Harness::unstarted(&[1]);
         node.run_for(due.since(Moment::START + secs(silence)));
         node.set(1, Server::Hung);
