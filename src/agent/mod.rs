@@ -119,7 +119,6 @@ impl Agent {
             store: store.clone(),
             ..world.clone()
         };
-        let retrying = AbortOnDropHandle::new(tokio::spawn(store.clone().keep_retrying()));
         let (routing, routing_updates) = watch::channel(Arc::new(Routing::default()));
         let (proxy_events_in, proxy_events) = mpsc::channel(QUEUE_CAPACITY);
         let news = watch::Sender::default();
@@ -145,8 +144,7 @@ impl Agent {
         let (gossip, counters) = (Arc::new(OnceLock::new()), Arc::new(Counters::default()));
         let timeline = Arc::new(Mutex::default());
         let (learnt, learnt_task) = start_learnt(&config, world, commands.clone());
-        let mut tasks = vec![retrying];
-        tasks.extend(learnt_task);
+        let mut tasks = Vec::from_iter(learnt_task);
         let config = Arc::new(config);
         let mut driver = Driver {
             engine: wrap_engine(Engine::new(engine_settings(&config, world))),

@@ -26,7 +26,8 @@ use crate::proxy::forward::PIPES;
 use crate::support::text::{list, printable};
 use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
-/// How often the process reads its configuration, and checks the driver and the accept loops.
+/// How often the process reads its configuration, repeats failed writes, and checks the driver and the
+/// accept loops.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Those tasks count as stuck after this time without an answer. Established connections need neither.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -262,6 +263,7 @@ impl Process<'_> {
             }
             self.start_late(&mut state.late).await;
             self.report(&mut state);
+            self.agent.backend.store.repeat_writes().await;
         }
     }
 

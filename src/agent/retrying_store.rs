@@ -5,17 +5,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::sync::Notify;
-use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::support::mutex::Mutex;
 use crate::world::{Access, BoxFuture, Store};
-
-/// The interval between retries of failed writes.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Passes all calls on to another store, and remembers failed writes. All files that an agent
 /// writes go through this store.
@@ -23,8 +17,6 @@ pub(super) struct RetryingStore {
     store: Arc<dyn Store>,
     /// Files whose last write failed.
     failed: Mutex<BTreeMap<PathBuf, FailedWrite>>,
-    /// Notified by each failure.
-    failure: Notify,
     /// Held during each write, so that a repeated write cannot replace newer content.
     writing: tokio::sync::Mutex<()>,
 }
@@ -39,23 +31,12 @@ impl RetryingStore {
         RetryingStore {
             store,
             failed: Mutex::default(),
-            failure: Notify::new(),
             writing: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Repeats failed writes. Never completes.
-    pub(super) async fn keep_retrying(self: Arc<RetryingStore>) {
-        loop {
-            while self.is_failing() {
-                sleep(RETRY_INTERVAL).await;
-                self.repeat_writes().await;
-            }
-            self.failure.notified().await;
-        }
-    }
-
-    async fn repeat_writes(&self) {
+    /// To be called periodically.
+    pub(super) async fn repeat_writes(&self) {
         let paths: Vec<PathBuf> = self.failed.lock().keys().cloned().collect();
         for path in paths {
             let _writing = self.writing.lock().await;
@@ -105,7 +86,6 @@ impl RetryingStore {
                         content: content.to_owned(),
                     },
                 );
-                self.failure.notify_one();
             }
         }
     }
@@ -198,7 +178,6 @@ mod tests {
     async fn a_failed_write_is_reported_and_repeated_until_it_succeeds() {
         let disk = Arc::new(Disk::default());
         let store = Arc::new(RetryingStore::new(disk.clone()));
-        let retrying = tokio::spawn(store.clone().keep_retrying());
         let (peers, generation) = (Path::new("/state/peers"), Path::new("/state/generation"));
         disk.full.store(true, Ordering::SeqCst);
         store.write(peers, b"old").await.unwrap_err();
@@ -212,12 +191,12 @@ mod tests {
             "{:?}",
             store.notes()
         );
-        sleep(3 * RETRY_INTERVAL).await;
+        store.repeat_writes().await;
         assert!(store.is_failing() && disk.failures.load(Ordering::SeqCst) > 2);
         disk.full.store(false, Ordering::SeqCst);
         store.write(peers, b"new").await.unwrap();
         assert!(store.is_failing(), "the other file is not written yet");
-        sleep(2 * RETRY_INTERVAL).await;
+        store.repeat_writes().await;
         assert!(!store.is_failing());
         assert_eq!(
             store.read(peers, 9).await.unwrap(),
@@ -225,15 +204,16 @@ mod tests {
             "the repeated write does not replace newer content"
         );
         assert_eq!(store.read(generation, 9).await.unwrap(), b"7");
-        retrying.abort();
     }
 
     #[tokio::test(crate = "lab::virtual_time")]
     async fn a_write_that_its_caller_cancels_counts_as_failed() {
         let store = RetryingStore::new(Arc::new(Disk::default()));
         let writing = store.writing.lock().await;
-        let cancelled =
-            tokio::time::timeout(RETRY_INTERVAL, store.write(Path::new("/state/peers"), b"x"));
+        let cancelled = tokio::time::timeout(
+            std::time::Duration::from_secs(5),
+            store.write(Path::new("/state/peers"), b"x"),
+        );
         assert!(cancelled.await.is_err());
         drop(writing);
         assert!(
