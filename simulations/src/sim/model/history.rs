@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::state::{Ms, State};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct History(Vec<(Ms, Arc<State>)>);
 
 impl History {

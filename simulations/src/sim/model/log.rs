@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::state::{MachineId, Ms};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Log {
     pub(crate) connections: Vec<Connection>,
     pub(crate) clients: Vec<Client>,
@@ -16,7 +16,7 @@ pub(crate) struct Log {
 }
 
 /// One program on a node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) node: MachineId,
     pub(crate) kind: ClientKind,
@@ -63,7 +63,7 @@ impl ClientKind {
 }
 
 /// A connection of a client.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Connection {
     /// Index into [`Log::clients`].
     pub(crate) client: usize,
@@ -103,14 +103,14 @@ pub(crate) enum End {
 }
 
 /// A request of a [`ClientKind::Fresh`], with its retry.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) began: Ms,
     /// [`None`] while the request is under way.
     pub(crate) end: Option<End>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Checks {
     pub(crate) handshakes: Vec<Ms>,
     /// Probes and pings.

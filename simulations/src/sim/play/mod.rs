@@ -15,6 +15,9 @@ mod agent;
 mod cluster;
 mod faults;
 
+/// How long the world runs on after the end of a plan, for the requests that are under way.
+const MAX_OVERTIME_SECONDS: u64 = 10;
+
 /// Everything that determines a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
@@ -77,9 +80,24 @@ async fn play(job: &Job) -> Result<(History, Log)> {
     if let Some(ended) = cluster.services.try_join_next() {
         ended.context("an agent's service panicked")??;
     }
-    let mut core = cluster.sim.core();
-    Ok((
-        std::mem::take(&mut core.history),
-        std::mem::take(&mut core.log),
-    ))
+    let (history, mut log) = {
+        let core = cluster.sim.core();
+        (core.history.clone(), core.log.clone())
+    };
+
+    // A request that is under way may be slow, or may be about to fail. Only its end can tell.
+    for second in 1..=MAX_OVERTIME_SECONDS {
+        if log.requests.iter().all(|request| request.end.is_some()) {
+            break;
+        }
+        cluster.sim.until(job.plan.lasts + second * 1_000).await;
+        for (request, later) in log
+            .requests
+            .iter_mut()
+            .zip(&cluster.sim.core().log.requests)
+        {
+            request.end = later.end;
+        }
+    }
+    Ok((history, log))
 }
