@@ -5,5 +5,5 @@ cluster:
   leaders: 0
   request-every: 30s
 steps:
-  - {at: 60s, apiserver: {of: cp-*, mode: {capacity: 72}}}
-lasts: 95s
+  - {at: 60s, apiserver: {of: cp-*, mode: {capacity: 67}}}
+lasts: 115s
