@@ -256,7 +256,13 @@ impl admin::Backend for AdminBackend {
                     .gossip
                     .get()
                     .and_then(Gossip::advertised)
-                    .or(self.addresses.gossip),
+                    .or(self.addresses.gossip)
+                    // Gossip may have started later than the agent.
+                    .or(self
+                        .gossip
+                        .get()
+                        .and(config.gossip.as_ref())
+                        .map(|gossip| gossip.listen.addr)),
                 seeds: config
                     .gossip
                     .iter()

@@ -176,7 +176,9 @@ async fn gossip_starts_when_the_cluster_gets_keys() -> Result<()> {
     env.create_keyring()?;
     node.set_keyring(&env.keyring())?;
     node.write_settings()?;
-    agent.reload("gossip started").await
+    agent.reload("gossip started").await?;
+    ensure!(agent.status().await?["gossip"] == json!(env.gossip_addr(HOST)));
+    Ok(())
 }
 
 #[tokio::test]
