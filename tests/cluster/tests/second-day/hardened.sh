@@ -48,7 +48,9 @@ hardened() {
 
 # edit_apiserver NODE SED_SCRIPT: changes the manifest, and waits for the new apiserver. A graceful shutdown would take a minute.
 edit_apiserver() {
-    on "$1" "systemctl stop kubelet; sed -i '$2' /etc/kubernetes/manifests/kube-apiserver.yaml; pkill -KILL -x kube-apiserver; systemctl start kubelet"
+    on "$1" "systemctl stop kubelet; sed -i '$2' /etc/kubernetes/manifests/kube-apiserver.yaml; pkill -KILL -x kube-apiserver"
+    within 60 exits_with 1 on "$1" pgrep -x kube-apiserver
+    on "$1" systemctl start kubelet
     # The last apiserver stalls while it starts, as on a slower machine. That must not delay the reset for the next fault.
     if [[ $1 == cp-3 ]]; then
         within 120 on "$1" "pgrep --runstates R,S -x kube-apiserver && ss -Hltn 'sport = 6443' | grep ."
