@@ -142,17 +142,12 @@ pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The root service repeats costly work at this interval: a request that keeps failing, a trial of a
 /// pod's path, and the scan of an idle node's sockets.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// While all is well, the root service checks certificates and visits pods at about this interval.
-pub(crate) const IDLE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
 
 // Pods.
 
 /// During a fault, the root service renews the steering of each pod, and looks at its connections, at
 /// this interval. New orders cause a visit at once.
 pub(crate) const POD_VISIT_INTERVAL: Duration = Duration::from_secs(1);
-/// The kernel ends the steering of a pod this long after its last renewal. The root service drops
-/// orders that the agent has not repeated for as long.
-pub(crate) const STEERING_EXPIRY: Duration = Duration::from_secs(3);
 
 /// The length of the reason that gossip carries with a status.
 pub(crate) const MAX_REASON_BYTES: usize = 64;

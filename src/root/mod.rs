@@ -29,6 +29,11 @@ mod user;
 
 /// A command that waits for a result looks again after this time.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// While all is well, the root service checks certificates and visits pods at about this interval.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
+/// The kernel ends the steering of a pod this long after its last renewal. The root service drops
+/// orders that the agent has not repeated for as long.
+const STEERING_EXPIRY: Duration = Duration::from_secs(3);
 
 /// Runs blocking work on a new thread, which ends with the work. Unlike a thread of tokio's pool, it
 /// may change its namespace, and may hang without keeping the process from exiting.

@@ -23,9 +23,10 @@ pub(crate) use self::plan::Plan;
 use super::reset::{reset, send_syn};
 use super::{MAX_SOCKETS, conntrack};
 use crate::engine::policy::{
-    IDLE_CHECK_INTERVAL, MAX_LOST_RESETS, PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL, RETRY_INTERVAL,
+    MAX_LOST_RESETS, PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL, RETRY_INTERVAL,
 };
 use crate::engine::verdict::Finding;
+use crate::root::IDLE_CHECK_INTERVAL;
 use crate::root::on_own_thread;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::sock_diag::Socket;

@@ -7,7 +7,7 @@ use super::super::nftables::Side::{Destination, Source};
 use super::super::nftables::{Field, Hook, Key, SetOperation, Table};
 use super::super::reset::send_syn;
 use super::super::rules::{BEFORE_NAT, FIRST, SYN, packets, tcp, to};
-use crate::engine::policy::STEERING_EXPIRY;
+use crate::root::STEERING_EXPIRY;
 
 /// The destinations whose new connections get the target's address.
 pub(super) const STEERED: &str = "steered";

@@ -18,7 +18,8 @@ use super::inputs::Reloads;
 use super::problems::{Problems, Topic};
 use crate::agent::root_link::AgentReport;
 use crate::config::Config;
-use crate::engine::policy::{POD_VISIT_INTERVAL, STEERING_EXPIRY};
+use crate::engine::policy::POD_VISIT_INTERVAL;
+use crate::root::STEERING_EXPIRY;
 use crate::root::redirect::pods::{self, Plan, Pod};
 use crate::world::real::uptime;
 
