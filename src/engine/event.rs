@@ -385,4 +385,6 @@ pub struct PodOrders {
     pub targets: BTreeSet<Endpoint>,
     /// Reset the connections to these avoided apiservers that have received no data for this time.
     pub evicted: BTreeMap<Endpoint, Duration>,
+    /// Neither steer nor reset the pods with `hostNetwork`.
+    pub skips_host_network: bool,
 }

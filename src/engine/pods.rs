@@ -35,7 +35,13 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
                     orders.targets.extend(addresses);
                 }
             }
-            _ => orders.avoided.extend(addresses),
+            _ => {
+                orders.avoided.extend(addresses);
+                // kube-vip as a DaemonSet moves the VIP off a failed apiserver only by losing its
+                // lease. This applies to every control-plane node, because the agent may not know
+                // the VIP, and because a former holder must not win the lease back.
+                orders.skips_host_network |= apiserver.entry.is_local();
+            }
         }
         if evicts && let Some(eviction) = apiserver.eviction {
             is_cut_off |= eviction.reason == ResetReason::CutOff;

@@ -15,10 +15,10 @@ add_ons_ready() {
     kubectl -n kube-system rollout status --timeout 5s deployment coredns && kubectl rollout status --timeout 5s daemonsets
 }
 
-# start_pod NODE NAME LABELS COMMANDS: an ordinary pod that runs shell commands.
+# start_pod NODE NAME LABELS COMMANDS: a pod that runs shell commands. With host_network=true, it runs in the node's network.
 start_pod() {
     quietly kubectl run "$2" --image shell:1 --labels "$3" --command \
-        --overrides "{\"spec\": {\"nodeName\": \"$1\", \"serviceAccountName\": \"trial\"}}" -- bash -c "$4"
+        --overrides "{\"spec\": {\"nodeName\": \"$1\", \"serviceAccountName\": \"trial\", \"hostNetwork\": ${host_network-false}}}" -- bash -c "$4"
 }
 
 # start_client NODE [ROLE]: the pod ROLE-NODE, for `in_pod`. It has the label role=ROLE. The default role is "client".
@@ -49,7 +49,7 @@ pod_reaches_api() {
 start_leaders() {
     local number
     for number in $(seq "$leaders_per_node"); do
-        start_pod "$1" "leader-$1-$number" role=leader 'while :; do /opt/kubernetes/leader; sleep 1; done 2>>/shared/$HOSTNAME.log'
+        start_pod "$1" "leader-$1-$number" role=leader "while :; do /opt/kubernetes/leader; sleep 1; done 2>>/shared/leader-$1-$number.log"
     done
     within 120 all_lead "$1"
 }

@@ -180,12 +180,25 @@ flush() {
     [[ $(ready_since worker-1) == "$before" ]]
 }
 
+# The leader stands in for kube-vip as a DaemonSet, which moves the VIP only when it loses its lease.
+vip-lease() {
+    step "A leader in the host network of cp-1 loses its lease when the apiserver of cp-1 hangs"
+    local victim=cp-1 leaders_per_node=1 lost
+    host_network=true start_leaders cp-1
+    expose_leader cp-1
+    lost=$(lost_leases cp-1)
+    on cp-1 pkill -STOP -x kube-apiserver
+    within 30 has_logged lost cp-1 $((lost + 1))
+    on cp-1 pkill -CONT -x kube-apiserver
+    within 60 kubectl delete pod leader-cp-1-1 --now --ignore-not-found
+}
+
 run_parts() {
     local part
     for part in "$@"; do "$part"; done
 }
 
-faults() { run_parts load-balancer-{silent,killed} apiserver-silent policies agent-fails flush; }
+faults() { run_parts load-balancer-{silent,killed} apiserver-silent vip-lease recover policies agent-fails flush; }
 
 control-plane() { run_parts apiserver-killed rolling-restart agents-restarted etcd-frozen all-down; }
 

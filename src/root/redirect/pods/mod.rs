@@ -112,6 +112,11 @@ impl Pod {
 
     /// Carries out the plan, and returns the time until the next visit.
     pub(crate) async fn visit(&mut self, plan: &Arc<Plan>) -> Duration {
+        let plan = if self.name.is_none() && plan.skips_host_network {
+            &Arc::new(Plan::new(plan.cluster_ip))
+        } else {
+            plan
+        };
         let (mut pod, own_plan) = (self.clone(), plan.clone());
         let visit = on_own_thread(move || (pod.carry_out(&own_plan), pod));
         let result = visit.await.and_then(|(result, pod)| {

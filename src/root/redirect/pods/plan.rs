@@ -16,6 +16,7 @@ pub(crate) struct Plan {
     /// The listed apiservers that are ready. Without any, only clients that wait are evicted.
     pub(crate) targets: Vec<SocketAddr>,
     pub(crate) evicted: BTreeMap<SocketAddr, Duration>,
+    pub(crate) skips_host_network: bool,
 }
 
 impl Plan {
@@ -27,6 +28,7 @@ impl Plan {
             avoided: BTreeSet::new(),
             targets: Vec::new(),
             evicted: BTreeMap::new(),
+            skips_host_network: false,
         }
     }
 

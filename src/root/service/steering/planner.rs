@@ -91,6 +91,7 @@ impl Planner {
         let evicted = orders.evicted.iter().map(|(one, time)| (one.addr(), *time));
         plan.evicted = evicted.collect();
         plan.evicted.retain(|one, _| plan.avoided.contains(one));
+        plan.skips_host_network = orders.skips_host_network;
         plan
     }
 

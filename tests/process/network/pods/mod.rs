@@ -91,6 +91,27 @@ fn a_pod_with_ipv6_leaves_a_starved_apiserver() -> Result<()> {
     }))
 }
 
+/// kube-vip as a DaemonSet is such a client. It must lose its lease, so that the VIP moves.
+#[test]
+fn the_host_network_sees_a_hang_of_its_own_apiserver() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new(Network::Routed).await?;
+        let own = node.network.apiserver(0).to_string();
+        node.settings = (node.settings.flag("--apiserver", &own)).flag("--local-apiserver", &own);
+        node.add_pod(POD, 1)?;
+        let _running = node.protect().await?;
+        let (pod, host) = (node.client(Some(POD))?, node.client(None)?);
+        let (moving, staying) = (start_watch(&pod).await?, start_watch(&host).await?);
+
+        let began = Instant::now();
+        node.apiservers[0].suspend()?;
+        check_has_left(&moving, began).await?;
+        ensure!(!is_steered(&host).await, "the host network is steered");
+        ensure!(staying.streams().len() == 1, "{:?}", staying.streams());
+        Ok(())
+    })
+}
+
 /// In IPVS mode, the node has the ClusterIP, and chooses it as the source of its own connections.
 #[test]
 fn the_node_is_steered_although_it_has_the_cluster_ip() -> Result<()> {
