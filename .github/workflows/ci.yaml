@@ -14,18 +14,18 @@ concurrency:
   group: ci-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
-  # A change gets the default tier. A tag also gets the slow steps, and a night or a run by hand the nightly ones too.
+  # A change gets the default tier. A tag also gets the step `release`, and a night or a run by hand gets all steps.
   list:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     outputs:
       steps: ${{ steps.list.outputs.steps }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
       - id: list
         run: |
           case $GITHUB_EVENT_NAME:$GITHUB_REF_TYPE in
-            *:tag) steps=$(.ci/run list) ;;
+            push:tag) steps=release ;;
             schedule:* | workflow_dispatch:*) steps=$(.ci/run list nightly) ;;
             *) steps=workflows ;;
           esac
@@ -45,7 +45,7 @@ jobs:
     steps:
       - name: Load the module that a pod network with a bridge needs
         run: apt-get update -qq && apt-get install -y -qq kmod && modprobe br_netfilter
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
       - uses: ./.github/actions/setup
         with:
           # The slow steps share one optimised build, which the step `lab` saves.
@@ -55,7 +55,7 @@ jobs:
         env:
           STEP: ${{ matrix.step }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: failure-${{ strategy.job-index }}
           path: |
@@ -70,7 +70,7 @@ jobs:
       image: rust:bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
       - uses: ./.github/actions/setup
         with:
           rust: stable

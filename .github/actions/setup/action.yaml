@@ -21,18 +21,18 @@ runs:
         toolchain=${RUST:-$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)}
         rustup toolchain install "$toolchain" --profile minimal --component clippy,rustfmt --no-self-update
         rustup default "$toolchain"
-    - uses: actions/setup-go@v6
+    - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
       with:
         # The module that needs the newest Go.
         go-version-file: tests/cluster/cilium/go.mod
         cache: ${{ inputs.cache != '' }}
         cache-dependency-path: tests/**/go.sum
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       with:
         micromamba-binary-path: /usr/local/bin/micromamba
         init-shell: none
     - if: inputs.cache
-      uses: Swatinem/rust-cache@v2
+      uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       with:
         shared-key: ${{ inputs.cache }}
         save-if: ${{ inputs.save == 'true' && github.ref == 'refs/heads/main' }}
