@@ -57,6 +57,8 @@ spec:
         runAsUser: {{ $user }}
         runAsGroup: {{ $user }}
         seccompProfile: {type: RuntimeDefault}
+        # The default type, container_t, may neither open a netfilter socket nor write to a hostPath volume.
+        seLinuxOptions: {type: spc_t}
       initContainers:
         # Writes the agent's files, and loads the rules. kubelet starts this container before the agent, and stops it after the agent.
         - name: root-service
