@@ -13,9 +13,15 @@ remove_worker() {
 }
 
 late-join() {
-    local join
+    local join missing='s|https://packages.example.com|file:///missing|'
     join=$(on cp-1 kubeadm token create --print-join-command)
     each "worker-4 worker-5" start_new_node
+
+    step "A failed download fails neither cloud-init nor the commands for Cluster API, which run under set -e"
+    block automation#cloud-init yaml | sed "$missing; s|kubeadm join .*|touch /run/joined|" >user-data
+    run_cloud_init worker-5
+    on worker-5 rm /run/joined
+    prints '^continued$' on worker-5 "$(block automation#cluster-api yaml | sed "1,2d; $missing"); echo continued"
 
     step "cloud-init joins a worker, and enables prismesh"
     cp packages/*_amd64.deb prismesh.deb
