@@ -10,7 +10,7 @@ unprotected=worker-6
 leaders_per_node=3
 
 start_networks() {
-    step "$ptp has ptp, $bridge a bridge, $calico Calico's rules, $cilium Cilium, and $cilium_alone Cilium without kube-proxy"
+    step "$ptp has ptp, $bridge a bridge and kube-proxy's nftables mode, $calico Calico's rules, $cilium Cilium, and $cilium_alone Cilium without kube-proxy"
     each "$ptp $calico $unprotected" start_pod_network
     use_bridge $bridge
     remove_kube_proxy $cilium_alone
@@ -22,6 +22,7 @@ start_networks() {
     quietly kubectl label nodes $control_planes $calico $cilium $cilium_alone $unprotected no-kube-router=
     quietly kubectl apply -f "$here/add-ons/manifests.yaml" --selector '!ingress'
     quietly kubectl apply -f "$here/add-ons/policies.yaml" -f "$here/add-ons/cilium-policies.yaml"
+    within 60 prints '^table ip kube-proxy$' on $bridge nft list tables
     each "$workers" start_clients
     model_calico $calico
     each "$workers $unprotected" start_leaders
