@@ -55,5 +55,5 @@ pub enum Unavailable {
     NoGossip,
     /// With the names of the control-plane nodes.
     #[error("a worker does not know all nodes; ask a control-plane node [{}]", .0.join(", "))]
-    NotCore(Vec<String>),
+    NotControlPlane(Vec<String>),
 }

@@ -41,7 +41,7 @@ pub(super) struct Connection {
 }
 
 /// Evicts a connection if the port is full, and counts that. `open` has the oldest connection first.
-pub(super) fn make_room(open: &mut Vec<Connection>, rejections: &Rejections) {
+pub(super) fn free_capacity(open: &mut Vec<Connection>, rejections: &Rejections) {
     open.retain(|one| !one.task.is_finished());
     if open.len() < MAX_CONNECTIONS {
         return;

@@ -59,7 +59,7 @@ mod tests;
 use crate::support::metrics::{self, Metrics};
 pub(crate) use backend::{Backend, HEALTH_TIMEOUT, Unavailable};
 pub(crate) use connections::Rejections;
-use connections::{Connection, make_room};
+use connections::{Connection, free_capacity};
 use quota::Quota;
 use server::{Answer, Server, method_not_allowed, respond, text};
 pub(crate) use status::{PeerStatus, Status};
@@ -115,7 +115,7 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
         }
         // A simulated stream has no queue in the kernel that could overflow.
         let Some(socket) = socket_of(&*stream).filter(|_| !quota.admits(from)) else {
-            make_room(&mut connections, &server.rejections);
+            free_capacity(&mut connections, &server.rejections);
             connections.push(serve_connection(stream, server.clone()));
             // Let the new task read a request that has already arrived, before the next accept can
             // evict its connection.

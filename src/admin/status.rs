@@ -102,7 +102,9 @@ impl RedirectStatus {
             RedirectState::NoListener => {
                 "add an address of that family to `listen`, or stop the program that has its port"
             }
-            RedirectState::NoRoom => "find the client with `ss -tnp`, or raise `max-connections`",
+            RedirectState::NoCapacity => {
+                "find the client with `ss -tnp`, or raise `max-connections`"
+            }
         };
         Some(Err(Finding::unprotected(self.to_string(), remedy)))
     }
@@ -129,7 +131,7 @@ fn why_inactive(state: RedirectState) -> Option<&'static str> {
         RedirectState::NoApiserver => "no apiserver answers the agent directly",
         RedirectState::NoHeartbeat => "heartbeats do not arrive",
         RedirectState::NoListener => "the agent has no listener for it",
-        RedirectState::NoRoom => "in the last 30 s, max-connections was reached",
+        RedirectState::NoCapacity => "in the last 30 s, max-connections was reached",
     })
 }
 
@@ -172,7 +174,7 @@ pub(crate) struct PeerStatus {
     pub version: String,
     /// The ids of the node's keys, the key in use first.
     pub keys: Vec<String>,
-    pub full_keyring: bool,
+    pub signing_keyring: bool,
     /// The connections of a live node to all endpoints.
     pub connections: Option<u32>,
 }
@@ -190,7 +192,7 @@ impl From<Peer<'_>> for PeerStatus {
             endpoints: record.endpoints.clone(),
             version: record.version.clone(),
             keys: record.keys.iter().map(ToString::to_string).collect(),
-            full_keyring: record.has_full_keyring,
+            signing_keyring: record.has_signing_keyring,
             connections: alive.then(|| record.observations.iter().map(|one| one.connections).sum()),
         }
     }

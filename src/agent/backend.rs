@@ -64,7 +64,7 @@ pub(super) struct Conditions {
     /// What the agent waits for, each with a sentence for the operator.
     pub(super) waiting: BTreeMap<WaitingFor, String>,
     pub(super) redirects: Vec<RedirectStatus>,
-    pub(super) redirect_lapses: u64,
+    pub(super) redirect_expiries: u64,
     /// The open connections of the root service. Two can overlap when the service restarts.
     pub(super) root_links: usize,
     /// Why the agent cannot listen for the root service.
@@ -83,7 +83,7 @@ impl Conditions {
             reload_error: None,
             waiting: BTreeMap::new(),
             redirects: Vec::new(),
-            redirect_lapses: 0,
+            redirect_expiries: 0,
             root_links: 0,
             socket_problem: None,
             root: RootReport::default(),
@@ -285,9 +285,9 @@ impl admin::Backend for AdminBackend {
         Box::pin(async {
             let gossip = self.gossip.get().ok_or(Unavailable::NoGossip)?;
             let config = self.config.load_full();
-            if !config.is_core() {
+            if !config.is_control_plane() {
                 let names = self.keys_and_peers().1.into_iter().map(|peer| peer.name);
-                return Err(Unavailable::NotCore(names.collect()));
+                return Err(Unavailable::NotControlPlane(names.collect()));
             }
             let engine = self.engine_status().await?;
             let verdict = self.verdict(&engine);

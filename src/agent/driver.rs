@@ -105,7 +105,7 @@ impl Driver {
                     continue;
                 }
                 () = sleep_until(address_check), if self.own_listeners.depend_on_machine() => {
-                    address_check = self.world.clock.next_beat(ADDRESS_CHECK_INTERVAL);
+                    address_check = self.world.clock.next_tick(ADDRESS_CHECK_INTERVAL);
                     self.refresh_own_listeners();
                     continue;
                 }
@@ -181,7 +181,7 @@ impl Driver {
             self.learnt
                 .send_modify(|learnt| learnt.peers = news.addresses);
         }
-        self.dispatch(Event::Priors(news.peer_rtts));
+        self.dispatch(Event::PeerRtts(news.peer_rtts));
         self.dispatch(Event::Records(news.records));
     }
 
@@ -218,7 +218,7 @@ impl Driver {
     }
 
     /// A sentence for each endpoint that was left out because it is one of this agent's own
-    /// listeners, and a sentence about the endpoints without room.
+    /// listeners, and a sentence about the endpoints over capacity.
     fn ignored_endpoints(&self) -> Vec<String> {
         let resolved = self.inputs.resolved.borrow();
         let explain = |(endpoint, source): (Endpoint, Source)| match endpoints::name_of(
@@ -234,9 +234,9 @@ impl Driver {
                 source.as_str()
             ),
         };
-        let without_room = self.left_out(LeftOut::TooMany).count();
-        let is_full = (without_room > 0)
-            .then(|| format!("{without_room} endpoints are left out: too many are known"));
+        let over_capacity = self.left_out(LeftOut::TooMany).count();
+        let is_full = (over_capacity > 0)
+            .then(|| format!("{over_capacity} endpoints are left out: too many are known"));
         self.left_out(LeftOut::OwnListener)
             .map(explain)
             .chain(is_full)

@@ -155,7 +155,7 @@ pub(super) fn receive(carrier: &StoredSocket, limit: usize) -> Handover {
 
 const TOO_FEW_DESCRIPTORS: &str = "the limit of file descriptors is too low";
 
-/// Reads the queue up to its end, or up to the first descriptor for which this process has no room.
+/// Reads the queue up to its end, or up to the first descriptor for which this process has no capacity.
 fn receive_descriptors(carrier: &StoredSocket, header: &mut [u8]) -> Vec<OwnedFd> {
     let mut descriptors = Vec::new();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];

@@ -24,7 +24,7 @@ use super::backend::AdminBackend;
 use super::state_files;
 use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
-use crate::config::redirect::{HEARTBEAT_PORT, Redirect, SETTLED_PORT};
+use crate::config::redirect::{HEARTBEAT_PORT, Redirect, STABLE_PORT};
 use crate::config::{Config, HostPort};
 use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
 use crate::engine::redirect::{RedirectState, Schedule, Situation};
@@ -104,17 +104,17 @@ impl Heartbeat {
                 }
                 self.state.lock().redirected = redirects.iter().map(|one| one.address).collect();
             }
-            let beats = all
+            let ticks = all
                 .iter_mut()
-                .map(|(redirect, schedule)| self.beat(&backend, redirect, schedule));
-            let statuses = join_all(beats).await;
+                .map(|(redirect, schedule)| self.tick(&backend, redirect, schedule));
+            let statuses = join_all(ticks).await;
             if backend.conditions.lock().redirects != statuses {
                 backend.conditions.lock().redirects = statuses;
                 backend.verdict_wanted.notify_one();
             }
             self.state.lock().expected.clear();
             if config.redirect.is_some() || reloads.changed().await.is_err() {
-                sleep_until(backend.world.clock.next_beat(HEARTBEAT_INTERVAL)).await;
+                sleep_until(backend.world.clock.next_tick(HEARTBEAT_INTERVAL)).await;
             }
         }
     }
@@ -138,7 +138,7 @@ impl Heartbeat {
         }
     }
 
-    async fn beat(
+    async fn tick(
         &self,
         backend: &AdminBackend,
         redirect: &Redirect,
@@ -154,17 +154,17 @@ impl Heartbeat {
             routing: &routing,
             usage: backend.proxy.usage(),
         };
-        let had_lapsed = schedule.has_lapsed();
-        let is_due = schedule.handle_beat(now, &situation);
-        if schedule.has_lapsed() && !had_lapsed && !is_stopping {
-            backend.conditions.lock().redirect_lapses += 1;
+        let had_expired = schedule.has_expired();
+        let is_due = schedule.handle_tick(now, &situation);
+        if schedule.has_expired() && !had_expired && !is_stopping {
+            backend.conditions.lock().redirect_expiries += 1;
             warn!(
-                "the redirect of {} has lapsed: no heartbeat arrived for {HEARTBEAT_EXPIRY:?}",
+                "the redirect of {} has expired: no heartbeat arrived for {HEARTBEAT_EXPIRY:?}",
                 redirect.address
             );
         }
         if is_due {
-            let to = redirect.heartbeat_address(schedule.is_settled());
+            let to = redirect.heartbeat_address(schedule.is_stable());
             let sent = timeout(ARRIVAL_TIMEOUT, self.send(to)).await;
             let has_arrived = matches!(sent, Ok(Ok(())));
             schedule.handle_heartbeat(now, has_arrived);
@@ -176,7 +176,7 @@ impl Heartbeat {
         match (status.state, status.path()) {
             _ if status.state == before => {}
             (
-                RedirectState::NoHeartbeat | RedirectState::NoListener | RedirectState::NoRoom,
+                RedirectState::NoHeartbeat | RedirectState::NoListener | RedirectState::NoCapacity,
                 Some(Err(finding)),
             ) => warn!("{finding}"),
             _ => info!("{status}"),
@@ -212,7 +212,7 @@ impl Heartbeat {
             let _ = arrived.send(());
         }
         // A heartbeat that comes too late is no client either.
-        [HEARTBEAT_PORT, SETTLED_PORT].contains(&to.port())
+        [HEARTBEAT_PORT, STABLE_PORT].contains(&to.port())
             && state.redirected.iter().any(|one| one.ip() == to.ip())
     }
 }

@@ -101,9 +101,9 @@ impl AdminBackend {
         let conditions = self.conditions.lock();
         let help = "Times that a redirect has expired for lack of heartbeats";
         metrics.counter(
-            "prismesh_redirect_lapses_total",
+            "prismesh_redirect_expiries_total",
             help,
-            conditions.redirect_lapses,
+            conditions.redirect_expiries,
         );
         conditions.root.counts.export(metrics);
         conditions.root.pods.unwrap_or_default().export(metrics);

@@ -380,7 +380,7 @@ fn engine_settings(config: &Config, world: &World) -> EngineSettings {
             .collect(),
         discovers: config.gossip.is_some() || !config.service_endpoints.is_empty(),
         seed: rand::random(),
-        beat: world.clock.beat,
+        tick: world.clock.tick,
     }
 }
 

@@ -71,7 +71,7 @@ pub(super) async fn run(
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
     let heartbeat = Arc::new(Heartbeat::new(&config));
     let net: Arc<dyn Net> = heartbeat.clone();
-    let clock = Clock::start().with_beat(real::BEATS.next_beat(CHECK_INTERVAL));
+    let clock = Clock::start().with_tick(real::TICKS.next_tick(CHECK_INTERVAL));
     for warning in config.warnings() {
         warn!("{warning}");
     }
@@ -232,7 +232,7 @@ impl Process<'_> {
         while service_manager::watchdog_interval().is_some() {
             let stuck = async {
                 while let Ok(Ok(())) = timeout(STUCK_TIMEOUT, self.agent.healthy()).await {
-                    sleep_until(self.world.clock.next_beat(CHECK_INTERVAL)).await;
+                    sleep_until(self.world.clock.next_tick(CHECK_INTERVAL)).await;
                 }
             };
             tokio::select! {
@@ -252,7 +252,7 @@ impl Process<'_> {
     /// Reloads periodically and at SIGHUP. Completes when the agent has to restart.
     async fn follow_files(&self, mut state: FileState) -> Stop {
         loop {
-            let due = self.world.clock.next_beat(CHECK_INTERVAL);
+            let due = self.world.clock.next_tick(CHECK_INTERVAL);
             let is_requested = timeout_at(due, self.reload_requested.notified())
                 .await
                 .is_ok();

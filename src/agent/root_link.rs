@@ -70,7 +70,7 @@ pub(super) async fn run(
                 warn!("{problem}");
             }
         }
-        let retry = backend.world.clock.next_beat(PATH_CHECK_INTERVAL / 2);
+        let retry = backend.world.clock.next_tick(PATH_CHECK_INTERVAL / 2);
         let _ = timeout_at(retry, reloads.changed()).await;
     }
 }

@@ -12,9 +12,9 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
             .enable_all()
             .build()
     };
-    // The first runtime loads the code from the disk, which would take too long for `BEATS`.
+    // The first runtime loads the code from the disk, which would take too long for `TICKS`.
     drop(build());
     build()
-        .inspect(|_| _ = *real::BEATS)
+        .inspect(|_| _ = *real::TICKS)
         .context("cannot start the runtime")
 }

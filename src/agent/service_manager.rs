@@ -19,7 +19,7 @@ use sd_notify::NotifyState;
 use tokio::io::AsyncReadExt;
 
 use crate::support::mutex::Mutex;
-use crate::world::real::BEATS;
+use crate::world::real::TICKS;
 
 /// Maximum number of inherited sockets. An agent uses at most six: proxy, admin and gossip in both
 /// address families.
@@ -78,7 +78,7 @@ pub(crate) fn is_logging_to_journal() -> bool {
 /// Repeats notifications that could not be sent. Never completes.
 pub(crate) async fn retry_notifications() {
     loop {
-        tokio::time::sleep_until(BEATS.next_beat(RETRY_INTERVAL)).await;
+        tokio::time::sleep_until(TICKS.next_tick(RETRY_INTERVAL)).await;
         let mut unsent = UNSENT.lock();
         for message in unsent.iter_mut() {
             message.take_if(|message| send(message).is_ok());
@@ -93,7 +93,7 @@ pub(crate) async fn feed_watchdog() {
     };
     loop {
         notify_watchdog();
-        tokio::time::sleep_until(BEATS.next_beat(interval)).await;
+        tokio::time::sleep_until(TICKS.next_tick(interval)).await;
     }
 }
 
@@ -131,7 +131,7 @@ pub(crate) async fn store(socket: UnixDatagram) -> io::Result<()> {
     }
     let (mut closed, barrier) = tokio::net::UnixStream::pair()?;
     let storing = async move {
-        // The store has room for one socket, and the removal of the last one may have been lost.
+        // The store has capacity for one socket, and the removal of the last one may have been lost.
         send_patiently(REMOVE_STORED, &[]).await?;
         send_patiently(STORE, &[socket.as_fd()]).await?;
         // The service manager closes this descriptor after it has handled all earlier messages.

@@ -44,7 +44,7 @@ impl AdminBackend {
                 Level::Degraded | Level::Unprotected => PING_INTERVAL,
             };
             let _ = timeout_at(
-                self.world.clock.next_beat(pause),
+                self.world.clock.next_tick(pause),
                 self.verdict_wanted.notified(),
             )
             .await;

@@ -40,7 +40,7 @@ enum CliCommand {
     /// Finds all settings with kubelet's kubeconfig, starts the agent, redirects the load balancer's
     /// address to the agent, and prints the node's verdict. If the node is unprotected, its changes are
     /// undone and the exit code is 1. With an administrator's kubeconfig, also creates or repairs the
-    /// keys and the nodes' rights. Can be repeated: the last line begins with `changed:` or
+    /// keys and the nodes' RBAC roles. Can be repeated: the last line begins with `changed:` or
     /// `unchanged:`. Without the package, also installs this program, its units and its user.
     Enable(enable::Options),
     /// Undo `enable` on this node.
@@ -64,7 +64,7 @@ enum CliCommand {
     /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check
     /// fails; warnings do not count.
     Doctor(Box<doctor::Doctor>),
-    /// Prove that this node keeps the API without its load balancer.
+    /// Check that this node can reach the API while the load balancer is down.
     ///
     /// Cuts this node from the load balancer's address and port for 20 s, and checks that new
     /// connections work and that kubelet renews its lease. Ends the cut at the first failed check, and

@@ -7,8 +7,8 @@ use crate::world::address::dialable;
 
 /// The agent sends its heartbeats to this port of each redirected address.
 pub(crate) const HEARTBEAT_PORT: u16 = 7445;
-/// The port for the heartbeats of a redirect that has settled.
-pub(crate) const SETTLED_PORT: u16 = 7446;
+/// The port for the heartbeats of a redirect that is stable.
+pub(crate) const STABLE_PORT: u16 = 7446;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Redirect {
@@ -19,9 +19,9 @@ pub(crate) struct Redirect {
 }
 
 impl Redirect {
-    pub(crate) fn heartbeat_address(&self, is_settled: bool) -> SocketAddr {
-        let port = if is_settled {
-            SETTLED_PORT
+    pub(crate) fn heartbeat_address(&self, is_stable: bool) -> SocketAddr {
+        let port = if is_stable {
+            STABLE_PORT
         } else {
             HEARTBEAT_PORT
         };

@@ -116,10 +116,10 @@ impl Config {
                  This is normal until the node has joined",
             );
         }
-        if !self.is_core() && self.keyring().is_some_and(Keyring::is_full) {
+        if !self.is_control_plane() && self.keyring().is_some_and(Keyring::can_sign) {
             warnings.push(
-                "this worker has a full keyring, with which an intruder could sign for the control plane; \
-                 use the output of `prismesh key reader` instead",
+                "this worker has a signing keyring, with which an intruder could sign for the control plane; \
+                 use the output of `prismesh key verify-only` instead",
             );
         }
         warnings
@@ -131,7 +131,7 @@ impl Config {
     }
 
     /// Whether this node gossips as a control-plane node, which signs a record about its apiserver.
-    pub fn is_core(&self) -> bool {
+    pub fn is_control_plane(&self) -> bool {
         !self.apiservers.is_empty()
     }
 

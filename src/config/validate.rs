@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::error::{ConfigError, InvalidValue, Origin};
 use super::keyring::Keyring;
-use super::redirect::{HEARTBEAT_PORT, SETTLED_PORT};
+use super::redirect::{HEARTBEAT_PORT, STABLE_PORT};
 use super::settings::Settings;
 use super::types::{
     Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, is_placeholder,
@@ -386,7 +386,7 @@ fn redirect(given: &Settings) -> Result<Option<HostPort>, ConfigError> {
 }
 
 fn check_not_heartbeat_port(port: u16) -> Result<(), InvalidValue> {
-    if port != HEARTBEAT_PORT && port != SETTLED_PORT {
+    if port != HEARTBEAT_PORT && port != STABLE_PORT {
         return Ok(());
     }
     Err(InvalidValue::new(

@@ -30,7 +30,7 @@ pub enum Event {
     /// The records of the other control-plane nodes that gossip hears now.
     Records(Vec<MemberRecord>),
     /// The median round trips of other nodes.
-    Priors(BTreeMap<EndpointTag, Duration>),
+    PeerRtts(BTreeMap<EndpointTag, Duration>),
 
     Ping(Endpoint, PingEvent),
     ProbeFinished(ProbeResult),

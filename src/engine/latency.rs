@@ -1,5 +1,5 @@
 //! Estimates the round trip to an endpoint from this node's own samples. The round trip that other
-//! nodes measure (the *prior*) stands in until there are enough samples.
+//! nodes measure (the *peer-reported RTT*) stands in until there are enough samples.
 //!
 //! Noise only ever lengthens a round trip, and so does the apiserver's own queue. The estimate
 //! therefore follows the minimum of the last [`WINDOW`] samples. One slow answer changes nothing.
@@ -12,17 +12,17 @@
 use std::time::Duration;
 
 const WINDOW: usize = 8;
-/// Longer samples and priors are capped, because other nodes may send any value.
+/// Longer samples and peer-reported RTTs are capped, because other nodes may send any value.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 /// A minimum that differs from the estimate by more than this factor is not noise.
 const STEP_FACTOR: f64 = 1.4;
-/// Weight of the prior, in samples.
-const PRIOR_WEIGHT: f64 = 2.0;
-/// Beside an own estimate, the prior counts as at least this share of it, and at most as much: noise
-/// only ever lengthens a sample. A false prior thus shortens the estimate by at most a third.
-const MIN_PRIOR_SHARE: f64 = 0.5;
-/// With this many own samples, the prior is ignored.
-const SETTLED_SAMPLES: u32 = 8;
+/// Weight of the peer-reported RTT, in samples.
+const PEER_RTT_WEIGHT: f64 = 2.0;
+/// Beside an own estimate, the peer-reported RTT counts as at least this share of it, and at most as much: noise
+/// only ever lengthens a sample. A false peer-reported RTT thus shortens the estimate by at most a third.
+const MIN_PEER_RTT_SHARE: f64 = 0.5;
+/// With this many own samples, the peer-reported RTT is ignored.
+const STABLE_SAMPLES: u32 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Latency {
@@ -31,9 +31,9 @@ pub(super) struct Latency {
     /// The last samples in seconds, as a ring buffer.
     recent: [f64; WINDOW],
     next: usize,
-    /// Number of samples, up to [`SETTLED_SAMPLES`].
+    /// Number of samples, up to [`STABLE_SAMPLES`].
     samples: u32,
-    prior: Option<Duration>,
+    peer_rtt: Option<Duration>,
 }
 
 impl Latency {
@@ -54,26 +54,26 @@ impl Latency {
             1.0 / f64::from(self.samples + 1)
         };
         self.smoothed = Some(smoothed + gain * (lowest - smoothed));
-        self.samples = (self.samples + 1).min(SETTLED_SAMPLES);
+        self.samples = (self.samples + 1).min(STABLE_SAMPLES);
     }
 
-    pub(super) fn set_prior(&mut self, prior: Option<Duration>) {
-        self.prior = prior.map(|rtt| rtt.min(MAX_ROUND_TRIP));
+    pub(super) fn set_peer_rtt(&mut self, peer_rtt: Option<Duration>) {
+        self.peer_rtt = peer_rtt.map(|rtt| rtt.min(MAX_ROUND_TRIP));
     }
 
     /// The round trip that peers report, also after it has lost its weight.
     pub(super) fn peer_reported(&self) -> Option<Duration> {
-        self.prior
+        self.peer_rtt
     }
 
-    /// The prior, as long as it has any weight.
-    fn prior(&self) -> Option<Duration> {
-        self.prior.filter(|_| !self.is_settled())
+    /// The peer-reported RTT, as long as it has any weight.
+    fn effective_peer_rtt(&self) -> Option<Duration> {
+        self.peer_rtt.filter(|_| !self.is_stable())
     }
 
-    /// Whether there are enough own samples to ignore the prior.
-    pub(super) fn is_settled(&self) -> bool {
-        self.samples >= SETTLED_SAMPLES
+    /// Whether there are enough own samples to ignore the peer-reported RTT.
+    pub(super) fn is_stable(&self) -> bool {
+        self.samples >= STABLE_SAMPLES
     }
 
     /// The estimate from own samples alone.
@@ -84,13 +84,13 @@ impl Latency {
     /// The best available estimate; [`None`] if neither this node nor another node has measured the
     /// round trip.
     pub(super) fn estimate(&self) -> Option<Duration> {
-        match (self.own_estimate(), self.prior()) {
-            (Some(own), Some(prior)) => {
-                let weight = f64::from(self.samples) / (f64::from(self.samples) + PRIOR_WEIGHT);
-                let prior = prior.max(own.mul_f64(MIN_PRIOR_SHARE));
-                Some(own.saturating_sub(own.saturating_sub(prior).mul_f64(1.0 - weight)))
+        match (self.own_estimate(), self.effective_peer_rtt()) {
+            (Some(own), Some(peer_rtt)) => {
+                let weight = f64::from(self.samples) / (f64::from(self.samples) + PEER_RTT_WEIGHT);
+                let peer_rtt = peer_rtt.max(own.mul_f64(MIN_PEER_RTT_SHARE));
+                Some(own.saturating_sub(own.saturating_sub(peer_rtt).mul_f64(1.0 - weight)))
             }
-            (own, prior) => own.or(prior),
+            (own, peer_rtt) => own.or(peer_rtt),
         }
     }
 }
@@ -104,17 +104,17 @@ mod tests {
     }
 
     #[test]
-    fn the_prior_counts_until_there_are_enough_own_samples() {
+    fn the_peer_rtt_counts_until_there_are_enough_own_samples() {
         let mut latency = Latency::default();
-        latency.set_prior(Some(millis(30)));
+        latency.set_peer_rtt(Some(millis(30)));
         assert_eq!(latency.estimate(), Some(millis(30)));
         latency.add_sample(millis(40));
         let blended = latency.estimate().unwrap();
         assert!(
             blended > millis(30) && blended < millis(35),
-            "one sample weighs less than the prior: {blended:?}"
+            "one sample weighs less than the peer-reported RTT: {blended:?}"
         );
-        for _ in 0..SETTLED_SAMPLES {
+        for _ in 0..STABLE_SAMPLES {
             latency.add_sample(millis(40));
         }
         assert_eq!(latency.estimate(), Some(millis(40)));

@@ -47,8 +47,8 @@ pub use endpoint::{Endpoint, EndpointTag, Source};
 pub use event::{Effect, Event};
 pub(crate) use explain::Explanation;
 pub use selection::{Routing, Upstream, band};
-pub(crate) use time::Beat;
 pub use time::Moment;
+pub(crate) use time::Tick;
 
 use detector::{Evidence, History, Interval, ResetReason};
 use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
@@ -74,8 +74,8 @@ pub struct EngineSettings {
     pub discovers: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
-    /// Intervals begin at its beats.
-    pub(crate) beat: Beat,
+    /// Intervals begin at its ticks.
+    pub(crate) tick: Tick,
 }
 
 /// The policy engine of one agent.
@@ -112,7 +112,7 @@ impl Engine {
             monitors: BTreeMap::new(),
             left_out: BTreeMap::new(),
             peer_rtts: BTreeMap::new(),
-            schedule: Schedule::new(settings.beat),
+            schedule: Schedule::new(settings.tick),
             routing: Routing::default(),
             outage_began: None,
             pod_orders: PodOrders::default(),
@@ -182,10 +182,10 @@ impl Engine {
             Event::Cached(endpoints) => self.change(|it| it.learnt.extend(endpoints)),
             Event::Records(records) => self.change(|it| it.records = records),
             Event::Inherited(histories) => self.inherit(histories),
-            Event::Priors(rtts) => {
+            Event::PeerRtts(rtts) => {
                 self.peer_rtts = rtts;
                 for monitor in self.monitors.values_mut() {
-                    (monitor.latency).set_prior(self.peer_rtts.get(&monitor.tag).copied());
+                    (monitor.latency).set_peer_rtt(self.peer_rtts.get(&monitor.tag).copied());
                 }
             }
             Event::Ping(endpoint, event) => self.handle_ping_event(endpoint, event),
@@ -264,7 +264,9 @@ impl Engine {
             let source = entry.sources[0];
             (self.effects).push(Effect::Notice(Notice::EndpointAdded { endpoint, source }));
             let mut monitor = Monitor::new(endpoint, tag, entry.clone(), self.settings.seed);
-            monitor.latency.set_prior(self.peer_rtts.get(&tag).copied());
+            monitor
+                .latency
+                .set_peer_rtt(self.peer_rtts.get(&tag).copied());
             monitor
         })
     }

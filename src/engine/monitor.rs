@@ -221,7 +221,7 @@ impl Monitor {
         // The band has no hysteresis across a change of state, nor while peers influence the round trip.
         let last = self.score.filter(|last| {
             (last.state, last.is_readiness_unknown) == (state, is_readiness_unknown)
-                && self.latency.is_settled()
+                && self.latency.is_stable()
         });
         let has_timed_out = self.failure.as_ref().is_some_and(|failure| {
             matches!(

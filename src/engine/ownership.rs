@@ -1,7 +1,7 @@
 //! Decides whether a redirected connection is meant for this cluster.
 //!
 //! The kernel redirects by address and port, but a load balancer can serve several clusters there,
-//! and a monitor dials one apiserver on purpose. Such a *foreign* connection is passed on to its
+//! and a monitor dials one apiserver on purpose. Such a *passthrough* connection is passed on to its
 //! original destination. A wrong guess that passes a connection on costs only its protection, while
 //! the opposite guess breaks its client.
 
@@ -29,7 +29,7 @@ pub(crate) enum Addressee {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
     Cluster,
-    Foreign,
+    Passthrough,
 }
 
 /// What the configuration says about the setting `redirect`.
@@ -64,7 +64,7 @@ impl Redirected {
         }
         let upstreams = &routing.upstreams;
         let dialled = upstreams.iter().find(|one| one.endpoint == destination);
-        let is_foreign = match addressee {
+        let is_passthrough = match addressee {
             Addressee::Destination => true,
             // The cluster's clients would send the name, so this client has chosen its apiserver.
             Addressee::Unnamed => {
@@ -91,8 +91,8 @@ impl Redirected {
                 }
             }
         };
-        if is_foreign {
-            Owner::Foreign
+        if is_passthrough {
+            Owner::Passthrough
         } else {
             Owner::Cluster
         }
@@ -141,7 +141,7 @@ mod tests {
     use std::time::Duration;
 
     use super::Addressee::{Destination, Unnamed};
-    use super::Owner::{Cluster, Foreign};
+    use super::Owner::{Cluster, Passthrough};
     use super::*;
     use crate::engine::selection::Upstream;
 
@@ -201,21 +201,21 @@ mod tests {
             (api, 10, named("api.example"), Cluster),
             (api, 3, named("api.example"), Cluster),
             (api, 10, named("alias"), Cluster),
-            (api, 10, named("other"), Foreign),
-            (api, 11, named("other"), Foreign),
+            (api, 10, named("other"), Passthrough),
+            (api, 11, named("other"), Passthrough),
             (api, 9, named("other"), Cluster),
-            (api, 1, named("cp-1"), Foreign),
-            (api, 10, named("other.example"), Foreign),
+            (api, 1, named("cp-1"), Passthrough),
+            (api, 10, named("other.example"), Passthrough),
             (api, 11, named("other.example"), Cluster),
-            (api, 11, named("two.labels.example"), Foreign),
-            (api, 11, named("example"), Foreign),
+            (api, 11, named("two.labels.example"), Passthrough),
+            (api, 11, named("example"), Passthrough),
             (api, 10, Unnamed, Cluster),
-            (api, 1, Unnamed, Foreign),
-            (api, 3, Unnamed, Foreign),
-            (api, 4, Unnamed, Foreign),
+            (api, 1, Unnamed, Passthrough),
+            (api, 3, Unnamed, Passthrough),
+            (api, 4, Unnamed, Passthrough),
             (None, 3, Unnamed, Cluster),
-            (None, 10, named("other"), Foreign),
-            (None, 10, Destination, Foreign),
+            (None, 10, named("other"), Passthrough),
+            (None, 10, Destination, Passthrough),
             (None, 9, Destination, Cluster),
         ] {
             let owner = redirected(name).owner(at(host), &addressee, &routing(), names_of);
@@ -226,10 +226,13 @@ mod tests {
     #[test]
     fn only_the_own_name_needs_no_certificate() {
         let (redirected, empty) = (redirected(Some("api")), Routing::default());
-        for (name, expected) in [("api", Cluster), ("alias", Foreign)] {
+        for (name, expected) in [("api", Cluster), ("alias", Passthrough)] {
             let name = named(name);
             assert_eq!(redirected.owner(at(10), &name, &empty, names_of), expected);
-            assert_eq!(redirected.lacks_facts(&name, &empty), expected == Foreign);
+            assert_eq!(
+                redirected.lacks_facts(&name, &empty),
+                expected == Passthrough
+            );
             assert!(!redirected.lacks_facts(&name, &routing()));
         }
     }

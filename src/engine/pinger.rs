@@ -20,7 +20,7 @@ use std::time::Duration;
 use super::detector::{History, Interval};
 use super::event::PingOrder;
 use super::policy::PING_INTERVAL;
-use super::{Beat, Moment};
+use super::{Moment, Tick};
 
 /// The time that an answer may take beside the path's round trip.
 const LATE_AFTER: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(7);
 /// The steps of the intervals, which all endpoints share.
 #[derive(Debug)]
 pub(super) struct Schedule {
-    beat: Beat,
+    tick: Tick,
     /// The number of the next step. Step 0 opens an interval.
     step: u32,
     due: Moment,
@@ -68,11 +68,11 @@ impl Step {
 }
 
 impl Schedule {
-    pub(super) fn new(beat: Beat) -> Schedule {
+    pub(super) fn new(tick: Tick) -> Schedule {
         Schedule {
-            beat,
+            tick,
             step: 0,
-            due: beat.next(Moment::START, PING_INTERVAL),
+            due: tick.next(Moment::START, PING_INTERVAL),
             planned_at: Moment::START,
             fast_intervals: 0,
         }
@@ -124,7 +124,7 @@ impl Schedule {
     }
 
     fn await_next_interval(&mut self, now: Moment) {
-        (self.step, self.planned_at, self.due) = (0, now, self.beat.next(now, PING_INTERVAL));
+        (self.step, self.planned_at, self.due) = (0, now, self.tick.next(now, PING_INTERVAL));
     }
 }
 

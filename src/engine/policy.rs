@@ -52,9 +52,9 @@ pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// endpoints.
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 
-/// The percentage of `max-connections` that foreign connections may use. They need descriptors too,
+/// The percentage of `max-connections` that passthrough connections may use. They need descriptors too,
 /// but must leave enough for the cluster's clients.
-pub(crate) const MAX_FOREIGN_USAGE: usize = 25;
+pub(crate) const MAX_PASSTHROUGH_USAGE: usize = 25;
 
 // The wait queue.
 
@@ -124,7 +124,7 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
 /// Caps the time between heartbeats that fail. Rules that were removed return within this time.
 pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
-/// After a lapse of the redirect, the connections that went past the agent are left alone for this
+/// After an expiry of the redirect, the connections that went past the agent are left alone for this
 /// time. Most of them end meanwhile, and a fault that repeats sooner causes no reset.
 pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
 /// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer does not answer, because its connections

@@ -1,14 +1,14 @@
-//! Decides when a redirect gets a heartbeat, and when the redirect rests.
+//! Decides when a redirect gets a heartbeat, and when the redirect pauses.
 //!
 //! This state machine stands beside [`Engine`](super::Engine): no other decision depends on it.
 //! `src/agent/heartbeat.rs` drives it.
 //!
 //! The agent sends no heartbeat while no apiserver answers directly, or near the connection limit,
-//! because the clients' old path may still work. If that path fails too, clients first wait at the
+//! because the clients' fail-open path may still work. If that path fails too, clients first wait at the
 //! agent, which hides a short outage. The agent sends none for an address of this node, because
-//! health checks of a virtual address must reach its real server.
+//! health checks of a VIP must reach its real server.
 //!
-//! A *hold-down* follows any lapse. The redirect has *settled* when the hold-down is over, and only
+//! A *hold-down* follows any expiry. The redirect is *stable* when the hold-down is over, and only
 //! then does the root service reset the connections that went past the agent ([`super::sweep`]).
 //! New connections use the agent during a hold-down, unless the agent itself has failed its clients.
 
@@ -32,7 +32,7 @@ pub(crate) enum RedirectState {
     NoApiserver,
     NoHeartbeat,
     NoListener,
-    NoRoom,
+    NoCapacity,
 }
 
 impl RedirectState {
@@ -64,13 +64,13 @@ pub(crate) struct Schedule {
     /// The last heartbeat that arrived.
     last_arrival: Option<Moment>,
     /// The redirect was active, and has expired.
-    has_lapsed: bool,
+    has_expired: bool,
     /// The last moment of the fault for which the redirect is held down.
     held_since: Option<Moment>,
     /// The state to show if this hold-down also keeps new connections from the agent.
     pause: Option<RedirectState>,
-    /// When the clients' old path last worked.
-    old_path_worked: Moment,
+    /// When the clients' fail-open path last worked.
+    fail_open_path_worked: Moment,
     /// When an apiserver last answered directly.
     apiserver_answered: Option<Moment>,
 }
@@ -86,8 +86,8 @@ impl Schedule {
             state: RedirectState::Starting,
             failures: None,
             last_arrival: None,
-            has_lapsed: false,
-            old_path_worked: Moment::START,
+            has_expired: false,
+            fail_open_path_worked: Moment::START,
             apiserver_answered: None,
         }
     }
@@ -96,21 +96,21 @@ impl Schedule {
         self.state
     }
 
-    pub(crate) fn has_lapsed(&self) -> bool {
-        self.has_lapsed
+    pub(crate) fn has_expired(&self) -> bool {
+        self.has_expired
     }
 
     /// Whether the next heartbeat allows the resets of connections that bypass the agent.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn is_stable(&self) -> bool {
         self.held_since.is_none()
     }
 
     /// To be called once in each [`HEARTBEAT_INTERVAL`]. Returns whether to send a heartbeat.
-    pub(crate) fn handle_beat(&mut self, now: Moment, situation: &Situation<'_>) -> bool {
+    pub(crate) fn handle_tick(&mut self, now: Moment, situation: &Situation<'_>) -> bool {
         if situation.routing.has_available_apiserver() {
             self.apiserver_answered = Some(now);
         }
-        let reason = self.reason_to_rest(now, situation);
+        let reason = self.reason_to_pause(now, situation);
         self.hold_down(now, reason, situation.routing);
         if let Some(state) = reason.or(self.pause) {
             (self.state, self.failures) = (state, None);
@@ -125,7 +125,7 @@ impl Schedule {
     pub(crate) fn handle_heartbeat(&mut self, sent: Moment, has_arrived: bool) {
         if has_arrived {
             (self.state, self.failures) = (RedirectState::Active, None);
-            (self.last_arrival, self.has_lapsed) = (Some(sent), false);
+            (self.last_arrival, self.has_expired) = (Some(sent), false);
             return;
         }
         // Clients may fail as the heartbeat did, or have missed the redirect in a flushed ruleset.
@@ -146,41 +146,41 @@ impl Schedule {
         // Before the first heartbeat, and in a gap that the kernel bridges, no client is sent away.
         if let Some(last) = self.last_arrival
             && now.since(last) >= HEARTBEAT_EXPIRY
-            && (!self.has_lapsed || reason.is_some())
+            && (!self.has_expired || reason.is_some())
         {
-            self.has_lapsed = true;
+            self.has_expired = true;
             // A pause lets the redirect expire, which is no further fault.
             if self.pause.is_none() || reason.is_some() {
                 self.held_since = Some(now);
             }
         }
         // Otherwise an agent that is full most of the time would keep the redirect active.
-        if reason == Some(RedirectState::NoRoom) {
+        if reason == Some(RedirectState::NoCapacity) {
             (self.pause, self.held_since) = (reason, Some(now));
         }
-        if self.has_old_path(routing) {
-            self.old_path_worked = now;
+        if self.has_fail_open_path(routing) {
+            self.fail_open_path_worked = now;
         }
         self.held_since = self.held_since.filter(|at| {
             now.since(*at) < REDIRECT_HOLD_DOWN
-                && now.since(self.old_path_worked.max(*at)) < MIN_REDIRECT_HOLD_DOWN
+                && now.since(self.fail_open_path_worked.max(*at)) < MIN_REDIRECT_HOLD_DOWN
         });
         if self.held_since.is_none() {
             self.pause = None;
         }
     }
 
-    fn has_old_path(&self, routing: &Routing) -> bool {
+    fn has_fail_open_path(&self, routing: &Routing) -> bool {
         routing.is_available(self.load_balancer)
     }
 
     /// The time is limited, because a firewall may stop only the agent's own connections.
     fn hides_outage(&self, now: Moment, routing: &Routing) -> bool {
         let is_short = (self.apiserver_answered).is_some_and(|at| now < at + CLIENT_WAIT_TIMEOUT);
-        is_short && !self.has_old_path(routing)
+        is_short && !self.has_fail_open_path(routing)
     }
 
-    fn reason_to_rest(&self, now: Moment, situation: &Situation<'_>) -> Option<RedirectState> {
+    fn reason_to_pause(&self, now: Moment, situation: &Situation<'_>) -> Option<RedirectState> {
         Some(if situation.is_stopping {
             RedirectState::Stopping
         } else if !situation.has_listener {
@@ -191,9 +191,9 @@ impl Schedule {
             && !self.hides_outage(now, situation.routing)
         {
             RedirectState::NoApiserver
-        } else if situation.usage >= 100 && self.has_old_path(situation.routing) {
-            // Without the old path, a full agent is the better choice: it admits a client whenever another leaves.
-            RedirectState::NoRoom
+        } else if situation.usage >= 100 && self.has_fail_open_path(situation.routing) {
+            // Without the fail-open path, a full agent is the better choice: it admits a client whenever another leaves.
+            RedirectState::NoCapacity
         } else {
             return None;
         })

@@ -73,7 +73,7 @@ pub(crate) enum Phase {
     Inactive,
     Active,
     /// The hold-down is over, and the root service's own connection has reached an apiserver.
-    Settled,
+    Stable,
 }
 
 /// What the root service sees of one redirected address.
@@ -90,7 +90,7 @@ pub(crate) struct Scan {
 pub(crate) struct Orders {
     pub(crate) reset_lost: Vec<Inode>,
     pub(crate) reset_bypassing: Vec<Inode>,
-    /// These dials lose their translation, so that their next SYN takes the old path.
+    /// These dials lose their translation, so that their next SYN fails open.
     pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
@@ -151,15 +151,15 @@ pub(crate) struct Sweep {
     phase: Phase,
     /// When a scan last found a new phase, repaired rules, or a connection with a new problem.
     changed_at: Moment,
-    /// For how long the redirect has been active since it was last settled.
-    unsettled: Duration,
+    /// For how long the redirect has been active since it was last stable.
+    unstable: Duration,
     retries: Retries,
     /// The rules were missing or wrong at some time since the last scan.
     pub(crate) was_repaired: bool,
 }
 
 impl Sweep {
-    /// Whether a pass that has found the redirect in this phase should scan the sockets. What cuts
+    /// Whether a reconcile that has found the redirect in this phase should scan the sockets. What cuts
     /// clients off from the agent almost always stops its heartbeats too, and so changes the phase.
     pub(crate) fn needs_scan(&self, now: Moment, phase: Phase) -> bool {
         phase != self.phase
@@ -173,14 +173,14 @@ impl Sweep {
     pub(crate) fn is_urgent(&self) -> bool {
         self.connections.values().any(|known| {
             let is_due = known.state == State::Lost
-                || known.state == State::Bypassing && self.phase == Phase::Settled;
+                || known.state == State::Bypassing && self.phase == Phase::Stable;
             is_due && known.attempts < RESETS_PER_ABORT
         })
     }
 
-    /// Whether the redirect has been active for two hold-downs, and has still not settled.
+    /// Whether the redirect has been active for two hold-downs, and is still not stable.
     pub(crate) fn is_overdue(&self) -> bool {
-        self.unsettled >= 2 * REDIRECT_HOLD_DOWN
+        self.unstable >= 2 * REDIRECT_HOLD_DOWN
     }
 
     pub(crate) fn handle_repair(&mut self) {
@@ -202,9 +202,9 @@ impl Sweep {
             let known = self.connections.get(&inode);
             let before = known.map(|known| known.state);
             let mut state = self.state_of(scan, path, before);
-            // No rule has translated or hidden this connection, so it has probably met a lapse that
+            // No rule has translated or hidden this connection, so it has probably met an expiry that
             // the scans have not seen.
-            if scan.phase == Phase::Settled
+            if scan.phase == Phase::Stable
                 && state == State::Unredirectable
                 && matches!(path, Path::Direct)
                 && self.retries.allow(now)
@@ -213,14 +213,14 @@ impl Sweep {
             }
             let attempts = known.map_or(0, |known| known.attempts);
             connections.insert(inode, Connection { state, attempts });
-            // A dial can outlast the hold-down. Its state remembers that it began during the lapse.
+            // A dial can outlast the hold-down. Its state remembers that it began during the expiry.
             if matches!(path, Path::Dialling) {
                 continue;
             }
             let is_confirmed = before == Some(state);
             match state {
                 State::Lost if is_confirmed => orders.reset_lost.push(inode),
-                State::Bypassing if is_confirmed && scan.phase == Phase::Settled => {
+                State::Bypassing if is_confirmed && scan.phase == Phase::Stable => {
                     orders.reset_bypassing.push(inode);
                 }
                 State::Bypassing => orders.waiting.push(inode),
@@ -236,8 +236,8 @@ impl Sweep {
         orders.waiting.extend(later);
 
         match (self.phase, scan.phase) {
-            (_, Phase::Settled) => self.unsettled = Duration::ZERO,
-            (Phase::Active, Phase::Active) => self.unsettled += now.since(self.scanned_at),
+            (_, Phase::Stable) => self.unstable = Duration::ZERO,
+            (Phase::Active, Phase::Active) => self.unstable += now.since(self.scanned_at),
             _ => {}
         }
         (self.scanned_at, self.phase) = (now, scan.phase);
@@ -269,7 +269,7 @@ impl Sweep {
 
     fn state_of(&self, scan: &Scan, path: Path, before: Option<State>) -> State {
         let has_worked_throughout =
-            scan.phase == Phase::Settled && self.phase == Phase::Settled && !self.was_repaired;
+            scan.phase == Phase::Stable && self.phase == Phase::Stable && !self.was_repaired;
         match (path, before) {
             (Path::Agent { client, agent }, _)
                 if client.cannot_reach(agent) || agent.cannot_reach(client) =>
@@ -295,7 +295,7 @@ impl Sweep {
 mod tests {
     use super::*;
 
-    /// A node whose redirect has settled.
+    /// A node whose redirect is stable.
     struct Node {
         sweep: Sweep,
         now: Moment,
@@ -308,7 +308,7 @@ mod tests {
                 sweep: Sweep::default(),
                 now: Moment::START,
                 scan: Scan {
-                    phase: Phase::Settled,
+                    phase: Phase::Stable,
                     ..Scan::default()
                 },
             };
@@ -340,9 +340,9 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_node_scans_twice_a_minute_and_at_once_after_a_lapse() {
+    fn an_idle_node_scans_twice_a_minute_and_at_once_after_an_expiry() {
         // The holder of a VIP has no active redirect.
-        for (phase, path) in [(Phase::Settled, served()), (Phase::Inactive, Path::Direct)] {
+        for (phase, path) in [(Phase::Stable, served()), (Phase::Inactive, Path::Direct)] {
             let mut node = Node::new();
             node.scan.phase = phase;
             node.sees(&[path]);
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unanswered_dial_is_released_when_the_redirect_has_lapsed() {
+    fn an_unanswered_dial_is_released_when_the_redirect_has_expired() {
         let mut node = Node::new();
         node.scan.dials = vec![7];
         assert!(node.sees(&[]).release.is_empty());
@@ -427,7 +427,7 @@ mod tests {
         let mut node = Node::new();
         node.scan.phase = Phase::Active;
         node.sees(&[Path::Dialling]);
-        node.scan.phase = Phase::Settled;
+        node.scan.phase = Phase::Stable;
         assert!(
             node.sees_twice(&[Path::Dialling])
                 .reset_bypassing
@@ -442,7 +442,7 @@ mod tests {
         node.scan.phase = Phase::Active;
         let paths = [Path::Direct, Path::Untracked].repeat(MAX_BYPASS_RESETS);
         assert_eq!(node.sees_twice(&paths).waiting.len(), paths.len());
-        node.scan.phase = Phase::Settled;
+        node.scan.phase = Phase::Stable;
         let orders = node.sees(&paths);
         assert_eq!(orders.reset_bypassing.len(), MAX_BYPASS_RESETS);
         assert!(node.sweep.is_urgent());
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_that_keeps_lapsing_is_overdue_and_a_long_lapse_is_not() {
+    fn a_redirect_that_keeps_expiring_is_overdue_and_a_long_expiry_is_not() {
         let mut node = Node::new();
         node.scan = Scan::default();
         node.now += Duration::from_secs(600);
@@ -488,7 +488,7 @@ mod tests {
             assert!(scans < 45);
         }
         assert!(scans > 30);
-        node.scan.phase = Phase::Settled;
+        node.scan.phase = Phase::Stable;
         node.sees(&[Path::Direct]);
         assert!(!node.sweep.is_overdue());
     }
@@ -519,7 +519,7 @@ mod tests {
         let paths = [Path::Untracked, Path::Elsewhere];
         assert_eq!(Node::new().sees_twice(&paths).unredirectable, [0, 1]);
 
-        // A slow pass is no reason to reset them.
+        // A slow reconcile is no reason to reset them.
         let mut node = Node::new();
         node.now += Duration::from_secs(60);
         assert!(node.sees_twice(&paths).reset_bypassing.is_empty());

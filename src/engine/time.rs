@@ -53,23 +53,23 @@ impl AddAssign<Duration> for Moment {
     }
 }
 
-/// The common rhythm of a node's periodic work: the moment of one of its beats.
+/// The common rhythm of a node's periodic work: the moment of one of its ticks.
 ///
-/// Waking up costs more CPU than most of the work, so all periodic work waits for a beat, and shares
-/// the wake-up. Each node has a random phase. Timeouts never wait for a beat.
+/// Waking up costs more CPU than most of the work, so all periodic work waits for a tick, and shares
+/// the wake-up. Each node has a random phase. Timeouts never wait for a tick.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Beat(pub(crate) Moment);
+pub(crate) struct Tick(pub(crate) Moment);
 
-impl Beat {
-    /// The time between two beats for work with this interval: 256 ms for 250 ms, 1,024 ms for 1 s.
+impl Tick {
+    /// The time between two ticks for work with this interval: 256 ms for 250 ms, 1,024 ms for 1 s.
     /// tokio wakes up twice for a timer, unless the timer is due at a multiple of 64 ms.
     pub(crate) fn period(interval: Duration) -> Duration {
         interval * 128 / 125
     }
 
-    /// The first beat after `after` for work with this interval, which must not be zero.
+    /// The first tick after `after` for work with this interval, which must not be zero.
     pub(crate) fn next(self, after: Moment, interval: Duration) -> Moment {
-        let period = nanos(Beat::period(interval));
+        let period = nanos(Tick::period(interval));
         let passed = (after.0 % period + period - self.0.0 % period) % period;
         after + Duration::from_nanos(period - passed)
     }
@@ -84,9 +84,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_beats_are_among_the_fast_beats_at_any_phase() {
+    fn slow_ticks_are_among_the_fast_ticks_at_any_phase() {
         let at = |millis| Moment::START + Duration::from_millis(millis);
-        let next = |after, millis| Beat(at(3_000)).next(at(after), Duration::from_millis(millis));
+        let next = |after, millis| Tick(at(3_000)).next(at(after), Duration::from_millis(millis));
         assert_eq!(
             [0, 951, 952].map(|now| next(now, 1_000)),
             [952, 952, 1_976].map(at)

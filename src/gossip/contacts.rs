@@ -22,7 +22,7 @@ pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
 const REPORTS_PER_SECOND: u32 = 250;
 /// An unanswered report is repeated at each tick, up to this number of times in all.
 const ATTEMPTS: u8 = 5;
-/// Limits the number of contacts. A seed is added even if there is no room.
+/// Limits the number of contacts. A seed is added even if there is no capacity.
 const MAX_CONTACTS: usize = 64;
 
 /// The time between two rounds of a worker.
@@ -141,7 +141,8 @@ impl Contacts {
             if self.all.contains_key(&address) || Some(address) == self.own_address {
                 continue;
             }
-            if self.all.len() >= MAX_CONTACTS && !self.make_room(now) && !self.is_seed(address) {
+            if self.all.len() >= MAX_CONTACTS && !self.free_capacity(now) && !self.is_seed(address)
+            {
                 continue;
             }
             let mut contact = Contact {
@@ -156,7 +157,7 @@ impl Contacts {
     }
 
     /// Removes the least useful contact. Seeds and live control-plane nodes stay.
-    fn make_room(&mut self, now: Instant) -> bool {
+    fn free_capacity(&mut self, now: Instant) -> bool {
         let spare = (self.all.iter())
             .filter(|(address, one)| !self.is_seed(**address) && !one.is_live(now));
         let worst = spare.min_by_key(|(_, one)| (one.member().is_some(), one.last_useful));

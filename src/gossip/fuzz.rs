@@ -9,7 +9,7 @@ use super::crypto::{Cipher, Keyring, Kind};
 use super::protocol::Protocol;
 use super::{Settings, membership};
 
-/// Sends `body` to a control-plane node in each kind of datagram, as a holder of the full keyring can.
+/// Sends `body` to a control-plane node in each kind of datagram, as a holder of the signing keyring can.
 /// Requests have a valid cookie, and answers the nonce of an open report.
 pub fn receive(keyring: &Keyring, body: &[u8]) {
     let settings = Settings {

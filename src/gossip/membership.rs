@@ -14,7 +14,7 @@ use chitchat::{
 };
 use tokio::sync::mpsc;
 
-use crate::engine::Beat;
+use crate::engine::Tick;
 use crate::support::mutex::Mutex;
 use crate::support::panics;
 use crate::world::BoxFuture;
@@ -47,7 +47,7 @@ impl Membership {
             // new generation for each start, but does not compare generations.
             chitchat_id: ChitchatId::new("", rand::random(), address),
             cluster_id: String::new(),
-            gossip_interval: Beat::period(INTERVAL),
+            gossip_interval: Tick::period(INTERVAL),
             listen_addr: address,
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig {

@@ -46,7 +46,7 @@ pub struct Record {
     pub version: String,
     /// The primary key comes first.
     pub keys: Vec<KeyId>,
-    pub has_full_keyring: bool,
+    pub has_signing_keyring: bool,
     #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
     pub verdict: Option<Level>,
     #[serde(

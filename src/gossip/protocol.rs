@@ -93,7 +93,7 @@ impl Protocol {
                 role: Some(role),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 keys: settings.keyring.key_ids(),
-                has_full_keyring: settings.keyring.is_full(),
+                has_signing_keyring: settings.keyring.can_sign(),
                 endpoints: Vec::from_iter(settings.apiservers.iter().map(|one| (*one).into())),
                 ..Record::default()
             },
@@ -189,7 +189,7 @@ impl Protocol {
         }
         self.cipher = Cipher::new(keyring, &self.cluster);
         self.change_record(now, |own| {
-            (own.keys, own.has_full_keyring) = (keyring.key_ids(), keyring.is_full());
+            (own.keys, own.has_signing_keyring) = (keyring.key_ids(), keyring.can_sign());
         });
     }
 

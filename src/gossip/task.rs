@@ -87,7 +87,7 @@ impl Task {
                 }
                 () = self.wake.notified() => {}
                 () = sleep_until(next_tick) => {
-                    next_tick = self.world.clock.next_beat(TICK);
+                    next_tick = self.world.clock.next_tick(TICK);
                     if !settings.apiservers.is_empty() {
                         self.follow_membership(settings, &mut membership).await;
                     }

@@ -141,7 +141,7 @@ mod tests {
     #[tokio::test]
     async fn the_task_of_a_connection_is_small() {
         let shared = Fixture::new(&[]).proxy.shared;
-        let permit = shared.clients.admit().expect("there is room");
+        let permit = shared.clients.admit().expect("there is capacity");
         let task = serve(
             shared,
             Connection::of_client(Box::new(pair().0), Vec::new()).into(),

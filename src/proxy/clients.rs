@@ -43,7 +43,7 @@ struct Table {
     /// been answered.
     silent: BTreeMap<u64, CancellationToken>,
     /// Clients that are passed on to their original destination.
-    foreign: BTreeSet<u64>,
+    passthrough: BTreeSet<u64>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
 }
 
@@ -123,8 +123,8 @@ impl Clients {
     }
 
     /// How many of the connected clients are passed on.
-    pub(super) fn foreign(&self) -> usize {
-        self.table.lock().foreign.len()
+    pub(super) fn passthrough(&self) -> usize {
+        self.table.lock().passthrough.len()
     }
 
     /// Whether the limit of connections is reached.
@@ -219,16 +219,16 @@ impl ConnectionPermit {
         self.clients.table.lock().silent.remove(&self.id);
     }
 
-    /// Counts the connection as foreign. Returns false if that exceeds the limit of such connections.
-    pub(super) fn mark_foreign(&self) -> bool {
+    /// Counts the connection as a passthrough. Returns false if that exceeds the limit of such connections.
+    pub(super) fn mark_passthrough(&self) -> bool {
         let limit = self
             .clients
             .max_connections
-            .saturating_mul(policy::MAX_FOREIGN_USAGE)
+            .saturating_mul(policy::MAX_PASSTHROUGH_USAGE)
             .div_ceil(100);
         let mut table = self.clients.table.lock();
-        table.foreign.insert(self.id);
-        table.foreign.len() <= limit
+        table.passthrough.insert(self.id);
+        table.passthrough.len() <= limit
     }
 
     /// Lists the connection under its upstream until the guard is dropped.
@@ -269,7 +269,7 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut table = self.clients.table.lock();
         table.silent.remove(&self.id);
-        table.foreign.remove(&self.id);
+        table.passthrough.remove(&self.id);
         // An evicted client has already passed its share of the limit to the new client.
         if !self.evicted.is_cancelled() {
             self.clients.open.send_modify(|open| *open -= 1);

@@ -20,7 +20,7 @@ impl ProxyState {
     }
 
     /// Starts the task that reports the numbers of connections. It ends with the proxy, or with the
-    /// engine's driver. It waits for room in the channel, because the next change may be hours away.
+    /// engine's driver. It waits for capacity in the channel, because the next change may be hours away.
     pub(super) fn start_reporting(&self) {
         let (mut numbers, events) = (self.clients.watch_connections(), self.events.clone());
         tokio::spawn(async move {
@@ -28,13 +28,13 @@ impl ProxyState {
             while numbers.wait_for(|newest| *newest != reported).await.is_ok() {
                 sleep(CONNECTIONS_DELAY).await;
                 // Reserve first, so that the numbers cannot go stale while the channel is full.
-                let Ok(room) = events.reserve().await else {
+                let Ok(permit) = events.reserve().await else {
                     return;
                 };
                 let newest = numbers.borrow().clone();
                 if newest != reported {
                     reported = newest.clone();
-                    room.send(Event::Connections(newest));
+                    permit.send(Event::Connections(newest));
                 }
             }
         });

@@ -52,7 +52,8 @@ pub(crate) struct Route {
     pub(crate) endpoint: Endpoint,
     pub(crate) is_http2: bool,
     /// The connection was passed on, and `endpoint` is its original destination.
-    pub(crate) is_foreign: bool,
+    #[serde(rename = "is_foreign")]
+    pub(crate) is_passthrough: bool,
 }
 
 impl Connection {

@@ -9,7 +9,7 @@
 //!
 //! 1. `accept` accepts the connection, and `clients` issues its permit.
 //! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
-//!    If a redirected client is not this cluster's, `foreign` takes the place of steps 3 and 4.
+//!    If a redirected client is not this cluster's, `passthrough` takes the place of steps 3 and 4.
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
 //!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays, and
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
@@ -51,9 +51,9 @@ pub(crate) mod client_hello;
 mod clients;
 mod dial;
 mod events;
-mod foreign;
 pub(crate) mod forward;
 pub(crate) mod handover;
+mod passthrough;
 mod race;
 mod replay_budget;
 mod replay_buffer;
@@ -238,7 +238,7 @@ impl Proxy {
     pub(crate) fn stats(&self) -> ProxyStats {
         let mut counts = self.shared.stats.snapshot();
         counts.clients = self.shared.clients.open();
-        counts.foreign_open = self.shared.clients.foreign();
+        counts.passthrough_open = self.shared.clients.passthrough();
         counts.clients_waiting = self.shared.wait_queue.len();
         for (endpoint, totals) in self.shared.clients.totals() {
             let upstream = counts.upstreams.entry(endpoint).or_default();

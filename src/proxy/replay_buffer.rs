@@ -52,12 +52,12 @@ impl ReplayBuffer {
         cx: &mut Context<'_>,
         client: &mut Box<dyn Stream>,
     ) -> Poll<io::Result<bool>> {
-        let room = READ_CHUNK.min(MAX_REPLAY_BYTES.saturating_sub(self.bytes.len()));
-        if room == 0 || self.is_eof {
+        let capacity = READ_CHUNK.min(MAX_REPLAY_BYTES.saturating_sub(self.bytes.len()));
+        if capacity == 0 || self.is_eof {
             return Poll::Pending;
         }
         let mut space = [const { MaybeUninit::uninit() }; READ_CHUNK];
-        let mut chunk = ReadBuf::uninit(space.split_at_mut(room).0);
+        let mut chunk = ReadBuf::uninit(space.split_at_mut(capacity).0);
         ready!(Pin::new(client).poll_read(cx, &mut chunk))?;
         let count = chunk.filled().len();
         self.bytes.extend_from_slice(chunk.filled());

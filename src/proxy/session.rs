@@ -15,9 +15,9 @@ use super::ProxyState;
 use super::attempt::Attempt;
 use super::clients::ConnectionPermit;
 use super::dial::Dials;
-use super::foreign;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
 use super::handover::{Connection, Route, Side};
+use super::passthrough;
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
@@ -33,8 +33,8 @@ type Found = Result<Server, Hangup>;
 enum Server {
     /// The upstream that has won the race.
     Upstream(Attempt),
-    /// The original destination of a foreign connection, which has received nothing yet.
-    Foreign(Endpoint, Box<dyn Stream>),
+    /// The original destination of a passthrough connection, which has received nothing yet.
+    Passthrough(Endpoint, Box<dyn Stream>),
 }
 
 /// How the connection of a client without an upstream ends.
@@ -92,7 +92,8 @@ impl Established {
     async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
         let (endpoint, stats) = (self.route.endpoint, &self.stats);
         // Evictions and moves reach only the connections that are listed.
-        let _listed = (!self.route.is_foreign).then(|| permit.forwarding(endpoint, stats.clone()));
+        let _listed =
+            (!self.route.is_passthrough).then(|| permit.forwarding(endpoint, stats.clone()));
         let result = tokio::select! {
             // First, so that a reset that was requested is not handed over.
             biased;
@@ -127,9 +128,9 @@ async fn establish(
     reset_requested: &mut (impl Future<Output = RejectReason> + Unpin),
 ) -> Option<Established> {
     if let Some((upstream, route)) = upstream {
-        if route.is_foreign {
+        if route.is_passthrough {
             // An inherited connection continues even beyond the limit.
-            permit.mark_foreign();
+            permit.mark_passthrough();
         }
         return Some(Established::new(shared, Pair::new(client, upstream), route));
     }
@@ -141,13 +142,13 @@ async fn establish(
     };
     let winner = match found {
         Ok(Server::Upstream(winner)) => winner,
-        Ok(Server::Foreign(endpoint, server)) => {
+        Ok(Server::Passthrough(endpoint, server)) => {
             let client = Side::new(client, buffer.bytes_from(0).to_vec());
             let pair = Pair::new(client, Side::new(server, Vec::new()));
             let route = Route {
                 endpoint,
                 is_http2: false,
-                is_foreign: true,
+                is_passthrough: true,
             };
             return Some(Established::new(shared, pair, route));
         }
@@ -168,7 +169,7 @@ async fn establish(
     let route = Route {
         endpoint: winner.candidate.endpoint,
         is_http2: buffer.offers_http2(),
-        is_foreign: false,
+        is_passthrough: false,
     };
     let answered = upstream.unsent.len();
     let established = Established::new(shared, Pair::new(client, upstream), route);
@@ -177,7 +178,7 @@ async fn establish(
     Some(established)
 }
 
-/// Reads the ClientHello and races until an upstream answers, unless the connection is foreign.
+/// Reads the ClientHello and races until an upstream answers, unless the connection is a passthrough.
 async fn find_upstream(
     shared: &Arc<ProxyState>,
     client: &mut Box<dyn Stream>,
@@ -185,7 +186,7 @@ async fn find_upstream(
     permit: &ConnectionPermit,
 ) -> Found {
     // First, because a flush of conntrack can erase the destination.
-    let destination = foreign::destination(shared, &**client);
+    let destination = passthrough::destination(shared, &**client);
     let hello_deadline = permit.accepted_at + CLIENT_HELLO_TIMEOUT;
     while buffer.is_partial_hello() {
         let read = timeout_at(hello_deadline, buffer.read_more(client));
@@ -197,10 +198,10 @@ async fn find_upstream(
         }
     }
     if let Some(destination) = destination {
-        let dial = foreign::dial(shared, &**client, destination, buffer.addressee(), permit);
+        let dial = passthrough::dial(shared, &**client, destination, buffer.addressee(), permit);
         match shared.clients.handover.run_until_cancelled(dial).await {
             Some(Ok(None)) => {}
-            Some(Ok(Some(server))) => return Ok(Server::Foreign(destination, server)),
+            Some(Ok(Some(server))) => return Ok(Server::Passthrough(destination, server)),
             Some(Err(reason)) => return reject(shared, reason),
             None => return Err(Hangup::Handover),
         }

@@ -51,11 +51,11 @@ label_values! {
         /// This agent could not take the connection over from the previous agent. The connection
         /// was reset.
         Handover = "handover",
-        /// The limit of foreign connections was reached. The new connection was reset.
-        ForeignLimit = "foreign_limit",
-        /// The original destination of a foreign connection refused the dial, or did not answer. The
+        /// The limit of passthrough connections was reached. The new connection was reset.
+        PassthroughLimit = "passthrough_limit",
+        /// The original destination of a passthrough connection refused the dial, or did not answer. The
         /// connection was reset.
-        ForeignUnreachable = "foreign_unreachable",
+        PassthroughUnreachable = "passthrough_unreachable",
     }
 }
 
@@ -72,10 +72,10 @@ pub(crate) struct ProxyStats {
     pub clients_waiting: u32,
     /// ClientHellos that were replayed because an upstream was silent.
     pub replays: u64,
-    /// Foreign connections whose original destination was dialled.
-    pub foreign_dials: u64,
-    /// Foreign connections now.
-    pub foreign_open: usize,
+    /// Passthrough connections whose original destination was dialled.
+    pub passthrough_dials: u64,
+    /// Passthrough connections now.
+    pub passthrough_open: usize,
     pub rejections: BTreeMap<RejectReason, u64>,
     pub accept_errors: u64,
 }
@@ -90,13 +90,17 @@ impl ProxyStats {
         );
         let help = "Open connections that are passed on to their original destination";
         metrics.gauge(
-            "prismesh_foreign_connections",
+            "prismesh_passthrough_connections",
             help,
-            self.foreign_open as u64,
+            self.passthrough_open as u64,
         );
         let help =
             "Dials to the original destination of a connection that is not meant for this cluster";
-        metrics.counter("prismesh_foreign_dials_total", help, self.foreign_dials);
+        metrics.counter(
+            "prismesh_passthrough_dials_total",
+            help,
+            self.passthrough_dials,
+        );
         let help = "Clients that wait because no apiserver answers";
         metrics.gauge(
             "prismesh_clients_waiting",
@@ -161,11 +165,11 @@ impl Stats {
         change(&mut self.counts.lock());
     }
 
-    pub(super) fn count_foreign(&self, destination: Endpoint, addressee: &Addressee) {
+    pub(super) fn count_passthrough(&self, destination: Endpoint, addressee: &Addressee) {
         let mut counts = self.counts.lock();
-        counts.foreign_dials += 1;
+        counts.passthrough_dials += 1;
         // A shared address is no fault, so the lines become ever rarer.
-        if counts.foreign_dials.is_power_of_two() {
+        if counts.passthrough_dials.is_power_of_two() {
             let server_name = match addressee {
                 Addressee::Named(name) => Some(name.as_str()),
                 Addressee::Unnamed | Addressee::Destination => None,
@@ -173,7 +177,7 @@ impl Stats {
             tracing::info!(
                 %destination,
                 server_name,
-                total = counts.foreign_dials,
+                total = counts.passthrough_dials,
                 "passing a connection on to its original destination; logged when the total doubles"
             );
         }

@@ -147,7 +147,7 @@ pub(crate) mod testing {
             endpoints: Vec::new(),
             version: "0.1.0".to_owned(),
             keys: Vec::new(),
-            full_keyring: false,
+            signing_keyring: false,
             connections: None,
             away_s: None,
         }

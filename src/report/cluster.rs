@@ -115,11 +115,11 @@ fn text(view: &ClusterView) -> Text {
     text.paragraph("");
     let findings: Vec<_> = view.findings.iter().map(finding).collect();
     let other_lines = FRAME_LINES + findings.iter().map(Text::height).sum::<usize>();
-    let room = MAX_LINES.saturating_sub(other_lines).max(MIN_TABLE_LINES);
+    let capacity = MAX_LINES.saturating_sub(other_lines).max(MIN_TABLE_LINES);
     let mut apiservers: Vec<_> = view.apiservers.iter().collect();
-    while apiserver_table(&apiservers).height() > room {
+    while apiserver_table(&apiservers).height() > capacity {
         apiservers.sort_by_key(|one| one.state == HealthState::Ready);
-        apiservers.truncate(room.min(apiservers.len() - 1));
+        apiservers.truncate(capacity.min(apiservers.len() - 1));
     }
     text.append(apiserver_table(&apiservers));
     let mut left_out = view.apiservers.len() - apiservers.len();

@@ -49,9 +49,9 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
     } else {
         peer.keys.join(",")
     };
-    // A worker does not need the full keyring.
-    let full = if peer.full_keyring && peer.role == Role::Worker {
-        " full"
+    // A worker does not need the signing keyring.
+    let signing = if peer.signing_keyring && peer.role == Role::Worker {
+        " signing"
     } else {
         ""
     };
@@ -66,7 +66,7 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
         peer.address.into(),
         tone.paint(state(peer)),
         (&peer.version).into(),
-        (keys + full).into(),
+        (keys + signing).into(),
         optional(peer.connections).into(),
     ]
 }
@@ -93,16 +93,16 @@ mod tests {
 
     #[test]
     fn a_node_that_is_gone_is_away_with_the_time_since() {
-        let core = || testing::peer("cp", Role::ControlPlane);
+        let control_plane = || testing::peer("cp", Role::ControlPlane);
         let away = PeerStatus {
             alive: false,
             away_s: Some(300.0),
-            ..core()
+            ..control_plane()
         };
         assert_eq!(state(&away), "away 5 min");
         let ready = PeerStatus {
             apiserver: Some(ApiserverState::Ready),
-            ..core()
+            ..control_plane()
         };
         assert_eq!(state(&ready), "ready");
         assert_eq!(state(&testing::peer("w", Role::Worker)), "live");
@@ -112,19 +112,19 @@ mod tests {
     fn the_table_has_the_documented_columns() {
         let worker = PeerStatus {
             keys: vec!["0a1b2c3d".to_owned()],
-            full_keyring: true,
+            signing_keyring: true,
             connections: Some(4),
             ..testing::peer("w", Role::Worker)
         };
-        let core = PeerStatus {
+        let control_plane = PeerStatus {
             apiserver: Some(ApiserverState::Ready),
             ..testing::peer("cp", Role::ControlPlane)
         };
         assert_eq!(
-            text(&testing::status(vec![core, worker])).to_string(),
-            "NAME  ROLE           ADDRESS        STATE  VERSION  KEYS           CONNS\n\
-             cp    control-plane  10.0.0.1:7447  ready  0.1.0    -              -\n\
-             w     worker         10.0.0.1:7447  live   0.1.0    0a1b2c3d full  4\n"
+            text(&testing::status(vec![control_plane, worker])).to_string(),
+            "NAME  ROLE           ADDRESS        STATE  VERSION  KEYS              CONNS\n\
+             cp    control-plane  10.0.0.1:7447  ready  0.1.0    -                 -\n\
+             w     worker         10.0.0.1:7447  live   0.1.0    0a1b2c3d signing  4\n"
         );
     }
 }

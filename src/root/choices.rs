@@ -24,7 +24,7 @@ pub(crate) struct Choices {
     /// Confirm that the load balancer's port 443 serves no other site, except by TLS name
     #[arg(long, conflicts_with = "no_redirect", help_heading = KEPT)]
     pub(crate) dedicated_port: bool,
-    /// On control-plane nodes: the apiserver's --service-account-signing-key-file, which opens the full
+    /// On control-plane nodes: the apiserver's --service-account-signing-key-file, which opens the signing
     /// keyring [default: the installer's, such as /etc/kubernetes/pki/sa.key]
     #[arg(long, value_name = "FILE", value_parser = absolute, help_heading = KEPT)]
     pub(crate) service_account_key: Option<PathBuf>,

@@ -7,7 +7,7 @@ use crate::agent::runtime::runtime;
 use crate::config::{AGENT_FILE, ConfigOptions, OPERATOR_FILE, Settings, Sources};
 use crate::report::output::{Failure, print, print_error};
 use crate::root::service::desired::agent_settings;
-use crate::root::service::pass;
+use crate::root::service::reconcile;
 use crate::root::state::{self, File};
 use crate::world::real;
 
@@ -28,14 +28,17 @@ async fn read(sources: &Sources) -> Result<Settings> {
     let (true, Some(file)) = (is_managed, file) else {
         return Ok(sources.read(&real::Files).await?);
     };
-    let node = pass::node().await?;
+    let node = reconcile::node().await?;
     let (operator, node) = if file == AGENT_FILE || file == OPERATOR_FILE {
         // The agent's file is always valid, so the file from which it is made is checked.
-        let observed = pass::observe(node).await;
+        let observed = reconcile::observe(node).await;
         (observed.operator?.0, observed.node)
     } else {
         let text = state::read(file)?.with_context(|| format!("{file} does not exist"))?;
-        (pass::operator_settings(file, &text, &node).await?, node)
+        (
+            reconcile::operator_settings(file, &text, &node).await?,
+            node,
+        )
     };
     Ok(agent_settings(operator, &node)?.with_defaults(sources.hostname.as_deref()))
 }

@@ -1,7 +1,7 @@
 //! The root service's directory. Only root writes there, and the agent reads only [`File::Agent`].
 //!
 //! Everything that the service learns from the operator or from the API is stored here first. A
-//! pass of the service therefore needs no network, also after a reboot during an outage.
+//! reconcile of the service therefore needs no network, also after a reboot during an outage.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions, Permissions, TryLockError};
@@ -22,7 +22,7 @@ use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
 use crate::world::real::{Files, Place};
 
 pub(super) const DIRECTORY: &str = "/var/lib/prismesh-root";
-/// A pass holds the lock for milliseconds. A frozen service must not keep the agent from starting.
+/// A reconcile holds the lock for milliseconds. A frozen service must not keep the agent from starting.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(crate) enum File {
     NeedsToken,
     /// The last addresses of the redirected name: see `root::service::hosts`.
     LastAnswer,
-    /// In the chart's pods on control-plane nodes: the key that opens the full keyring.
+    /// In the chart's pods on control-plane nodes: the key that opens the signing keyring.
     SealingKey,
     /// The last valid content of the operator's file.
     Accepted,
@@ -53,7 +53,7 @@ pub(crate) enum File {
 
 impl File {
     /// What a node forgets when it leaves its cluster. [`File::Joined`] is last, so that the next
-    /// pass completes a removal that was interrupted.
+    /// reconcile completes a removal that was interrupted.
     pub(super) const LEARNED: [File; 7] = [
         File::Cluster,
         File::Secret,
@@ -167,8 +167,8 @@ pub(crate) enum Access {
     /// With kubelet's kubeconfig, which does not exist before the node has joined.
     Machine { kubeconfig: PathBuf },
     /// With the pod's service account. The Secret is in the pod's namespace. Only the accounts of
-    /// core pods may write the Secret, and read the sealing key.
-    Pod { secret: String, is_core: bool },
+    /// control-plane pods may write the Secret, and read the sealing key.
+    Pod { secret: String, manages_keys: bool },
 }
 
 impl Enrolment {

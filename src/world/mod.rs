@@ -32,7 +32,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use crate::engine::event::{Certificate, ProbeOutcome, ProbeRequest, ProbeResult};
-use crate::engine::{Beat, Endpoint, Moment};
+use crate::engine::{Endpoint, Moment, Tick};
 
 pub(crate) mod address;
 pub(crate) mod connection_error;
@@ -62,7 +62,7 @@ pub struct World {
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Instant,
-    pub(crate) beat: Beat,
+    pub(crate) tick: Tick,
 }
 
 impl Clock {
@@ -70,24 +70,24 @@ impl Clock {
     pub fn start() -> Clock {
         Clock {
             start: Instant::now(),
-            beat: Beat::default(),
+            tick: Tick::default(),
         }
     }
 
-    /// This clock with a [`Beat`] at `at`, which is not before its start.
+    /// This clock with a [`Tick`] at `at`, which is not before its start.
     #[must_use]
-    pub fn with_beat(mut self, at: Instant) -> Clock {
-        self.beat = Beat(self.moment(at));
+    pub fn with_tick(mut self, at: Instant) -> Clock {
+        self.tick = Tick(self.moment(at));
         self
     }
 
     /// When periodic work with this interval is due next.
-    pub(crate) fn next_beat(&self, interval: Duration) -> Instant {
-        self.beat_after(Instant::now(), interval)
+    pub(crate) fn next_tick(&self, interval: Duration) -> Instant {
+        self.tick_after(Instant::now(), interval)
     }
 
-    pub(crate) fn beat_after(&self, after: Instant, interval: Duration) -> Instant {
-        self.instant(self.beat.next(self.moment(after), interval))
+    pub(crate) fn tick_after(&self, after: Instant, interval: Duration) -> Instant {
+        self.instant(self.tick.next(self.moment(after), interval))
     }
 
     pub fn now(&self) -> Moment {

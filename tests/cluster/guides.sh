@@ -24,10 +24,10 @@ follow() { quietly output_of "$@"; }
 
 make_keyrings() {
     follow cp-1 manual#make-the-keyrings
-    on cp-1 cp full-keyring reader-keyring /shared
+    on cp-1 cp signing-keyring verify-only-keyring /shared
 }
 
-keyring_file_for() { [[ $1 == cp-* ]] && echo /shared/full-keyring || echo /shared/reader-keyring; }
+keyring_file_for() { [[ $1 == cp-* ]] && echo /shared/signing-keyring || echo /shared/verify-only-keyring; }
 
 install_package() {
     on "$1" 'ln -sf /shared/packages/*.deb .'

@@ -99,9 +99,9 @@ start_haproxy() {
 	EOF
 }
 
-# The other usual load balancer: HAProxy on each control-plane node, and a virtual address that keepalived moves away from a node whose
+# The other usual load balancer: HAProxy on each control-plane node, and a VIP that keepalived moves away from a node whose
 # HAProxy is dead. The address is in the overlay network, because the router knows no ARP. All nodes need `start_pod_network`.
-virtual_address=10.89.0.100
+vip=10.89.0.100
 start_keepalived() {
     start_haproxy "$1" 8443
     on "$1" 'mkdir /etc/keepalived; cat >/etc/keepalived/keepalived.conf; systemctl start keepalived' <<-EOF
@@ -117,7 +117,7 @@ start_keepalived() {
 		  virtual_router_id 1
 		  priority $((100 - ${1#cp-}))
 		  virtual_ipaddress {
-		    $virtual_address/24
+		    $vip/24
 		  }
 		  track_script {
 		    haproxy
@@ -282,7 +282,7 @@ interrupt_root_service() {
         process=$(root_service_of "$1")
         on "$1" kill -s $signal "$process"
         within 90 has_new_root_service "$1" "$process"
-        # The new process has time for two passes.
+        # The new process has time for two reconciles.
         sleep 4
     done
 }

@@ -8,7 +8,7 @@ use super::exemption::{Exemption, Outage, OutageKind, exemption, exit_after};
 use super::last_answer::READING_TIME;
 use super::node_history::{Failure, NodeHistory};
 use super::pair::{ClientResult, PairResult};
-use super::virtual_address::HOLDER;
+use super::vip::HOLDER;
 
 /// If both clients fail, the client of prismesh may fail this much earlier: their kernels notice at
 /// different times.
@@ -47,7 +47,7 @@ impl fmt::Display for Comparison {
 
 pub(crate) fn compare(pair: &PairResult, outages: &[Outage], node: &NodeHistory) -> Comparison {
     // A client that goes past the agent cannot fail over.
-    let had_no_choice = pair.proxied.local.is_none() && node.may_have_lapsed(pair.connected);
+    let had_no_choice = pair.proxied.local.is_none() && node.may_have_expired(pair.connected);
     let comparisons: Vec<Comparison> = pair
         .direct
         .iter()

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::exemption::{Outage, OutageKind};
 use super::trial::PlannedFault;
-use super::virtual_address::HOLDER;
+use super::vip::HOLDER;
 
 /// How often terminated processes are checked for their exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -138,7 +138,7 @@ impl FaultInjector<'_> {
     /// would seem to answer during a gap of the whole network.
     fn begin(&mut self, fault: &PlannedFault) -> Result<()> {
         let now = self.began.elapsed();
-        if hits_virtual_address(fault) {
+        if hits_vip(fault) {
             self.cluster.begin(Target::LoadBalancer, fault.kind)?;
         }
         let mut targets = fault.targets.iter();
@@ -146,7 +146,7 @@ impl FaultInjector<'_> {
     }
 
     fn end(&mut self, fault: &PlannedFault) -> Result<()> {
-        if hits_virtual_address(fault) {
+        if hits_vip(fault) {
             self.cluster.end(Target::LoadBalancer, fault.kind)?;
         }
         for target in &fault.targets {
@@ -203,7 +203,7 @@ impl FaultInjector<'_> {
     }
 }
 
-fn hits_virtual_address(fault: &PlannedFault) -> bool {
+fn hits_vip(fault: &PlannedFault) -> bool {
     fault.drops_packets() && fault.targets.contains(&Target::Apiserver(HOLDER))
 }
 

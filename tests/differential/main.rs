@@ -40,7 +40,7 @@ mod pair;
 mod report;
 mod runner;
 mod trial;
-mod virtual_address;
+mod vip;
 
 /// No trial starts later than this before the end of the run. Only a trial with a long pause or a
 /// long gap of the network takes longer.

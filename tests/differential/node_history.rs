@@ -53,7 +53,7 @@ impl NodeHistory {
     }
 
     /// Whether a client that connected at this time may have gone past the agent.
-    pub(crate) fn may_have_lapsed(&self, at: Duration) -> bool {
+    pub(crate) fn may_have_expired(&self, at: Duration) -> bool {
         self.events.iter().any(|event| event.from <= at)
     }
 

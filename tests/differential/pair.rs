@@ -20,7 +20,7 @@ use super::exchange::{self, SMALL_RECEIVE_BUFFER};
 use super::exemption::exemption;
 use super::faults::OutageLog;
 use super::trial::{ApiserverKind, ClientKind, Pair};
-use super::virtual_address::HOLDER;
+use super::vip::HOLDER;
 
 /// client-go gives up a connection or a TLS handshake after this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

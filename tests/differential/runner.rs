@@ -19,7 +19,7 @@ use super::node_faults;
 use super::node_history::NodeHistory;
 use super::pair::{self, PairResult, TrialContext};
 use super::trial::{APISERVERS, Trial};
-use super::virtual_address::VirtualAddress;
+use super::vip::Vip;
 
 /// Time for retransmissions after the last fault, beyond the duration of the longest exchange.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ pub(crate) struct TrialResult {
 }
 
 pub(crate) async fn run(trial: Trial, cluster: &mut Cluster) -> Result<TrialResult> {
-    let _address = VirtualAddress::add(cluster)?;
+    let _address = Vip::add(cluster)?;
     let (mut machine, mut agent) = start_node(&trial, cluster).await?;
     let context = context(&trial, cluster, &machine, &agent)?;
     let mut clients = JoinSet::new();

@@ -19,7 +19,7 @@ hostsFallback: false
 # Settings of the agents, as in /etc/prismesh/config.yaml. They replace what the pods find out, such as seeds and redirect.
 config: {}
 
-# The pods on nodes with this label make and hold the full keyring. If no node has the label, the agents run without gossip.
+# The pods on nodes with this label make and hold the signing keyring. If no node has the label, the agents run without gossip.
 controlPlaneLabel: node-role.kubernetes.io/control-plane
 # The family of the nodes' primary addresses: IPv4 or IPv6.
 ipFamily: IPv4

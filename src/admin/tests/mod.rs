@@ -145,7 +145,7 @@ fn a_status() -> Status {
             endpoints: vec![endpoint()],
             version: "0.1.0".to_owned(),
             keys: Vec::new(),
-            full_keyring: true,
+            signing_keyring: true,
             connections: None,
         }],
         verdict: crate::engine::verdict::Verdict::default(),

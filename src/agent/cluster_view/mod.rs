@@ -153,12 +153,12 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
     };
     add(&me.name, own_kind, own.collect());
     // A new node may have the address of the node that it replaces.
-    let mut core: Vec<_> = nodes
+    let mut control_plane: Vec<_> = nodes
         .iter()
         .filter(|node| node.record.is_control_plane())
         .collect();
-    core.sort_by_key(|node| node.away);
-    for node in core {
+    control_plane.sort_by_key(|node| node.away);
+    for node in control_plane {
         add(
             &node.record.name,
             ColumnKind::Announced,

@@ -1,21 +1,21 @@
-//! Full and reader keyrings: text files with one key a line. The first key seals and signs, any key
+//! Signing and verify-only keyrings: text files with one key a line. The first key seals and signs, any key
 //! opens and verifies.
 //!
-//! A *full* key is one 32-byte secret. HKDF-SHA256 derives everything else from the secret, so that
+//! A *signing* key is one 32-byte secret. HKDF-SHA256 derives everything else from the secret, so that
 //! rotating a line rotates every key that depends on it:
 //!
 //! ```text
-//! secret ──┬── core secret      chitchat among control-plane nodes
-//!          ├── signing seed     Ed25519; its verifying key ──┐
-//!          └── group secret     all other datagrams ─────────┴── reader part (64 bytes)
+//! secret ──┬── control-plane secret  chitchat among control-plane nodes
+//!          ├── signing seed          Ed25519; its verifying key ──┐
+//!          └── group secret          all other datagrams ─────────┴── verify-only part (64 bytes)
 //! ```
 //!
-//! A *reader* key is the reader part alone. Its holder can exchange datagrams with the cluster and
-//! verify signatures, but can neither sign nor read core traffic. The key id is a hash of the
-//! reader part, so a key has the same id in both files. One file holds keys of one kind: a full
-//! keyring with a reader line could not sign with every key that it promotes.
+//! A *verify-only* key is the verify-only part alone. Its holder can exchange datagrams with the cluster and
+//! verify signatures, but can neither sign nor read control-plane traffic. The key id is a hash of the
+//! verify-only part, so a key has the same id in both files. One file holds keys of one kind: a signing
+//! keyring with a verify-only line could not sign with every key that it promotes.
 //!
-//! Nothing is sealed with a secret itself. [`Key::derive`] and [`Key::derive_core`] bind each
+//! Nothing is sealed with a secret itself. [`Key::derive`] and [`Key::derive_control_plane`] bind each
 //! cipher's key to a purpose and a cluster. Secrets are zeroised when the last clone of their key
 //! is dropped; the text of a keyring file is not.
 
@@ -34,14 +34,14 @@ use zeroize::Zeroizing;
 pub(crate) const MAX_KEYS: usize = 8;
 
 const SECRET_BYTES: usize = 32;
-/// The HKDF salt of all derivations from a full key's secret.
-const FULL_SALT: &[u8] = b"prismesh-full-1";
-/// The HKDF salt of all derivations from a group or core secret.
+/// The HKDF salt of all derivations from a signing key's secret.
+const SIGNING_SALT: &[u8] = b"prismesh-full-1";
+/// The HKDF salt of all derivations from a group or control-plane secret.
 const PURPOSE_SALT: &[u8] = b"prismesh";
 /// The first input of the hash that is a key's id.
 const KEY_ID_DOMAIN: &[u8] = b"prismesh-reader-1 key id\0";
 
-/// The public name of a key: a hash of its reader part. Everything that a key seals or signs names
+/// The public name of a key: a hash of its verify-only part. Everything that a key seals or signs names
 /// it by this id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyId(pub [u8; 4]);
@@ -61,49 +61,49 @@ impl fmt::Debug for KeyId {
 /// What the keys of a keyring can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {
-    /// Seals, opens, verifies, signs, and reads core traffic.
-    Full,
+    /// Seals, opens, verifies, signs, and reads control-plane traffic.
+    Signing,
     /// Seals, opens and verifies.
-    Reader,
+    VerifyOnly,
 }
 
 impl KeyKind {
-    const ALL: [KeyKind; 2] = [KeyKind::Full, KeyKind::Reader];
+    const ALL: [KeyKind; 2] = [KeyKind::Signing, KeyKind::VerifyOnly];
 
     /// The start of each key line.
     const fn prefix(self) -> &'static str {
         match self {
-            KeyKind::Full => "prismesh-full-1:",
-            KeyKind::Reader => "prismesh-reader-1:",
+            KeyKind::Signing => "prismesh-full-1:",
+            KeyKind::VerifyOnly => "prismesh-reader-1:",
         }
     }
 
     /// Bytes of a key line once decoded.
     const fn bytes(self) -> usize {
         match self {
-            KeyKind::Full => SECRET_BYTES,
-            KeyKind::Reader => 2 * SECRET_BYTES,
+            KeyKind::Signing => SECRET_BYTES,
+            KeyKind::VerifyOnly => 2 * SECRET_BYTES,
         }
     }
 
     /// The command that writes such lines.
     const fn command(self) -> &'static str {
         match self {
-            KeyKind::Full => "prismesh key generate",
-            KeyKind::Reader => "prismesh key reader",
+            KeyKind::Signing => "prismesh key generate",
+            KeyKind::VerifyOnly => "prismesh key verify-only",
         }
     }
 
     /// The comment at the top of a new file.
     const fn heading(self) -> &'static str {
         match self {
-            KeyKind::Full => {
-                "# prismesh full keyring, one key a line: the first seals and signs, any opens and verifies.\n\
+            KeyKind::Signing => {
+                "# prismesh signing keyring, one key a line: the first seals and signs, any opens and verifies.\n\
                  # Keep it secret and on control-plane nodes only: its holder can sign for all of them.\n\
-                 # All other nodes need what `prismesh key reader` prints.\n"
+                 # All other nodes need what `prismesh key verify-only` prints.\n"
             }
-            KeyKind::Reader => {
-                "# prismesh reader keyring, one key a line: the first seals, any opens and verifies.\n\
+            KeyKind::VerifyOnly => {
+                "# prismesh verify-only keyring, one key a line: the first seals, any opens and verifies.\n\
                  # Keep it secret: its holder can read gossip and take part in it as a worker.\n"
             }
         }
@@ -113,8 +113,8 @@ impl KeyKind {
 impl fmt::Display for KeyKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            KeyKind::Full => "full",
-            KeyKind::Reader => "reader",
+            KeyKind::Signing => "signing",
+            KeyKind::VerifyOnly => "verify-only",
         })
     }
 }
@@ -129,41 +129,41 @@ struct Secrets {
     id: KeyId,
     group: Zeroizing<[u8; SECRET_BYTES]>,
     verifying: VerifyingKey,
-    full: Option<FullSecrets>,
+    signing: Option<SigningSecrets>,
 }
 
-/// What a full key has beyond its reader part.
+/// What a signing key has beyond its verify-only part.
 #[derive(PartialEq, Eq)]
-struct FullSecrets {
+struct SigningSecrets {
     secret: Zeroizing<[u8; SECRET_BYTES]>,
-    core: Zeroizing<[u8; SECRET_BYTES]>,
-    signing: SigningKey,
+    control_plane: Zeroizing<[u8; SECRET_BYTES]>,
+    key_pair: SigningKey,
 }
 
 impl Key {
-    /// A new random full key.
+    /// A new random signing key.
     fn random() -> Key {
-        Key::full(&Zeroizing::new(rand::random()))
+        Key::from_secret(&Zeroizing::new(rand::random()))
     }
 
-    fn full(secret: &Zeroizing<[u8; SECRET_BYTES]>) -> Key {
-        let signing = SigningKey::from_bytes(&expand(FULL_SALT, secret, &[b"signing"]));
-        let full = FullSecrets {
+    fn from_secret(secret: &Zeroizing<[u8; SECRET_BYTES]>) -> Key {
+        let key_pair = SigningKey::from_bytes(&expand(SIGNING_SALT, secret, &[b"signing"]));
+        let signing = SigningSecrets {
             secret: secret.clone(),
-            core: expand(FULL_SALT, secret, &[b"core"]),
-            signing,
+            control_plane: expand(SIGNING_SALT, secret, &[b"core"]),
+            key_pair,
         };
         Key::new(
-            expand(FULL_SALT, secret, &[b"group"]),
-            full.signing.verifying_key(),
-            Some(full),
+            expand(SIGNING_SALT, secret, &[b"group"]),
+            signing.key_pair.verifying_key(),
+            Some(signing),
         )
     }
 
     fn new(
         group: Zeroizing<[u8; SECRET_BYTES]>,
         verifying: VerifyingKey,
-        full: Option<FullSecrets>,
+        signing: Option<SigningSecrets>,
     ) -> Key {
         let hash = Sha256::new()
             .chain_update(KEY_ID_DOMAIN)
@@ -175,37 +175,41 @@ impl Key {
             id,
             group,
             verifying,
-            full,
+            signing,
         }))
     }
 
-    /// The key's public name, the same for a full key and its reader part.
+    /// The key's public name, the same for a signing key and its verify-only part.
     pub fn id(&self) -> KeyId {
         self.0.id
     }
 
-    /// Full keys sign, reader keys do not.
+    /// Signing keys sign, verify-only keys do not.
     pub fn kind(&self) -> KeyKind {
-        if self.0.full.is_some() {
-            KeyKind::Full
+        if self.0.signing.is_some() {
+            KeyKind::Signing
         } else {
-            KeyKind::Reader
+            KeyKind::VerifyOnly
         }
     }
 
-    /// The key for one purpose in one cluster, derived from the group secret: equal for a full key
-    /// and its reader part. `purpose` is a constant of the caller without a NUL byte.
+    /// The key for one purpose in one cluster, derived from the group secret: equal for a signing key
+    /// and its verify-only part. `purpose` is a constant of the caller without a NUL byte.
     pub fn derive(&self, purpose: &str, cluster: &str) -> Zeroizing<[u8; 32]> {
         derive(&self.0.group, purpose, cluster)
     }
 
-    /// The key for one purpose in one cluster, derived from the core secret. [`None`] for a reader
+    /// The key for one purpose in one cluster, derived from the control-plane secret. [`None`] for a verify-only
     /// key. `purpose` is a constant of the caller without a NUL byte.
-    pub(crate) fn derive_core(&self, purpose: &str, cluster: &str) -> Option<Zeroizing<[u8; 32]>> {
+    pub(crate) fn derive_control_plane(
+        &self,
+        purpose: &str,
+        cluster: &str,
+    ) -> Option<Zeroizing<[u8; 32]>> {
         self.0
-            .full
+            .signing
             .as_ref()
-            .map(|full| derive(&full.core, purpose, cluster))
+            .map(|signing| derive(&signing.control_plane, purpose, cluster))
     }
 
     /// Verifies what this key signed. It is never a weak key.
@@ -213,25 +217,27 @@ impl Key {
         &self.0.verifying
     }
 
-    /// Signs. [`None`] for a reader key.
+    /// Signs. [`None`] for a verify-only key.
     pub(crate) fn signing(&self) -> Option<&SigningKey> {
-        self.0.full.as_ref().map(|full| &full.signing)
+        self.0.signing.as_ref().map(|signing| &signing.key_pair)
     }
 
     /// The key's line in a keyring of its own kind, without a line break.
     fn line(&self) -> String {
-        match &self.0.full {
-            Some(full) => KeyKind::Full.prefix().to_owned() + &STANDARD.encode(*full.secret),
-            None => self.reader_line(),
+        match &self.0.signing {
+            Some(signing) => {
+                KeyKind::Signing.prefix().to_owned() + &STANDARD.encode(*signing.secret)
+            }
+            None => self.verify_only_line(),
         }
     }
 
-    /// The line of the key's reader part, without a line break.
-    fn reader_line(&self) -> String {
-        let mut part = Zeroizing::new([0; KeyKind::Reader.bytes()]);
+    /// The line of the key's verify-only part, without a line break.
+    fn verify_only_line(&self) -> String {
+        let mut part = Zeroizing::new([0; KeyKind::VerifyOnly.bytes()]);
         part[..SECRET_BYTES].copy_from_slice(&*self.0.group);
         part[SECRET_BYTES..].copy_from_slice(self.0.verifying.as_bytes());
-        KeyKind::Reader.prefix().to_owned() + &STANDARD.encode(*part)
+        KeyKind::VerifyOnly.prefix().to_owned() + &STANDARD.encode(*part)
     }
 
     fn parse(line: &str) -> Result<Key, KeyringProblem> {
@@ -249,17 +255,17 @@ impl Key {
             bytes: bytes.len(),
         };
         match kind {
-            KeyKind::Full => {
+            KeyKind::Signing => {
                 let secret = Zeroizing::new(
                     <[u8; SECRET_BYTES]>::try_from(bytes.as_slice()).map_err(|_| wrong_length())?,
                 );
                 if guessable(&secret) {
                     Err(KeyringProblem::Weak)
                 } else {
-                    Ok(Key::full(&secret))
+                    Ok(Key::from_secret(&secret))
                 }
             }
-            KeyKind::Reader => {
+            KeyKind::VerifyOnly => {
                 let (group, verifying) = bytes.split_first_chunk().ok_or_else(wrong_length)?;
                 let verifying = verifying.try_into().map_err(|_| wrong_length())?;
                 if guessable(group) {
@@ -322,32 +328,32 @@ impl Keyring {
         })
     }
 
-    /// Reads the keyring file of one node. A control-plane node signs what it says of itself, so a reader
+    /// Reads the keyring file of one node. A control-plane node signs what it says of itself, so a verify-only
     /// keyring is of no use to it.
-    pub fn parse_for(file: &[u8], core: bool) -> Result<Keyring, KeyringError> {
+    pub fn parse_for(file: &[u8], control_plane: bool) -> Result<Keyring, KeyringError> {
         let keyring = Keyring::parse(file)?;
-        if core && !keyring.is_full() {
+        if control_plane && !keyring.can_sign() {
             return Err(KeyringError {
                 line: 1,
-                problem: KeyringProblem::ReaderOnly,
+                problem: KeyringProblem::VerifyOnly,
             });
         }
         Ok(keyring)
     }
 
-    /// The text of a new full keyring with one random key.
+    /// The text of a new signing keyring with one random key.
     pub fn generate() -> String {
         Keyring::random().to_text()
     }
 
-    /// A full keyring with one random key.
+    /// A signing keyring with one random key.
     pub fn random() -> Keyring {
         Keyring {
             keys: vec![Key::random()],
         }
     }
 
-    /// The keyrings of the three steps that replace all keys of a full keyring by a new key: it is
+    /// The keyrings of the three steps that replace all keys of a signing keyring by a new key: it is
     /// accepted, it is used, and it is the only key.
     pub(crate) fn rotation(&self) -> [Keyring; 3] {
         let (old, new) = (self.primary().clone(), Key::random());
@@ -359,12 +365,12 @@ impl Keyring {
         .map(|keys| Keyring { keys })
     }
 
-    /// Whether this keyring signs: all of its keys are full keys.
-    pub fn is_full(&self) -> bool {
-        self.primary().kind() == KeyKind::Full
+    /// Whether this keyring signs: all of its keys are signing keys.
+    pub fn can_sign(&self) -> bool {
+        self.primary().kind() == KeyKind::Signing
     }
 
-    /// The key that seals and, in a full keyring, signs.
+    /// The key that seals and, in a signing keyring, signs.
     pub fn primary(&self) -> &Key {
         self.keys.first().expect("a keyring has at least one key")
     }
@@ -379,9 +385,12 @@ impl Keyring {
         self.keys.iter().map(Key::id).collect()
     }
 
-    /// The text of the reader keyring with the same keys in the same order.
-    pub fn reader_text(&self) -> String {
-        file_text(KeyKind::Reader, self.keys.iter().map(Key::reader_line))
+    /// The text of the verify-only keyring with the same keys in the same order.
+    pub fn verify_only_text(&self) -> String {
+        file_text(
+            KeyKind::VerifyOnly,
+            self.keys.iter().map(Key::verify_only_line),
+        )
     }
 
     /// The text of a file with exactly these keys.
@@ -413,9 +422,9 @@ pub enum KeyringProblem {
     NotText,
     /// No known prefix, or no base64 after it.
     #[error(
-        "not a key; expected `{}` or `{}` and base64, as `prismesh key generate` and `prismesh key reader` write them",
-        KeyKind::Full.prefix(),
-        KeyKind::Reader.prefix()
+        "not a key; expected `{}` or `{}` and base64, as `prismesh key generate` and `prismesh key verify-only` write them",
+        KeyKind::Signing.prefix(),
+        KeyKind::VerifyOnly.prefix()
     )]
     NotAKey,
     /// Base64 of another length.
@@ -429,15 +438,15 @@ pub enum KeyringProblem {
     /// The secret is one byte repeated.
     #[error("a key that anyone can guess; make a new keyring with `prismesh key generate`")]
     Weak,
-    /// The second half of a reader key is no point of the curve, or one for which signatures can be
+    /// The second half of a verify-only key is no point of the curve, or one for which signatures can be
     /// forged.
     #[error(
-        "a reader key whose last 32 bytes are not a safe Ed25519 verifying key; copy what `prismesh key reader` printed"
+        "a verify-only key whose last 32 bytes are not a safe Ed25519 verifying key; copy what `prismesh key verify-only` printed"
     )]
     VerifyingKey,
     /// A key of another kind than the keys before it.
     #[error(
-        "a {found} key, but line {first} holds a key of the other kind; keep full and reader keys in separate files"
+        "a {found} key, but line {first} holds a key of the other kind; keep signing and verify-only keys in separate files"
     )]
     Mixed {
         /// The kind of this line.
@@ -445,11 +454,11 @@ pub enum KeyringProblem {
         /// The line of the first key, which is of the other kind.
         first: usize,
     },
-    /// A reader keyring where a full one is needed.
+    /// A verify-only keyring where a signing one is needed.
     #[error(
-        "a reader keyring, and this node has `apiservers`: a control plane signs what it announces and needs the full keyring"
+        "a verify-only keyring, and this node has `apiservers`: a control plane signs what it announces and needs the signing keyring"
     )]
-    ReaderOnly,
+    VerifyOnly,
     /// The same key twice.
     #[error("the same key as in line {0}; remove one of the two lines")]
     Twice(usize),

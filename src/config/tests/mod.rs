@@ -509,9 +509,9 @@ fn a_node_is_unnamed_until_its_machine_has_a_hostname() {
 }
 
 #[test]
-fn core_members_are_the_nodes_with_an_apiserver() {
-    assert!(!good("").is_core());
-    assert!(good("--apiserver 10.0.0.1:6443").is_core());
+fn control_plane_members_are_the_nodes_with_an_apiserver() {
+    assert!(!good("").is_control_plane());
+    assert!(good("--apiserver 10.0.0.1:6443").is_control_plane());
 }
 
 #[test]

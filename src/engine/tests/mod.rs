@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::event::*;
-use super::{Beat, Endpoint, Engine, EngineSettings, Moment, Source, policy};
+use super::{Endpoint, Engine, EngineSettings, Moment, Source, Tick, policy};
 
 mod endpoints;
 mod evictions;
@@ -67,7 +67,7 @@ impl Harness {
             advertised: Vec::new(),
             discovers: true,
             seed: 7,
-            beat: Beat::default(),
+            tick: Tick::default(),
         };
         let mut harness = Harness {
             engine: Engine::new(settings),

@@ -43,7 +43,7 @@ impl Node {
         let (start, mut sent) = (self.harness.now, Vec::new());
         while self.harness.now < start + duration {
             self.harness.run_for(policy::HEARTBEAT_INTERVAL);
-            if self.beat(&self.harness.engine.routing.clone()) {
+            if self.tick(&self.harness.engine.routing.clone()) {
                 sent.push(self.harness.now.since(start));
             }
         }
@@ -51,7 +51,7 @@ impl Node {
     }
 
     /// Returns whether a heartbeat was sent.
-    fn beat(&mut self, routing: &Routing) -> bool {
+    fn tick(&mut self, routing: &Routing) -> bool {
         let situation = Situation {
             is_stopping: false,
             has_listener: true,
@@ -60,7 +60,7 @@ impl Node {
             usage: self.usage,
         };
         let now = Moment::START + self.harness.now.since(self.started);
-        let is_due = self.schedule.handle_beat(now, &situation);
+        let is_due = self.schedule.handle_tick(now, &situation);
         if is_due {
             self.schedule.handle_heartbeat(now, self.has_rules);
         }
@@ -74,7 +74,7 @@ impl Node {
 }
 
 #[test]
-fn a_redirect_rests_while_only_the_load_balancer_answers() {
+fn a_redirect_pauses_while_only_the_load_balancer_answers() {
     let mut node = Node::host();
     assert_eq!(node.run_for(secs(5)).len(), 10);
     node.harness.set(1, Server::Status(500));
@@ -90,12 +90,12 @@ fn a_redirect_rests_while_only_the_load_balancer_answers() {
 fn a_redirect_outlasts_8_s_without_a_network_but_not_20_s() {
     let mut node = Node::host();
     node.run_for(secs(5));
-    for (gap, has_lapsed) in [(8, false), (20, true)] {
+    for (gap, has_expired) in [(8, false), (20, true)] {
         node.harness.is_cut_off = true;
         node.run_for(secs(gap));
         node.harness.is_cut_off = false;
         node.run_for(secs(10));
-        assert_eq!(!node.schedule.is_settled(), has_lapsed, "{gap} s");
+        assert_eq!(!node.schedule.is_stable(), has_expired, "{gap} s");
     }
 }
 
@@ -107,14 +107,14 @@ fn a_load_balancer_on_this_node_is_not_redirected() {
 }
 
 #[test]
-fn a_redirect_without_room_is_held_down() {
+fn a_redirect_without_capacity_is_held_down() {
     let mut node = Node::host();
     node.usage = 99;
     assert_eq!(node.state_after(secs(1)), RedirectState::Active);
     node.usage = 100;
     assert_eq!(node.run_for(secs(1)).len(), 0);
     node.usage = 0;
-    assert_eq!(node.state_after(secs(1)), RedirectState::NoRoom);
+    assert_eq!(node.state_after(secs(1)), RedirectState::NoCapacity);
     let first = node.run_for(secs(90))[0];
     assert_eq!(secs(1) + first, policy::REDIRECT_HOLD_DOWN);
 }
@@ -134,8 +134,8 @@ fn failing_heartbeats_are_reported_and_slow_down() {
 }
 
 #[test]
-fn after_any_lapse_the_redirect_returns_at_once_and_settles_later() {
-    let lapses: [fn(&mut Node); 3] = [
+fn after_any_expiry_the_redirect_returns_at_once_and_is_stable_later() {
+    let causes: [fn(&mut Node); 3] = [
         |stalled| {
             stalled.harness.run_for(secs(3));
         },
@@ -150,22 +150,22 @@ fn after_any_lapse_the_redirect_returns_at_once_and_settles_later() {
             cut_off.run_until(Server::Status(200), RedirectState::Active);
         },
     ];
-    for lapse in lapses {
+    for expire in causes {
         let mut node = Node::host();
         node.run_for(secs(1));
-        assert!(node.schedule.is_settled());
+        assert!(node.schedule.is_stable());
         for _ in 0..3 {
-            lapse(&mut node);
+            expire(&mut node);
             assert_eq!(node.run_for(secs(28)).len(), 56);
-            assert!(!node.schedule.is_settled());
+            assert!(!node.schedule.is_stable());
         }
         node.run_for(secs(3));
-        assert!(node.schedule.is_settled());
+        assert!(node.schedule.is_stable());
 
-        lapse(&mut node);
+        expire(&mut node);
         node.harness.set(LOAD_BALANCER, Server::Silent);
         node.run_for(secs(8));
-        assert!(node.schedule.is_settled());
+        assert!(node.schedule.is_stable());
     }
 }
 
@@ -188,7 +188,7 @@ fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
     (only_load_balancer.upstreams).retain(|upstream| upstream.endpoint == apiserver(LOAD_BALANCER));
     for _ in 0..2 {
         node.harness.run_for(policy::HEARTBEAT_INTERVAL);
-        assert!(!node.beat(&only_load_balancer));
+        assert!(!node.tick(&only_load_balancer));
     }
     assert_eq!(node.run_for(secs(1)).len(), 2);
 }
@@ -213,7 +213,7 @@ fn a_dead_load_balancer_ends_the_hold_down_for_good() {
 fn a_full_agent_takes_its_clients_back_when_the_load_balancer_fails() {
     let mut node = Node::host();
     node.usage = 100;
-    assert_eq!(node.state_after(secs(5)), RedirectState::NoRoom);
+    assert_eq!(node.state_after(secs(5)), RedirectState::NoCapacity);
     node.harness.set(LOAD_BALANCER, Server::Silent);
     assert_eq!(node.state_after(secs(6)), RedirectState::Active);
     assert_eq!(node.run_for(secs(30)).len(), 60);

@@ -4,7 +4,7 @@
 //! format 1 | kind 1 | key id 4 | nonce 24 | encrypted: message, signature 64 of an update | tag 16
 //! ```
 //!
-//! chitchat's messages are encrypted with a key that only full keyrings contain, and all others with a
+//! chitchat's messages are encrypted with a key that only signing keyrings contain, and all others with a
 //! key that all nodes have. Keys and signatures are bound to the setting `cluster`.
 //!
 //! The nonce is a keyed hash of random bytes and the message. A machine that resumes a snapshot draws
@@ -74,7 +74,7 @@ pub struct Cipher {
 struct DerivedKey {
     key: Key,
     for_all: XChaCha20Poly1305,
-    /// [`None`] with a reader keyring.
+    /// [`None`] with a verify-only keyring.
     for_chitchat: Option<XChaCha20Poly1305>,
     for_nonces: Zeroizing<[u8; 32]>,
 }
@@ -94,7 +94,7 @@ impl Cipher {
         let derive = |key: &Key| DerivedKey {
             key: key.clone(),
             for_all: cipher(key.derive("datagram 1", cluster)),
-            for_chitchat: key.derive_core("core 1", cluster).map(cipher),
+            for_chitchat: key.derive_control_plane("core 1", cluster).map(cipher),
             for_nonces: key.derive("nonce 1", cluster),
         };
         Cipher {
@@ -189,7 +189,7 @@ impl Cipher {
         })
     }
 
-    /// Succeeds if a holder of the full keyring has signed this update.
+    /// Succeeds if a holder of the signing keyring has signed this update.
     pub fn verify(&self, update: &Opened) -> Result<(), DropReason> {
         let key = self.find(Some(update.key))?.key.verifying();
         let message = [&self.context[..], &update.plaintext].concat();

@@ -119,7 +119,7 @@ fn forge(record: &mut Record) {
 async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
     let lan = Lan::new();
     let (control_plane, worker) = lan.cluster().await;
-    let thief = Cipher::new(&lan.reader_keyring(), CLUSTER);
+    let thief = Cipher::new(&lan.verify_only_keyring(), CLUSTER);
     assert!(thief.seal(None, Kind::Update, b"").is_err());
     assert!(thief.seal(None, Kind::Chitchat, b"").is_err());
     let recording = lan.record(sleep(secs(6))).await;
@@ -160,7 +160,7 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
 async fn a_hostile_seed_displaces_no_control_plane_node() {
     let lan = Lan::new();
     let (_control_plane, worker) = lan.cluster().await;
-    let thief = Cipher::new(&lan.reader_keyring(), CLUSTER);
+    let thief = Cipher::new(&lan.verify_only_keyring(), CLUSTER);
     let seed = lan.bind(at(66));
     worker.gossip.set_seeds(Some([at(66)].into()));
     let mut buffer = [0; 1_200];
@@ -187,7 +187,7 @@ async fn reports_from_any_number_of_addresses_need_bounded_memory() {
     let lan = Lan::new();
     let now = Instant::now();
     let mut node = Protocol::new(now, &lan.settings(1, true), false);
-    let thief = Cipher::new(&lan.reader_keyring(), CLUSTER);
+    let thief = Cipher::new(&lan.verify_only_keyring(), CLUSTER);
     let hello = (thief.seal(None, Kind::Report, &Header::default().join(&[]))).unwrap();
     let mut answered = 0;
     for host in 0..u16::try_from(MAX_NODES + 10).unwrap() {

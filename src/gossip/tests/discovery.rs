@@ -35,7 +35,7 @@ async fn a_whole_cluster_can_start_with_a_worker_as_its_seed() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_seed_may_be_a_virtual_address_that_moves() {
+async fn a_seed_may_be_a_vip_that_moves() {
     let lan = Lan::new();
     let (control_plane, _) = lan.cluster().await;
     lan.wires.lock().vip = Some((at(50), at(1)));
@@ -235,9 +235,9 @@ async fn a_rotation_node_by_node_loses_no_record() {
     let lan = Lan::new();
     let (control_plane, worker) = lan.cluster().await;
     for keyring in lan.keyring.rotation() {
-        let reader = Keyring::parse(keyring.reader_text().as_bytes()).unwrap();
+        let verify_only = Keyring::parse(keyring.verify_only_text().as_bytes()).unwrap();
         let steps = control_plane.iter().map(|node| (node, &keyring));
-        for (node, keyring) in steps.chain([(&worker, &reader)]) {
+        for (node, keyring) in steps.chain([(&worker, &verify_only)]) {
             node.gossip.set_keyring(keyring);
             sleep(secs(20)).await;
             assert_eq!(worker.apiservers(), [1, 2, 3]);

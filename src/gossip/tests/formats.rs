@@ -22,7 +22,7 @@ fn keyring(release: &Path, name: &str) -> Keyring {
 }
 
 fn datagrams(release: &Path) -> Vec<Opened> {
-    let cipher = Cipher::new(&keyring(release, "full-keyring"), CLUSTER);
+    let cipher = Cipher::new(&keyring(release, "signing-keyring"), CLUSTER);
     let mut all = Vec::new();
     for line in fs::read_to_string(release.join("datagrams"))
         .unwrap()
@@ -46,9 +46,18 @@ fn decode_both_ways<T: serde::Serialize + serde::de::DeserializeOwned>(stored: &
 #[test]
 fn released_keyrings_have_the_same_keys() {
     for release in released_samples() {
-        let [full, reader] = ["full-keyring", "reader-keyring"].map(|name| keyring(&release, name));
-        assert!(full.is_full() && !reader.is_full() && full.reader_text() == reader.reader_text());
-        let ids: String = full.key_ids().iter().map(|id| format!("{id}\n")).collect();
+        let [signing, verify_only] =
+            ["signing-keyring", "verify-only-keyring"].map(|name| keyring(&release, name));
+        assert!(
+            signing.can_sign()
+                && !verify_only.can_sign()
+                && signing.verify_only_text() == verify_only.verify_only_text()
+        );
+        let ids: String = signing
+            .key_ids()
+            .iter()
+            .map(|id| format!("{id}\n"))
+            .collect();
         assert_eq!(ids, fs::read_to_string(release.join("key-ids")).unwrap());
     }
 }
@@ -130,7 +139,7 @@ fn the_largest_update_fits_into_a_datagram() {
 async fn record_samples() {
     let release = Path::new("tests/samples").join(env!("CARGO_PKG_VERSION"));
     let mut lan = Lan::new();
-    lan.keyring = keyring(&release, "full-keyring");
+    lan.keyring = keyring(&release, "signing-keyring");
     let _cluster = lan.cluster().await;
     let worker = lan.worker(10, &[9]);
     worker.gossip.publish(LocalHealth {

@@ -51,7 +51,7 @@ struct Wires {
     sockets: BTreeMap<SocketAddr, mpsc::UnboundedSender<Packet>>,
     /// These hosts reach only each other.
     island: BTreeSet<IpAddr>,
-    /// A virtual address, and the gossip address of its holder.
+    /// A VIP, and the gossip address of its holder.
     vip: Option<(SocketAddr, SocketAddr)>,
     loss: f64,
     recording: Option<Vec<Packet>>,
@@ -65,8 +65,8 @@ impl Lan {
         }
     }
 
-    fn reader_keyring(&self) -> Keyring {
-        Keyring::parse(self.keyring.reader_text().as_bytes()).unwrap()
+    fn verify_only_keyring(&self) -> Keyring {
+        Keyring::parse(self.keyring.verify_only_text().as_bytes()).unwrap()
     }
 
     fn send(&self, packet: Packet) {
@@ -117,7 +117,7 @@ impl Lan {
             advertise: None,
             keyring: match is_control_plane {
                 true => self.keyring.clone(),
-                false => self.reader_keyring(),
+                false => self.verify_only_keyring(),
             },
         }
     }

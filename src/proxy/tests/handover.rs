@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use super::Behaviour::{Answers, AnswersAfter, Refuses, Silent};
 use super::*;
 
-/// The successor has room for one client, and only the upstream 9.
+/// The successor has capacity for one client, and only the upstream 9.
 async fn restart(old: &Fixture) -> Fixture {
     sleep(ms(10)).await;
     let begun = Instant::now();

@@ -32,7 +32,7 @@ pub(super) enum Location {
     Listener,
     Loopback,
     OwnApiserver,
-    /// Another address of this node, such as a virtual address that the node holds now.
+    /// Another address of this node, such as a VIP that the node holds now.
     OwnAddress,
     Remote,
 }
@@ -91,12 +91,12 @@ impl ClusterEndpoint {
             Redirected(_) | Listener => return None,
             OwnApiserver | LocalProxy(_) | Declined if has_pods => return None,
             OwnApiserver => Finding::warning(
-                "this node's clients use its own apiserver, so nothing is redirected here, and only pods can gain",
+                "this node's clients use its own apiserver, so nothing is redirected here, and only pods benefit",
                 PODS,
             ),
             LocalProxy(server) => Finding::unprotected(
                 format!(
-                    "this cluster's nodes have a local proxy at {server} already, so only pods can gain"
+                    "this cluster's nodes have a local proxy at {server} already, so only pods benefit"
                 ),
                 PODS,
             ),
@@ -114,7 +114,7 @@ impl ClusterEndpoint {
             Unknown => {
                 let reason = "the cluster's endpoint is unknown: neither kube-proxy's ConfigMap nor cluster-info has named it";
                 let remedy = "write kubelet's server in the setting `redirect` (the chart's config.redirect). If kubelet has a \
-                              local proxy, only pods can gain: use --pods --no-redirect (pods=true, redirect=false)";
+                              local proxy, only pods benefit: use --pods --no-redirect (pods=true, redirect=false)";
                 if has_pods {
                     Finding::degraded(reason, remedy)
                 } else {
@@ -138,7 +138,7 @@ mod tests {
             ("kubeadm's control plane", Some(OwnApiserver), Some(Remote), true, "published:1"),
             ("the chart", None, Some(Remote), false, "published:1"),
             ("the chart on k3s", None, None, false, "Unknown"),
-            ("the holder of a virtual address", Some(OwnApiserver), Some(OwnAddress), true, "published:1"),
+            ("the holder of a VIP", Some(OwnApiserver), Some(OwnAddress), true, "published:1"),
             ("a holder without kube-proxy", Some(OwnAddress), None, true, "kubelet:1"),
             ("the node that is the endpoint", Some(OwnApiserver), Some(OwnApiserver), true, "OwnApiserver"),
             ("kOps' control plane", Some(Loopback), None, true, "OwnApiserver"),

@@ -40,7 +40,7 @@ pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>>
     if plan.programs().is_empty() {
         return Ok(Vec::new());
     }
-    // The holder of a virtual address counts: its redirect begins when the address moves away.
+    // The holder of a VIP counts: its redirect begins when the address moves away.
     let mut redirects = status.redirects.iter();
     ensure!(
         redirects.any(|one| one.state.is_as_intended()),

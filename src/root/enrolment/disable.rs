@@ -76,7 +76,7 @@ impl Disable {
         fs::remove_dir_all(state::DIRECTORY).context(state::DIRECTORY)?;
         let removal = "kubectl delete secret,serviceaccount,role,rolebinding -A -l app.kubernetes.io/managed-by=prismesh";
         print(&format!(
-            "After the last node, remove the keys and rights:\n{removal}\n"
+            "After the last node, remove the keys and RBAC roles:\n{removal}\n"
         ))?;
         command::report(&changed, false)
     }

@@ -51,7 +51,7 @@ struct Change {
 impl Installation {
     pub(super) fn plan(has_pods: bool) -> Result<Installation> {
         let mut installation = Installation::plan_units()?;
-        installation.plan_rights_for_pods(has_pods);
+        installation.plan_privileges_for_pods(has_pods);
         Ok(installation)
     }
 
@@ -59,11 +59,11 @@ impl Installation {
     /// the agent's state.
     pub(super) fn plan_removal() -> Installation {
         let mut installation = Installation::plan_removal_of_units();
-        installation.plan_rights_for_pods(false);
+        installation.plan_privileges_for_pods(false);
         installation
     }
 
-    fn plan_rights_for_pods(&mut self, is_wanted: bool) {
+    fn plan_privileges_for_pods(&mut self, is_wanted: bool) {
         let path = Path::new(FOR_PODS_FILE);
         if !path.exists() || is_ours(path) {
             let text = is_wanted.then(|| [HEADER, FOR_PODS].concat().into());

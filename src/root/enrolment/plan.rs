@@ -17,7 +17,7 @@ use crate::root::kubernetes::objects::{NAMESPACE, Objects};
 use crate::root::kubernetes::{Client, Kubeconfig, cluster_info, is_refused};
 use crate::root::redirect::check_no_other_agent;
 use crate::root::service::desired::{Node, desired};
-use crate::root::service::{pass, probe_token};
+use crate::root::service::{probe_token, reconcile};
 use crate::root::state::{self, Access, Enrolment, File};
 use crate::root::user::Account;
 
@@ -151,7 +151,7 @@ impl Plan {
     /// Creates or repairs the objects in the API, if the credentials allow that. Returns what changed.
     pub(super) async fn publish(&mut self, options: &Options) -> Result<Vec<String>> {
         let mut changed = Vec::new();
-        if !self.client.may_grant_rights(NAMESPACE).await? {
+        if !self.client.may_create_roles(NAMESPACE).await? {
             ensure!(
                 options.admin_kubeconfig.is_none(),
                 "the user of --admin-kubeconfig may not create Roles"
@@ -168,8 +168,8 @@ impl Plan {
         if has_changed {
             changed.push("the Secret".to_owned());
         }
-        if publisher.rights().await? {
-            changed.push("the Roles".to_owned());
+        if publisher.rbac().await? {
+            changed.push("the RBAC roles".to_owned());
         }
         self.objects.secret = Some(secret);
         Ok(changed)
@@ -224,12 +224,12 @@ impl Plan {
     /// # Errors
     /// The root service would reject the operator's file.
     pub(super) async fn changed_files(&self) -> Result<Files> {
-        let mut member = pass::membership(&self.node, self.cluster.clone());
+        let mut member = reconcile::membership(&self.node, self.cluster.clone());
         member.secret = self.secret();
         member.ca.clone_from(&self.kubeconfig.ca);
         let agent = Account::of_agent().unwrap_or_default();
-        let desired = desired(pass::observe(Node::Member(member.into())).await);
-        desired.problem.map_or(Ok(()), pass::ignore_finding)?;
+        let desired = desired(reconcile::observe(Node::Member(member.into())).await);
+        desired.problem.map_or(Ok(()), reconcile::ignore_finding)?;
         let mut files = [self.inputs()?, desired.files].concat();
         files.retain(|(file, content)| {
             matches!(file, File::Enrolment | File::Agent)

@@ -14,7 +14,7 @@ use crate::root::state::agent_status;
 /// crash it holds the redirect down first.
 const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(PATH_CHECK_INTERVAL);
 
-/// Returns the first settled verdict that rests on a check since this call, or the last verdict at
+/// Returns the first stable verdict that rests on a check since this call, or the last verdict at
 /// the timeout.
 ///
 /// # Errors

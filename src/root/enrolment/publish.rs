@@ -95,7 +95,7 @@ impl Publisher<'_> {
 
     /// Creates the probes' account, and lets nodes read. Returns whether that changed anything.
     /// Existing objects stay, so that an operator can take a right away.
-    pub(super) async fn rights(&self) -> Result<bool> {
+    pub(super) async fn rbac(&self) -> Result<bool> {
         let account = ServiceAccount {
             metadata: metadata(NAMESPACE, PROBE),
             automount_service_account_token: Some(false),
@@ -113,7 +113,7 @@ impl Publisher<'_> {
             .insert("kubernetes.io/service-account.name".into(), PROBE.into());
         let mut results = vec![self.create(account).await?, self.create(token).await?];
 
-        // `default` is last: a node that may read the EndpointSlice then has all its rights.
+        // `default` is last: a node that may read the EndpointSlice then has all its RBAC permissions.
         for namespace in ["kube-public", NAMESPACE, "default"] {
             for reader in [Reader::BootstrapToken, Reader::Kubelet] {
                 let (role, binding) = reader.role(namespace);

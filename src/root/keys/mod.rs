@@ -1,4 +1,4 @@
-//! `prismesh key`: makes keyrings, prints the reader keyring and key IDs, and rotates the keys of a
+//! `prismesh key`: makes keyrings, prints the verify-only keyring and key IDs, and rotates the keys of a
 //! running cluster.
 
 use std::io::ErrorKind;
@@ -21,7 +21,7 @@ pub(super) mod store;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Key {
-    /// Make a new full keyring. `enable` and the Helm chart do that by themselves.
+    /// Make a new signing keyring. `enable` and the Helm chart do that by themselves.
     Generate {
         /// The file to create, with mode 0600; an existing file is not overwritten. Without it the
         /// keyring goes to standard output
@@ -32,8 +32,8 @@ pub(crate) enum Key {
     /// Waits in each step until all live nodes have followed, and names those that have not. Nodes
     /// that are off follow when they return. Run the command again to continue after an interruption.
     Rotate(Rotate),
-    /// Print the reader keyring, for workers. It is secret too.
-    Reader {
+    /// Print the verify-only keyring, for workers. It is secret too.
+    VerifyOnly {
         /// The keyring's file
         file: PathBuf,
     },
@@ -53,14 +53,20 @@ impl Key {
             Key::Rotate(rotate) => rotate.execute(),
             Key::Generate { file: None } => print(&Keyring::generate()),
             Key::Generate { file: Some(file) } => generate(&file),
-            Key::Reader { file } => print(&read_keyring(&file)?.reader_text()),
+            Key::VerifyOnly { file } => print(&read_keyring(&file)?.verify_only_text()),
             Key::List { file, json } => {
                 let keyring = read_keyring(&file)?;
                 let ids: Vec<_> = keyring.key_ids().iter().map(KeyId::to_string).collect();
                 if json {
-                    return print_json(&json!({"keys": ids, "full_keyring": keyring.is_full()}));
+                    return print_json(
+                        &json!({"keys": ids, "signing_keyring": keyring.can_sign()}),
+                    );
                 }
-                let kind = if keyring.is_full() { "full" } else { "reader" };
+                let kind = if keyring.can_sign() {
+                    "signing"
+                } else {
+                    "verify-only"
+                };
                 print(
                     &ids.iter()
                         .map(|id| format!("{id} {kind}\n"))
@@ -82,8 +88,8 @@ fn generate(path: &Path) -> Result<(), Failure> {
         created => created.with_context(|| format!("cannot write {name}")),
     }?;
     Text::from(format!(
-        "{name} holds a new full keyring, for the control-plane nodes. Make the reader keyring for the \
-         workers with `(umask 077; prismesh key reader {name} > reader-keyring)`. Keep both secret.\n\n\
+        "{name} holds a new signing keyring, for the control-plane nodes. Make the verify-only keyring for the \
+         workers with `(umask 077; prismesh key verify-only {name} > verify-only-keyring)`. Keep both secret.\n\n\
          Install each with `install -m 0640 -g prismesh FILE /etc/prismesh/keyring`."
     ))
     .print()

@@ -1,6 +1,6 @@
 //! What the nodes of a cluster share through one Secret.
 //!
-//! Every kubelet can read the Secret. The full keyring in it is therefore encrypted with a *sealing
+//! Every kubelet can read the Secret. The signing keyring in it is therefore encrypted with a *sealing
 //! key* that only control-plane nodes have and that is not in the Secret.
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -26,15 +26,15 @@ const MIN_SEALING_KEY_BYTES: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shared {
     pub(crate) cluster: String,
-    reader: Keyring,
+    verify_only: Keyring,
     sealed: Vec<u8>,
 }
 
 impl Shared {
     /// [`None`] if the Secret has no keyring yet.
     pub(crate) fn parse(secret: &Secret) -> Result<Option<Shared>> {
-        let reader = bytes(secret, "reader-keyring");
-        if reader.is_empty() {
+        let verify_only = bytes(secret, "reader-keyring");
+        if verify_only.is_empty() {
             return Ok(None);
         }
         let cluster = String::from_utf8_lossy(bytes(secret, "cluster")).into_owned();
@@ -49,7 +49,8 @@ impl Shared {
         );
         Ok(Some(Shared {
             cluster,
-            reader: Keyring::parse(reader).context("the Secret's reader keyring is invalid")?,
+            verify_only: Keyring::parse(verify_only)
+                .context("the Secret's verify-only keyring is invalid")?,
             sealed: bytes(secret, "sealed-keyring").to_vec(),
         }))
     }
@@ -58,7 +59,7 @@ impl Shared {
     pub(crate) fn to_secret(&self) -> Secret {
         let data = [
             ("cluster", self.cluster.clone().into()),
-            ("reader-keyring", self.reader.reader_text().into()),
+            ("reader-keyring", self.verify_only.verify_only_text().into()),
             ("sealed-keyring", self.sealed.clone()),
         ];
         Secret {
@@ -83,7 +84,7 @@ impl Shared {
         let cluster = cluster.unwrap_or(DEFAULT_CLUSTER);
         Ok(Shared {
             cluster: cluster.to_owned(),
-            reader: reader_of(keyring)?,
+            verify_only: verify_only_of(keyring)?,
             sealed: key.seal(keyring, cluster)?,
         })
     }
@@ -92,7 +93,7 @@ impl Shared {
     /// are. [`None`] if neither the Secret nor the node has keys.
     ///
     /// # Errors
-    /// The node can neither open the Secret's full keyring nor has one.
+    /// The node can neither open the Secret's signing keyring nor has one.
     pub(crate) fn repaired(
         secret: &Secret,
         key: &SealingKey,
@@ -101,7 +102,7 @@ impl Shared {
         if let Ok(Some(mut shared)) = Shared::parse(secret) {
             match shared.keyring(Some(key)) {
                 Ok(keyring) => {
-                    shared.reader = reader_of(&keyring)?;
+                    shared.verify_only = verify_only_of(&keyring)?;
                     return Ok(Some(shared));
                 }
                 // This node's sealing key may be the wrong one.
@@ -120,12 +121,13 @@ impl Shared {
     pub(crate) fn keyring(&self, key: Option<&SealingKey>) -> Result<Keyring> {
         match key {
             Some(key) => key.open(&self.sealed, &self.cluster),
-            None => Ok(self.reader.clone()),
+            None => Ok(self.verify_only.clone()),
         }
     }
 
     pub(crate) fn set_keyring(&mut self, keyring: &Keyring, key: &SealingKey) -> Result<()> {
-        (self.reader, self.sealed) = (reader_of(keyring)?, key.seal(keyring, &self.cluster)?);
+        (self.verify_only, self.sealed) =
+            (verify_only_of(keyring)?, key.seal(keyring, &self.cluster)?);
         Ok(())
     }
 }
@@ -138,8 +140,8 @@ fn bytes<'a>(secret: &'a Secret, key: &str) -> &'a [u8] {
     }
 }
 
-fn reader_of(keyring: &Keyring) -> Result<Keyring> {
-    Ok(Keyring::parse(keyring.reader_text().as_bytes())?)
+fn verify_only_of(keyring: &Keyring) -> Result<Keyring> {
+    Ok(Keyring::parse(keyring.verify_only_text().as_bytes())?)
 }
 
 pub(crate) struct SealingKey(XChaCha20Poly1305);
@@ -182,7 +184,7 @@ impl SealingKey {
             None => None,
         };
         let text = text.context(
-            "the full keyring in the Secret was sealed with another key than this node's service-account key, or the \
+            "the signing keyring in the Secret was sealed with another key than this node's service-account key, or the \
              chart's sealing key",
         )?;
         Ok(Keyring::parse_for(&text, true)?)
@@ -215,13 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn only_the_sealing_key_gives_the_full_keyring() {
+    fn only_the_sealing_key_gives_the_signing_keyring() {
         let keyring = Keyring::random();
         let shared = published(&keyring);
         assert_eq!(shared.keyring(Some(&key(b'a'))).unwrap(), keyring);
         assert!(shared.keyring(Some(&key(b'b'))).is_err());
-        let reader = shared.keyring(None).unwrap();
-        assert!(!reader.is_full() && reader.key_ids() == keyring.key_ids());
+        let verify_only = shared.keyring(None).unwrap();
+        assert!(!verify_only.can_sign() && verify_only.key_ids() == keyring.key_ids());
         let text = keyring.to_text();
         let line = text.lines().last().unwrap();
         for ByteString(value) in shared.to_secret().data.unwrap().into_values() {
@@ -236,10 +238,13 @@ mod tests {
         let other = Shared::new(None, &Keyring::random(), &key(b'b')).unwrap();
         let forgeries: [&dyn Fn(&mut Shared); 5] = [
             &|_| {},
-            &|shared| shared.reader = other.reader.clone(),
+            &|shared| shared.verify_only = other.verify_only.clone(),
             &|shared| shared.cluster.clear(),
             &|shared| shared.cluster = "other".to_owned(),
-            &|shared| (shared.reader, shared.sealed) = (other.reader.clone(), other.sealed.clone()),
+            &|shared| {
+                (shared.verify_only, shared.sealed) =
+                    (other.verify_only.clone(), other.sealed.clone())
+            },
         ];
         for (number, forge) in forgeries.into_iter().enumerate() {
             let mut shared = correct.clone();
@@ -250,8 +255,8 @@ mod tests {
                 .unwrap();
             assert_eq!(shared.keyring(Some(&key(b'a'))).unwrap(), keyring);
             assert_eq!(
-                (&shared.cluster, &shared.reader),
-                (&correct.cluster, &correct.reader)
+                (&shared.cluster, &shared.verify_only),
+                (&correct.cluster, &correct.verify_only)
             );
             // A new seal has a new nonce, and would wake all nodes.
             assert_eq!(shared == correct, number < 2);

@@ -69,7 +69,7 @@ pub(crate) fn check_can_change(secret: &Secret, name: &str) -> Result<()> {
 /// What an operator does about a Secret that is deleted, immutable or wrong.
 pub(crate) fn remedy(node: &Enrolment) -> &'static str {
     if node.is_pod() {
-        "if the core pods have not repaired the Secret after a minute, delete it and run `helm upgrade --reuse-values`"
+        "if the control-plane pods have not repaired the Secret after a minute, delete it and run `helm upgrade --reuse-values`"
     } else {
         "run `prismesh enable` on a control-plane node, with an administrator's kubeconfig"
     }
@@ -89,19 +89,19 @@ pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>
         return Ok(None);
     };
     // A control-plane node keeps the copy from which it can repair a forged Secret.
-    if full_keyring().is_some() {
+    if signing_keyring().is_some() {
         shared.keyring(sealing_key(node)?.as_ref())?;
     }
     Ok(Some(shared))
 }
 
-/// The keyring that the agent has now, if that is a full keyring.
-pub(crate) fn full_keyring() -> Option<Keyring> {
+/// The keyring that the agent has now, if that is a signing keyring.
+pub(crate) fn signing_keyring() -> Option<Keyring> {
     let agent = read_settings(&File::Agent.path()).ok()?;
     Keyring::parse_for(agent.keyring_data?.as_bytes(), true).ok()
 }
 
-/// The key that opens the full keyring; [`None`] if this node has no such key.
+/// The key that opens the signing keyring; [`None`] if this node has no such key.
 pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
     if node.is_pod() {
         return File::SealingKey.read()?.map(SealingKey::derive).transpose();
@@ -119,5 +119,5 @@ pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
 /// [`Shared::repaired`] with this node's keys.
 pub(crate) fn repaired(secret: &Secret, key: &SealingKey) -> Result<Option<Shared>> {
     let cluster = copy().ok().flatten().map(|copy| copy.cluster);
-    Shared::repaired(secret, key, cluster.zip(full_keyring()))
+    Shared::repaired(secret, key, cluster.zip(signing_keyring()))
 }

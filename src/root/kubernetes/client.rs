@@ -110,7 +110,7 @@ impl Client {
     }
 
     /// Whether the credentials may create Roles in this namespace.
-    pub(crate) async fn may_grant_rights(&self, namespace: &str) -> Result<bool> {
+    pub(crate) async fn may_create_roles(&self, namespace: &str) -> Result<bool> {
         let mut review = SelfSubjectAccessReview::default();
         review.spec.resource_attributes = Some(ResourceAttributes {
             verb: Some("create".into()),

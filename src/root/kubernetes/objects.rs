@@ -88,8 +88,8 @@ impl Objects {
         })
     }
 
-    /// Whether an administrator has granted the rights for [`Objects::watch`].
-    pub(crate) fn has_rights(&self) -> bool {
+    /// Whether an administrator has granted the RBAC permissions for [`Objects::watch`].
+    pub(crate) fn has_rbac(&self) -> bool {
         self.may_read_slice && self.secret.is_some()
     }
 

@@ -32,7 +32,7 @@ impl Cut {
             table.set(CUT, Key::Socket, duration);
             // A redirected packet has the agent's address by then.
             table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
-            // If a virtual address moves to this node meanwhile, its health checks must pass.
+            // If a VIP moves to this node meanwhile, its health checks must pass.
             let rule = (tcp(&table).found_in(Field::Socket(Destination), CUT))
                 .differs(Field::OutputInterface, &LOOPBACK)
                 .drop();

@@ -39,7 +39,7 @@ const FAMILIES: [IpAddr; 2] = [
 /// Bounds the scans that delay the steering of pods: that of one pod, and that before a repair.
 const MAX_SOCKETS: usize = 1024;
 
-/// What a pass has done to the rules, in ascending order of importance.
+/// What a reconcile has done to the rules, in ascending order of importance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Change {
     None,

@@ -54,7 +54,7 @@ pub(super) fn reset<'a>(
 pub(super) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()> {
     let (kind, protocol) = (Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into()));
     let raw = socket2::Socket::new(Domain::for_address(server), kind, protocol)?;
-    // The packet must not leave the node, as it would for a virtual address that has moved away.
+    // The packet must not leave the node, as it would for a VIP that has moved away.
     if is_own_address(client) {
         raw.send_to(
             &syn(server, client),

@@ -18,7 +18,7 @@ use crate::world::real::netlink::octets;
 /// The redirected addresses with a recent heartbeat.
 pub(super) const ACTIVE: &str = "active";
 /// The active addresses whose hold-down is over.
-pub(super) const SETTLED: &str = "settled";
+pub(super) const STABLE: &str = "stable";
 /// The addresses of the clients whose translation was restored a moment ago.
 pub(super) const RESTORED: &str = "restored";
 /// Longer than an apiserver's keepalive of 3 minutes, and than TCP's longest pause between
@@ -56,7 +56,7 @@ pub(super) fn resets_of(address: SocketAddr) -> String {
 pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table {
     let mut table = Table::new(family);
     table.set(ACTIVE, Key::Ip, HEARTBEAT_EXPIRY);
-    table.set(SETTLED, Key::Ip, HEARTBEAT_EXPIRY);
+    table.set(STABLE, Key::Ip, HEARTBEAT_EXPIRY);
     // Each connection has a packet within this time, so that one flush is one event.
     table.set(RESTORED, Key::Ip, 2 * CLIENT_KEEPALIVE_IDLE);
     table.chain("first-output", ("filter", Hook::Output, FIRST));
@@ -70,8 +70,8 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table 
         let Some(listener) = redirect.listener.filter(is_of_family) else {
             continue;
         };
-        for is_settled in [false, true] {
-            let heartbeat = redirect.heartbeat_address(is_settled);
+        for is_stable in [false, true] {
+            let heartbeat = redirect.heartbeat_address(is_stable);
             let rule = to(tcp(&table), heartbeat)
                 .is(Field::User, &user)
                 .translate(Destination, listener);
@@ -80,8 +80,8 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table 
                 .is(Field::User, &user)
                 .is(Field::Server, &octets(listener.ip()))
                 .change(ACTIVE, SetOperation::Update, Field::Destination);
-            if is_settled {
-                rule = rule.change(SETTLED, SetOperation::Update, Field::Destination);
+            if is_stable {
+                rule = rule.change(STABLE, SetOperation::Update, Field::Destination);
             }
             table.add("output", "its data activates the redirect", &rule);
         }
@@ -116,7 +116,7 @@ pub(super) fn packets(table: &Table, side: Side, address: SocketAddr) -> Rule {
 
 /// The chains of the type `nat` see the first packet that conntrack sees of a connection. After
 /// `conntrack -F` that can be any packet, in either direction. A set remembers which connections were
-/// redirected, so that exactly those are translated again, even if the redirect has lapsed meanwhile.
+/// redirected, so that exactly those are translated again, even if the redirect has expired meanwhile.
 fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
     let (clients, resets) = (&clients_of(address), &resets_of(address));
     table.set(clients, Key::Socket, CLIENT_TIMEOUT);
@@ -124,7 +124,7 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
     let client = packets(table, Destination, address);
     let syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
 
-    // Health checks of a virtual address that has just moved to this node must reach its real server.
+    // Health checks of a VIP that has just moved to this node must reach its real server.
     let rule = (syn.clone().found_in(Field::Ip(Destination), ACTIVE))
         .differs(Field::User, user)
         .differs(Field::OutputInterface, &LOOPBACK)

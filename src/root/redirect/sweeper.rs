@@ -239,8 +239,8 @@ impl Sweeper {
 
 fn phase_of(address: SocketAddr, path_works: bool) -> Phase {
     let (table, ip) = (Table::new(address.ip()), address.ip());
-    if path_works && table.elements(rules::SETTLED).contains(&ip) {
-        Phase::Settled
+    if path_works && table.elements(rules::STABLE).contains(&ip) {
+        Phase::Stable
     } else if table.elements(rules::ACTIVE).contains(&ip) {
         Phase::Active
     } else {
@@ -258,7 +258,7 @@ fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
             &orders.waiting,
             Level::Degraded,
             "still bypass the agent, because the redirect has not worked for 30 s in a row",
-            "look for lapses in the agent's log, and check that the agent gets CPU time",
+            "look for expiries in the agent's log, and check that the agent gets CPU time",
         )
     } else if !orders.unredirectable.is_empty() {
         about(

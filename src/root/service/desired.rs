@@ -17,7 +17,7 @@ use crate::root::cluster::{Cluster, ClusterEndpoint};
 use crate::root::keys::secret::{DEFAULT_CLUSTER, SealingKey, Shared};
 use crate::root::state::File;
 
-/// The inputs of a pass.
+/// The inputs of a reconcile.
 pub(crate) struct Observed {
     /// The settings and the text of the operator's file. A missing file is empty.
     pub(crate) operator: Result<(Settings, Vec<u8>)>,
@@ -49,8 +49,8 @@ pub(crate) struct Membership {
     pub(crate) secret: Option<Shared>,
     /// [`None`] on a worker.
     pub(crate) sealing_key: Result<Option<SealingKey>>,
-    /// The full keyring that the agent has now.
-    pub(crate) full_keyring: Option<Keyring>,
+    /// The signing keyring that the agent has now.
+    pub(crate) signing_keyring: Option<Keyring>,
 }
 
 #[derive(Default)]
@@ -133,7 +133,7 @@ pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Sett
             }
             settings = found_settings(member, &settings)?.overlay(&settings);
             let keyring = match (settings.apiservers.as_deref(), &member.secret) {
-                (Some([_, ..]), _) => member.core_keyring(),
+                (Some([_, ..]), _) => member.control_plane_keyring(),
                 (_, Some(secret)) => secret.keyring(None).ok(),
                 (_, None) => None,
             };
@@ -182,7 +182,7 @@ fn found_settings(member: &Membership, operator: &Settings) -> Result<Settings> 
     // a restart of the agent.
     let awaits_keys = member.secret.is_none() && matches!(member.sealing_key, Ok(Some(_)));
     if let Some(own) = cluster.own_apiserver
-        && (awaits_keys || member.core_keyring().is_some())
+        && (awaits_keys || member.control_plane_keyring().is_some())
     {
         found.apiservers = Some(vec![own.to_string()]);
     }
@@ -217,17 +217,17 @@ fn seeds(cluster: &Cluster, operator: &Settings) -> Vec<String> {
 }
 
 impl Membership {
-    /// The full keyring from the Secret, or else the full keyring that the agent has.
-    fn core_keyring(&self) -> Option<Keyring> {
+    /// The signing keyring from the Secret, or else the signing keyring that the agent has.
+    fn control_plane_keyring(&self) -> Option<Keyring> {
         if let (Some(secret), Ok(Some(key))) = (&self.secret, &self.sealing_key)
             && let Ok(keyring) = secret.keyring(Some(key))
         {
             return Some(keyring);
         }
-        self.full_keyring.clone()
+        self.signing_keyring.clone()
     }
 
-    /// Why a control-plane node cannot follow the Secret's full keyring.
+    /// Why a control-plane node cannot follow the Secret's signing keyring.
     fn problem_of_role(&self, settings: &Settings) -> Option<Error> {
         const REMEDY: &str = "give `prismesh enable` the apiserver's --service-account-signing-key-file as \
                               --service-account-key, or give this node the chart's controlPlaneLabel";
@@ -241,11 +241,11 @@ impl Membership {
         }
         let reason = match &self.sealing_key {
             Ok(Some(key)) => self.secret.as_ref()?.keyring(Some(key)).err()?.to_string(),
-            Ok(None) if self.full_keyring.is_some() => {
-                "the key that opens the full keyring is gone".to_owned()
+            Ok(None) if self.signing_keyring.is_some() => {
+                "the key that opens the signing keyring is gone".to_owned()
             }
             Ok(None) => {
-                let reason = "this control-plane node has no key that opens the full keyring, so other nodes learn later \
+                let reason = "this control-plane node has no key that opens the signing keyring, so other nodes learn later \
                               that its apiserver has failed";
                 return Some(anyhow!(Finding::warning(reason, REMEDY)));
             }
@@ -288,7 +288,7 @@ mod tests {
             probe_token: Some("a.token".into()),
             secret: Shared::new(Some("prod"), &KEYS, &sealing_key(b'a')).ok(),
             sealing_key: Ok(None),
-            full_keyring: None,
+            signing_keyring: None,
         }
     }
 
@@ -299,15 +299,19 @@ mod tests {
         node
     }
 
-    fn pass(membership: Option<Membership>, operator: &str, accepted: Option<&str>) -> Desired {
+    fn reconcile(
+        membership: Option<Membership>,
+        operator: &str,
+        accepted: Option<&str>,
+    ) -> Desired {
         let node = match membership {
             Some(member) => Node::Member(member.into()),
             None => Node::ConfiguredByHand { last_ca: None },
         };
-        pass_of(node, operator, accepted)
+        reconcile_node(node, operator, accepted)
     }
 
-    fn pass_of(node: Node, operator: &str, accepted: Option<&str>) -> Desired {
+    fn reconcile_node(node: Node, operator: &str, accepted: Option<&str>) -> Desired {
         let parse = |text: &str| Settings::from_yaml(OPERATOR_FILE.as_ref(), text.as_bytes());
         desired(Observed {
             operator: parse(operator)
@@ -349,7 +353,7 @@ mod tests {
             (Some(control_plane(Ok(Some(b'a')))), "", "seeds", "10.0.0.2:7447"),
         ];
         for (membership, operator, key, expected) in table {
-            let desired = pass(membership, operator, None);
+            let desired = reconcile(membership, operator, None);
             assert!(desired.problem.is_none(), "{:?}", desired.problem);
             assert_eq!(desired.text(File::Accepted), operator);
             let agent = Settings::from_yaml("a".as_ref(), desired.text(File::Agent).as_bytes());
@@ -372,8 +376,8 @@ mod tests {
             (true, "", "cluster: test", "the Secret names the cluster prod"),
         ];
         for (is_enabled, accepted, wrong, reason) in table {
-            let before = pass(is_enabled.then(worker), accepted, None);
-            let after = pass(is_enabled.then(worker), wrong, Some(accepted));
+            let before = reconcile(is_enabled.then(worker), accepted, None);
+            let after = reconcile(is_enabled.then(worker), wrong, Some(accepted));
             assert_eq!(after.text(File::Agent), before.text(File::Agent));
             assert_eq!(after.text(File::Accepted), "kept");
             assert_eq!(
@@ -383,15 +387,15 @@ mod tests {
             let problem = format!("{:#}", after.problem.unwrap());
             assert!(problem.contains(reason), "{problem}");
 
-            let first = pass(is_enabled.then(worker), wrong, None);
+            let first = reconcile(is_enabled.then(worker), wrong, None);
             assert!(first.problem.is_some());
             assert_eq!(first.text(File::Agent), "kept");
         }
     }
 
     #[test]
-    fn only_the_sealing_key_gives_the_full_keyring_and_its_loss_keeps_it() {
-        for (key, had_full_keyring, gets_full_keyring, has_problem) in [
+    fn only_the_sealing_key_gives_the_signing_keyring_and_its_loss_keeps_it() {
+        for (key, had_signing_keyring, gets_signing_keyring, has_problem) in [
             (Ok(Some(b'a')), false, true, false),
             (Ok(None), false, false, true),
             (Ok(Some(b'b')), false, false, true),
@@ -400,15 +404,15 @@ mod tests {
             (Err(anyhow!("unreadable")), true, true, true),
         ] {
             let mut node = control_plane(key);
-            node.full_keyring = had_full_keyring.then(Keyring::random);
-            let desired = pass(Some(node), "", None);
+            node.signing_keyring = had_signing_keyring.then(Keyring::random);
+            let desired = reconcile(Some(node), "", None);
             assert_eq!(
                 desired.text(File::Agent).contains("prismesh-full"),
-                gets_full_keyring
+                gets_signing_keyring
             );
             assert_eq!(
                 desired.text(File::Agent).contains("apiservers"),
-                gets_full_keyring
+                gets_signing_keyring
             );
             assert_eq!(desired.problem.is_some(), has_problem);
         }
@@ -418,7 +422,7 @@ mod tests {
     fn a_node_that_has_left_forgets_its_cluster_and_redirects_nothing() {
         let old = "redirect: lb:6443\nstatic-endpoints: [cp:6443]\n";
         for (operator, accepted) in [(old, None), ("typo: 1", Some(old))] {
-            let desired = pass_of(Node::Outside, operator, accepted);
+            let desired = reconcile_node(Node::Outside, operator, accepted);
             let agent = desired.text(File::Agent);
             assert!(agent.contains("none") && !agent.contains("6443"), "{agent}");
             assert!(
@@ -431,7 +435,7 @@ mod tests {
 
     #[test]
     fn a_kubeconfig_that_cannot_be_read_keeps_the_ca_and_the_membership() {
-        let desired = pass(Some(worker()), "", None);
+        let desired = reconcile(Some(worker()), "", None);
         assert_eq!(
             [File::Ca, File::Joined, File::Cluster].map(|file| desired.text(file)),
             ["kept"; 3]
@@ -444,7 +448,7 @@ mod tests {
             let mut node = worker();
             node.secret.as_mut().unwrap().cluster = name.into();
             assert!(
-                !pass(Some(node), "", Some(""))
+                !reconcile(Some(node), "", Some(""))
                     .text(File::Agent)
                     .contains("\nadmin")
             );
@@ -453,14 +457,14 @@ mod tests {
 
     #[test]
     fn the_agent_gets_the_certificate_of_the_ca_and_not_its_key() {
-        let agent = pass(Some(worker()), "", None).text(File::Agent);
+        let agent = reconcile(Some(worker()), "", None).text(File::Agent);
         assert!(agent.contains("CERTIFICATE") && !agent.contains("PRIVATE"));
     }
 
     #[test]
     fn a_ca_that_has_vanished_stays_in_force() {
         let last_ca = Some(CA.clone());
-        let desired = pass_of(Node::ConfiguredByHand { last_ca }, BY_HAND, None);
+        let desired = reconcile_node(Node::ConfiguredByHand { last_ca }, BY_HAND, None);
         assert!(desired.text(File::Agent).contains("CERTIFICATE"));
     }
 }

@@ -1,7 +1,7 @@
-//! Tells a pass whether it has to read its files again.
+//! Tells a reconcile whether it has to read its files again.
 //!
 //! Parsing the kubeconfig, the settings and the keys would be most of an idle service's CPU time. So
-//! each pass only compares the metadata of the usual files. Other files, such as a kubeconfig's `exec`
+//! each reconcile only compares the metadata of the usual files. Other files, such as a kubeconfig's `exec`
 //! program, are read again every [`MAX_AGE`].
 
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use crate::root::state::{Access, Enrolment, File, read_settings};
 /// Also bounds the delay of an edit that a file system with coarse timestamps hides.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
-/// The configuration from which the agent runs; [`None`] while its file is missing or wrong. A pass
+/// The configuration from which the agent runs; [`None`] while its file is missing or wrong. A reconcile
 /// sends it each time that it has read its files, even if it is the same.
 pub(super) type Reloads = tokio::sync::watch::Receiver<Option<Config>>;
 
@@ -41,8 +41,8 @@ struct Version {
 }
 
 impl Inputs {
-    /// The inputs of a pass, and its results, which it repairs.
-    pub(super) fn of_pass() -> Inputs {
+    /// The inputs of a reconcile, and its results, which it repairs.
+    pub(super) fn of_reconcile() -> Inputs {
         let mut files = vec![PathBuf::from(OPERATOR_FILE), DEFAULT_CA.into()];
         let own = [
             File::Enrolment,

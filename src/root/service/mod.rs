@@ -1,8 +1,8 @@
 //! `prismesh root-service`: the only process of prismesh that keeps running as root.
 //!
-//! The service is a controller. Each [`pass`] observes files, asks the pure function in [`desired`]
-//! what should be, and applies the difference to the agent's files and to the nftables rules. A pass
-//! never waits for the network. Beside the passes, [`watch`] copies what the API says to files.
+//! The service is a controller. Each [`reconcile`] observes files, asks the pure function in [`desired`]
+//! what should be, and applies the difference to the agent's files and to the nftables rules. A reconcile
+//! never waits for the network. Beside the reconciles, [`watch`] copies what the API says to files.
 //!
 //! A key thus travels from the Secret through `secret.json` to `agent.yaml`, which the agent reloads.
 //! The agent can ask nothing of the service, except the [`steering`] of pods. Files and rules outlive the service, so its death or
@@ -18,8 +18,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
 use self::inputs::{Inputs, Reloads};
-use self::pass::PASS_INTERVAL;
 use self::problems::{Problems, Topic};
+use self::reconcile::RECONCILE_INTERVAL;
 use super::cluster::Cluster;
 use super::redirect::{Change, Loader, Sweeper};
 use super::state::{Enrolment, agent_config};
@@ -37,11 +37,11 @@ mod agent_link;
 pub(super) mod desired;
 pub(super) mod hosts;
 mod inputs;
-pub(super) mod pass;
 mod path_check;
 mod pod;
 pub(super) mod probe_token;
 mod problems;
+pub(super) mod reconcile;
 mod steering;
 mod watch;
 
@@ -66,8 +66,8 @@ impl Service {
         };
         if self.once {
             return Ok(runtime()?
-                .block_on(pass::write_files(agent))
-                .or_else(pass::ignore_finding)?);
+                .block_on(reconcile::write_files(agent))
+                .or_else(reconcile::ignore_finding)?);
         }
         Ok(runtime()?.block_on(self.run(agent))?)
     }
@@ -79,7 +79,7 @@ impl Service {
         let (reloaded, reloads) = tokio::sync::watch::channel(None);
         let agent_report = tokio::sync::watch::Sender::default();
         tokio::select! {
-            never = reconcile(agent, &problems, &reloaded) => match never {},
+            never = keep_reconciling(agent, &problems, &reloaded) => match never {},
             never = follow_api(agent, &problems, reloads.clone()) => match never {},
             never = path_check::run(agent, &problems, reloads.clone()) => match never {},
             never = agent_link::run(agent, &problems, reloads.clone(), &agent_report) => match never {},
@@ -111,7 +111,7 @@ impl Service {
 async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     match Enrolment::read() {
         Ok(Some(node)) => watch::run(&node, agent, problems, reloads).await,
-        // An agent that is configured by hand needs no API. The passes report a damaged file.
+        // An agent that is configured by hand needs no API. The reconciles report a damaged file.
         Ok(None) | Err(_) => pending().await,
     }
 }
@@ -147,7 +147,7 @@ fn assess(node: &Enrolment, problems: &Problems) {
     problems.update(Topic::ControlPlane, &own_clients);
 }
 
-async fn reconcile(
+async fn keep_reconciling(
     agent: Account,
     problems: &Problems,
     reloaded: &tokio::sync::watch::Sender<Option<Config>>,
@@ -159,10 +159,10 @@ async fn reconcile(
     let mut inputs = None;
     loop {
         if !inputs.as_ref().is_some_and(Inputs::are_current) {
-            let before = Inputs::of_pass();
-            let (written, config) = (pass::write_files(agent).await, agent_config().await);
+            let before = Inputs::of_reconcile();
+            let (written, config) = (reconcile::write_files(agent).await, agent_config().await);
             problems.update(Topic::Files, &written);
-            // The cause of a problem may be in any file, so the next pass tries again.
+            // The cause of a problem may be in any file, so the next reconcile tries again.
             inputs = (written.is_ok() && config.is_ok()).then_some(before);
             reloaded.send_replace(config.ok());
         }
@@ -214,7 +214,7 @@ async fn reconcile(
         let pause = if sweeper.is_urgent() {
             HEARTBEAT_INTERVAL
         } else {
-            PASS_INTERVAL
+            RECONCILE_INTERVAL
         };
         let _ = timeout(pause, names.resolved.changed()).await;
     }

@@ -41,8 +41,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
     let mut certificate = Certificate::new();
     let mut pod_trial: Option<Result<(), Finding>> = None;
     loop {
-        // If the passes hang, the checks end too, and the verdict says so.
-        problems.next_pass().await;
+        // If the reconciles hang, the checks end too, and the verdict says so.
+        problems.next_reconcile().await;
         let Some(config) = reloads.borrow().clone() else {
             continue;
         };
@@ -69,7 +69,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         }
         paths.control_plane = control_plane::coverage(&covered);
         if let Some(cluster_ip) = config.steer_pods {
-            // Rights and kernel stay the same, and each trial creates a namespace.
+            // Privileges and kernel stay the same, and each trial creates a namespace.
             if pod_trial.as_ref().is_none_or(Result::is_err) {
                 pod_trial = Some(pods::try_out(cluster_ip).await);
             }
@@ -80,7 +80,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         }
         problems.publish_check(PathCheck::new(&config, paths));
 
-        // At first each pass has a check, because `enable` or a rollout waits for the verdict.
+        // At first each reconcile has a check, because `enable` or a rollout waits for the verdict.
         if started.elapsed() >= PATH_CHECK_INTERVAL {
             due = Instant::now() + PATH_CHECK_INTERVAL;
         }

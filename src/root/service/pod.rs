@@ -34,7 +34,7 @@ pub(super) struct Options {
     node: Option<String>,
     /// The pod's account may write the Secret, and read the sealing key
     #[arg(long, requires = "secret")]
-    core: bool,
+    manage_keys: bool,
     /// As for `enable`
     #[arg(long, requires = "secret")]
     pods: bool,
@@ -66,7 +66,7 @@ impl Options {
         let node = Enrolment {
             access: Access::Pod {
                 secret,
-                is_core: self.core,
+                manages_keys: self.manage_keys,
             },
             choices: Choices {
                 no_redirect: self.no_redirect,

@@ -28,7 +28,7 @@ pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport
         if !File::NeedsToken.exists() {
             let _ = reports.wait_for(|report| report.is_probe_refused).await;
         }
-        // A pass reports a directory that cannot be written, and the next check tries again.
+        // A reconcile reports a directory that cannot be written, and the next check tries again.
         let _ = check(agent).await;
         // A refusal that has lasted is likely to last, so the checks become rare.
         pause = if File::NeedsToken.exists() {

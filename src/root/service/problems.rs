@@ -25,7 +25,7 @@ pub(super) enum Topic {
     User,
     Membership,
     Api,
-    Rights,
+    Rbac,
     Secret,
     Repair,
     Endpoint,
@@ -42,7 +42,7 @@ pub(super) struct Problems {
     counts: Cell<Counts>,
     pods: Cell<Option<PodStatus>>,
     report: watch::Sender<RootReport>,
-    pass_ended: Notify,
+    reconcile_ended: Notify,
 }
 
 impl Problems {
@@ -95,15 +95,15 @@ impl Problems {
         (check.as_ref()).is_some_and(|check| check.paths.host.iter().any(Result::is_ok))
     }
 
-    /// Sends the report to the agent. To be called after each pass.
+    /// Sends the report to the agent. To be called after each reconcile.
     pub(super) fn publish(&self) {
         self.update_report();
-        self.pass_ended.notify_one();
+        self.reconcile_ended.notify_one();
     }
 
-    /// Waits for the end of a pass. Only one task may wait.
-    pub(super) async fn next_pass(&self) {
-        self.pass_ended.notified().await;
+    /// Waits for the end of a reconcile. Only one task may wait.
+    pub(super) async fn next_reconcile(&self) {
+        self.reconcile_ended.notified().await;
     }
 
     pub(super) fn publish_check(&self, check: Option<PathCheck>) {
@@ -122,7 +122,7 @@ impl Problems {
             counts: self.counts.get(),
             pods: self.pods.get(),
         };
-        // An unchanged report would wake the agent after each pass.
+        // An unchanged report would wake the agent after each reconcile.
         if report != *self.report.borrow() {
             self.report.send_replace(report);
         }

@@ -1,7 +1,7 @@
 //! Keeps the files current that hold what the API says: the cluster, the Secret and the probe token.
 //!
 //! A *session* reads all objects, and then watches them for 20 to 30 minutes. So a change arrives at
-//! once, and an idle node makes no other request. Without the rights to watch, a session ends after the
+//! once, and an idle node makes no other request. Without the RBAC permissions to watch, a session ends after the
 //! reads, and the next session begins within a minute.
 
 use std::convert::Infallible;
@@ -51,7 +51,7 @@ pub(super) async fn run(
         let before = local_inputs(node);
         let changed = async {
             while local_inputs(node) == before {
-                reloads.changed().await.expect("the passes never end");
+                reloads.changed().await.expect("the reconciles never end");
             }
         };
         tokio::select! {
@@ -87,7 +87,7 @@ impl Watcher<'_> {
     async fn repeat_sessions(&mut self) -> Infallible {
         if !self.node.has_credentials() && !File::Joined.exists() {
             print_error("waiting until this node has joined a cluster");
-            for topic in [Topic::Membership, Topic::Api, Topic::Rights, Topic::Secret] {
+            for topic in [Topic::Membership, Topic::Api, Topic::Rbac, Topic::Secret] {
                 self.problems.update(topic, &Ok(()));
             }
             return pending().await;
@@ -140,11 +140,11 @@ impl Watcher<'_> {
     async fn session(&mut self, kubeconfig: &Kubeconfig, backoff: &mut Backoff) -> Result<()> {
         let (client, mut objects) = self.fetch(kubeconfig).await?;
         self.problems
-            .update(Topic::Rights, &self.check_rights(&objects));
+            .update(Topic::Rbac, &self.check_rbac(&objects));
         self.repair_secret(&client, &objects).await;
         self.store(kubeconfig, &client, &objects).await?;
         // A watch that bypasses the agent would stay on an apiserver that loses etcd.
-        if !objects.has_rights() || client.bypasses_agent {
+        if !objects.has_rbac() || client.bypasses_agent {
             return Ok(());
         }
 
@@ -218,7 +218,7 @@ impl Watcher<'_> {
         Ok((client, objects))
     }
 
-    /// Runs the kubeconfig's `exec` program on another thread, so that the passes go on if it hangs.
+    /// Runs the kubeconfig's `exec` program on another thread, so that the reconciles go on if it hangs.
     async fn client(
         &self,
         make: impl FnOnce() -> Result<Client> + Send + 'static,
@@ -236,31 +236,35 @@ impl Watcher<'_> {
         client.await?
     }
 
-    fn check_rights(&self, objects: &Objects) -> Result<()> {
-        if objects.has_rights() {
+    fn check_rbac(&self, objects: &Objects) -> Result<()> {
+        if objects.has_rbac() {
             return Ok(());
         }
         let remedy = if self.node.is_pod() {
-            "run `helm upgrade --reuse-values`, which restores the Roles"
+            "run `helm upgrade --reuse-values`, which restores the RBAC roles"
         } else {
             "run `prismesh enable` once on a control-plane node, or on any node with --admin-kubeconfig"
         };
         bail!(Finding::degraded(
-            "this node has no rights to watch the list of apiservers and to read the keys, and polls the list instead",
+            "this node has no RBAC permissions to watch the list of apiservers and to read the keys, and polls the list instead",
             remedy,
         ))
     }
 
-    /// Only core pods write to the API.
+    /// Only control-plane pods write to the API.
     async fn repair_secret(&self, client: &Client, objects: &Objects) {
-        let (Access::Pod { is_core: true, .. }, Some(secret)) =
-            (&self.node.access, &objects.secret)
+        let (
+            Access::Pod {
+                manages_keys: true, ..
+            },
+            Some(secret),
+        ) = (&self.node.access, &objects.secret)
         else {
             return;
         };
         let repair = async {
             // The sealing key's Secret is not watched. If it stayed empty, the next pod would make
-            // another key, which does not open the full keyring.
+            // another key, which does not open the signing keyring.
             pod::fetch_sealing_key(client, self.node, self.agent).await?;
             pod::fill_secret(client, self.node, secret).await
         };
@@ -268,14 +272,14 @@ impl Watcher<'_> {
         self.problems.update(Topic::Repair, &result);
     }
 
-    /// Writes what the objects say, for the next pass.
+    /// Writes what the objects say, for the next reconcile.
     async fn store(
         &mut self,
         kubeconfig: &Kubeconfig,
         client: &Client,
         objects: &Objects,
     ) -> Result<()> {
-        // A pod has accepted no file before its first pass.
+        // A pod has accepted no file before its first reconcile.
         let operator = if File::Accepted.exists() {
             state::read_settings(&File::Accepted.path())?
         } else {
@@ -297,7 +301,7 @@ impl Watcher<'_> {
         }
 
         let writer = Writer::lock(self.agent.group).await?;
-        // A pass may have ended the membership meanwhile, and must not find the old cluster again.
+        // A reconcile may have ended the membership meanwhile, and must not find the old cluster again.
         ensure!(self.node.has_credentials(), "the kubeconfig is deleted");
         writer.write(File::Cluster, Some(&cluster.to_json()?))?;
         if cluster.listed != before {
@@ -340,7 +344,7 @@ impl Watcher<'_> {
         {
             ensure!(
                 repaired == shared,
-                "the Secret's reader keyring does not fit its full keyring"
+                "the Secret's verify-only keyring does not fit its signing keyring"
             );
         }
         Ok(())

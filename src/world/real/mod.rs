@@ -27,5 +27,5 @@ pub(crate) use store::open_regular;
 #[cfg(test)]
 pub(crate) use tcp_info::ack_state;
 pub(crate) use uptime::uptime;
-pub(crate) use wall::BEATS;
 pub use wall::SystemClock;
+pub(crate) use wall::TICKS;

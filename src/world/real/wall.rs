@@ -1,4 +1,4 @@
-//! The time of day, and the beats of this process.
+//! The time of day, and the ticks of this process.
 
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
@@ -7,14 +7,14 @@ use tokio::time::Instant;
 
 use crate::world::{Clock, WallClock};
 
-/// Has the beats of this process, with a random phase.
+/// A shared tick for periodic timers, so that an idle agent wakes less often. Its phase is random.
 ///
 /// tokio keeps distant timers in slots of 64 ms, which count from the start of the runtime. It wakes
-/// up when a slot begins, and again for each later timer in the slot. A beat therefore lies in the
+/// up when a slot begins, and again for each later timer in the slot. A tick therefore lies in the
 /// millisecond before a slot, if this value is first used at once after the start of the runtime.
-pub(crate) static BEATS: LazyLock<Clock> = LazyLock::new(|| {
+pub(crate) static TICKS: LazyLock<Clock> = LazyLock::new(|| {
     Clock::start()
-        .with_beat(Instant::now() + Duration::from_millis(64 * rand::random_range(1..=80) - 1))
+        .with_tick(Instant::now() + Duration::from_millis(64 * rand::random_range(1..=80) - 1))
 });
 
 /// The clock of this machine.

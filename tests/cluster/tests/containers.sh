@@ -4,13 +4,13 @@
 source "$(dirname "$0")/../guides.sh"
 
 nodes="cp-1 worker-1"
-no_core=controlPlaneLabel=example.com/absent
+no_control_plane=controlPlaneLabel=example.com/absent
 export HELM_NAMESPACE=kube-system
 
 # apply_chart [VALUES]: installs or upgrades the chart. Other values return to their defaults.
 apply_chart() { quietly helm upgrade --install prismesh packages/*.tgz ${1:+--set "$1"} --reset-values; }
 
-rolls_out() { quietly kubectl -n $HELM_NAMESPACE rollout status --timeout 3m daemonset prismesh-core prismesh-worker; }
+rolls_out() { quietly kubectl -n $HELM_NAMESPACE rollout status --timeout 3m daemonset prismesh-control-plane prismesh-worker; }
 
 pods() { kubectl -n $HELM_NAMESPACE get pods --selector app.kubernetes.io/name=prismesh --no-headers --ignore-not-found "$@"; }
 
@@ -104,18 +104,18 @@ no-api() {
     all_are_protected
 }
 
-no-core() {
-    step "Without a core pod there are no keys, and the nodes are protected. The release is in the namespace default"
+no-control-plane() {
+    step "Without a control-plane pod there are no keys, and the nodes are protected. The release is in the namespace default"
     local -x HELM_NAMESPACE=default
-    apply_chart $no_core
+    apply_chart $no_control_plane
     all_are_protected
     lacks . kubectl get secret prismesh-chart -o 'jsonpath={.data}'
     outlasts_load_balancer
     step "With the right label, the worker's running pod begins to gossip"
-    kubectl label node cp-1 "${no_core#*=}=" >/dev/null
+    kubectl label node cp-1 "${no_control_plane#*=}=" >/dev/null
     within 120 prints 'worker-1 ' on cp-1 prismesh peers
     remove_chart
-    kubectl label node cp-1 "${no_core#*=}-" >/dev/null
+    kubectl label node cp-1 "${no_control_plane#*=}-" >/dev/null
 }
 
 no-endpoint() {
@@ -139,7 +139,7 @@ local-proxy() {
     each "$nodes" start_haproxy 6444
     publish_server 127.0.0.1:6444
     apply_chart
-    worker_is_refused 'only pods can gain.*pods=true'
+    worker_is_refused 'only pods benefit.*pods=true'
     apply_chart pods=true
     rolls_out
     # This cluster has one apiserver.
@@ -154,7 +154,7 @@ hosted() {
     publish_server 10.88.0.11:6443
     apply_chart 'nodeSelector.kubernetes\.io/hostname=worker-1'
     worker_is_refused 'hosted control plane'
-    step "With a core pod, the same objects are a cluster that lacks its second apiserver"
+    step "With a control-plane pod, the same objects are a cluster that lacks its second apiserver"
     apply_chart
     rolls_out
     gets_verdict worker-1 degraded 'add a control-plane node'
@@ -176,7 +176,7 @@ secret() {
     follow cp-1 containers#repair-the-secret
     is_repaired
 
-    step "The Secret does not parse, and the core pod repairs it"
+    step "The Secret does not parse, and the control-plane pod repairs it"
     quietly kubectl -n kube-system patch secret prismesh-chart --patch "{$garbage}"
     gets_verdict worker-1 degraded 'is rejected.*keeps its keys'
     is_repaired
@@ -250,7 +250,7 @@ is_refused_and_removed() {
     remove_chart
 }
 
-(($#)) || set -- manifests guide no-udp no-api no-core no-endpoint local-proxy hosted secret probe-token dead-name over-package
+(($#)) || set -- manifests guide no-udp no-api no-control-plane no-endpoint local-proxy hosted secret probe-token dead-name over-package
 step "kubeadm $version creates a cluster"
 each "lb $nodes" start_machine
 start_haproxy lb 6443

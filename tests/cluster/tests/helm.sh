@@ -24,7 +24,7 @@ all_have_keys() { for node in $protected; do [[ $1 && $(keys_of "$node") == "$1"
 may() { kubectl -n kube-system auth can-i --as "system:serviceaccount:kube-system:prismesh-$1" "${@:2}"; }
 
 privileges() {
-    step "The agent has no capability and not the pod's token, and a worker cannot get the full keyring"
+    step "The agent has no capability and not the pod's token, and a worker cannot get the signing keyring"
     local agent
     for node in cp-1 worker-1; do
         agent=/proc/$(agent_of $node)
@@ -41,7 +41,7 @@ privileges() {
     prints '"system:serviceaccount:kube-system:prismesh-chart-probe"' kubectl --kubeconfig /dev/null --server https://10.88.0.11:6443 \
         --certificate-authority ca.crt --token "$(on worker-1 cat "$agent/root/var/lib/prismesh-root/probe-token")" auth whoami -o json
     fails_with '^no\b' may chart-probe get secret/prismesh-chart
-    for verb in create list; do fails_with '^no\b' may core $verb secrets; done
+    for verb in create list; do fails_with '^no\b' may control-plane $verb secrets; done
 }
 
 # On a control-plane node, since kubeadm 1.33. Before, that kubelet used the load balancer too.
@@ -49,7 +49,7 @@ kubelet_uses_local_apiserver() { on cp-1 grep -q 10.88.0.11:6443 /etc/kubernetes
 
 diagnosis() {
     step "doctor finds nothing wrong, in the pods and on their nodes"
-    for role in core worker; do
+    for role in control-plane worker; do
         within 60 prints 'Errors: 0. Warnings: 0.' kubectl -n kube-system exec daemonset/prismesh-$role -- /prismesh doctor
     done
     for node in cp-1 worker-1; do
@@ -88,9 +88,9 @@ restart_pods() {
 
 # A kubelet needs its own server to replace a pod: the load balancer on a worker, and usually the node's apiserver on a control-plane node.
 rollout-in-outage() {
-    step "While the load balancer is dead, all pods stay Ready, and the core pods are replaced if their kubelets do not need it"
+    step "While the load balancer is dead, all pods stay Ready, and the control-plane pods are replaced if their kubelets do not need it"
     kill_load_balancer
-    if kubelet_uses_local_apiserver; then restart_pods core; else sleep 30; fi
+    if kubelet_uses_local_apiserver; then restart_pods control-plane; else sleep 30; fi
     prints '^3$' kubectl -n kube-system get daemonset prismesh-worker -o 'jsonpath={.status.numberReady}'
     on lb systemctl start haproxy
     step "While the other machines cannot reach one apiserver, the workers' pods are replaced"

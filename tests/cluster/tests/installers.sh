@@ -33,17 +33,17 @@ findings_of() { on "$1" prismesh status --json | jq -r '.verdict | "\(.level): \
 # becomes MACHINE LEVEL [PATTERN]: waits for this verdict, with a finding that matches.
 becomes() { within 90 prints "^$2: .*${3-}" findings_of "$1"; }
 
-# has_keyring MACHINE full|reader: the other machines' gossip with cp-1 shows which keyring they have.
+# has_keyring MACHINE signing|verify-only: the other machines' gossip with cp-1 shows which keyring they have.
 has_keyring() {
     case $2 in
-        full) prints "$1 +control-plane " on cp-1 prismesh peers ;;
-        reader) prints "$1 +worker " on cp-1 prismesh peers && lacks "$1 .* full" on cp-1 prismesh peers ;;
+        signing) prints "$1 +control-plane " on cp-1 prismesh peers ;;
+        verify-only) prints "$1 +worker " on cp-1 prismesh peers && lacks "$1 .* signing" on cp-1 prismesh peers ;;
     esac
 }
 
 all_gossip() {
-    within 60 has_keyring cp-2 full
-    within 60 has_keyring worker-1 reader
+    within 60 has_keyring cp-2 signing
+    within 60 has_keyring worker-1 verify-only
 }
 
 # request MACHINE SERVER [COMMAND...]: one request with a kubelet's certificate. The command runs curl.
@@ -72,7 +72,7 @@ outlasts_cp_1() {
 }
 
 # Parts whose apiservers have the same flags are neighbours, which saves restarts.
-(($#)) || set -- lone-worker no-udp outage flags membership hosts-entry https-proxy roles own-address shared-address certificates-dir credentials false-kubelets rights secret \
+(($#)) || set -- lone-worker no-udp outage flags membership hosts-entry https-proxy roles own-address shared-address certificates-dir credentials false-kubelets rbac secret \
     openshift kubespray k3s rke2 k0s k0s-external-address hosted short-list kops microk8s
 start_cluster
 for part in "$@"; do

@@ -33,7 +33,7 @@ install_keyring() {
 has_key() { on cp-1 prismesh peers --json | jq -e --arg key "$1" '[.[] | select(.alive and .keys == [$key])] | length == 5'; }
 make_keyrings
 each "$nodes" install_keyring
-new_key=$(on cp-1 prismesh key list /shared/full-keyring | cut -d' ' -f1)
+new_key=$(on cp-1 prismesh key list /shared/signing-keyring | cut -d' ' -f1)
 within 120 has_key "$new_key"
 within 120 prints '^5$' peers_with_own_keys cp-1
 prints 'gossip keys changed' on worker-1 journalctl -u prismesh

@@ -202,8 +202,8 @@ faults() { run_parts load-balancer-{silent,killed} apiserver-silent vip-lease re
 
 control-plane() { run_parts apiserver-killed rolling-restart agents-restarted etcd-frozen all-down; }
 
-# `at-rest` must end within 20 minutes, before the root services renew their watches.
-(($#)) || set -- refusals drill at-rest secret faults control-plane key-rotation late-join single-file new-control-plane disable ansible
+# `idle` must end within 20 minutes, before the root services renew their watches.
+(($#)) || set -- refusals drill idle secret faults control-plane key-rotation late-join single-file new-control-plane disable ansible
 create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client

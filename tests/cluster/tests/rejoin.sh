@@ -1,8 +1,11 @@
 # After one `enable`, a node follows `kubeadm join` and `kubeadm reset` through both roles and into another cluster.
 source "$(dirname "$0")/../guides.sh"
 
-# has_keyring MACHINE full|reader
-has_keyring() { within 120 prints "^prismesh-$2" keyring_of "$1"; }
+# has_keyring MACHINE signing|verify-only
+has_keyring() {
+    local -A prefixes=([signing]=prismesh-full ["verify-only"]=prismesh-reader)
+    within 120 prints "^${prefixes[$2]}" keyring_of "$1"
+}
 
 init() { quietly on "$1" kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.88.0.10:6443; }
 
@@ -26,9 +29,9 @@ join=$(on cp-1 kubeadm token create --print-join-command)
 step "A node is enabled, and then joins as a control-plane node"
 install_package cp-2
 follow cp-2 automation#enable-a-node-before-it-joins "JOIN='${join#kubeadm join }'"
-has_keyring cp-2 reader
+has_keyring cp-2 verify-only
 join_node cp-2
-has_keyring cp-2 full
+has_keyring cp-2 signing
 within 120 prints '^cp-2 +control-plane ' on cp-1 prismesh peers
 within 120 ready_apiservers worker-1 2
 gets_verdict cp-2 protected
@@ -38,7 +41,7 @@ step "The node is reset, and joins as a worker"
 reset cp-2
 within 60 kubectl delete --ignore-not-found node cp-2
 quietly on cp-2 "$join"
-has_keyring cp-2 reader
+has_keyring cp-2 verify-only
 gets_verdict cp-2 protected
 within 90 is_redirected cp-2 kubelet
 within 120 prints '^cp-2 +worker .* live' on cp-1 prismesh peers
@@ -51,9 +54,9 @@ within 5 on worker-1 prismesh disable --dry-run
 init cp-2
 quietly on worker-1 "$(on cp-2 kubeadm token create --print-join-command)"
 within 60 on cp-2 kubectl --server https://10.88.0.12:6443 get node worker-1
-gets_verdict worker-1 degraded 'no rights'
+gets_verdict worker-1 degraded 'no RBAC permissions'
 
-step "One enable grants the rights in the new cluster"
+step "One enable grants the RBAC permissions in the new cluster"
 follow cp-2 install#enable-prismesh
 each "cp-2 worker-1" gets_verdict protected
 quietly kubectl get --raw /readyz

@@ -26,7 +26,7 @@ each "$nodes" on 'prismesh disable --force >/dev/null; dpkg --purge prismesh >/d
 step "helm install, without values"
 prepare_for_containers "$nodes"
 quietly on cp-1 "$(grep '^ *helm install' packages/notes.md)"
-quietly kubectl -n kube-system rollout status --timeout 3m daemonset prismesh-core prismesh-worker
+quietly kubectl -n kube-system rollout status --timeout 3m daemonset prismesh-control-plane prismesh-worker
 prints "^registry.example.com/prismesh@sha256:" \
     kubectl -n kube-system get pods --selector app.kubernetes.io/name=prismesh -o 'jsonpath={.items[0].status.containerStatuses[0].imageID}'
 each "$nodes" gets_verdict protected

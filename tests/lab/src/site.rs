@@ -68,7 +68,7 @@ impl Lab {
         self.create_keyring_at(&self.keyring())
     }
 
-    /// Creates a full keyring with a new key.
+    /// Creates a signing keyring with a new key.
     pub fn create_keyring_at(&self, file: &Path) -> Result<()> {
         crate::process::output(
             crate::process::command(&self.prismesh)

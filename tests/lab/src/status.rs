@@ -70,16 +70,16 @@ impl Status {
     }
 
     /// Number of control-plane nodes whose record the agent has, itself included.
-    pub fn core_members(&self) -> usize {
-        self.count_core_members(|_| true)
+    pub fn control_plane_members(&self) -> usize {
+        self.count_control_plane_members(|_| true)
     }
 
     /// Number of control-plane nodes that the agent considers live, itself included.
-    pub fn live_core_members(&self) -> usize {
-        self.count_core_members(|peer| peer.alive)
+    pub fn live_control_plane_members(&self) -> usize {
+        self.count_control_plane_members(|peer| peer.alive)
     }
 
-    fn count_core_members(&self, counts: impl Fn(&OtherNode) -> bool) -> usize {
+    fn count_control_plane_members(&self, counts: impl Fn(&OtherNode) -> bool) -> usize {
         let others = self
             .peers
             .iter()

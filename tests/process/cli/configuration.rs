@@ -157,7 +157,7 @@ fn config_check_prints_a_configuration_file_with_origins() {
 }
 
 #[test]
-fn a_full_keyring_on_a_worker_is_a_warning() {
+fn a_signing_keyring_on_a_worker_is_a_warning() {
     let dir = Directory::new();
     for (line, warned) in [
         ("--keyring k", true),
@@ -170,7 +170,7 @@ fn a_full_keyring_on_a_worker_is_a_warning() {
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(
             output.status.success()
-                && text.contains("warning: this worker has a full keyring") == warned,
+                && text.contains("warning: this worker has a signing keyring") == warned,
             "{text}"
         );
     }
@@ -199,8 +199,8 @@ fn the_examples_of_the_configuration_page_are_valid() {
         .filter_map(|rest| rest.split("```").next())
         .collect();
     for example in &examples {
-        let core = example.lines().any(|line| line.starts_with("apiservers:"));
-        let keyring = if core { "k" } else { "r" };
+        let control_plane = example.lines().any(|line| line.starts_with("apiservers:"));
+        let keyring = if control_plane { "k" } else { "r" };
         let here = example
             .replace("/etc/prismesh/keyring", keyring)
             .replace("/etc/kubernetes/pki/ca.crt", "ca.pem");

@@ -20,7 +20,7 @@ fn a_new_keyring_is_private_and_never_overwrites_a_file() {
     assert!(error_line(&dir.run("key generate k"), 1).contains("exists and was not changed"));
     assert_eq!(fs::read(dir.path("k")).unwrap(), before);
     let printed = Keyring::parse(&dir.run("key generate").stdout).unwrap();
-    assert!(printed.is_full());
+    assert!(printed.can_sign());
     assert_ne!(
         printed.key_ids(),
         Keyring::parse(&before).unwrap().key_ids()
@@ -28,32 +28,33 @@ fn a_new_keyring_is_private_and_never_overwrites_a_file() {
 }
 
 #[test]
-fn key_reader_prints_the_reader_keyring() {
+fn key_verify_only_prints_the_verify_only_keyring() {
     let dir = Directory::new();
-    let full = Keyring::parse(&fs::read(dir.path("k")).unwrap()).unwrap();
-    let printed = out(&dir.run("key reader k"));
-    let reader = Keyring::parse(printed.as_bytes()).unwrap();
-    assert!(full.is_full() && !reader.is_full());
-    assert_eq!(reader.key_ids(), full.key_ids());
-    dir.write("reader", &printed);
-    assert_eq!(out(&dir.run("key reader reader")), printed);
+    let signing = Keyring::parse(&fs::read(dir.path("k")).unwrap()).unwrap();
+    let printed = out(&dir.run("key verify-only k"));
+    let verify_only = Keyring::parse(printed.as_bytes()).unwrap();
+    assert!(signing.can_sign() && !verify_only.can_sign());
+    assert_eq!(verify_only.key_ids(), signing.key_ids());
+    dir.write("verify-only", &printed);
+    assert_eq!(out(&dir.run("key verify-only verify-only")), printed);
     let ids = out(&dir.run("key list k"));
     assert!(
-        ids.len() == "01234567 full\n".len() && ids.ends_with(" full\n"),
+        ids.len() == "01234567 signing\n".len() && ids.ends_with(" signing\n"),
         "{ids}"
     );
     assert_eq!(
-        out(&dir.run("key list reader")),
-        ids.replace("full", "reader")
+        out(&dir.run("key list verify-only")),
+        ids.replace("signing", "verify-only")
     );
     let listed: serde_json::Value =
-        serde_json::from_str(&out(&dir.run("key list --json reader"))).unwrap();
+        serde_json::from_str(&out(&dir.run("key list --json verify-only"))).unwrap();
     assert_eq!(
         listed,
-        serde_json::json!({"keys": [&ids[..8]], "full_keyring": false})
+        serde_json::json!({"keys": [&ids[..8]], "signing_keyring": false})
     );
-    assert!(error_line(&dir.run("key reader none"), 1).contains("cannot read none"));
+    assert!(error_line(&dir.run("key verify-only none"), 1).contains("cannot read none"));
     assert!(
-        error_line(&dir.run("key reader ca.pem"), 1).contains("ca.pem is not a keyring: line 1: ")
+        error_line(&dir.run("key verify-only ca.pem"), 1)
+            .contains("ca.pem is not a keyring: line 1: ")
     );
 }

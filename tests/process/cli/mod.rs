@@ -18,7 +18,7 @@ use std::process::{Command, Output, Stdio};
 
 use tempfile::TempDir;
 
-/// A directory with a full keyring `k`, its reader keyring `r`, a CA `ca.pem` and a client
+/// A directory with a signing keyring `k`, its verify-only keyring `r`, a CA `ca.pem` and a client
 /// certificate, in which commands run.
 struct Directory(TempDir);
 
@@ -28,7 +28,7 @@ impl Directory {
         let made = rcgen::generate_simple_self_signed(["kubernetes".to_owned()]).unwrap();
         dir.write("ca.pem", &made.cert.pem());
         assert!(dir.run("key generate k").status.success());
-        dir.write("r", &out(&dir.run("key reader k")));
+        dir.write("r", &out(&dir.run("key verify-only k")));
         fs::set_permissions(dir.path("r"), fs::Permissions::from_mode(0o600)).unwrap();
         dir
     }

@@ -11,8 +11,8 @@ const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"pro
 "findings":[{"level":"degraded","reason":"no CA","remedy":"set one"}]},"upstreams":[
 {"endpoint":"10.0.0.11:6443","state":"ready","reason":"","sources":["gossip","load_balancer"],"rtt_ms":0.4123,"peer_rtt_ms":0.52,"connections":3,"best":true,"eligible":true},
 {"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","eligible":false,"sources":["cache"],"rtt_ms":null,"connections":0,"best":false}],
-"peers":[{"name":"cp1","endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","version":"0.1.0","full_keyring":true,"apiserver":"ready","address":"10.0.0.11:7447","alive":true,"new":1},
-{"name":"w2","endpoints":[],"keys":[],"role":"worker","version":"0.1.0","full_keyring":false,"address":"10.0.0.21:7447","alive":false,"away_s":30.0}]}"#;
+"peers":[{"name":"cp1","endpoints":["10.0.0.11:6443"],"keys":[],"role":"control-plane","version":"0.1.0","signing_keyring":true,"apiserver":"ready","address":"10.0.0.11:7447","alive":true,"new":1},
+{"name":"w2","endpoints":[],"keys":[],"role":"worker","version":"0.1.0","signing_keyring":false,"address":"10.0.0.21:7447","alive":false,"away_s":30.0}]}"#;
 
 #[test]
 fn status_lists_endpoints_by_rank() {

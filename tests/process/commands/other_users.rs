@@ -76,9 +76,9 @@ async fn no_command_follows_a_link_of_another_user() -> Result<()> {
     symlink(&of_root, home.join("renamed"))?;
     let renamed = home.join("renamed").display().to_string();
     for args in [
-        &["key", "reader", &link][..],
-        &["key", "reader", &renamed],
-        &["key", "reader", &format!("{up}/keyring")],
+        &["key", "verify-only", &link][..],
+        &["key", "verify-only", &renamed],
+        &["key", "verify-only", &format!("{up}/keyring")],
         &["key", "generate", &format!("{up}/new/keyring")],
     ] {
         let (succeeded, text) = run_prismesh(args)?;

@@ -213,7 +213,7 @@ fn the_redirect_ends_without_apiservers_and_returns_with_them() {
         // The load balancer has no backend either, so clients first wait at the agent.
         let limit = CLIENT_WAIT_TIMEOUT + secs(4);
         for agent in cluster.cluster.nodes.iter().flat_map(|node| &node.agent) {
-            agent.wait_for_log(&["has lapsed"], limit).await?;
+            agent.wait_for_log(&["has expired"], limit).await?;
         }
         // Only the redirect can serve the clients from now on.
         cluster.cluster.begin(Target::LoadBalancer, Fault::Killed)?;

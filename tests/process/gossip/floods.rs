@@ -144,13 +144,13 @@ fn measure(agent: &Agent, span: Duration) -> Result<Figures> {
 }
 
 async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, Step)>> {
-    let (env, worker, core) = (&cluster.env, &cluster.worker, &cluster.control_plane);
-    let (to_worker, to_core) = (env.gossip_addr(WORKER), env.gossip_addr(CONTROL_PLANE));
+    let (env, worker, control_plane) = (&cluster.env, &cluster.worker, &cluster.control_plane);
+    let (to_worker, to_control_plane) = (env.gossip_addr(WORKER), env.gossip_addr(CONTROL_PLANE));
     let cipher = Cipher::new(&read_keyring(&env.keyring())?, CLUSTER);
     let (socket, mut record) = (UdpSocket::bind(env.gossip_addr(43))?, Record::default());
     record.name = "impostor".to_owned();
     let mut impostor = Impostor::new(env.gossip_addr(44), record);
-    let mut push = impostor.report(&cipher, to_core).await?;
+    let mut push = impostor.report(&cipher, to_control_plane).await?;
     (push.nonce, push.serial) = (None, u64::MAX);
     // A signature that only the whole verification can reject.
     let signed = cipher
@@ -164,8 +164,8 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
         anyhow::bail!("a datagram is too long");
     };
     let get = |path| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").into_bytes();
-    let admin = |bytes, is_patient| requests(core.admin, bytes, is_patient);
-    let held = |bytes| held_connections(core.admin, bytes);
+    let admin = |bytes, is_patient| requests(control_plane.admin, bytes, is_patient);
+    let held = |bytes| held_connections(control_plane.admin, bytes);
     let long_head = format!("GET /healthz HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(99)).into_bytes();
     Ok(vec![
         (
@@ -176,24 +176,52 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
         ("forgeries", worker, datagrams(&socket, to_worker, forged)?),
         (
             "replayed reports",
-            core,
-            datagrams(&socket, to_core, request)?,
+            control_plane,
+            datagrams(&socket, to_control_plane, request)?,
         ),
-        ("pipelining", core, admin(get("/healthz").repeat(20), true)),
-        ("/metrics", core, admin(get("/metrics").repeat(20), true)),
-        ("/status", core, admin(get("/status").repeat(20), true)),
+        (
+            "pipelining",
+            control_plane,
+            admin(get("/healthz").repeat(20), true),
+        ),
+        (
+            "/metrics",
+            control_plane,
+            admin(get("/metrics").repeat(20), true),
+        ),
+        (
+            "/status",
+            control_plane,
+            admin(get("/status").repeat(20), true),
+        ),
         (
             "/cluster.json",
-            core,
+            control_plane,
             admin(get("/cluster.json").repeat(20), true),
         ),
-        ("slow clients", core, admin(b"G".to_vec(), true)),
-        ("silent connections", core, admin(Vec::new(), false)),
-        ("abandoned checks", core, admin(get("/healthz"), false)),
-        ("abandoned scrapes", core, admin(get("/metrics"), false)),
-        ("many addresses, checks", core, held(get("/healthz"))),
-        ("many addresses, silence", core, held(Vec::new())),
-        ("many addresses, long heads", core, held(long_head)),
+        ("slow clients", control_plane, admin(b"G".to_vec(), true)),
+        (
+            "silent connections",
+            control_plane,
+            admin(Vec::new(), false),
+        ),
+        (
+            "abandoned checks",
+            control_plane,
+            admin(get("/healthz"), false),
+        ),
+        (
+            "abandoned scrapes",
+            control_plane,
+            admin(get("/metrics"), false),
+        ),
+        (
+            "many addresses, checks",
+            control_plane,
+            held(get("/healthz")),
+        ),
+        ("many addresses, silence", control_plane, held(Vec::new())),
+        ("many addresses, long heads", control_plane, held(long_head)),
     ])
 }
 

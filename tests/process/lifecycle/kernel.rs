@@ -52,22 +52,18 @@ async fn an_answer_is_sent_from_the_address_that_was_asked() {
         Ipv6Addr::UNSPECIFIED.into(),
     ] {
         let asked = RealDatagram.bind((any, 0).into()).await.expect("binds");
-        let virtual_address =
-            SocketAddr::from(([127, 0, 0, 9], asked.local_addr().expect("bound").port()));
+        let vip = SocketAddr::from(([127, 0, 0, 9], asked.local_addr().expect("bound").port()));
         let mut buffer = [0; 16];
-        asker
-            .send(virtual_address, b"question")
-            .await
-            .expect("sent");
+        asker.send(vip, b"question").await.expect("sent");
         let Received { from, at, .. } = asked.receive(&mut buffer).await.expect("received");
-        assert_eq!(at, Some(virtual_address.ip()));
+        assert_eq!(at, Some(vip.ip()));
         asked
-            .send_from(virtual_address.ip(), from, b"answer")
+            .send_from(vip.ip(), from, b"answer")
             .await
             .expect("sent");
         assert_eq!(
             asker.receive(&mut buffer).await.expect("received").from,
-            virtual_address
+            vip
         );
         // An address that the machine does not have.
         asked

@@ -99,15 +99,15 @@ async fn wait_for_role(observer: &Agent, role: &str) -> Result<()> {
 #[tokio::test]
 async fn a_worker_becomes_a_control_plane_node_and_a_worker_again() -> Result<()> {
     let cluster = GossipCluster::start().await?;
-    let (env, [full, reader, _]) = (&cluster.env, cluster.keyrings()?);
+    let (env, [signing, verify_only, _]) = (&cluster.env, cluster.keyrings()?);
     let mut node = Node::new(env)?;
-    node.set_keyring(&reader)?;
+    node.set_keyring(&verify_only)?;
     node.write_settings()?;
     let mut agent = node.manager.agent.start_ready(&[11]).await?;
     let mut clients = connect_nine(env, &agent).await?;
 
     let mut apiserver = env.start_apiserver(12).await?;
-    node.set_keyring(&full)?;
+    node.set_keyring(&signing)?;
     node.settings["apiservers"] = json!([env.endpoint(12)]);
     node.restart(&mut agent).await?;
     wait_for_role(&cluster.control_plane, "control-plane").await?;
@@ -117,7 +117,7 @@ async fn a_worker_becomes_a_control_plane_node_and_a_worker_again() -> Result<()
         .await?;
 
     apiserver.kill();
-    node.set_keyring(&reader)?;
+    node.set_keyring(&verify_only)?;
     node.settings["apiservers"] = json!([]);
     node.restart(&mut agent).await?;
     wait_for_role(&cluster.control_plane, "worker").await?;
@@ -136,10 +136,10 @@ async fn a_worker_becomes_a_control_plane_node_and_a_worker_again() -> Result<()
 #[tokio::test]
 async fn a_node_that_leaves_forgets_its_cluster() -> Result<()> {
     let cluster = GossipCluster::start().await?;
-    let (env, [_, reader, _]) = (&cluster.env, cluster.keyrings()?);
+    let (env, [_, verify_only, _]) = (&cluster.env, cluster.keyrings()?);
     let mut node = Node::new(env)?;
     node.settings["redirect"] = json!("localhost.:1");
-    node.set_keyring(&reader)?;
+    node.set_keyring(&verify_only)?;
     node.write_settings()?;
     let mut agent = node.manager.agent.start_ready(&[11]).await?;
     let _clients = connect_nine(env, &agent).await?;

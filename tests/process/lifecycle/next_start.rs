@@ -35,12 +35,13 @@ impl Setup {
         let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11);
         let control_plane = control_plane.start_ready(&[11]).await?;
         fs::copy(env.ca.cert_file(), env.path("trusted.crt"))?;
-        let reader = run_prismesh(&["key", "reader", &env.keyring().to_string_lossy()])?.1;
-        set_mode(&env.write("reader", reader)?, 0o600)?;
+        let verify_only =
+            run_prismesh(&["key", "verify-only", &env.keyring().to_string_lossy()])?.1;
+        set_mode(&env.write("verify-only", verify_only)?, 0o600)?;
         let config = format!("cluster: {}\n{}", lab::agent::CLUSTER, settings(&env)?);
         let worker = env.agent().node("worker", WORKER).seed(CONTROL_PLANE);
         let worker = worker
-            .gossip(env.path("reader"))
+            .gossip(env.path("verify-only"))
             .set_flag("--ca", env.path("trusted.crt"))
             .without_flag("--cluster")
             .flag("--config", env.write("config.yaml", config)?);
@@ -115,7 +116,7 @@ fn set_mode(path: &Path, mode: u32) -> std::io::Result<()> {
 #[tokio::test]
 async fn a_wrong_file_fails_a_later_start_too() -> Result<()> {
     let setup = Setup::start(with_token).await?;
-    for name in ["config.yaml", "trusted.crt", "reader", "token"] {
+    for name in ["config.yaml", "trusted.crt", "verify-only", "token"] {
         let content = fs::read(setup.env.path(name))?;
         setup.env.write(name, "[ wrong")?;
         setup.worker.check_exits_with(2).await.context(name)?;
@@ -128,15 +129,17 @@ async fn a_wrong_file_fails_a_later_start_too() -> Result<()> {
 async fn the_cached_endpoints_are_used_with_another_keyring() -> Result<()> {
     let mut setup = Setup::start(no_settings).await?;
     setup.control_plane.process.kill();
-    fs::remove_file(setup.env.path("reader"))?;
-    setup.env.create_keyring_at(&setup.env.path("reader"))?;
+    fs::remove_file(setup.env.path("verify-only"))?;
+    setup
+        .env
+        .create_keyring_at(&setup.env.path("verify-only"))?;
     setup.restart(&setup.worker).await.map(drop)
 }
 
 #[tokio::test]
 async fn the_state_directory_holds_no_secret() -> Result<()> {
     let setup = Setup::start(with_token).await?;
-    let keyring = fs::read_to_string(setup.env.path("reader"))?;
+    let keyring = fs::read_to_string(setup.env.path("verify-only"))?;
     let key = keyring.trim().rsplit(':').next().context("a key")?;
     for file in fs::read_dir(setup.env.path("worker-state"))? {
         let path = file?.path();

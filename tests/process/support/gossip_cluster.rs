@@ -59,14 +59,15 @@ impl GossipCluster {
         })
     }
 
-    /// Files with the cluster's full keyring, its reader keyring, and another cluster's keyring.
+    /// Files with the cluster's signing keyring, its verify-only keyring, and another cluster's keyring.
     pub(crate) fn keyrings(&self) -> Result<[PathBuf; 3]> {
         let env = &self.env;
-        let (full, reader, other) = (env.keyring(), env.path("reader"), env.path("other"));
-        let (_, public) = run_prismesh(&["key", "reader", &full.display().to_string()])?;
-        std::fs::write(&reader, public)?;
+        let (signing, verify_only, other) =
+            (env.keyring(), env.path("verify-only"), env.path("other"));
+        let (_, public) = run_prismesh(&["key", "verify-only", &signing.display().to_string()])?;
+        std::fs::write(&verify_only, public)?;
         env.create_keyring_at(&other)?;
-        Ok([full, reader, other])
+        Ok([signing, verify_only, other])
     }
 
     /// Checks that the worker serves its clients.

@@ -25,7 +25,7 @@ type: kubernetes.io/service-account-token
 {{ include "prismesh.metadata" (list $ "-chart-probe" dict) }}
   annotations:
     kubernetes.io/service-account.name: {{ $name }}-chart-probe
-{{- range $role := list "core" "worker" }}
+{{- range $role := list "control-plane" "worker" }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -37,7 +37,7 @@ kind: Role
 {{ include "prismesh.metadata" (list $ (print "-" $role) dict) }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-chart, {{ $name }}-chart-probe], verbs: [get, watch]}
-  {{- if eq $role "core" }}
+  {{- if eq $role "control-plane" }}
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-chart, {{ $name }}-chart-sealing-key], verbs: [get, update]}
   {{- end }}
 ---
@@ -79,6 +79,6 @@ metadata:
     {{- include "prismesh.labels" $ | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-chart}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}-core, namespace: {{ $.Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $name }}-control-plane, namespace: {{ $.Release.Namespace }}}
   - {kind: ServiceAccount, name: {{ $name }}-worker, namespace: {{ $.Release.Namespace }}}
 {{- end }}

@@ -15,7 +15,7 @@ data:
     admin: "{{ $adminHost }}:{{ .Values.adminPort }}"
     hosts-fallback: {{ .Values.hostsFallback }}
     state-dir: /var/lib/prismesh/{{ $user }}
-{{- range $role := list "core" "worker" }}
+{{- range $role := list "control-plane" "worker" }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -52,7 +52,7 @@ spec:
             nodeSelectorTerms:
               - matchExpressions:
                   - key: {{ $.Values.controlPlaneLabel }}
-                    operator: {{ ternary "Exists" "DoesNotExist" (eq $role "core") }}
+                    operator: {{ ternary "Exists" "DoesNotExist" (eq $role "control-plane") }}
       securityContext:
         runAsUser: {{ $user }}
         runAsGroup: {{ $user }}
@@ -71,7 +71,7 @@ spec:
             - --user={{ $user }}
             - --node=$(NODE)
             - --secret={{ $.Release.Name }}-chart
-            {{- range $flag, $isSet := dict "core" (eq $role "core") "pods" $.Values.pods "no-redirect" (not $.Values.redirect) "dedicated-port" (and $.Values.redirect $.Values.dedicatedPort) }}
+            {{- range $flag, $isSet := dict "manage-keys" (eq $role "control-plane") "pods" $.Values.pods "no-redirect" (not $.Values.redirect) "dedicated-port" (and $.Values.redirect $.Values.dedicatedPort) }}
             {{- if $isSet }}
             - --{{ $flag }}
             {{- end }}

@@ -99,7 +99,7 @@ impl Service {
             sockets.gossip = Some((host.bind(gossip.listen.addr).await?, self.keyring.clone()));
         }
         let phase = Duration::from_millis(rand::random_range(0..1024));
-        let clock = Clock::start().with_beat(Instant::now() + phase);
+        let clock = Clock::start().with_tick(Instant::now() + phase);
         let shared = Arc::new(host.clone());
         let world = World {
             datagram: shared.clone(),

@@ -89,8 +89,8 @@ impl LiveCluster {
 
     fn install_agents(&mut self, job: &Job, nodes: &[Node]) -> Result<()> {
         let cluster = &job.plan.cluster;
-        let full = Keyring::random();
-        let reader = Keyring::parse(full.reader_text().as_bytes())?;
+        let signing = Keyring::random();
+        let verify_only = Keyring::parse(signing.verify_only_text().as_bytes())?;
         let gossip_address = |seed| SocketAddr::new(address(seed), GOSSIP_PORT);
         let mut shared = json!({
             "cluster": "simulated",
@@ -115,8 +115,8 @@ impl LiveCluster {
         for (machine, node) in nodes.iter().enumerate() {
             let mut settings = shared.clone();
             settings["node"] = json!(node.name);
-            let is_core = node.is_control_plane && knows_apiservers;
-            if is_core {
+            let is_member = node.is_control_plane && knows_apiservers;
+            if is_member {
                 settings["apiservers"] = json!([api_address(machine)]);
             }
             let lines = settings.as_object().into_iter().flatten();
@@ -126,7 +126,7 @@ impl LiveCluster {
             let service = Service {
                 host: Host::new(&self.sim, machine),
                 config: lines + &cluster.config,
-                keyring: if is_core { &full } else { &reader }.clone(),
+                keyring: if is_member { &signing } else { &verify_only }.clone(),
             };
             let (sender, commands) = mpsc::unbounded_channel();
             self.agents.push(sender);

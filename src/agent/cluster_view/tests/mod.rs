@@ -62,11 +62,12 @@ impl Cluster {
             away: None,
             has_duplicate_name: false,
         };
-        let core = (0..apiservers).map(|at| node(format!("cp-{}", at + 1), vec![endpoint(at)]));
+        let control_plane =
+            (0..apiservers).map(|at| node(format!("cp-{}", at + 1), vec![endpoint(at)]));
         let workers = (1..=workers).map(|number| node(format!("worker-{number}"), Vec::new()));
         let gossiped = |at| Explanation::example(endpoint(at), Source::Gossip, Ready);
         Cluster {
-            nodes: core.chain(workers).collect(),
+            nodes: control_plane.chain(workers).collect(),
             known: (0..apiservers).map(gossiped).collect(),
             timeline: Timeline::default(),
             is_starting: false,
@@ -235,7 +236,7 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
     let lacking = "1 of 4 nodes cannot use cp-2 [worker-2] reported";
     cluster.check(false, &[lacking]);
 
-    // A report has no room for all apiservers.
+    // A report has no capacity for all apiservers.
     let mut cluster = Cluster::new(crate::engine::policy::MAX_OBSERVATIONS + 1, 1);
     cluster.nodes[1].record.observations.pop();
     cluster.check(true, &[]);

@@ -5,8 +5,8 @@ use super::*;
 
 const CLUSTER: &str = "prod";
 
-/// A full key line whose secret is the bytes 0 to 31.
-const FULL: &str = "prismesh-full-1:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+/// A signing key line whose secret is the bytes 0 to 31.
+const SIGNING: &str = "prismesh-full-1:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 fn keyring(text: &str) -> Keyring {
     Keyring::parse(text.as_bytes()).unwrap()
@@ -20,66 +20,66 @@ fn at(line: usize, problem: KeyringProblem) -> KeyringError {
     KeyringError { line, problem }
 }
 
-/// A reader key line of this group secret and verifying key.
-fn reader_line(group: [u8; 32], verifying: &[u8]) -> String {
-    KeyKind::Reader.prefix().to_owned() + &STANDARD.encode([&group, verifying].concat())
+/// A verify-only key line of this group secret and verifying key.
+fn verify_only_line(group: [u8; 32], verifying: &[u8]) -> String {
+    KeyKind::VerifyOnly.prefix().to_owned() + &STANDARD.encode([&group, verifying].concat())
 }
 
-/// A full keyring of three keys, and its reader keyring.
+/// A signing keyring of three keys, and its verify-only keyring.
 fn pair() -> (Keyring, Keyring) {
-    let full = Keyring {
+    let signing = Keyring {
         keys: (0..3).map(|_| Key::random()).collect(),
     };
-    let reader = keyring(&full.reader_text());
-    (full, reader)
+    let verify_only = keyring(&signing.verify_only_text());
+    (signing, verify_only)
 }
 
 #[test]
-fn a_generated_file_is_a_full_keyring_with_one_new_key() {
+fn a_generated_file_is_a_signing_keyring_with_one_new_key() {
     let made = keyring(&Keyring::generate());
-    assert!(made.is_full());
+    assert!(made.can_sign());
     assert_eq!(made.keys().len(), 1);
     assert_ne!(made.key_ids(), keyring(&Keyring::generate()).key_ids());
 }
 
 #[test]
 fn the_text_of_a_keyring_reads_back_as_the_same_keyring() {
-    let (full, reader) = pair();
-    assert_eq!(keyring(&full.to_text()), full);
-    assert_eq!(keyring(&reader.to_text()), reader);
-    assert_eq!(reader.reader_text(), full.reader_text());
-    assert_eq!(reader.to_text(), full.reader_text());
+    let (signing, verify_only) = pair();
+    assert_eq!(keyring(&signing.to_text()), signing);
+    assert_eq!(keyring(&verify_only.to_text()), verify_only);
+    assert_eq!(verify_only.verify_only_text(), signing.verify_only_text());
+    assert_eq!(verify_only.to_text(), signing.verify_only_text());
 }
 
 #[test]
 fn a_key_has_the_same_id_and_group_keys_in_both_files() {
-    let (full, reader) = pair();
-    assert_eq!(full.key_ids(), reader.key_ids());
-    for (full, reader) in full.keys().iter().zip(reader.keys()) {
+    let (signing, verify_only) = pair();
+    assert_eq!(signing.key_ids(), verify_only.key_ids());
+    for (signing, verify_only) in signing.keys().iter().zip(verify_only.keys()) {
         assert_eq!(
-            full.derive("cache", CLUSTER),
-            reader.derive("cache", CLUSTER)
+            signing.derive("cache", CLUSTER),
+            verify_only.derive("cache", CLUSTER)
         );
-        assert_eq!(full.verifying(), reader.verifying());
+        assert_eq!(signing.verifying(), verify_only.verifying());
     }
 }
 
 #[test]
-fn a_reader_verifies_what_its_full_key_signed_and_nothing_else() {
-    let (full, reader) = pair();
-    for (index, key) in full.keys().iter().enumerate() {
+fn a_verify_only_key_verifies_what_its_signing_key_signed_and_nothing_else() {
+    let (signing, verify_only) = pair();
+    for (index, key) in signing.keys().iter().enumerate() {
         let signature = key.signing().unwrap().sign(b"record");
         assert!(key.verifying().verify_strict(b"record", &signature).is_ok());
-        for (other, reader) in reader.keys().iter().enumerate() {
+        for (other, verify_only) in verify_only.keys().iter().enumerate() {
             assert_eq!(
-                reader
+                verify_only
                     .verifying()
                     .verify_strict(b"record", &signature)
                     .is_ok(),
                 other == index
             );
             assert!(
-                reader
+                verify_only
                     .verifying()
                     .verify_strict(b"other", &signature)
                     .is_err()
@@ -89,24 +89,28 @@ fn a_reader_verifies_what_its_full_key_signed_and_nothing_else() {
 }
 
 #[test]
-fn a_reader_key_neither_signs_nor_reads_core_traffic() {
-    let (full, reader) = pair();
-    assert!(!reader.is_full());
-    for (full, reader) in full.keys().iter().zip(reader.keys()) {
-        assert!(full.derive_core("chitchat", CLUSTER).is_some());
-        assert!(reader.signing().is_none());
-        assert!(reader.derive_core("chitchat", CLUSTER).is_none());
+fn a_verify_only_key_neither_signs_nor_reads_control_plane_traffic() {
+    let (signing, verify_only) = pair();
+    assert!(!verify_only.can_sign());
+    for (signing, verify_only) in signing.keys().iter().zip(verify_only.keys()) {
+        assert!(signing.derive_control_plane("chitchat", CLUSTER).is_some());
+        assert!(verify_only.signing().is_none());
+        assert!(
+            verify_only
+                .derive_control_plane("chitchat", CLUSTER)
+                .is_none()
+        );
     }
 }
 
 #[test]
 fn every_purpose_cluster_and_secret_has_a_key_of_its_own() {
-    let (full, _) = pair();
-    let key = full.primary();
+    let (signing, _) = pair();
+    let key = signing.primary();
     let mut derived = vec![*key.0.group, key.signing().unwrap().to_bytes()];
     for (purpose, cluster) in [("a", "b"), ("b", "a"), ("a", "a"), ("ab", ""), ("", "ab")] {
         derived.push(*key.derive(purpose, cluster));
-        derived.push(*key.derive_core(purpose, cluster).unwrap());
+        derived.push(*key.derive_control_plane(purpose, cluster).unwrap());
     }
     let different: std::collections::BTreeSet<_> = derived.iter().collect();
     assert_eq!(different.len(), derived.len());
@@ -117,9 +121,9 @@ fn every_purpose_cluster_and_secret_has_a_key_of_its_own() {
 /// curve's formulas.
 #[test]
 fn the_derivations_of_format_1_are_fixed() {
-    let ring = keyring(FULL);
+    let ring = keyring(SIGNING);
     let key = ring.primary();
-    assert_eq!(key.line(), FULL);
+    assert_eq!(key.line(), SIGNING);
     let hex = |bytes: &[u8]| {
         bytes
             .iter()
@@ -131,7 +135,7 @@ fn the_derivations_of_format_1_are_fixed() {
         hex(&key.0.group[..]),
         hex(key.verifying().as_bytes()),
         hex(&*key.derive("gossip", CLUSTER)),
-        hex(&*key.derive_core("gossip", CLUSTER).unwrap()),
+        hex(&*key.derive_control_plane("gossip", CLUSTER).unwrap()),
     ];
     let expected = [
         "c851a084",
@@ -145,8 +149,8 @@ fn the_derivations_of_format_1_are_fixed() {
 
 #[test]
 fn comments_blank_lines_and_surrounding_spaces_are_skipped() {
-    let text = format!("# ours\r\n\r\n  {FULL}\t\r\n   # end");
-    assert_eq!(keyring(&text), keyring(FULL));
+    let text = format!("# ours\r\n\r\n  {SIGNING}\t\r\n   # end");
+    assert_eq!(keyring(&text), keyring(SIGNING));
 }
 
 #[test]
@@ -173,7 +177,7 @@ fn a_bad_file_names_its_line_and_problem() {
         at(
             1,
             KeyringProblem::Length {
-                kind: KeyKind::Full,
+                kind: KeyKind::Signing,
                 bytes: 5
             }
         )
@@ -183,25 +187,25 @@ fn a_bad_file_names_its_line_and_problem() {
         .collect();
     assert_eq!(error(many), at(MAX_KEYS + 1, KeyringProblem::TooMany));
     assert_eq!(
-        error(format!("{FULL}\n#\n{FULL}\n")),
+        error(format!("{SIGNING}\n#\n{SIGNING}\n")),
         at(3, KeyringProblem::Twice(1))
     );
 }
 
 #[test]
-fn a_reader_key_of_any_other_length_is_refused() {
-    let line = Key::random().reader_line();
+fn a_verify_only_key_of_any_other_length_is_refused() {
+    let line = Key::random().verify_only_line();
     let bytes = STANDARD
-        .decode(line.strip_prefix(KeyKind::Reader.prefix()).unwrap())
+        .decode(line.strip_prefix(KeyKind::VerifyOnly.prefix()).unwrap())
         .unwrap();
     for length in (0..130).filter(|length| *length != 64) {
         let encoded: Vec<u8> = bytes.iter().cycle().take(length).copied().collect();
         let problem =
-            error(KeyKind::Reader.prefix().to_owned() + &STANDARD.encode(encoded)).problem;
+            error(KeyKind::VerifyOnly.prefix().to_owned() + &STANDARD.encode(encoded)).problem;
         assert_eq!(
             problem,
             KeyringProblem::Length {
-                kind: KeyKind::Reader,
+                kind: KeyKind::VerifyOnly,
                 bytes: length
             }
         );
@@ -209,27 +213,27 @@ fn a_reader_key_of_any_other_length_is_refused() {
 }
 
 #[test]
-fn full_and_reader_keys_in_one_file_are_refused() {
-    let (full, reader) = pair();
-    let (full_line, reader_line) = (full.keys()[0].line(), reader.keys()[1].line());
-    let mixed = error(format!("#\n{full_line}\n{reader_line}\n"));
+fn signing_and_verify_only_keys_in_one_file_are_refused() {
+    let (signing, verify_only) = pair();
+    let (signing_line, verify_only_line) = (signing.keys()[0].line(), verify_only.keys()[1].line());
+    let mixed = error(format!("#\n{signing_line}\n{verify_only_line}\n"));
     assert_eq!(
         mixed,
         at(
             3,
             KeyringProblem::Mixed {
-                found: KeyKind::Reader,
+                found: KeyKind::VerifyOnly,
                 first: 2
             }
         )
     );
-    let mixed = error(format!("{reader_line}\n{full_line}\n"));
+    let mixed = error(format!("{verify_only_line}\n{signing_line}\n"));
     assert_eq!(
         mixed,
         at(
             2,
             KeyringProblem::Mixed {
-                found: KeyKind::Full,
+                found: KeyKind::Signing,
                 first: 1
             }
         )
@@ -238,12 +242,12 @@ fn full_and_reader_keys_in_one_file_are_refused() {
 
 #[test]
 fn a_secret_that_anyone_can_guess_is_refused() {
-    let verifying = keyring(FULL).primary().verifying().to_bytes();
+    let verifying = keyring(SIGNING).primary().verifying().to_bytes();
     for byte in [0, 7, 255] {
-        let full = KeyKind::Full.prefix().to_owned() + &STANDARD.encode([byte; 32]);
-        assert_eq!(error(full), at(1, KeyringProblem::Weak));
+        let signing = KeyKind::Signing.prefix().to_owned() + &STANDARD.encode([byte; 32]);
+        assert_eq!(error(signing), at(1, KeyringProblem::Weak));
         assert_eq!(
-            error(reader_line([byte; 32], &verifying)),
+            error(verify_only_line([byte; 32], &verifying)),
             at(1, KeyringProblem::Weak)
         );
     }
@@ -251,7 +255,7 @@ fn a_secret_that_anyone_can_guess_is_refused() {
 
 #[test]
 fn a_weak_or_malformed_verifying_key_is_refused() {
-    let group = *keyring(FULL).primary().0.group;
+    let group = *keyring(SIGNING).primary().0.group;
     // Points of small order: the identity, and y = 0. No point of the curve has y = 2.
     let small = |y: u8| {
         let mut bytes = [0; 32];
@@ -260,7 +264,7 @@ fn a_weak_or_malformed_verifying_key_is_refused() {
     };
     for y in [1, 0, 2] {
         assert_eq!(
-            error(reader_line(group, &small(y))),
+            error(verify_only_line(group, &small(y))),
             at(1, KeyringProblem::VerifyingKey),
             "y = {y}"
         );
@@ -277,26 +281,26 @@ fn every_error_says_what_would_be_right() {
         ),
         (
             KeyringProblem::Length {
-                kind: KeyKind::Full,
+                kind: KeyKind::Signing,
                 bytes: 5,
             },
-            "full key of 5 bytes; expected 32 bytes in base64, as `prismesh key generate`",
+            "signing key of 5 bytes; expected 32 bytes in base64, as `prismesh key generate`",
         ),
         (
             KeyringProblem::Length {
-                kind: KeyKind::Reader,
+                kind: KeyKind::VerifyOnly,
                 bytes: 5,
             },
-            "expected 64 bytes in base64, as `prismesh key reader`",
+            "expected 64 bytes in base64, as `prismesh key verify-only`",
         ),
         (KeyringProblem::Weak, "prismesh key generate"),
-        (KeyringProblem::VerifyingKey, "prismesh key reader"),
+        (KeyringProblem::VerifyingKey, "prismesh key verify-only"),
         (
             KeyringProblem::Mixed {
-                found: KeyKind::Reader,
+                found: KeyKind::VerifyOnly,
                 first: 2,
             },
-            "a reader key, but line 2",
+            "a verify-only key, but line 2",
         ),
         (KeyringProblem::Twice(1), "line 1; remove one"),
         (KeyringProblem::TooMany, "more than 8 keys; remove old ones"),
@@ -313,19 +317,19 @@ fn every_error_says_what_would_be_right() {
 
 #[test]
 fn neither_debug_nor_an_error_shows_a_secret() {
-    let (full, reader) = pair();
-    let ids: Vec<String> = full
+    let (signing, verify_only) = pair();
+    let ids: Vec<String> = signing
         .key_ids()
         .iter()
         .map(|id| format!("Key({id})"))
         .collect();
     let shown = format!("Keyring {{ keys: [{}] }}", ids.join(", "));
-    assert_eq!(format!("{full:?}"), shown);
-    assert_eq!(format!("{reader:?}"), shown);
+    assert_eq!(format!("{signing:?}"), shown);
+    assert_eq!(format!("{verify_only:?}"), shown);
     assert!(
-        !error(format!("x{FULL}"))
+        !error(format!("x{SIGNING}"))
             .to_string()
-            .contains(&FULL[20..30])
+            .contains(&SIGNING[20..30])
     );
 }
 
@@ -361,7 +365,7 @@ fn line() -> impl Strategy<Value = Vec<u8>> {
             .prop_map(|(prefix, one, two)| (prefix.to_owned()
                 + &STANDARD.encode([one, two].concat()))
                 .into_bytes()),
-        any::<[u8; 32]>().prop_map(|secret| (KeyKind::Full.prefix().to_owned()
+        any::<[u8; 32]>().prop_map(|secret| (KeyKind::Signing.prefix().to_owned()
             + &STANDARD.encode(secret))
             .into_bytes()),
     ]
@@ -376,7 +380,7 @@ proptest! {
         let parsed = Keyring::parse(&file);
         if let Ok(parsed) = &parsed {
             prop_assert_eq!(&keyring(&parsed.to_text()), parsed);
-            prop_assert_eq!(keyring(&parsed.reader_text()).key_ids(), parsed.key_ids());
+            prop_assert_eq!(keyring(&parsed.verify_only_text()).key_ids(), parsed.key_ids());
         }
     }
 }

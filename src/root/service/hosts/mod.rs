@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use self::fallback::Fallback;
 use self::file::HostsFile;
 use super::inputs::Reloads;
-use super::pass::PASS_INTERVAL;
 use super::problems::{Problems, Topic};
+use super::reconcile::RECONCILE_INTERVAL;
 use crate::config::Host;
 use crate::root::user::Account;
 
@@ -55,7 +55,7 @@ async fn next_name(reloads: &mut Reloads, current: Option<&Option<String>>) -> O
                 return name;
             }
         }
-        reloads.changed().await.expect("the passes never end");
+        reloads.changed().await.expect("the reconciles never end");
     }
 }
 
@@ -75,7 +75,7 @@ async fn follow(
         problems.update(Topic::Hosts, &result);
 
         loop {
-            sleep(PASS_INTERVAL).await;
+            sleep(RECONCILE_INTERVAL).await;
             let is_due = fallback.as_ref().map_or(result.is_err(), Fallback::is_due);
             if is_due || file::version() != version {
                 break;

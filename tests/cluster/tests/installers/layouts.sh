@@ -136,7 +136,7 @@ pods_are_protected() {
 }
 
 only_pods_gain() {
-    refuses worker-1 'only pods can gain.*--pods'
+    refuses worker-1 'only pods benefit.*--pods'
     enable_nodes_with --pods
     pods_are_protected
 }
@@ -150,12 +150,12 @@ kubespray() {
     start_local_proxy 6443
     publish_for_kube_proxy 127.0.0.1:6443
     publish_cluster_info 10.88.0.11:6443
-    refuses cp-1 'only pods can gain'
+    refuses cp-1 'only pods benefit'
     only_pods_gain
     lacks '^redirect:' on worker-1 cat $state/agent.yaml
     # As with Cilium in place of kube-proxy.
     quietly kubectl -n kube-system delete configmap kube-proxy
-    fails_with 'only pods can gain' on worker-1 "set -o pipefail; prismesh enable --no-pods 2>&1 | tr -s ' \n' ' '"
+    fails_with 'only pods benefit' on worker-1 "set -o pipefail; prismesh enable --no-pods 2>&1 | tr -s ' \n' ' '"
 }
 
 # rancher NAME PORT_OF_THE_PROXY

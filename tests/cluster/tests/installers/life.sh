@@ -2,14 +2,14 @@
 # shellcheck disable=SC2154 # The script that sources this file sets the variables.
 
 lone-worker() {
-    step "A worker is the first node, and has no rights"
+    step "A worker is the first node, and has no RBAC permissions"
     kubeadm_layout
     enables worker-1 degraded
     outlasts_load_balancer worker-1
     step "One enable of an administrator completes it"
     enables cp-1 protected
     becomes worker-1 protected
-    within 60 has_keyring worker-1 reader
+    within 60 has_keyring worker-1 verify-only
     outlasts_load_balancer worker-1 cp-1
 }
 
@@ -48,7 +48,7 @@ flags() {
     prints '^unchanged:' on worker-1 prismesh enable
     # Without gossip, the worker's next probe would be minutes away.
     enables cp-1 protected
-    within 60 has_keyring worker-1 reader
+    within 60 has_keyring worker-1 verify-only
     pods_are_protected
     enables worker-1 degraded --no-pods --no-redirect
     enables worker-1 degraded
@@ -73,7 +73,7 @@ short-list() {
     done
 }
 
-# A reload makes a whole pass, and the restart a new connection to the API.
+# A reload makes a whole reconcile, and the restart a new connection to the API.
 is_still_a_member() {
     on worker-1 "systemctl restart prismesh-root; systemctl reload prismesh"
     becomes worker-1 "$@"

@@ -42,14 +42,14 @@ false-kubelets() {
 }
 
 roles() {
-    step "A listed address alone earns no full keyring"
+    step "A listed address alone earns no signing keyring"
     kubeadm_layout
     on cp-2 rm /etc/kubernetes/{admin.conf,pki/sa.key}
     quietly openssl pkey -in sa.key -pubout -out sa.pub
     refuses cp-1 'no private key' --service-account-key /shared/sa.pub
     enables cp-1 protected
     enables cp-2 protected
-    within 60 has_keyring cp-2 reader
+    within 60 has_keyring cp-2 verify-only
     step "A wrong signing key opens nothing, and replaces no key of the cluster"
     local before
     before=$(secret_data)
@@ -57,10 +57,10 @@ roles() {
     fails_with --service-account-key on cp-2 prismesh enable --admin-kubeconfig /shared/admin.conf
     becomes cp-2 degraded --service-account-key
     [[ $(secret_data) == "$before" ]]
-    diff <(keyring_of cp-1 | on cp-1 'cat >/run/keys; prismesh key reader /run/keys' | grep ^prismesh-) <(keyring_of cp-2)
-    step "With the signing key, the node gets the full keyring without another enable"
+    diff <(keyring_of cp-1 | on cp-1 'cat >/run/keys; prismesh key verify-only /run/keys' | grep ^prismesh-) <(keyring_of cp-2)
+    step "With the service-account key, the node gets the signing keyring without another enable"
     put cp-2 /etc/kubernetes/pki/sa.key <sa.key
-    within 60 has_keyring cp-2 full
+    within 60 has_keyring cp-2 signing
     becomes cp-2 protected
     outlasts_load_balancer cp-2
 }
@@ -72,7 +72,7 @@ answers() {
     prints "^$1\$" curl --silent --output /dev/null --write-out '%{http_code}' --cacert ca.crt --oauth2-bearer "$2" --request "$3" "https://$endpoint/$4"
 }
 
-rights() {
+rbac() {
     step "kubelets cannot write, bootstrap tokens cannot watch, and the probes' token reads no object"
     local secrets=api/v1/namespaces/kube-system/secrets token=abcdef.0123456789abcdef probe object method
     local watch="$secrets?watch=1&timeoutSeconds=1&fieldSelector=metadata.name=prismesh"

@@ -110,14 +110,14 @@ refusals() {
 }
 
 secret() {
-    step "The Secret does not reveal the full keyring, and a kubelet can only read it"
+    step "The Secret does not reveal the signing keyring, and a kubelet can only read it"
     local kubelet="kubectl --kubeconfig /etc/kubernetes/kubelet.conf -n kube-system" key
     on worker-1 "$kubelet get secret prismesh -o json" | jq -r '.data[] | @base64d' >secret
     keys() { keyring_of "$1" | grep -v '^#' | grep -oE '[A-Za-z0-9+/_-]{40,}' | sort -u; }
-    keys cp-1 >full-keys
-    keys worker-1 >reader-keys
-    grep -vxFf reader-keys full-keys >signing-keys
-    while read -r key; do grep -qF -- "$key" secret; done <reader-keys
+    keys cp-1 >control-plane-keys
+    keys worker-1 >worker-keys
+    grep -vxFf worker-keys control-plane-keys >signing-keys
+    while read -r key; do grep -qF -- "$key" secret; done <worker-keys
     exits_with 1 grep -Ff signing-keys secret
     fails_with Forbidden on worker-1 "$kubelet annotate secret prismesh written=true"
     fails_with Forbidden on worker-1 "$kubelet delete secret prismesh"
@@ -136,8 +136,8 @@ watch_of() {
         awk '/:6443 / { print $3 }' | grep .
 }
 
-at-rest() {
-    step "At rest for 70 s, each node keeps one connection, and makes no request"
+idle() {
+    step "While idle for 70 s, each node keeps one connection, and makes no request"
     local before
     requests() { secret_requests && for node in $protected; do watch_of "$node" || return; done; }
     within 90 requests

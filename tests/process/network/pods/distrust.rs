@@ -89,7 +89,7 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
 }
 
 #[test]
-fn with_the_rights_of_the_chart_the_service_reaches_each_new_agent() -> Result<()> {
+fn with_the_privileges_of_the_chart_the_service_reaches_each_new_agent() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(Network::Routed).await?;
         shell(&format!(

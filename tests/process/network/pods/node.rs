@@ -66,7 +66,7 @@ pub(super) struct Node {
     pub(super) settings: AgentBuilder,
     pub(super) etc: Etc,
     /// The agents of the first and the third apiserver, which gossip their readiness.
-    _core_members: Vec<Agent>,
+    _control_plane_members: Vec<Agent>,
 }
 
 impl Node {
@@ -126,18 +126,18 @@ impl Node {
             apiservers.push(start_apiserver(&env, index, address, cluster_ip.ip()).await?);
             settings = settings.flag("--service-endpoint", address.to_string());
         }
-        let mut core_members = Vec::new();
+        let mut control_plane_members = Vec::new();
         for (name, host, apiserver) in [("cp-1", 11, first), ("cp-3", 13, third)] {
-            let core = env.agent().node(name, host).gossip(env.keyring()).seed(11);
-            let core = (core.flag("--apiserver", apiserver.to_string()))
+            let control_plane = env.agent().node(name, host).gossip(env.keyring()).seed(11);
+            let control_plane = (control_plane.flag("--apiserver", apiserver.to_string()))
                 .flag("--local-apiserver", apiserver.to_string());
-            core_members.push(with_own_user(&env, core)?.start().await?);
+            control_plane_members.push(with_own_user(&env, control_plane)?.start().await?);
         }
         let etc = Etc::mount(env.dir())?;
         shell("mount -t tmpfs -o mode=755 none /var/lib; mkdir /etc/prismesh")?;
         Ok(Node {
             settings: with_own_user(&env, settings)?,
-            _core_members: core_members,
+            _control_plane_members: control_plane_members,
             env,
             network,
             apiservers,

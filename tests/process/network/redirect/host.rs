@@ -1,11 +1,11 @@
-//! The redirect on hosts with virtual addresses, or with an agent whose user has a common number.
+//! The redirect on hosts with VIPs, or with an agent whose user has a common number.
 
 use super::node::*;
 use crate::support::*;
 
 /// The node takes the load balancer's address in each of these ways, and gives it up again. A way is
 /// a command of `ip` with the word `add`.
-async fn check_virtual_address(address: &str, ways: &[&str]) -> Result<()> {
+async fn check_vip(address: &str, ways: &[&str]) -> Result<()> {
     let mut node = Node::new(address).await?;
     node.agent = node
         .agent
@@ -35,7 +35,7 @@ async fn check_virtual_address(address: &str, ways: &[&str]) -> Result<()> {
 
 #[test]
 fn a_virtual_ipv4_address_is_recognised_in_every_form() -> Result<()> {
-    in_namespace_as_root(check_virtual_address(
+    in_namespace_as_root(check_vip(
         "198.51.1.2:6443",
         &[
             "address add 198.51.1.2/24 dev servers",
@@ -47,7 +47,7 @@ fn a_virtual_ipv4_address_is_recognised_in_every_form() -> Result<()> {
 
 #[test]
 fn a_virtual_ipv6_address_is_recognised_in_every_form() -> Result<()> {
-    in_namespace_as_root(check_virtual_address(
+    in_namespace_as_root(check_vip(
         "[fd00:96::1]:6443",
         &[
             "address add fd00:96::1/64 dev servers nodad preferred_lft 0",
@@ -73,7 +73,7 @@ fn a_user_that_containers_may_have_gets_rules_and_a_warning() -> Result<()> {
 }
 
 #[test]
-fn a_settled_redirect_slows_the_probes_of_the_load_balancer() -> Result<()> {
+fn a_stable_redirect_slows_the_probes_of_the_load_balancer() -> Result<()> {
     in_namespace_as_root(async {
         let cluster = lab::cluster::Cluster::start(lab::cluster::ClusterConfig {
             control_planes: 1,

@@ -15,10 +15,10 @@ use crate::support::*;
 
 mod api;
 mod firewall;
-mod foreign;
 mod host;
 mod local_users;
 mod node;
+mod passthrough;
 mod resets;
 
 #[test]
@@ -73,10 +73,14 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
 
         // Without any path, the redirect lasts for as long as clients wait.
         node.apiserver.kill();
-        let rests =
+        let is_paused =
             async || (agent.notes().await).contains("no apiserver answers the agent directly");
         agent
-            .wait_until("the redirect rests", CLIENT_WAIT_TIMEOUT + TIMEOUT, rests)
+            .wait_until(
+                "the redirect pauses",
+                CLIENT_WAIT_TIMEOUT + TIMEOUT,
+                is_paused,
+            )
             .await?;
         agent.check_no_panic().await
     })
@@ -173,7 +177,7 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         service.kill();
         agent.process.suspend()?;
         shell("nft flush set ip prismesh active")?;
-        // The test stands in for the frozen agent. A report with a check follows the first pass.
+        // The test stands in for the frozen agent. A report with a check follows the first reconcile.
         let socket = fake_agent::FakeAgent::listen(&node.env, USER)?;
         let _service = node.start_service("second", USER, "").await?;
         socket.wait_for_report("subject").await?;
@@ -464,7 +468,7 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
             .flag("--listen", "127.0.0.1:7555")
             .flag("--steer-pods", "192.0.2.96:443");
         node.write_config()?;
-        // The service reports on pods only after the pass that has read the edit.
+        // The service reports on pods only after the reconcile that has read the edit.
         let has_edit = async || {
             first
                 .status()
@@ -473,8 +477,8 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
         };
         wait_until("the edit is applied", TIMEOUT, has_edit).await?;
         if shell("nft list ruleset")?.contains(":7555") {
-            // Only a redirect that has lapsed before, as on a busy machine, has nothing to lose.
-            ensure!(first.metric("prismesh_redirect_lapses_total").await? > 0.0);
+            // Only a redirect that has expired before, as on a busy machine, has nothing to lose.
+            ensure!(first.metric("prismesh_redirect_expiries_total").await? > 0.0);
         }
 
         first.stop().await?;

@@ -105,7 +105,7 @@ pub(super) async fn wait_for_path(address: &str, path: Path) -> Result<Duration>
         .with_context(|| shell("nft list sets").unwrap_or_default())
 }
 
-/// Repeats a check until it passes. On a busy machine the redirect can lapse at any moment, and is
+/// Repeats a check until it passes. On a busy machine the redirect can expire at any moment, and is
 /// then held down.
 pub(super) async fn eventually(mut check: impl AsyncFnMut() -> Result<()>) -> Result<()> {
     let mut result = Ok(());

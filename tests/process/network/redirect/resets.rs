@@ -1,4 +1,4 @@
-//! What flushes, firewalls and lapses do to established connections.
+//! What flushes, firewalls and expiries do to established connections.
 
 use std::io::{self, ErrorKind};
 
@@ -133,7 +133,7 @@ fn a_new_firewall_rule_ends_only_the_connections_that_it_blocks() -> Result<()> 
                 "nft 'table ip firewall { chain input {
                     type filter hook input priority 0; ct state new tcp dport 7445 drop; }; }'",
             )?;
-            // This dial meets the firewall before the redirect has lapsed.
+            // This dial meets the firewall before the redirect has expired.
             ensure!(connect(LOAD_BALANCER).await?.0 == Path::Direct);
             host.agent.wait_for_note("heartbeats do not arrive").await?;
             ask(&mut connection).await?;
@@ -235,7 +235,7 @@ fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Resu
         direct.write_all(b"more").await?;
         io::Write::write_all(&mut server, b"e")?;
         timeout(allowed(TIMEOUT), direct.read_u8()).await??;
-        agent.wait_for_log(&["has lapsed"], TIMEOUT).await?;
+        agent.wait_for_log(&["has expired"], TIMEOUT).await?;
         agent.wait_for_note("of user 0 still bypass").await?;
 
         balancer.kill();
@@ -278,17 +278,17 @@ fn a_connection_that_another_rule_translates_is_named_and_not_reset() -> Result<
 }
 
 #[test]
-fn a_connection_that_missed_a_settled_redirect_is_reset() -> Result<()> {
+fn a_connection_that_missed_a_stable_redirect_is_reset() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         let (_, older) = connect(LOAD_BALANCER).await?;
         let _service = node.load().await?;
         let _agent = node.agent.start_ready(&[11]).await?;
-        // This reset shows that the redirect has settled.
+        // This reset shows that the redirect is stable.
         check_is_reset(older).await?;
         let socket = TcpSocket::new_v4()?;
         socket.bind("0.0.0.0:0".parse()?)?;
-        // This translation changes nothing, and leaves the same trace as a short lapse.
+        // This translation changes nothing, and leaves the same trace as a short expiry.
         shell(&format!(
             "nft 'table ip gap {{ chain output {{ type nat hook output priority -120;
                 ip daddr 192.0.2.10 tcp sport {} dnat to 192.0.2.10; }}; }}'",

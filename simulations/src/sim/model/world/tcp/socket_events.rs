@@ -63,13 +63,13 @@ impl Core {
         if it.finished {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let room = WINDOW.saturating_sub(conn.flows[end].buffered);
-        if room == 0 {
+        let capacity = WINDOW.saturating_sub(conn.flows[end].buffered);
+        if capacity == 0 {
             conn.flows[end].closed.get_or_insert(self.now);
             it.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let count = bytes.len().min(room);
+        let count = bytes.len().min(capacity);
         self.send(id, end, Piece::Data(bytes[..count].to_vec()));
         Poll::Ready(Ok(count))
     }

@@ -18,7 +18,7 @@ use crate::root::user::{Account, check_only_root_can_write};
 use crate::world::real;
 
 /// The longest time until an edit of a file is applied, or a removed table returns.
-pub(super) const PASS_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Brings the agent's files up to date.
 ///
@@ -92,7 +92,7 @@ pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membership 
         probe_token,
         secret: None,
         sealing_key: store::sealing_key(enrolment),
-        full_keyring: store::full_keyring(),
+        signing_keyring: store::signing_keyring(),
     }
 }
 

@@ -16,8 +16,8 @@ use crate::support::*;
 const ECHO_V4: &str = "192.0.2.20:6443";
 const ECHO_V6: &str = "[fd00:96::1]:6443";
 const REFUSING: &str = "192.0.2.21:6443";
-const OPEN: &str = "prismesh_foreign_connections";
-const DIALS: &str = "prismesh_foreign_dials_total";
+const OPEN: &str = "prismesh_passthrough_connections";
+const DIALS: &str = "prismesh_passthrough_dials_total";
 const REJECTIONS: &str = "prismesh_client_rejections_total";
 
 #[test]
@@ -50,7 +50,7 @@ fn another_site_at_the_address_gets_its_connections_unchanged() -> Result<()> {
 }
 
 #[test]
-fn foreign_connections_have_their_own_limit_and_survive_a_restart() -> Result<()> {
+fn passthrough_connections_have_their_own_limit_and_survive_a_restart() -> Result<()> {
     in_namespace_as_root(async {
         let (node, _dns) = node().await?;
         let _service = node.load().await?;
@@ -74,7 +74,7 @@ fn foreign_connections_have_their_own_limit_and_survive_a_restart() -> Result<()
         check_server_hello(&mut undecided).await?;
 
         wait_for_reset(ECHO_V4, &hello).await?;
-        ensure!(agent.metric_with(REJECTIONS, "foreign_limit").await? > 0.0);
+        ensure!(agent.metric_with(REJECTIONS, "passthrough_limit").await? > 0.0);
         wait_for_apiserver(ECHO_V4, "kubernetes").await?;
         for client in &mut clients {
             check_echo(client, b"more").await?;
@@ -103,7 +103,12 @@ fn a_client_of_one_apiservers_address_reaches_no_other_apiserver() -> Result<()>
 
         let unnamed = client_hello_for("192.0.2.20")?;
         wait_for_reset(REFUSING, &unnamed).await?;
-        ensure!(agent.metric_with(REJECTIONS, "foreign_unreachable").await? > 0.0);
+        ensure!(
+            agent
+                .metric_with(REJECTIONS, "passthrough_unreachable")
+                .await?
+                > 0.0
+        );
         pass_on(&agent, ECHO_V4, &unnamed).await?;
         // This address is only a load balancer's.
         wait_for_apiserver(ECHO_V6, "fd00:96::1").await?;

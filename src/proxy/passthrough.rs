@@ -19,7 +19,7 @@ pub(super) fn destination(shared: &ProxyState, client: &dyn Stream) -> Option<En
     client.original_destination().map(Endpoint::from)
 }
 
-/// Dials the destination of a foreign connection; [`None`] for a connection of this cluster. Sends
+/// Dials the destination of a passthrough connection; [`None`] for a connection of this cluster. Sends
 /// nothing, and is therefore cancel-safe.
 pub(super) async fn dial(
     shared: &ProxyState,
@@ -32,14 +32,14 @@ pub(super) async fn dial(
     if owner(shared, destination, addressee).await == Owner::Cluster || client.is_from_own_user() {
         return Ok(None);
     }
-    if !permit.mark_foreign() {
-        return Err(RejectReason::ForeignLimit);
+    if !permit.mark_passthrough() {
+        return Err(RejectReason::PassthroughLimit);
     }
     permit.protect();
-    shared.stats.count_foreign(destination, addressee);
+    shared.stats.count_passthrough(destination, addressee);
     match timeout(CLIENT_WAIT_TIMEOUT, shared.net.connect(destination.addr())).await {
         Ok(Ok(stream)) => Ok(Some(stream)),
-        Ok(Err(_)) | Err(_) => Err(RejectReason::ForeignUnreachable),
+        Ok(Err(_)) | Err(_) => Err(RejectReason::PassthroughUnreachable),
     }
 }
 
