@@ -27,11 +27,11 @@ pub(crate) struct ClusterView {
     /// By name. The load balancer comes last.
     pub apiservers: Vec<Apiserver>,
     /// Problems first.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ClusterFinding>,
     /// One for each node in a small cluster; otherwise the most common opinions.
     pub opinions: Vec<Opinion>,
     /// The latest first.
-    pub changes: Vec<Change>,
+    pub changes: Vec<StateChange>,
 }
 
 impl ClusterView {
@@ -50,7 +50,7 @@ impl ClusterView {
     /// Puts the problems first, and sets the verdict.
     pub(crate) fn judged(mut self) -> ClusterView {
         self.findings.sort_by_key(|finding| finding.kind);
-        self.all_right = !self.findings.iter().any(Finding::is_problem);
+        self.all_right = !self.findings.iter().any(ClusterFinding::is_problem);
         self.verdict = match self.all_right {
             true => "All right".to_owned(),
             false => "Needs attention".to_owned(),
@@ -65,7 +65,7 @@ impl ClusterView {
         match nodes {
             Some(nodes) if live < nodes => {
                 let text = format!("Live nodes: {live} instead of {nodes}");
-                self.findings.insert(0, Finding::problem(text));
+                self.findings.insert(0, ClusterFinding::problem(text));
             }
             Some(nodes) if live == nodes => {
                 for finding in &mut self.findings {
@@ -73,7 +73,7 @@ impl ClusterView {
                         finding.kind = FindingKind::Note;
                     }
                 }
-                if !self.findings.iter().any(Finding::is_problem) {
+                if !self.findings.iter().any(ClusterFinding::is_problem) {
                     self.summarise(self.ready_apiservers(), live);
                 }
             }
@@ -102,7 +102,7 @@ pub(crate) struct Apiserver {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Finding {
+pub(crate) struct ClusterFinding {
     pub kind: FindingKind,
     pub text: String,
     pub nodes: Nodes,
@@ -118,19 +118,19 @@ pub(crate) enum FindingKind {
     Note,
 }
 
-impl Finding {
-    pub(crate) fn problem(text: impl Into<String>) -> Finding {
-        Finding {
+impl ClusterFinding {
+    pub(crate) fn problem(text: impl Into<String>) -> ClusterFinding {
+        ClusterFinding {
             kind: FindingKind::Problem,
             text: text.into(),
             nodes: Nodes::default(),
         }
     }
 
-    pub(crate) fn absence(text: impl Into<String>) -> Finding {
-        Finding {
+    pub(crate) fn absence(text: impl Into<String>) -> ClusterFinding {
+        ClusterFinding {
             kind: FindingKind::Absence,
-            ..Finding::problem(text)
+            ..ClusterFinding::problem(text)
         }
     }
 
@@ -172,7 +172,7 @@ pub(crate) struct Opinion {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Change {
+pub(crate) struct StateChange {
     pub ago_s: f64,
     pub text: String,
     /// The place in [`ClusterView::apiservers`].

@@ -34,14 +34,14 @@ impl Rejections {
 }
 
 /// Dropping this value closes the connection.
-pub(super) struct Connection {
+pub(super) struct AdminConnection {
     pub(super) task: AbortOnDropHandle<()>,
     /// The task sets this when the request has arrived.
     pub(super) has_request: Arc<AtomicBool>,
 }
 
 /// Evicts a connection if the port is full, and counts that. `open` has the oldest connection first.
-pub(super) fn free_capacity(open: &mut Vec<Connection>, rejections: &Rejections) {
+pub(super) fn free_capacity(open: &mut Vec<AdminConnection>, rejections: &Rejections) {
     open.retain(|one| !one.task.is_finished());
     if open.len() < MAX_CONNECTIONS {
         return;

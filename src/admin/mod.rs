@@ -59,9 +59,9 @@ mod tests;
 use crate::support::metrics::{self, Metrics};
 pub(crate) use backend::{Backend, HEALTH_TIMEOUT, Unavailable};
 pub(crate) use connections::Rejections;
-use connections::{Connection, free_capacity};
+use connections::{AdminConnection, free_capacity};
 use quota::Quota;
-use server::{Answer, Server, method_not_allowed, respond, text};
+use server::{HttpResponse, Server, method_not_allowed, respond, text};
 pub(crate) use status::{PeerStatus, Status};
 
 /// The quota is renewed after this time, and so is the result for liveness checks beyond the quota.
@@ -139,9 +139,9 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
 }
 
 /// Serves a connection until its client closes it, it is evicted or its lifetime is over.
-fn serve_connection(stream: Box<dyn Stream>, server: Arc<Server>) -> Connection {
+fn serve_connection(stream: Box<dyn Stream>, server: Arc<Server>) -> AdminConnection {
     let has_request = Arc::new(AtomicBool::new(false));
-    Connection {
+    AdminConnection {
         has_request: has_request.clone(),
         task: AbortOnDropHandle::new(tokio::spawn(async move {
             let work = paced(serve_request(stream, &has_request, &server));
@@ -203,7 +203,7 @@ const PAGE: [PageFile; 3] = [
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
+async fn answer(request: Request<Incoming>, server: &Server) -> HttpResponse {
     let backend = &*server.backend;
     let path = request.uri().path();
     let has_data = matches!(path, "/metrics" | "/status" | "/cluster.json");
@@ -231,7 +231,7 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     answer.unwrap_or_else(|reason| check(Err(reason)))
 }
 
-fn page_file(&(_, content_type, content): &PageFile) -> Answer {
+fn page_file(&(_, content_type, content): &PageFile) -> HttpResponse {
     let mut answer = respond(StatusCode::OK, content_type, content);
     answer.headers_mut().extend([
         (
@@ -244,21 +244,21 @@ fn page_file(&(_, content_type, content): &PageFile) -> Answer {
 }
 
 /// The answer to a check: 200, or 503 with the reason.
-fn check(result: Result<(), Unavailable>) -> Answer {
+fn check(result: Result<(), Unavailable>) -> HttpResponse {
     match result {
         Ok(()) => text(StatusCode::OK, "ok\n"),
         Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
 }
 
-fn scrape(metrics: Metrics) -> Answer {
+fn scrape(metrics: Metrics) -> HttpResponse {
     match metrics.into_text() {
         Ok(page) => respond(StatusCode::OK, metrics::CONTENT_TYPE, page),
         Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
 }
 
-fn json(content: &impl Serialize) -> Answer {
+fn json(content: &impl Serialize) -> HttpResponse {
     match serde_json::to_vec_pretty(content) {
         Ok(encoded) => respond(StatusCode::OK, "application/json", encoded),
         Err(error) => text(

@@ -19,7 +19,7 @@ use crate::support::budget::Budget;
 
 const WRONG_HOST: &str = "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
 
-pub(super) type Answer = Response<Full<Bytes>>;
+pub(super) type HttpResponse = Response<Full<Bytes>>;
 
 /// What all connections share.
 pub(super) struct Server {
@@ -45,7 +45,7 @@ impl Server {
 
     /// The answer to a request whose `Host` does not name this agent; [`None`] for an acceptable
     /// `Host`.
-    pub(super) fn check_host(&self, request: &Request<Incoming>) -> Option<Answer> {
+    pub(super) fn check_host(&self, request: &Request<Incoming>) -> Option<HttpResponse> {
         if host::names_this_agent(request, self.address, &*self.backend) {
             return None;
         }
@@ -54,7 +54,7 @@ impl Server {
     }
 }
 
-pub(super) fn method_not_allowed(allowed: &'static str) -> Answer {
+pub(super) fn method_not_allowed(allowed: &'static str) -> HttpResponse {
     let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, format!("only {allowed}\n"));
     answer
         .headers_mut()
@@ -62,7 +62,7 @@ pub(super) fn method_not_allowed(allowed: &'static str) -> Answer {
     answer
 }
 
-pub(super) fn text(status: StatusCode, body: impl Into<Bytes>) -> Answer {
+pub(super) fn text(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
     respond(status, "text/plain; charset=utf-8", body)
 }
 
@@ -70,7 +70,7 @@ pub(super) fn respond(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Bytes>,
-) -> Answer {
+) -> HttpResponse {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = status;
     answer

@@ -36,7 +36,7 @@ type Question<T> = fn(oneshot::Sender<T>) -> Command;
 
 /// The addresses at which this agent listens, with the ports that were really bound.
 #[derive(Debug)]
-pub(super) struct Addresses {
+pub(super) struct BoundAddresses {
     pub(super) proxy: Vec<SocketAddr>,
     pub(super) admin: SocketAddr,
     pub(super) gossip: Option<SocketAddr>,
@@ -119,7 +119,7 @@ impl Conditions {
 
 /// Access to all parts of a running agent.
 pub(super) struct AdminBackend {
-    pub(super) addresses: Addresses,
+    pub(super) addresses: BoundAddresses,
     pub(super) world: World,
     pub(super) config: ArcSwap<Config>,
     pub(super) commands: mpsc::Sender<Command>,
@@ -159,7 +159,7 @@ impl AdminBackend {
 
     /// A sentence for each address that this machine does not have now.
     pub(super) fn missing_addresses(&self) -> impl Iterator<Item = String> {
-        let Addresses {
+        let BoundAddresses {
             proxy,
             admin,
             gossip,
@@ -299,7 +299,8 @@ impl admin::Backend for AdminBackend {
             // Gossip carries only levels. This node's reason is often that of the others too.
             if verdict.level != Level::Protected {
                 let text = format!("{} is {}", config.node, verdict.headline());
-                view.findings.push(admin::cluster::Finding::problem(text));
+                view.findings
+                    .push(admin::cluster::ClusterFinding::problem(text));
             }
             Ok(view.judged())
         })

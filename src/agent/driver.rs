@@ -56,7 +56,7 @@ pub(super) struct EngineStatus {
 }
 
 /// The queues from which the driver receives.
-pub(super) struct Inputs {
+pub(super) struct DriverQueues {
     /// The results of probes and pings.
     pub(super) checks: mpsc::Receiver<Event>,
     pub(super) news: watch::Receiver<News>,
@@ -70,7 +70,7 @@ pub(super) struct Driver {
     pub(super) world: World,
     pub(super) config: Arc<Config>,
     pub(super) own_listeners: OwnListeners,
-    pub(super) inputs: Inputs,
+    pub(super) inputs: DriverQueues,
     pub(super) pings: Pings,
     pub(super) routing: watch::Sender<Arc<Routing>>,
     pub(super) pod_orders: watch::Sender<PodOrders>,
@@ -159,7 +159,7 @@ impl Driver {
     pub(super) fn start_gossip(&mut self, socket: Arc<dyn DatagramSocket>, keyring: Keyring) {
         self.gossip.get_or_init(|| {
             let config = &self.config;
-            let settings = gossip::Settings {
+            let settings = gossip::GossipSettings {
                 cluster: config.cluster.clone(),
                 name: config.node.clone(),
                 apiservers: config.apiservers.clone(),

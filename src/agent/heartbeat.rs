@@ -4,7 +4,7 @@
 //! (`src/root/redirect/rules.rs`) redirect an address only for [`HEARTBEAT_EXPIRY`] after a *heartbeat*:
 //! a TCP connection from the agent's user to that address, which the kernel leads back to the agent's
 //! listener. The heartbeat takes the path of a client, so a firewall that would stop clients stops
-//! the heartbeat too. A [`Schedule`] decides when to send heartbeats.
+//! the heartbeat too. A [`HeartbeatSchedule`] decides when to send heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -27,7 +27,7 @@ use crate::admin::status::RedirectStatus;
 use crate::config::redirect::{HEARTBEAT_PORT, Redirect, STABLE_PORT};
 use crate::config::{Config, HostPort};
 use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
-use crate::engine::redirect::{RedirectState, Schedule, Situation};
+use crate::engine::redirect::{HeartbeatSchedule, RedirectState, Situation};
 use crate::names::Resolved;
 use crate::support::mutex::Mutex;
 use crate::world::address::covers;
@@ -84,7 +84,7 @@ impl Heartbeat {
         let has_crashed =
             self.is_used.load(Relaxed) && matches!(read().await, Ok(Ok(text)) if !text.is_empty());
         let mut marker = Some(marker);
-        let mut all: BTreeMap<Redirect, Schedule> = BTreeMap::new();
+        let mut all: BTreeMap<Redirect, HeartbeatSchedule> = BTreeMap::new();
         loop {
             let config = backend.config.load_full();
             self.is_used.fetch_or(config.redirect.is_some(), Relaxed);
@@ -100,7 +100,7 @@ impl Heartbeat {
                 all.retain(|redirect, _| redirects.contains(redirect));
                 for one in &redirects {
                     all.entry(*one)
-                        .or_insert(Schedule::new(one.address.into(), has_crashed));
+                        .or_insert(HeartbeatSchedule::new(one.address.into(), has_crashed));
                 }
                 self.state.lock().redirected = redirects.iter().map(|one| one.address).collect();
             }
@@ -142,7 +142,7 @@ impl Heartbeat {
         &self,
         backend: &AdminBackend,
         redirect: &Redirect,
-        schedule: &mut Schedule,
+        schedule: &mut HeartbeatSchedule,
     ) -> RedirectStatus {
         let (now, before) = (backend.world.clock.now(), schedule.state());
         let routing = backend.routing.borrow().clone();

@@ -54,9 +54,9 @@ mod tests;
 mod timeline;
 mod verdict;
 
-use backend::{Addresses, AdminBackend, Conditions, WaitingFor, role};
+use backend::{AdminBackend, BoundAddresses, Conditions, WaitingFor, role};
 use counters::Counters;
-use driver::{Command, Driver, Inputs};
+use driver::{Command, Driver, DriverQueues};
 use learnt::Learnt;
 use own_listeners::{BoundListener, OwnListeners};
 use pings::Pings;
@@ -126,7 +126,7 @@ impl Agent {
         let (checks_in, checks) = mpsc::channel(QUEUE_CAPACITY);
         let (resolved_hosts, targets) = watch::channel(hosts_to_resolve(&config));
         let names = Names::start(world.resolver.clone(), targets);
-        let inputs = Inputs {
+        let inputs = DriverQueues {
             checks,
             news: news.subscribe(),
             proxy_events,
@@ -339,9 +339,9 @@ fn addresses(
     config: &Config,
     sockets: &Sockets,
     listeners: &[BoundListener],
-) -> std::io::Result<Addresses> {
+) -> std::io::Result<BoundAddresses> {
     let admin = sockets.admin.as_ref();
-    Ok(Addresses {
+    Ok(BoundAddresses {
         proxy: listeners.iter().map(|listener| listener.addr).collect(),
         admin: admin.map_or(Ok(config.admin.addr), |admin| admin.local_addr())?,
         gossip: sockets
@@ -352,7 +352,7 @@ fn addresses(
     })
 }
 
-fn log_start(config: &Config, addresses: &Addresses) {
+fn log_start(config: &Config, addresses: &BoundAddresses) {
     info!(
         node = %config.node, role = role(config).as_str(), cluster = %config.cluster,
         listen = crate::support::text::list(&addresses.proxy), admin = %addresses.admin, gossip = addresses.gossip.map(tracing::field::display),

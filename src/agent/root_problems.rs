@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::status::PodStatus;
 use crate::config::Config;
-use crate::engine::verdict::{Check, Finding, Paths};
+use crate::engine::verdict::{Finding, LastPathCheck, Paths};
 use crate::support::metrics::{Kind, Metrics};
 use crate::world::real::uptime;
 
@@ -95,19 +95,19 @@ impl PathCheck {
 
 impl RootReport {
     /// What the report proves now, for an agent with this configuration.
-    pub(super) fn check_for(&self, config: &Config) -> Check {
+    pub(super) fn check_for(&self, config: &Config) -> LastPathCheck {
         if !has_root_service(config) {
-            Check::NotNeeded
+            LastPathCheck::NotNeeded
         } else if let Some(check) = &self.check
             && check.subject == subject(config)
             && let Some(age) = uptime().and_then(|now| now.checked_sub(check.at))
         {
-            Check::Made {
+            LastPathCheck::Made {
                 age,
                 paths: check.paths.clone(),
             }
         } else {
-            Check::Missing
+            LastPathCheck::Missing
         }
     }
 }

@@ -53,7 +53,7 @@ enum CliCommand {
     /// node measures, and PEER RTT the median that other nodes report. CONNS counts this node's
     /// connections. REASON says what is wrong with an endpoint. Exits with 1 if the node is
     /// unprotected.
-    Status(status::Status),
+    Status(status::StatusCommand),
     /// Show the other nodes.
     ///
     /// The agent of a control-plane node knows all nodes. That of a worker knows the control-plane
@@ -74,7 +74,7 @@ enum CliCommand {
     Bundle(Box<bundle::Bundle>),
     /// Make, show and rotate the keys of gossip.
     #[command(subcommand)]
-    Key(keys::Key),
+    Key(keys::KeyCommand),
     /// Run the root service, which writes the agent's files and loads the rules of the redirect.
     ///
     /// The unit prismesh-root and the Helm chart run this command. It makes

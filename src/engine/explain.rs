@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, ResetReason};
 use super::monitor::Monitor;
-use super::selection::{Distance, Locality, Path, Score};
+use super::selection::{Distance, Locality, Score, UpstreamPath};
 use super::{Endpoint, Source};
 
 /// An endpoint as `/status` shows it.
@@ -193,8 +193,8 @@ impl Display for Score {
         };
         let path = match (self.locality, self.path) {
             (Locality::Local, _) => "on this machine",
-            (_, Path::Direct) => "direct",
-            (_, Path::LoadBalancer) => "through the load balancer",
+            (_, UpstreamPath::Direct) => "direct",
+            (_, UpstreamPath::LoadBalancer) => "through the load balancer",
         };
         let distance = match self.distance {
             Distance::Near => "in the latency band of the nearest",

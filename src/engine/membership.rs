@@ -16,7 +16,7 @@ use super::{Endpoint, Source};
 
 /// All that decides which endpoints there are.
 #[derive(Debug, Default)]
-pub(super) struct Inputs {
+pub(super) struct EndpointInputs {
     pub(super) configuration: Configuration,
     /// The addresses at which other nodes reach this node's own apiserver.
     pub(super) advertised: Vec<Endpoint>,
@@ -29,7 +29,7 @@ pub(super) struct Inputs {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Membership {
+pub(super) struct EndpointSet {
     pub(super) entries: BTreeMap<Endpoint, Entry>,
     /// The addresses that a source names in vain.
     pub(super) left_out: BTreeMap<Endpoint, (Source, LeftOut)>,
@@ -65,9 +65,9 @@ impl Entry {
     }
 }
 
-impl Inputs {
-    pub(super) fn membership(&self) -> Membership {
-        let mut membership = Membership::default();
+impl EndpointInputs {
+    pub(super) fn membership(&self) -> EndpointSet {
+        let mut membership = EndpointSet::default();
         for one in &self.configuration.endpoints {
             if let Some(entry) = self.add(&mut membership, one.endpoint, one.source) {
                 entry.server_name = entry.server_name.take().or(one.server_name.clone());
@@ -96,11 +96,11 @@ impl Inputs {
 
     fn add<'m>(
         &self,
-        membership: &'m mut Membership,
+        membership: &'m mut EndpointSet,
         endpoint: Endpoint,
         source: Source,
     ) -> Option<&'m mut Entry> {
-        let Membership { entries, left_out } = membership;
+        let EndpointSet { entries, left_out } = membership;
         let networks = &self.configuration.allowed_networks;
         let is_allowed = networks.is_empty()
             || networks

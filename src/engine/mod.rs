@@ -52,11 +52,11 @@ pub(crate) use time::Tick;
 
 use detector::{Evidence, History, Interval, ResetReason};
 use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
-use membership::{Entry, Inputs};
+use membership::{EndpointInputs, Entry};
 use monitor::{Context, Monitor};
 use moves::Moves;
-use pinger::Schedule;
-use publishing::Publisher;
+use pinger::PingSchedule;
+use publishing::HealthPublisher;
 
 /// After a start, clients wait this long for an apiserver before they get the load balancer. All clients
 /// of the node connect at that moment, and their connections last for days.
@@ -84,18 +84,18 @@ pub struct Engine {
     settings: EngineSettings,
     /// The time of the last event.
     now: Moment,
-    inputs: Inputs,
+    inputs: EndpointInputs,
     monitors: BTreeMap<Endpoint, Monitor>,
     left_out: BTreeMap<Endpoint, (Source, LeftOut)>,
     /// The median round trips that peers report.
     peer_rtts: BTreeMap<EndpointTag, Duration>,
-    schedule: Schedule,
+    schedule: PingSchedule,
     routing: Routing,
     /// Since when all endpoints have been down.
     outage_began: Option<Moment>,
     pod_orders: PodOrders,
     moves: Moves,
-    publisher: Publisher,
+    publisher: HealthPublisher,
     /// The effects of the current event. Empty between two calls of [`Engine::handle`].
     effects: Vec<Effect>,
 }
@@ -105,19 +105,19 @@ impl Engine {
     pub fn new(settings: EngineSettings) -> Engine {
         Engine {
             now: Moment::START,
-            inputs: Inputs {
+            inputs: EndpointInputs {
                 advertised: settings.advertised.clone(),
-                ..Inputs::default()
+                ..EndpointInputs::default()
             },
             monitors: BTreeMap::new(),
             left_out: BTreeMap::new(),
             peer_rtts: BTreeMap::new(),
-            schedule: Schedule::new(settings.tick),
+            schedule: PingSchedule::new(settings.tick),
             routing: Routing::default(),
             outage_began: None,
             pod_orders: PodOrders::default(),
             moves: Moves::new(settings.seed),
-            publisher: Publisher::default(),
+            publisher: HealthPublisher::default(),
             effects: Vec::new(),
             settings,
         }
@@ -218,7 +218,7 @@ impl Engine {
     }
 
     /// Changes the inputs of the membership, and makes the monitors follow.
-    fn change(&mut self, change: impl FnOnce(&mut Inputs)) {
+    fn change(&mut self, change: impl FnOnce(&mut EndpointInputs)) {
         change(&mut self.inputs);
         let membership = self.inputs.membership();
         for monitor in self.monitors.values_mut() {

@@ -26,7 +26,7 @@ use super::latency::Latency;
 use super::membership::Entry;
 use super::pinger::{OVERLOAD_INTERVALS, Pinger};
 use super::readiness::Readiness;
-use super::selection::{Candidate, Distance, Locality, Path, Score};
+use super::selection::{Candidate, Distance, Locality, Score, UpstreamPath};
 use super::{Endpoint, EndpointTag, Moment};
 
 const MAX_HANDSHAKE_BURST: u32 = 5;
@@ -69,7 +69,7 @@ pub(super) struct Monitor {
     pub(super) latency: Latency,
     /// [`None`] before the first handshake.
     pub(super) certificate: Option<Certificate>,
-    pub(super) failure: Option<Failure>,
+    pub(super) failure: Option<FailureStreak>,
     /// The eviction that is in force.
     pub(super) eviction: Option<Eviction>,
     /// The state in the last notice.
@@ -89,7 +89,7 @@ pub(super) struct Monitor {
 
 /// Consecutive new connections that have failed.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct FailureStreak {
     /// How the last connection failed.
     pub(super) outcome: ProbeOutcome,
     /// Errors of this node itself do not count.
@@ -235,7 +235,7 @@ impl Monitor {
                 state,
                 is_readiness_unknown,
                 is_silent: has_timed_out || self.pinger.history.unanswered() > 0,
-                path: Path::of(&self.entry.sources),
+                path: UpstreamPath::of(&self.entry.sources),
                 is_slow: self.is_slow(),
                 locality: if self.entry.is_local() {
                     Locality::Local
@@ -484,7 +484,7 @@ impl Monitor {
 
         let first = self.failure.as_ref().map_or(now, |failure| failure.first);
         let longest = (now.since(first) / 2).clamp(RETRY_DELAY, MAX_RETRY_DELAY);
-        self.failure = Some(Failure {
+        self.failure = Some(FailureStreak {
             count: (self.failures()).saturating_add(u32::from(!matches!(outcome, LocalError(_)))),
             outcome,
             first,

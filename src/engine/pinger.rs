@@ -12,7 +12,7 @@
 //! - One ping a second measures packet loss too slowly. After a retransmitted ping was answered, all
 //!   apiservers get four pings in each of the next five intervals.
 //!
-//! Time is counted in the [steps](Schedule) that the agent has run, and is not read from a clock. A
+//! Time is counted in the [steps](PingSchedule) that the agent has run, and is not read from a clock. A
 //! pause of this node therefore makes no ping late.
 
 use std::time::Duration;
@@ -42,7 +42,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(7);
 
 /// The steps of the intervals, which all endpoints share.
 #[derive(Debug)]
-pub(super) struct Schedule {
+pub(super) struct PingSchedule {
     tick: Tick,
     /// The number of the next step. Step 0 opens an interval.
     step: u32,
@@ -67,9 +67,9 @@ impl Step {
     }
 }
 
-impl Schedule {
-    pub(super) fn new(tick: Tick) -> Schedule {
-        Schedule {
+impl PingSchedule {
+    pub(super) fn new(tick: Tick) -> PingSchedule {
+        PingSchedule {
             tick,
             step: 0,
             due: tick.next(Moment::START, PING_INTERVAL),

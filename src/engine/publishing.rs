@@ -20,7 +20,7 @@ const NUMBERS_INTERVAL: Duration = Duration::from_secs(10);
 const CHANGE_FACTOR: f64 = 1.5;
 
 #[derive(Debug, Default)]
-pub(super) struct Publisher {
+pub(super) struct HealthPublisher {
     published: LocalHealth,
     /// From when a changed status may be published.
     status_due: Moment,
@@ -28,7 +28,7 @@ pub(super) struct Publisher {
     numbers_due: Moment,
 }
 
-impl Publisher {
+impl HealthPublisher {
     /// What has to be published now, if anything.
     pub(super) fn update(
         &mut self,

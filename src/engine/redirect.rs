@@ -55,7 +55,7 @@ pub(crate) struct Situation<'a> {
 }
 
 /// The schedule of the heartbeats for one redirected address.
-pub(crate) struct Schedule {
+pub(crate) struct HeartbeatSchedule {
     /// The redirected address.
     load_balancer: Endpoint,
     state: RedirectState,
@@ -75,10 +75,10 @@ pub(crate) struct Schedule {
     apiserver_answered: Option<Moment>,
 }
 
-impl Schedule {
+impl HeartbeatSchedule {
     /// `has_crashed` says that the previous agent did not end in an orderly way.
-    pub(crate) fn new(load_balancer: Endpoint, has_crashed: bool) -> Schedule {
-        Schedule {
+    pub(crate) fn new(load_balancer: Endpoint, has_crashed: bool) -> HeartbeatSchedule {
+        HeartbeatSchedule {
             load_balancer,
             held_since: has_crashed.then_some(Moment::START),
             // The clients of an agent in a crash loop would break with each next agent.

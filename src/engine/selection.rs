@@ -115,9 +115,9 @@ impl Upstream {
     /// How often the proxy may redial this upstream for one client after a refusal or a close. An
     /// apiserver would fail again, but a load balancer may choose another apiserver.
     pub(crate) fn max_redials(&self) -> u32 {
-        match Path::of(&self.sources) {
-            Path::Direct => 0,
-            Path::LoadBalancer => policy::MAX_LOAD_BALANCER_REDIALS,
+        match UpstreamPath::of(&self.sources) {
+            UpstreamPath::Direct => 0,
+            UpstreamPath::LoadBalancer => policy::MAX_LOAD_BALANCER_REDIALS,
         }
     }
 
@@ -150,7 +150,7 @@ pub struct Score {
     pub(super) state: HealthState,
     pub(super) is_readiness_unknown: bool,
     pub(super) is_silent: bool,
-    pub(super) path: Path,
+    pub(super) path: UpstreamPath,
     pub(super) is_slow: bool,
     pub(super) locality: Locality,
     pub(super) distance: Distance,
@@ -163,19 +163,19 @@ pub(crate) enum Locality {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Path {
+pub(crate) enum UpstreamPath {
     Direct,
     LoadBalancer,
 }
 
 pub(super) fn is_load_balancer(sources: &[Source]) -> bool {
-    Path::of(sources) == Path::LoadBalancer
+    UpstreamPath::of(sources) == UpstreamPath::LoadBalancer
 }
 
-impl Path {
+impl UpstreamPath {
     /// The load balancer is the path only to an endpoint that no other source names as an
     /// apiserver.
-    pub(super) fn of(sources: &[Source]) -> Path {
+    pub(super) fn of(sources: &[Source]) -> UpstreamPath {
         let is_direct = |source: &Source| {
             matches!(
                 source,
@@ -189,9 +189,9 @@ impl Path {
         let is_load_balancer =
             sources.contains(&Source::LoadBalancer) && !sources.iter().any(is_direct);
         if is_load_balancer {
-            Path::LoadBalancer
+            UpstreamPath::LoadBalancer
         } else {
-            Path::Direct
+            UpstreamPath::Direct
         }
     }
 }
@@ -346,7 +346,7 @@ mod tests {
                 state: HealthState::Ready,
                 is_readiness_unknown: false,
                 is_silent: false,
-                path: Path::Direct,
+                path: UpstreamPath::Direct,
                 is_slow: false,
                 locality: Locality::Remote,
                 distance: Distance::Unmeasured,
@@ -428,7 +428,7 @@ mod tests {
         let mut local = candidate(1, Some(5.0));
         local.class.locality = Locality::Local;
         let mut load_balancer = candidate(2, Some(0.1));
-        load_balancer.class.path = Path::LoadBalancer;
+        load_balancer.class.path = UpstreamPath::LoadBalancer;
         let mut down = candidate(4, Some(0.1));
         down.class.state = HealthState::Down;
         let (routing, _) = rank(&[down, load_balancer, candidate(3, Some(90.0)), local]);

@@ -24,15 +24,15 @@ const RESETS_PER_ABORT: u32 = 2;
 pub(crate) type Inode = u32;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Client {
+pub(crate) struct ClientSocket {
     /// The owner of the socket.
     pub(crate) user: u32,
-    pub(crate) path: Path,
+    pub(crate) path: ClientPath,
 }
 
 /// Where a client's connection leads.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Path {
+pub(crate) enum ClientPath {
     /// Both ends of the connection exist.
     Agent { client: End, agent: End },
     /// The connection was redirected, and the agent's end is gone.
@@ -81,7 +81,7 @@ pub(crate) enum Phase {
 pub(crate) struct Scan {
     pub(crate) phase: Phase,
     /// The sockets of all users but the agent's.
-    pub(crate) clients: BTreeMap<Inode, Client>,
+    pub(crate) clients: BTreeMap<Inode, ClientSocket>,
     /// The sockets whose SYN was redirected, and has no answer yet.
     pub(crate) dials: Vec<Inode>,
 }
@@ -198,7 +198,7 @@ impl Sweep {
         }
 
         let mut connections = BTreeMap::new();
-        for (&inode, &Client { path, .. }) in &scan.clients {
+        for (&inode, &ClientSocket { path, .. }) in &scan.clients {
             let known = self.connections.get(&inode);
             let before = known.map(|known| known.state);
             let mut state = self.state_of(scan, path, before);
@@ -206,7 +206,7 @@ impl Sweep {
             // the scans have not seen.
             if scan.phase == Phase::Stable
                 && state == State::Unredirectable
-                && matches!(path, Path::Direct)
+                && matches!(path, ClientPath::Direct)
                 && self.retries.allow(now)
             {
                 state = State::Bypassing;
@@ -214,7 +214,7 @@ impl Sweep {
             let attempts = known.map_or(0, |known| known.attempts);
             connections.insert(inode, Connection { state, attempts });
             // A dial can outlast the hold-down. Its state remembers that it began during the expiry.
-            if matches!(path, Path::Dialling) {
+            if matches!(path, ClientPath::Dialling) {
                 continue;
             }
             let is_confirmed = before == Some(state);
@@ -267,22 +267,22 @@ impl Sweep {
         later
     }
 
-    fn state_of(&self, scan: &Scan, path: Path, before: Option<State>) -> State {
+    fn state_of(&self, scan: &Scan, path: ClientPath, before: Option<State>) -> State {
         let has_worked_throughout =
             scan.phase == Phase::Stable && self.phase == Phase::Stable && !self.was_repaired;
         match (path, before) {
-            (Path::Agent { client, agent }, _)
+            (ClientPath::Agent { client, agent }, _)
                 if client.cannot_reach(agent) || agent.cannot_reach(client) =>
             {
                 State::Lost
             }
-            (Path::Agent { .. }, _) => State::Served,
-            (Path::Nowhere, _) | (_, Some(State::Served | State::Lost)) => State::Lost,
-            (Path::Elsewhere, _) => State::Unredirectable,
+            (ClientPath::Agent { .. }, _) => State::Served,
+            (ClientPath::Nowhere, _) | (_, Some(State::Served | State::Lost)) => State::Lost,
+            (ClientPath::Elsewhere, _) => State::Unredirectable,
             (_, Some(state)) => state,
             // A flush of both the rules and conntrack leaves no trace of a new redirected connection.
             // If it is a direct connection instead, its reset only comes early.
-            (Path::Untracked, None) if self.was_repaired && self.phase != Phase::Inactive => {
+            (ClientPath::Untracked, None) if self.was_repaired && self.phase != Phase::Inactive => {
                 State::Lost
             }
             (_, None) if has_worked_throughout => State::Unredirectable,
@@ -316,24 +316,24 @@ mod tests {
             node
         }
 
-        fn sees(&mut self, paths: &[Path]) -> Orders {
-            self.sees_clients(paths.iter().map(|&path| Client { user: 0, path }))
+        fn sees(&mut self, paths: &[ClientPath]) -> Orders {
+            self.sees_clients(paths.iter().map(|&path| ClientSocket { user: 0, path }))
         }
 
-        fn sees_clients(&mut self, clients: impl Iterator<Item = Client>) -> Orders {
+        fn sees_clients(&mut self, clients: impl Iterator<Item = ClientSocket>) -> Orders {
             self.now += Duration::from_secs(2);
             self.scan.clients = (0..).zip(clients).collect();
             self.sweep.handle_scan(self.now, &self.scan)
         }
 
-        fn sees_twice(&mut self, paths: &[Path]) -> Orders {
+        fn sees_twice(&mut self, paths: &[ClientPath]) -> Orders {
             self.sees(paths);
             self.sees(paths)
         }
     }
 
-    fn served() -> Path {
-        Path::Agent {
+    fn served() -> ClientPath {
+        ClientPath::Agent {
             client: End::default(),
             agent: End::default(),
         }
@@ -342,7 +342,10 @@ mod tests {
     #[test]
     fn an_idle_node_scans_twice_a_minute_and_at_once_after_an_expiry() {
         // The holder of a VIP has no active redirect.
-        for (phase, path) in [(Phase::Stable, served()), (Phase::Inactive, Path::Direct)] {
+        for (phase, path) in [
+            (Phase::Stable, served()),
+            (Phase::Inactive, ClientPath::Direct),
+        ] {
             let mut node = Node::new();
             node.scan.phase = phase;
             node.sees(&[path]);
@@ -363,7 +366,11 @@ mod tests {
 
     #[test]
     fn a_connection_is_lost_only_if_two_scans_in_a_row_say_so() {
-        for path in [Path::Nowhere, Path::Untracked, Path::Direct] {
+        for path in [
+            ClientPath::Nowhere,
+            ClientPath::Untracked,
+            ClientPath::Direct,
+        ] {
             let mut node = Node::new();
             for path in [served(), path, served(), path] {
                 assert!(node.sees(&[path]).reset_lost.is_empty());
@@ -408,7 +415,7 @@ mod tests {
                 },
             ),
         ]
-        .map(|(client, agent)| Path::Agent { client, agent });
+        .map(|(client, agent)| ClientPath::Agent { client, agent });
         let mut node = Node::new();
         assert_eq!(node.sees_twice(&paths).reset_lost, [0, 1, 2]);
     }
@@ -426,21 +433,21 @@ mod tests {
     fn a_dial_that_outlasts_the_hold_down_is_reset_once_it_connects() {
         let mut node = Node::new();
         node.scan.phase = Phase::Active;
-        node.sees(&[Path::Dialling]);
+        node.sees(&[ClientPath::Dialling]);
         node.scan.phase = Phase::Stable;
         assert!(
-            node.sees_twice(&[Path::Dialling])
+            node.sees_twice(&[ClientPath::Dialling])
                 .reset_bypassing
                 .is_empty()
         );
-        assert_eq!(node.sees(&[Path::Direct]).reset_bypassing, [0]);
+        assert_eq!(node.sees(&[ClientPath::Direct]).reset_bypassing, [0]);
     }
 
     #[test]
     fn bypassing_connections_wait_for_the_hold_down_and_their_turn() {
         let mut node = Node::new();
         node.scan.phase = Phase::Active;
-        let paths = [Path::Direct, Path::Untracked].repeat(MAX_BYPASS_RESETS);
+        let paths = [ClientPath::Direct, ClientPath::Untracked].repeat(MAX_BYPASS_RESETS);
         assert_eq!(node.sees_twice(&paths).waiting.len(), paths.len());
         node.scan.phase = Phase::Stable;
         let orders = node.sees(&paths);
@@ -452,9 +459,9 @@ mod tests {
     fn the_connections_of_root_are_reset_first() {
         let mut node = Node::new();
         let users = [vec![1000; 500], vec![1001, 0]].concat();
-        let clients = users.iter().map(|&user| Client {
+        let clients = users.iter().map(|&user| ClientSocket {
             user,
-            path: Path::Nowhere,
+            path: ClientPath::Nowhere,
         });
         node.sees_clients(clients.clone());
         assert_eq!(node.sees_clients(clients).reset_lost[0], 501);
@@ -463,7 +470,7 @@ mod tests {
     #[test]
     fn sockets_that_outlast_their_resets_do_not_hold_up_the_others() {
         let mut node = Node::new();
-        let paths = [Path::Nowhere].repeat(MAX_LOST_RESETS + 1);
+        let paths = [ClientPath::Nowhere].repeat(MAX_LOST_RESETS + 1);
         let last = Inode::try_from(MAX_LOST_RESETS).unwrap();
         assert!(!node.sees_twice(&paths).reset_lost.contains(&last));
         assert!(!node.sweep.may_abort(0));
@@ -478,7 +485,7 @@ mod tests {
         node.now += Duration::from_secs(600);
         let mut scans = 0;
         while !node.sweep.is_overdue() {
-            node.sees(&[Path::Direct]);
+            node.sees(&[ClientPath::Direct]);
             scans += 1;
             node.scan.phase = if scans % 10 == 0 {
                 Phase::Inactive
@@ -489,7 +496,7 @@ mod tests {
         }
         assert!(scans > 30);
         node.scan.phase = Phase::Stable;
-        node.sees(&[Path::Direct]);
+        node.sees(&[ClientPath::Direct]);
         assert!(!node.sweep.is_overdue());
     }
 
@@ -499,7 +506,7 @@ mod tests {
         let mut resets = Vec::new();
         while node.now < Moment::START + Duration::from_secs(3_600) {
             // Each successor misses the redirect too.
-            if !node.sees(&[Path::Direct]).reset_bypassing.is_empty() {
+            if !node.sees(&[ClientPath::Direct]).reset_bypassing.is_empty() {
                 resets.push(node.now.since(Moment::START).as_secs());
                 node.sees(&[]);
             }
@@ -510,13 +517,13 @@ mod tests {
         for pause in [3_600, 30] {
             node.sees(&[]);
             node.now += Duration::from_secs(pause);
-            assert_eq!(node.sees_twice(&[Path::Direct]).reset_bypassing, [0]);
+            assert_eq!(node.sees_twice(&[ClientPath::Direct]).reset_bypassing, [0]);
         }
     }
 
     #[test]
     fn a_connection_that_another_rule_keeps_from_the_agent_is_only_named() {
-        let paths = [Path::Untracked, Path::Elsewhere];
+        let paths = [ClientPath::Untracked, ClientPath::Elsewhere];
         assert_eq!(Node::new().sees_twice(&paths).unredirectable, [0, 1]);
 
         // A slow reconcile is no reason to reset them.
@@ -530,7 +537,7 @@ mod tests {
         let mut node = Node::new();
         node.scan = Scan::default();
         node.sweep.handle_repair();
-        let orders = node.sees_twice(&[Path::Untracked, Path::Direct]);
+        let orders = node.sees_twice(&[ClientPath::Untracked, ClientPath::Direct]);
         assert_eq!((orders.reset_lost, orders.waiting), (vec![0], vec![1]));
     }
 }

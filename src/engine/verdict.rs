@@ -167,7 +167,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) findings: Vec<Finding>,
     pub(crate) endpoints: &'a [Explanation],
     pub(crate) paths: Paths,
-    pub(crate) check: Check,
+    pub(crate) check: LastPathCheck,
     /// An address of the cluster's endpoint that this node has itself, such as a VIP.
     pub(crate) held_address: Option<SocketAddr>,
     /// Why gossip does not work although it is configured. [`judge`] decides the level.
@@ -208,7 +208,7 @@ impl Paths {
 
 /// The root service's last check of the clients' path.
 #[derive(Default)]
-pub(crate) enum Check {
+pub(crate) enum LastPathCheck {
     /// The agent runs without a root service, and its clients use the listener.
     #[default]
     NotNeeded,
@@ -236,12 +236,12 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     }
 
     let (checked, of_check) = match &facts.check {
-        Check::NotNeeded => (None, Vec::new()),
-        Check::Made { age, paths } if *age < 3 * PATH_CHECK_INTERVAL => {
+        LastPathCheck::NotNeeded => (None, Vec::new()),
+        LastPathCheck::Made { age, paths } if *age < 3 * PATH_CHECK_INTERVAL => {
             (Some(age.as_secs_f64()), paths.findings())
         }
         // The rules outlive the service, so clients probably still reach the agent.
-        Check::Missing | Check::Made { .. } => (
+        LastPathCheck::Missing | LastPathCheck::Made { .. } => (
             None,
             vec![Finding::degraded(
                 "the root service has not checked the clients' path recently",
@@ -285,7 +285,7 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
 
 /// For each group of clients, whether it fails over. Empty unless the root service has checked.
 fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
-    let Check::Made { paths: checked, .. } = &facts.check else {
+    let LastPathCheck::Made { paths: checked, .. } = &facts.check else {
         return Vec::new();
     };
     let combine = |of_agent: &[Result<(), Finding>], of_check: &[Result<(), Finding>], if_none| {
@@ -438,8 +438,8 @@ mod tests {
         }
     }
 
-    fn made(seconds: u64, paths: Paths) -> Check {
-        Check::Made {
+    fn made(seconds: u64, paths: Paths) -> LastPathCheck {
+        LastPathCheck::Made {
             age: Duration::from_secs(seconds),
             paths,
         }
@@ -506,7 +506,12 @@ mod tests {
                 Degraded,
                 "not checked",
             ),
-            (paths("+", ""), Check::Missing, Degraded, "not checked"),
+            (
+                paths("+", ""),
+                LastPathCheck::Missing,
+                Degraded,
+                "not checked",
+            ),
             (
                 paths("+", ""),
                 made(0, paths("-", "")),
@@ -532,7 +537,12 @@ mod tests {
                 Unprotected,
                 "broken",
             ),
-            (paths("-", "+"), Check::Missing, Unprotected, "broken"),
+            (
+                paths("-", "+"),
+                LastPathCheck::Missing,
+                Unprotected,
+                "broken",
+            ),
         ] {
             expect(
                 Facts {

@@ -6,13 +6,13 @@ use tokio::time::Instant;
 
 use super::cookies::Header;
 use super::crypto::{Cipher, Keyring, Kind};
-use super::protocol::Protocol;
-use super::{Settings, membership};
+use super::protocol::GossipProtocol;
+use super::{GossipSettings, membership};
 
 /// Sends `body` to a control-plane node in each kind of datagram, as a holder of the signing keyring can.
 /// Requests have a valid cookie, and answers the nonce of an open report.
 pub fn receive(keyring: &Keyring, body: &[u8]) {
-    let settings = Settings {
+    let settings = GossipSettings {
         cluster: "fuzz".to_owned(),
         name: "fuzz".to_owned(),
         apiservers: vec![SocketAddr::from(([10, 0, 0, 1], 6443))],
@@ -21,7 +21,7 @@ pub fn receive(keyring: &Keyring, body: &[u8]) {
     };
     let (now, from) = (Instant::now(), SocketAddr::from(([10, 0, 0, 2], 7447)));
     let cipher = Cipher::new(keyring, &settings.cluster);
-    let mut node = Protocol::new(now, &settings, false);
+    let mut node = GossipProtocol::new(now, &settings, false);
     node.contacts.add(now, [&from]);
     let nonce = node.contacts.take_due()[0].1;
     let mut send = |kind, plaintext: &[u8]| {

@@ -1,12 +1,12 @@
 //! The metrics of gossip.
 
 use super::Gossip;
-use super::stats::{DropReason, Stats};
+use super::stats::{DropReason, GossipStats};
 use crate::support::metrics::{Kind, Metrics};
 
 /// Adds the metrics of gossip, with their initial values if it has not started yet.
 pub(crate) fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>) {
-    let (mut live, mut stats) = (1, Stats::default());
+    let (mut live, mut stats) = (1, GossipStats::default());
     if let Some(gossip) = gossip {
         stats = gossip.task.protocol.lock().stats;
         live += gossip.survey(|survey| {

@@ -53,8 +53,8 @@ pub(crate) use self::crypto::Keyring;
 pub(crate) use self::message::Record;
 pub(crate) use self::metrics::add_metrics;
 pub(crate) use self::peers::{Peer, Survey};
-use self::protocol::Protocol;
-pub(crate) use self::protocol::{News, Settings};
+use self::protocol::GossipProtocol;
+pub(crate) use self::protocol::{GossipSettings, News};
 use self::task::Task;
 use crate::engine::event::LocalHealth;
 use crate::engine::verdict::{Finding, Level};
@@ -70,7 +70,7 @@ impl Gossip {
     pub(crate) fn start(
         world: &World,
         socket: Arc<dyn DatagramSocket>,
-        settings: Settings,
+        settings: GossipSettings,
         news: watch::Sender<News>,
     ) -> Gossip {
         let task = Arc::new(Task::new(world.clone(), socket, &settings, news));
@@ -128,7 +128,7 @@ impl Gossip {
         self.task.protocol.lock().contacts.own_address
     }
 
-    fn change(&self, change: impl FnOnce(&mut Protocol, Instant)) {
+    fn change(&self, change: impl FnOnce(&mut GossipProtocol, Instant)) {
         change(&mut self.task.protocol.lock(), Instant::now());
         self.task.wake.notify_one();
     }

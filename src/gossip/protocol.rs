@@ -14,7 +14,7 @@ use super::isolation::IsolationWatch;
 use super::message::{self, MAX_MEMBERS, Record, Referral, Report, Update};
 use super::peers::{self, GRACE, Survey};
 use super::reporters::Reporters;
-use super::stats::{DropReason, Stats};
+use super::stats::{DropReason, GossipStats};
 use crate::engine::event::{MemberRecord, Role};
 use crate::engine::{Endpoint, EndpointTag};
 use crate::support::text::list;
@@ -23,7 +23,7 @@ use crate::support::text::list;
 const PUSH_REPEATS: u8 = 2;
 
 /// What gossip is started with.
-pub(crate) struct Settings {
+pub(crate) struct GossipSettings {
     pub(crate) cluster: String,
     pub(crate) name: String,
     /// Where other nodes reach this node's apiserver. Empty on a worker.
@@ -54,7 +54,7 @@ pub(super) struct Transmit {
     pub(super) datagram: Vec<u8>,
 }
 
-pub(super) struct Protocol {
+pub(super) struct GossipProtocol {
     cluster: String,
     cipher: Cipher,
     own: Record,
@@ -72,19 +72,23 @@ pub(super) struct Protocol {
     /// Empty on a worker.
     reporters: Reporters,
     pub(super) isolation: IsolationWatch,
-    pub(super) stats: Stats,
+    pub(super) stats: GossipStats,
     outbox: Vec<Transmit>,
     /// The messages that have arrived for chitchat, with their senders.
     pub(super) for_chitchat: Vec<(SocketAddr, Vec<u8>)>,
 }
 
-impl Protocol {
-    pub(super) fn new(now: Instant, settings: &Settings, allows_loopback: bool) -> Protocol {
+impl GossipProtocol {
+    pub(super) fn new(
+        now: Instant,
+        settings: &GossipSettings,
+        allows_loopback: bool,
+    ) -> GossipProtocol {
         let role = match settings.apiservers[..] {
             [] => Role::Worker,
             _ => Role::ControlPlane,
         };
-        Protocol {
+        GossipProtocol {
             cluster: settings.cluster.clone(),
             cipher: Cipher::new(&settings.keyring, &settings.cluster),
             own: Record {
@@ -107,7 +111,7 @@ impl Protocol {
             contacts: Contacts::new(now),
             reporters: Reporters::default(),
             isolation: IsolationWatch::new(now),
-            stats: Stats::default(),
+            stats: GossipStats::default(),
             outbox: Vec::new(),
             for_chitchat: Vec::new(),
         }

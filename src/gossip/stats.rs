@@ -21,11 +21,11 @@ label_values! {
 }
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct Stats {
+pub(super) struct GossipStats {
     pub(super) dropped: [u64; DropReason::ALL.len()],
 }
 
-impl Stats {
+impl GossipStats {
     pub(super) fn count_drop(&mut self, reason: DropReason) {
         self.dropped[reason as usize] += 1;
     }

@@ -1,4 +1,4 @@
-//! The task that connects the [`Protocol`] to the socket, the clock and chitchat.
+//! The task that connects the [`GossipProtocol`] to the socket, the clock and chitchat.
 //!
 //! The task gets a limited [share of the thread](crate::support::budget), so a flood cannot stop the
 //! proxy. After a panic it restarts, and what was known stays known.
@@ -15,9 +15,9 @@ use tracing::{info, warn};
 
 use super::crypto::{Kind, MAX_DATAGRAM};
 use super::membership::Membership;
-use super::protocol::{Protocol, Transmit};
+use super::protocol::{GossipProtocol, Transmit};
 use super::stats::DropReason;
-use super::{News, Settings};
+use super::{GossipSettings, News};
 use crate::support::budget::Budget;
 use crate::support::mutex::Mutex;
 use crate::support::panics;
@@ -34,7 +34,7 @@ const BATCH_TIME: Duration = Duration::from_millis(50);
 pub(super) struct Task {
     world: World,
     socket: Arc<dyn DatagramSocket>,
-    pub(super) protocol: Mutex<Protocol>,
+    pub(super) protocol: Mutex<GossipProtocol>,
     /// The handle has changed the protocol.
     pub(super) wake: Notify,
     news: watch::Sender<News>,
@@ -45,14 +45,18 @@ impl Task {
     pub(super) fn new(
         world: World,
         socket: Arc<dyn DatagramSocket>,
-        settings: &Settings,
+        settings: &GossipSettings,
         news: watch::Sender<News>,
     ) -> Task {
         let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
         let allows_loopback = socket.local_addr().is_ok_and(is_loopback)
             || settings.advertise.is_some_and(is_loopback);
         Task {
-            protocol: Mutex::new(Protocol::new(Instant::now(), settings, allows_loopback)),
+            protocol: Mutex::new(GossipProtocol::new(
+                Instant::now(),
+                settings,
+                allows_loopback,
+            )),
             world,
             socket,
             wake: Notify::new(),
@@ -61,7 +65,7 @@ impl Task {
         }
     }
 
-    pub(super) async fn keep_running(self: Arc<Task>, settings: Settings) {
+    pub(super) async fn keep_running(self: Arc<Task>, settings: GossipSettings) {
         info!("gossip started");
         loop {
             panics::survive(self.budget.measure(self.run(&settings))).await;
@@ -69,7 +73,7 @@ impl Task {
         }
     }
 
-    async fn run(&self, settings: &Settings) {
+    async fn run(&self, settings: &GossipSettings) {
         // One byte more than the maximum, so that a longer datagram is recognised.
         let mut buffer = vec![0; MAX_DATAGRAM + 1];
         let mut membership: Option<Membership> = None;
@@ -164,7 +168,11 @@ impl Task {
     }
 
     /// Keeps chitchat running at this node's current address, and passes its members to the protocol.
-    async fn follow_membership(&self, settings: &Settings, membership: &mut Option<Membership>) {
+    async fn follow_membership(
+        &self,
+        settings: &GossipSettings,
+        membership: &mut Option<Membership>,
+    ) {
         // There may be no address while the network comes up.
         let Some(address) = self.own_address(settings) else {
             return;
@@ -195,7 +203,7 @@ impl Task {
 
     /// The configured address, or the socket's address, or else the source address towards this node's
     /// own apiserver.
-    fn own_address(&self, settings: &Settings) -> Option<SocketAddr> {
+    fn own_address(&self, settings: &GossipSettings) -> Option<SocketAddr> {
         let bound = self.socket.local_addr().ok()?;
         let (ip, port) = match settings.advertise {
             Some(given) if given.port() != 0 => (given.ip(), given.port()),

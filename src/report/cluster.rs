@@ -6,7 +6,7 @@ use clap::Args;
 use tokio::time::Instant;
 
 use crate::admin::Status;
-use crate::admin::cluster::{Apiserver, ClusterView, Finding, Nodes};
+use crate::admin::cluster::{Apiserver, ClusterFinding, ClusterView, Nodes};
 use crate::engine::event::HealthState;
 use crate::engine::verdict::CONFIRMATION_TIME;
 use crate::report::admin::StatusOptions;
@@ -154,7 +154,7 @@ fn apiserver_table(apiservers: &[&Apiserver]) -> Text {
     table(["APISERVER", "STATE", "FOR", "REPORTED SHARE"], &rows)
 }
 
-fn finding(finding: &Finding) -> Text {
+fn finding(finding: &ClusterFinding) -> Text {
     let label = if finding.is_problem() {
         Tone::Bad.paint("problem")
     } else {

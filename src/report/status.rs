@@ -16,7 +16,7 @@ use crate::support::text::list;
 use crate::support::text::takes_escapes;
 
 #[derive(Debug, Args)]
-pub(crate) struct Status {
+pub(crate) struct StatusCommand {
     #[command(flatten)]
     options: StatusOptions,
 
@@ -28,7 +28,7 @@ pub(crate) struct Status {
     cluster: crate::report::cluster::ClusterOptions,
 }
 
-impl Status {
+impl StatusCommand {
     pub(crate) fn execute(self) -> Result<(), Failure> {
         if self.cluster.is_chosen {
             return self.cluster.execute(&self.options);

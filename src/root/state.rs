@@ -155,7 +155,7 @@ impl Writer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Enrolment {
-    pub(super) access: Access,
+    pub(super) access: ApiAccess,
     #[serde(default)]
     pub(super) choices: Choices,
 }
@@ -163,7 +163,7 @@ pub(crate) struct Enrolment {
 /// How a node gets to the API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
-pub(crate) enum Access {
+pub(crate) enum ApiAccess {
     /// With kubelet's kubeconfig, which does not exist before the node has joined.
     Machine { kubeconfig: PathBuf },
     /// With the pod's service account. The Secret is in the pod's namespace. Only the accounts of
@@ -182,13 +182,13 @@ impl Enrolment {
     }
 
     pub(super) fn is_pod(&self) -> bool {
-        matches!(self.access, Access::Pod { .. })
+        matches!(self.access, ApiAccess::Pod { .. })
     }
 
     pub(super) fn has_credentials(&self) -> bool {
         match &self.access {
-            Access::Machine { kubeconfig } => !is_deleted(kubeconfig),
-            Access::Pod { .. } => true,
+            ApiAccess::Machine { kubeconfig } => !is_deleted(kubeconfig),
+            ApiAccess::Pod { .. } => true,
         }
     }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::column::{Column, ColumnKind, sentence};
-use crate::admin::cluster::{Finding, FindingKind, Nodes};
+use crate::admin::cluster::{ClusterFinding, FindingKind, Nodes};
 use crate::engine::Source;
 use crate::engine::event::HealthState;
 use crate::engine::policy::MAX_OBSERVATIONS;
@@ -91,21 +91,21 @@ impl<'a> Findings<'a> {
         }
     }
 
-    pub(super) fn finish(self) -> Vec<Finding> {
+    pub(super) fn finish(self) -> Vec<ClusterFinding> {
         let mut all = Vec::new();
         if let Some(isolation) = self.survey.isolation {
-            all.push(Finding::problem(format!(
+            all.push(ClusterFinding::problem(format!(
                 "This node is isolated: {}",
                 isolation.reason
             )));
         }
         if self.survey.is_starting {
             let text = "This agent has just started, and may not know all nodes yet";
-            all.push(Finding::absence(text));
+            all.push(ClusterFinding::absence(text));
         }
         all.extend(self.columns.iter().filter_map(Self::judge_column));
         all.extend(self.groups.iter().filter_map(|(reason, nodes)| {
-            Some(Finding {
+            Some(ClusterFinding {
                 kind: match reason {
                     Trait::WorkerAway => FindingKind::Absence,
                     _ => FindingKind::Problem,
@@ -117,10 +117,10 @@ impl<'a> Findings<'a> {
         all
     }
 
-    fn judge_column(column: &Column<'_>) -> Option<Finding> {
+    fn judge_column(column: &Column<'_>) -> Option<ClusterFinding> {
         let (name, state) = (&column.name, column.state());
         let Some(best) = column.best else {
-            return Some(Finding::problem(sentence(
+            return Some(ClusterFinding::problem(sentence(
                 name,
                 state,
                 "this node does not use its address",
@@ -130,21 +130,21 @@ impl<'a> Findings<'a> {
         let text = sentence(name, state, &best.reason);
         match state {
             HealthState::Ready if is_unannounced && best.sources.contains(&Source::Service) => {
-                Some(Finding::problem(format!(
+                Some(ClusterFinding::problem(format!(
                     "No gossip from the node of {name}, which the Service lists"
                 )))
             }
             HealthState::Ready => None,
             // A machine without power leaves the Service's list just as a deleted node does.
             HealthState::Down if is_unannounced && best.sources == [Source::Departed] => {
-                Some(Finding::absence(format!(
+                Some(ClusterFinding::absence(format!(
                     "{text}. The Service no longer lists it. If deleted, give --nodes N"
                 )))
             }
-            HealthState::Down if column.is_load_balancer() => Some(Finding::problem(format!(
-                "{text}. Clients without prismesh depend on it"
-            ))),
-            _ => Some(Finding::problem(text)),
+            HealthState::Down if column.is_load_balancer() => Some(ClusterFinding::problem(
+                format!("{text}. Clients without prismesh depend on it"),
+            )),
+            _ => Some(ClusterFinding::problem(text)),
         }
     }
 

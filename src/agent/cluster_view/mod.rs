@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use self::column::{Column, ColumnKind, sentence};
 use self::findings::Findings;
 use super::timeline::Timeline;
-use crate::admin::cluster::{Apiserver, Change, ClusterView, Nodes, Opinion};
+use crate::admin::cluster::{Apiserver, ClusterView, Nodes, Opinion, StateChange};
 use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, EndpointTag, Explanation, Moment, Source};
 use crate::gossip::{Peer, Survey};
@@ -211,11 +211,11 @@ fn apiservers(
     columns.iter().enumerate().map(describe).collect()
 }
 
-fn changes(apiservers: &[Apiserver], timeline: &Timeline, now: Moment) -> Vec<Change> {
+fn changes(apiservers: &[Apiserver], timeline: &Timeline, now: Moment) -> Vec<StateChange> {
     let mut changes = Vec::new();
     for (at, endpoint, state, reason) in &timeline.states {
         if let Some(place) = apiservers.iter().position(|one| one.endpoint == *endpoint) {
-            changes.push(Change {
+            changes.push(StateChange {
                 ago_s: now.since(*at).as_secs_f64(),
                 text: sentence(&apiservers[place].name, *state, reason),
                 apiserver: place,

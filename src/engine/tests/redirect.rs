@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::engine::Routing;
-use crate::engine::redirect::{RedirectState, Schedule, Situation};
+use crate::engine::redirect::{HeartbeatSchedule, RedirectState, Situation};
 
 /// A worker with one apiserver and a load balancer, and one redirect.
 struct Node {
     harness: Harness,
-    schedule: Schedule,
+    schedule: HeartbeatSchedule,
     /// The time of the harness that is [`Moment::START`] for the schedule.
     started: Moment,
     usage: usize,
@@ -16,7 +16,7 @@ struct Node {
 }
 
 impl Node {
-    fn new(schedule: Schedule) -> Node {
+    fn new(schedule: HeartbeatSchedule) -> Node {
         let harness = Harness::new(&[1]);
         Node {
             started: harness.now,
@@ -29,7 +29,7 @@ impl Node {
     }
 
     fn host() -> Node {
-        Node::new(Schedule::new(apiserver(LOAD_BALANCER), false))
+        Node::new(HeartbeatSchedule::new(apiserver(LOAD_BALANCER), false))
     }
 
     /// Sets the apiserver's behaviour, and runs until the redirect has this state.
@@ -195,13 +195,13 @@ fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
 
 #[test]
 fn a_crash_holds_the_redirect_down() {
-    let mut node = Node::new(Schedule::new(apiserver(LOAD_BALANCER), true));
+    let mut node = Node::new(HeartbeatSchedule::new(apiserver(LOAD_BALANCER), true));
     assert_eq!(node.run_for(secs(40))[0], policy::REDIRECT_HOLD_DOWN);
 }
 
 #[test]
 fn a_dead_load_balancer_ends_the_hold_down_for_good() {
-    let mut node = Node::new(Schedule::new(apiserver(LOAD_BALANCER), true));
+    let mut node = Node::new(HeartbeatSchedule::new(apiserver(LOAD_BALANCER), true));
     assert_eq!(node.state_after(secs(5)), RedirectState::HeldDown);
     node.harness.set(LOAD_BALANCER, Server::Silent);
     assert_eq!(node.state_after(secs(8)), RedirectState::Active);

@@ -6,7 +6,7 @@ use crate::engine::event::Role;
 use crate::gossip::cookies::Header;
 use crate::gossip::crypto::{Cipher, Kind};
 use crate::gossip::message::{self, Record, Referral, Report, Update};
-use crate::gossip::protocol::Protocol;
+use crate::gossip::protocol::GossipProtocol;
 use crate::gossip::reporters::MAX_NODES;
 use crate::gossip::stats::DropReason;
 
@@ -186,7 +186,7 @@ async fn a_hostile_seed_displaces_no_control_plane_node() {
 async fn reports_from_any_number_of_addresses_need_bounded_memory() {
     let lan = Lan::new();
     let now = Instant::now();
-    let mut node = Protocol::new(now, &lan.settings(1, true), false);
+    let mut node = GossipProtocol::new(now, &lan.settings(1, true), false);
     let thief = Cipher::new(&lan.verify_only_keyring(), CLUSTER);
     let hello = (thief.seal(None, Kind::Report, &Header::default().join(&[]))).unwrap();
     let mut answered = 0;

@@ -264,7 +264,7 @@ async fn a_shared_name_is_told_from_a_new_address() {
 #[tokio::test(crate = "lab::virtual_time")]
 async fn an_isolated_node_says_what_it_has_observed() {
     let lan = Lan::new();
-    let stranger = Settings {
+    let stranger = GossipSettings {
         keyring: Keyring::random(),
         ..lan.settings(21, true)
     };

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{Gossip, Keyring, News, Settings};
+use super::{Gossip, GossipSettings, Keyring, News};
 use crate::engine::event::{ApiserverState, LocalHealth};
 use crate::support::mutex::Mutex;
 use crate::world::testing::Unused;
@@ -108,9 +108,9 @@ impl Lan {
         }
     }
 
-    fn settings(&self, host: u16, is_control_plane: bool) -> Settings {
+    fn settings(&self, host: u16, is_control_plane: bool) -> GossipSettings {
         let apiserver = SocketAddr::new(at(host).ip(), 6443);
-        Settings {
+        GossipSettings {
             cluster: CLUSTER.to_owned(),
             name: format!("node-{host}"),
             apiservers: Vec::from_iter(is_control_plane.then_some(apiserver)),
@@ -142,7 +142,7 @@ impl Lan {
         (control_plane, worker)
     }
 
-    fn start(&self, host: u16, seeds: &[u16], settings: Settings) -> Node {
+    fn start(&self, host: u16, seeds: &[u16], settings: GossipSettings) -> Node {
         let world = World {
             datagram: Arc::new(Unused),
             net: Arc::new(Unused),

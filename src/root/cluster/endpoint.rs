@@ -37,13 +37,13 @@ pub(super) enum Location {
     Remote,
 }
 
-pub(super) type Server = (HostPort, Location);
+pub(super) type LocatedServer = (HostPort, Location);
 
 /// The server to redirect, or why there is none. `kubelet` is unknown in a pod, and `published` is the
 /// server of kube-proxy or `cluster-info`.
 pub(super) fn choose(
-    kubelet: Option<Server>,
-    published: Option<Server>,
+    kubelet: Option<LocatedServer>,
+    published: Option<LocatedServer>,
     is_control_plane: bool,
 ) -> Result<HostPort, ClusterEndpoint> {
     use Location::{Listener, Loopback, OwnAddress, OwnApiserver, Remote};

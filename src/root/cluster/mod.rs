@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use self::checks::Refusal;
 pub(crate) use self::endpoint::ClusterEndpoint;
-use self::endpoint::{Location, Server};
+use self::endpoint::{LocatedServer, Location};
 use crate::config::{HostPort, Settings};
 use crate::engine::policy::MAX_SERVICE_ENDPOINTS;
 use crate::engine::verdict::Finding;
@@ -50,7 +50,7 @@ pub(crate) struct Cluster {
 }
 
 /// What a [`Cluster`] is worked out from.
-pub(crate) struct Inputs<'a> {
+pub(crate) struct ClusterInputs<'a> {
     pub(crate) enrolment: &'a Enrolment,
     pub(crate) kubeconfig: &'a Kubeconfig,
     pub(crate) operator: &'a Settings,
@@ -73,7 +73,7 @@ impl Cluster {
         Vec::from_iter(BTreeSet::from_iter(all.copied()))
     }
 
-    pub(crate) async fn update(&mut self, inputs: &Inputs<'_>) {
+    pub(crate) async fn update(&mut self, inputs: &ClusterInputs<'_>) {
         self.follow_list(&inputs.objects.listed, inputs.operator);
         self.find_own_apiserver(&inputs.kubeconfig.ca).await;
         self.cluster_ip = inputs.objects.cluster_ip.or(self.cluster_ip);
@@ -159,8 +159,8 @@ impl Cluster {
             .retain(|_, minutes| *minutes < MAX_SILENT_MINUTES);
     }
 
-    async fn find_endpoint(&self, inputs: &Inputs<'_>) -> Result<ClusterEndpoint, Refusal> {
-        let Inputs {
+    async fn find_endpoint(&self, inputs: &ClusterInputs<'_>) -> Result<ClusterEndpoint, Refusal> {
+        let ClusterInputs {
             enrolment,
             kubeconfig,
             operator,
@@ -206,7 +206,11 @@ impl Cluster {
     }
 
     /// The server that the API names for all nodes, or else the last known endpoint.
-    async fn published(&self, inputs: &Inputs<'_>, has_local_proxy: bool) -> Option<Server> {
+    async fn published(
+        &self,
+        inputs: &ClusterInputs<'_>,
+        has_local_proxy: bool,
+    ) -> Option<LocatedServer> {
         if let Some(server) = inputs.objects.kube_proxy_server() {
             let kube_proxy = self.locate(server, inputs.operator).await;
             // A kube-proxy that is pointed at the agent says nothing about the other clients. A pod does
@@ -232,7 +236,7 @@ impl Cluster {
         Some(self.locate(server, inputs.operator).await)
     }
 
-    async fn locate(&self, server: HostPort, operator: &Settings) -> Server {
+    async fn locate(&self, server: HostPort, operator: &Settings) -> LocatedServer {
         let addresses = resolve(&server).await;
         let listeners = Settings::fixed_defaults()
             .overlay(operator)
@@ -257,7 +261,7 @@ impl Cluster {
     async fn approve(
         &self,
         server: &HostPort,
-        inputs: &Inputs<'_>,
+        inputs: &ClusterInputs<'_>,
     ) -> Result<ClusterEndpoint, Refusal> {
         let (addresses, apiservers) = (resolve(server).await, self.apiservers());
         let operator = inputs.operator;

@@ -16,7 +16,7 @@ use crate::root::client_file::ClientFile;
 use crate::support::text::list;
 use crate::world::real::Place;
 
-pub(super) struct Files {
+pub(super) struct ControlPlaneFiles {
     /// Contains the kubeconfig files.
     pub(super) directory: PathBuf,
     pub(super) journal: PathBuf,
@@ -41,7 +41,7 @@ struct Entry {
 }
 
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct EditPlan {
     changes: Vec<Change>,
     /// The journal while the changes are made.
     journal: Journal,
@@ -55,7 +55,7 @@ struct Change {
     new: String,
 }
 
-impl Plan {
+impl EditPlan {
     pub(super) fn paths(&self) -> Vec<String> {
         let changes = self.changes.iter();
         changes.map(|one| one.path.display().to_string()).collect()
@@ -66,7 +66,7 @@ impl Plan {
     }
 }
 
-impl Files {
+impl ControlPlaneFiles {
     pub(super) fn are_of_control_plane(&self) -> bool {
         self.directory.join(Program::Scheduler.file_name()).exists()
     }
@@ -97,10 +97,10 @@ impl Files {
     }
 
     /// Plans to point the files at `endpoint`, or without one, to restore them.
-    pub(super) fn plan(&self, endpoint: Option<&HostPort>) -> Result<Plan> {
-        let mut plan = Plan {
+    pub(super) fn plan(&self, endpoint: Option<&HostPort>) -> Result<EditPlan> {
+        let mut plan = EditPlan {
             is_restore: endpoint.is_none(),
-            ..Plan::default()
+            ..EditPlan::default()
         };
         // After a join as a worker, kubelet's file names the endpoint too, but the earlier server
         // is gone.
@@ -137,7 +137,7 @@ impl Files {
     /// Returns the changed paths. If pointing fails, the files get back the servers that they had.
     pub(super) fn apply(
         &self,
-        mut plan: Plan,
+        mut plan: EditPlan,
         mut restart: impl FnMut(Program) -> Result<()>,
     ) -> Result<Vec<String>> {
         if !plan.changes.is_empty() {
@@ -237,9 +237,9 @@ mod tests {
     const OWN: &str = "10.0.0.11:6443";
     const ENDPOINT: &str = "10.0.0.10:6443";
 
-    fn node() -> (TempDir, Files) {
+    fn node() -> (TempDir, ControlPlaneFiles) {
         let directory = tempfile::tempdir().unwrap();
-        let files = Files {
+        let files = ControlPlaneFiles {
             directory: directory.path().into(),
             journal: directory.path().join("journal"),
         };
@@ -249,19 +249,19 @@ mod tests {
         (directory, files)
     }
 
-    fn write(files: &Files, program: Program, server: &str, ca: &str) {
+    fn write(files: &ControlPlaneFiles, program: Program, server: &str, ca: &str) {
         let cluster = format!("server: 'https://{server}', certificate-authority-data: {ca}");
         let text = format!("clusters: [{{cluster: {{{cluster}}}}}]");
         fs::write(files.directory.join(program.file_name()), text).unwrap();
     }
 
-    fn plan(files: &Files, endpoint: Option<&str>) -> Plan {
+    fn plan(files: &ControlPlaneFiles, endpoint: Option<&str>) -> EditPlan {
         let endpoint = endpoint.map(|endpoint| endpoint.parse().unwrap());
         files.plan(endpoint.as_ref()).unwrap()
     }
 
     /// Returns the restarted programs.
-    fn run(files: &Files, endpoint: Option<&str>) -> Vec<Program> {
+    fn run(files: &ControlPlaneFiles, endpoint: Option<&str>) -> Vec<Program> {
         let mut restarted = Vec::new();
         let applied = files.apply(plan(files, endpoint), |program| {
             restarted.push(program);
@@ -271,7 +271,7 @@ mod tests {
         restarted
     }
 
-    fn servers(files: &Files) -> [String; 3] {
+    fn servers(files: &ControlPlaneFiles) -> [String; 3] {
         Program::ALL.map(|program| {
             let file = ClientFile::read(&files.directory.join(program.file_name()));
             file.unwrap().address().unwrap().to_string()
@@ -336,7 +336,7 @@ mod tests {
     #[test]
     fn programs_that_use_their_own_apiserver_are_not_covered() {
         let directory = tempfile::tempdir().unwrap();
-        let files = Files {
+        let files = ControlPlaneFiles {
             directory: directory.path().into(),
             journal: PathBuf::new(),
         };

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use self::files::Files;
+use self::files::ControlPlaneFiles;
 use self::program::Program;
 use crate::admin::Status;
 use crate::config::HostPort;
@@ -96,8 +96,8 @@ pub(crate) fn coverage(covered: &[String]) -> Option<Result<(), String>> {
         .then(|| files.coverage(covered))
 }
 
-fn files() -> Files {
-    Files {
+fn files() -> ControlPlaneFiles {
+    ControlPlaneFiles {
         directory: program::DIRECTORY.into(),
         journal: Path::new(state::DIRECTORY).join("control-plane.json"),
     }

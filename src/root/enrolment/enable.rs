@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow, ensure};
 
 use super::install::Installation;
 pub(crate) use super::options::Options;
-use super::plan::{Files, Plan};
+use super::plan::{FileContents, Plan};
 use super::systemd::{self, AGENT, ROOT_SERVICE, systemctl};
 use super::{command, proof};
 use crate::agent::runtime::runtime;
@@ -104,7 +104,7 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
 
 /// The state to which a failed `enable` returns.
 struct Before {
-    files: Files,
+    files: FileContents,
     has_pointed_clients: bool,
     has_directory: bool,
     is_enabled: bool,

@@ -10,7 +10,7 @@ use super::publish::Publisher;
 use crate::config::{HostPort, OPERATOR_FILE, Settings};
 use crate::engine::verdict::Level;
 use crate::root::clients::{Process, kubelet_file};
-use crate::root::cluster::{Cluster, ClusterEndpoint, Inputs};
+use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs};
 use crate::root::keys::secret::Shared;
 use crate::root::keys::store;
 use crate::root::kubernetes::objects::{NAMESPACE, Objects};
@@ -18,10 +18,10 @@ use crate::root::kubernetes::{Client, Kubeconfig, cluster_info, is_refused};
 use crate::root::redirect::check_no_other_agent;
 use crate::root::service::desired::{Node, desired};
 use crate::root::service::{probe_token, reconcile};
-use crate::root::state::{self, Access, Enrolment, File};
+use crate::root::state::{self, ApiAccess, Enrolment, File};
 use crate::root::user::Account;
 
-pub(super) type Files = Vec<(File, Option<Vec<u8>>)>;
+pub(super) type FileContents = Vec<(File, Option<Vec<u8>>)>;
 
 pub(super) struct Plan {
     pub(super) node: Enrolment,
@@ -94,7 +94,7 @@ impl Plan {
         let objects = objects.map_err(|error| add_advice(error, &node))?;
 
         cluster
-            .update(&Inputs {
+            .update(&ClusterInputs {
                 enrolment: &node,
                 kubeconfig: &kubeconfig,
                 operator: &operator,
@@ -194,7 +194,7 @@ impl Plan {
     }
 
     /// The files that `enable` writes for the root service.
-    pub(super) fn inputs(&self) -> Result<Files> {
+    pub(super) fn inputs(&self) -> Result<FileContents> {
         let mut files = vec![
             (File::Ca, Some(self.kubeconfig.ca.clone())),
             (
@@ -223,7 +223,7 @@ impl Plan {
     ///
     /// # Errors
     /// The root service would reject the operator's file.
-    pub(super) async fn changed_files(&self) -> Result<Files> {
+    pub(super) async fn changed_files(&self) -> Result<FileContents> {
         let mut member = reconcile::membership(&self.node, self.cluster.clone());
         member.secret = self.secret();
         member.ca.clone_from(&self.kubeconfig.ca);
@@ -249,13 +249,15 @@ fn enrolment(options: &Options) -> (Enrolment, PathBuf) {
         previous.as_ref().map(|node| &node.access),
     ) {
         (Some(given), _) => given.clone(),
-        (None, Some(Access::Machine { kubeconfig })) if kubeconfig.exists() || !found.exists() => {
+        (None, Some(ApiAccess::Machine { kubeconfig }))
+            if kubeconfig.exists() || !found.exists() =>
+        {
             kubeconfig.clone()
         }
         (None, _) => found,
     };
     let node = Enrolment {
-        access: Access::Machine {
+        access: ApiAccess::Machine {
             kubeconfig: kubeconfig.clone(),
         },
         choices: options.choices(previous.map(|node| node.choices).unwrap_or_default()),

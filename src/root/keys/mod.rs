@@ -20,7 +20,7 @@ pub(super) mod secret;
 pub(super) mod store;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Key {
+pub(crate) enum KeyCommand {
     /// Make a new signing keyring. `enable` and the Helm chart do that by themselves.
     Generate {
         /// The file to create, with mode 0600; an existing file is not overwritten. Without it the
@@ -47,14 +47,14 @@ pub(crate) enum Key {
     },
 }
 
-impl Key {
+impl KeyCommand {
     pub(crate) fn execute(self) -> Result<(), Failure> {
         match self {
-            Key::Rotate(rotate) => rotate.execute(),
-            Key::Generate { file: None } => print(&Keyring::generate()),
-            Key::Generate { file: Some(file) } => generate(&file),
-            Key::VerifyOnly { file } => print(&read_keyring(&file)?.verify_only_text()),
-            Key::List { file, json } => {
+            KeyCommand::Rotate(rotate) => rotate.execute(),
+            KeyCommand::Generate { file: None } => print(&Keyring::generate()),
+            KeyCommand::Generate { file: Some(file) } => generate(&file),
+            KeyCommand::VerifyOnly { file } => print(&read_keyring(&file)?.verify_only_text()),
+            KeyCommand::List { file, json } => {
                 let keyring = read_keyring(&file)?;
                 let ids: Vec<_> = keyring.key_ids().iter().map(KeyId::to_string).collect();
                 if json {

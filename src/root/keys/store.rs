@@ -9,7 +9,7 @@ use super::secret::{SealingKey, Shared};
 use crate::gossip::crypto::Keyring;
 use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
 use crate::root::kubernetes::{Client, Stored, explain, objects};
-use crate::root::state::{Access, Enrolment, File, is_deleted, read_settings};
+use crate::root::state::{ApiAccess, Enrolment, File, is_deleted, read_settings};
 
 /// The cluster's Secret in the API.
 pub(crate) struct SecretStore {
@@ -18,7 +18,7 @@ pub(crate) struct SecretStore {
 }
 
 impl SecretStore {
-    pub(crate) fn new(client: &Client, access: &Access) -> SecretStore {
+    pub(crate) fn new(client: &Client, access: &ApiAccess) -> SecretStore {
         let (api, name) = objects::secrets(client, access);
         SecretStore { api, name }
     }

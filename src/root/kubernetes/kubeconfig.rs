@@ -11,7 +11,7 @@ use kube::config::{Cluster, ExecInteractiveMode, KubeconfigError};
 use super::transport::APISERVER_NAME;
 use crate::config::{Host, HostPort, to_pem};
 use crate::root::installers::{ADMIN_KUBECONFIGS, first_existing};
-use crate::root::state::Access;
+use crate::root::state::ApiAccess;
 
 #[derive(Clone)]
 pub(crate) struct Kubeconfig {
@@ -36,10 +36,10 @@ impl Kubeconfig {
     }
 
     /// The node's own credentials. They are read anew, because certificates and tokens are renewed.
-    pub(crate) fn of(access: &Access) -> Result<Kubeconfig> {
+    pub(crate) fn of(access: &ApiAccess) -> Result<Kubeconfig> {
         match access {
-            Access::Pod { .. } => Kubeconfig::new(Config::incluster()?),
-            Access::Machine { kubeconfig } => Kubeconfig::read(kubeconfig),
+            ApiAccess::Pod { .. } => Kubeconfig::new(Config::incluster()?),
+            ApiAccess::Machine { kubeconfig } => Kubeconfig::read(kubeconfig),
         }
     }
 

@@ -19,7 +19,7 @@ use super::client::{Client, explain, is_refused};
 use super::cluster_info::cluster_in;
 use super::kubeconfig::host_port;
 use crate::config::HostPort;
-use crate::root::state::Access;
+use crate::root::state::ApiAccess;
 
 /// The namespace and the name of the Secret, unless the chart has made it.
 pub(crate) const NAMESPACE: &str = "kube-system";
@@ -42,7 +42,7 @@ pub(crate) struct Objects {
 }
 
 /// The new state of an object.
-pub(crate) enum Change {
+pub(crate) enum ObjectUpdate {
     Slice(EndpointSlice),
     Secret(Secret),
     ProbeToken(Secret),
@@ -50,7 +50,7 @@ pub(crate) enum Change {
 }
 
 impl Objects {
-    pub(crate) async fn fetch(client: &Client, access: &Access) -> Result<Objects> {
+    pub(crate) async fn fetch(client: &Client, access: &ApiAccess) -> Result<Objects> {
         let slice: Option<EndpointSlice> = get(&client.api("default"), "kubernetes").await?;
         let listed = match &slice {
             // k0s can write only the Endpoints, whose mirrored slice has a random name.
@@ -97,28 +97,35 @@ impl Objects {
     pub(crate) async fn watch(
         &self,
         client: &Client,
-        access: &Access,
-    ) -> Result<impl Stream<Item = Result<Option<Change>>> + use<>> {
+        access: &ApiAccess,
+    ) -> Result<impl Stream<Item = Result<Option<ObjectUpdate>>> + use<>> {
         let (secrets, name) = secrets(client, access);
         let mut watches = vec![
-            watch(client.api("default"), "kubernetes", Change::Slice).await?,
-            watch(secrets.clone(), &name, Change::Secret).await?,
+            watch(client.api("default"), "kubernetes", ObjectUpdate::Slice).await?,
+            watch(secrets.clone(), &name, ObjectUpdate::Secret).await?,
         ];
         if self.probe_token.is_some() {
-            watches.push(watch(secrets, &format!("{name}-probe"), Change::ProbeToken).await?);
+            watches.push(watch(secrets, &format!("{name}-probe"), ObjectUpdate::ProbeToken).await?);
         }
         if self.kube_proxy.is_some() {
-            watches.push(watch(client.api("kube-system"), "kube-proxy", Change::KubeProxy).await?);
+            watches.push(
+                watch(
+                    client.api("kube-system"),
+                    "kube-proxy",
+                    ObjectUpdate::KubeProxy,
+                )
+                .await?,
+            );
         }
         Ok(stream::select_all(watches))
     }
 
-    pub(crate) fn apply(&mut self, change: Change) {
+    pub(crate) fn apply(&mut self, change: ObjectUpdate) {
         match change {
-            Change::Slice(slice) => self.listed = addresses_in_slice(&slice),
-            Change::Secret(secret) => self.secret = Some(secret),
-            Change::ProbeToken(secret) => self.probe_token = Some(secret),
-            Change::KubeProxy(config_map) => self.kube_proxy = Some(config_map),
+            ObjectUpdate::Slice(slice) => self.listed = addresses_in_slice(&slice),
+            ObjectUpdate::Secret(secret) => self.secret = Some(secret),
+            ObjectUpdate::ProbeToken(secret) => self.probe_token = Some(secret),
+            ObjectUpdate::KubeProxy(config_map) => self.kube_proxy = Some(config_map),
         }
     }
 
@@ -144,10 +151,10 @@ impl Objects {
 }
 
 /// The Secrets in the namespace of the keys, and the name of the keys' Secret.
-pub(crate) fn secrets(client: &Client, access: &Access) -> (Api<Secret>, String) {
+pub(crate) fn secrets(client: &Client, access: &ApiAccess) -> (Api<Secret>, String) {
     match access {
-        Access::Machine { .. } => (client.api(NAMESPACE), NAME.to_owned()),
-        Access::Pod { secret, .. } => (client.api(client.namespace()), secret.clone()),
+        ApiAccess::Machine { .. } => (client.api(NAMESPACE), NAME.to_owned()),
+        ApiAccess::Pod { secret, .. } => (client.api(client.namespace()), secret.clone()),
     }
 }
 
@@ -165,8 +172,8 @@ where
 async fn watch<K>(
     api: Api<K>,
     name: &str,
-    change: fn(K) -> Change,
-) -> Result<LocalBoxStream<'static, Result<Option<Change>>>>
+    change: fn(K) -> ObjectUpdate,
+) -> Result<LocalBoxStream<'static, Result<Option<ObjectUpdate>>>>
 where
     K: Clone + Debug + Default + DeserializeOwned + 'static,
 {

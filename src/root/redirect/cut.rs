@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::nftables::Side::Destination;
-use super::nftables::{Field, Hook, Key, Table};
+use super::nftables::HeaderSide::Destination;
+use super::nftables::{Field, Hook, SetKey, Table};
 use super::rules::{BEFORE_FIREWALL, LOOPBACK, tcp};
 
 const CUT: &str = "cut";
@@ -29,7 +29,7 @@ impl Cut {
                 continue;
             };
             let mut table = empty(any.ip());
-            table.set(CUT, Key::Socket, duration);
+            table.set(CUT, SetKey::Socket, duration);
             // A redirected packet has the agent's address by then.
             table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
             // If a VIP moves to this node meanwhile, its health checks must pass.

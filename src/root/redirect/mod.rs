@@ -41,7 +41,7 @@ const MAX_SOCKETS: usize = 1024;
 
 /// What a reconcile has done to the rules, in ascending order of importance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Change {
+pub(crate) enum RulesChange {
     None,
     Loaded,
     /// Another program had changed or removed the rules.
@@ -65,13 +65,18 @@ impl Loader {
 
     /// Makes the kernel's rules fit the configuration of an agent that runs as `user`. `names` has
     /// the addresses of the load balancer's name, if any are known.
-    pub(crate) fn load(&mut self, config: &Config, names: &Resolved, user: u32) -> Result<Change> {
+    pub(crate) fn load(
+        &mut self,
+        config: &Config,
+        names: &Resolved,
+        user: u32,
+    ) -> Result<RulesChange> {
         if config.redirect.is_none() {
             *self = Loader::default();
             return Ok(if unload()? {
-                Change::Loaded
+                RulesChange::Loaded
             } else {
-                Change::None
+                RulesChange::None
             });
         }
         check_is_dedicated(user)?;
@@ -87,7 +92,7 @@ impl Loader {
         addresses.extend(addresses_in_use(config));
         let redirects = config.redirects(&addresses);
 
-        let mut change = Change::None;
+        let mut change = RulesChange::None;
         for family in FAMILIES {
             let table = rules::table(family, &redirects, user);
             // Without an answer from DNS, the table may still be right, and established connections need it.
@@ -102,21 +107,21 @@ impl Loader {
     }
 
     /// Only reads if nothing differs.
-    fn apply(&mut self, family: IpAddr, table: Table) -> std::io::Result<Change> {
+    fn apply(&mut self, family: IpAddr, table: Table) -> std::io::Result<RulesChange> {
         let mut change = match self.tables.get(&family) {
             Some((last, snapshot)) if snapshot.is_none() || last.snapshot()? != *snapshot => {
-                Change::Repaired
+                RulesChange::Repaired
             }
-            Some((last, _)) if *last == table => Change::None,
-            _ => Change::Loaded,
+            Some((last, _)) if *last == table => RulesChange::None,
+            _ => RulesChange::Loaded,
         };
-        if change == Change::Repaired {
+        if change == RulesChange::Repaired {
             // The sweep reports a kernel that lacks the modules, and the rules must return anyway.
             let _ = self.forget_unanswered_dials();
         }
-        if change != Change::None {
+        if change != RulesChange::None {
             if !table.apply()? {
-                change = Change::None;
+                change = RulesChange::None;
             }
             let snapshot = table.snapshot()?;
             self.tables.insert(family, (table, snapshot));

@@ -9,8 +9,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::nftables::Side::{Destination, Source};
-use super::nftables::{Direction, Field, Hook, Key, Rule, SetOperation, Side, Table};
+use super::nftables::HeaderSide::{Destination, Source};
+use super::nftables::{
+    ConntrackDirection, Field, HeaderSide, Hook, Rule, SetKey, SetOperation, Table,
+};
 use crate::config::redirect::Redirect;
 use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, HEARTBEAT_EXPIRY};
 use crate::world::real::netlink::octets;
@@ -55,10 +57,10 @@ pub(super) fn resets_of(address: SocketAddr) -> String {
 /// The table for the redirects in the address family of `family`. The agent runs as `user`.
 pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table {
     let mut table = Table::new(family);
-    table.set(ACTIVE, Key::Ip, HEARTBEAT_EXPIRY);
-    table.set(STABLE, Key::Ip, HEARTBEAT_EXPIRY);
+    table.set(ACTIVE, SetKey::Ip, HEARTBEAT_EXPIRY);
+    table.set(STABLE, SetKey::Ip, HEARTBEAT_EXPIRY);
     // Each connection has a packet within this time, so that one flush is one event.
-    table.set(RESTORED, Key::Ip, 2 * CLIENT_KEEPALIVE_IDLE);
+    table.set(RESTORED, SetKey::Ip, 2 * CLIENT_KEEPALIVE_IDLE);
     table.chain("first-output", ("filter", Hook::Output, FIRST));
     table.chain("early-output", ("filter", Hook::Output, AFTER_CONNTRACK));
     table.chain("nat-postrouting", ("nat", Hook::Postrouting, BEFORE_NAT));
@@ -102,11 +104,11 @@ pub(super) fn tcp(table: &Table) -> Rule {
 pub(super) fn to(tcp: Rule, address: SocketAddr) -> Rule {
     tcp.is(Field::Destination, &octets(address.ip()))
         .is(Field::DestinationPort, &address.port().to_be_bytes())
-        .is(Field::Direction, &[Direction::Original as u8])
+        .is(Field::Direction, &[ConntrackDirection::Original as u8])
 }
 
 /// The TCP packets that have this address in their headers, whatever conntrack knows.
-pub(super) fn packets(table: &Table, side: Side, address: SocketAddr) -> Rule {
+pub(super) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> Rule {
     (table
         .any_packet()
         .is(Field::Ip(side), &octets(address.ip())))
@@ -119,8 +121,8 @@ pub(super) fn packets(table: &Table, side: Side, address: SocketAddr) -> Rule {
 /// redirected, so that exactly those are translated again, even if the redirect has expired meanwhile.
 fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
     let (clients, resets) = (&clients_of(address), &resets_of(address));
-    table.set(clients, Key::Socket, CLIENT_TIMEOUT);
-    table.set(resets, Key::Socket, HEARTBEAT_EXPIRY);
+    table.set(clients, SetKey::Socket, CLIENT_TIMEOUT);
+    table.set(resets, SetKey::Socket, HEARTBEAT_EXPIRY);
     let client = packets(table, Destination, address);
     let syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
 

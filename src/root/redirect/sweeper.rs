@@ -15,7 +15,7 @@ use super::reset::reset;
 use super::{elements, rules};
 use crate::agent::root_problems::Counts;
 use crate::engine::Moment;
-use crate::engine::sweep::{Client, Inode, Orders, Path, Phase, Scan, Sweep};
+use crate::engine::sweep::{ClientPath, ClientSocket, Inode, Orders, Phase, Scan, Sweep};
 use crate::engine::verdict::{Finding, Level};
 use crate::report::output::print_error;
 use crate::root::on_own_thread;
@@ -183,15 +183,17 @@ impl Sweeper {
             }
             if socket.is_open() {
                 let path = self.path_of(socket, listener, sockets)?;
-                scan.clients.insert(socket.inode, Client { user, path });
+                scan.clients
+                    .insert(socket.inode, ClientSocket { user, path });
             } else if socket.is_dialling()
                 && let Some([server, _]) = conntrack::other_end(tuple).context(NO_CONNTRACK)?
             {
                 if server == listener {
                     scan.dials.push(socket.inode);
                 } else if server == address {
-                    let path = Path::Dialling;
-                    scan.clients.insert(socket.inode, Client { user, path });
+                    let path = ClientPath::Dialling;
+                    scan.clients
+                        .insert(socket.inode, ClientSocket { user, path });
                 }
             }
         }
@@ -205,12 +207,12 @@ impl Sweeper {
         client: &Socket,
         listener: SocketAddr,
         all: &BTreeMap<Tuple, &Socket>,
-    ) -> Result<Path> {
+    ) -> Result<ClientPath> {
         let (address, guess) = (client.remote, [listener, client.local]);
         let was_repaired = self.sweeps[&address].was_repaired;
         let is_remembered =
             || Table::new(address.ip()).contains(&rules::clients_of(address), client.local);
-        let through = |agent: &Socket| Path::Agent {
+        let through = |agent: &Socket| ClientPath::Agent {
             client: client.end,
             agent: agent.end,
         };
@@ -218,22 +220,22 @@ impl Sweeper {
             Some([server, source]) if server == listener => [server, source],
             // conntrack has picked a redirected connection up anew while the rules were gone.
             Some([server, _]) if server == address && was_repaired && all.contains_key(&guess) => {
-                return Ok(Path::Nowhere);
+                return Ok(ClientPath::Nowhere);
             }
-            Some([server, _]) if server == address => return Ok(Path::Direct),
+            Some([server, _]) if server == address => return Ok(ClientPath::Direct),
             // An agent with a new `listen` has inherited the connections of the earlier listener.
             Some([server, source]) => {
                 return Ok(match Socket::find(server, source) {
                     Ok(agent) if agent.is_open() && agent.user == self.user => through(&agent),
-                    Ok(_) | Err(_) => Path::Elsewhere,
+                    Ok(_) | Err(_) => ClientPath::Elsewhere,
                 });
             }
             // The next packet restores the translation.
             None if is_remembered() => guess,
-            None => return Ok(Path::Untracked),
+            None => return Ok(ClientPath::Untracked),
         };
         let agent = all.get(&agent_end);
-        Ok(agent.map_or(Path::Nowhere, |agent| through(agent)))
+        Ok(agent.map_or(ClientPath::Nowhere, |agent| through(agent)))
     }
 }
 

@@ -31,12 +31,12 @@ pub(crate) enum Node {
     ConfiguredByHand {
         last_ca: Option<String>,
     },
-    Member(Box<Membership>),
+    Member(Box<MemberNode>),
     /// Enabled, but the node has left its cluster, and knows no other cluster yet.
     Outside,
 }
 
-pub(crate) struct Membership {
+pub(crate) struct MemberNode {
     pub(crate) cluster: Cluster,
     /// The last known CA of the node's kubeconfig, as PEM.
     pub(crate) ca: Vec<u8>,
@@ -162,7 +162,7 @@ pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Sett
 }
 
 /// The settings that the root service has found, for a node whose `operator` has written these.
-fn found_settings(member: &Membership, operator: &Settings) -> Result<Settings> {
+fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> {
     let cluster = &member.cluster;
     let name = member
         .secret
@@ -216,7 +216,7 @@ fn seeds(cluster: &Cluster, operator: &Settings) -> Vec<String> {
         .collect()
 }
 
-impl Membership {
+impl MemberNode {
     /// The signing keyring from the Secret, or else the signing keyring that the agent has.
     fn control_plane_keyring(&self) -> Option<Keyring> {
         if let (Some(secret), Ok(Some(key))) = (&self.secret, &self.sealing_key)
@@ -274,8 +274,8 @@ mod tests {
         SealingKey::derive(vec![letter; 40]).unwrap()
     }
 
-    fn worker() -> Membership {
-        Membership {
+    fn worker() -> MemberNode {
+        MemberNode {
             cluster: Cluster {
                 listed: ["10.0.0.1:6443".parse().unwrap()].into(),
                 departed: [("10.0.0.2:6443".parse().unwrap(), 0)].into(),
@@ -292,7 +292,7 @@ mod tests {
         }
     }
 
-    fn control_plane(key: Result<Option<u8>>) -> Membership {
+    fn control_plane(key: Result<Option<u8>>) -> MemberNode {
         let mut node = worker();
         node.cluster.own_apiserver = "10.0.0.1:6443".parse().ok();
         node.sealing_key = key.map(|letter| letter.map(sealing_key));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     fn reconcile(
-        membership: Option<Membership>,
+        membership: Option<MemberNode>,
         operator: &str,
         accepted: Option<&str>,
     ) -> Desired {
@@ -348,7 +348,7 @@ mod tests {
             (Some(worker()), "", "former-service-endpoints", "10.0.0.2:6443"),
             (Some(worker()), "gossip-listen: 0.0.0.0:8000", "seeds", "10.0.0.1:8000 10.0.0.2:8000"),
             (Some(worker()), "", "probe-token-data", "a.token"),
-            (Some(Membership { secret: None, ..worker() }), "", "redirect", "lb:6443"),
+            (Some(MemberNode { secret: None, ..worker() }), "", "redirect", "lb:6443"),
             (Some(control_plane(Ok(Some(b'a')))), "", "apiservers", "10.0.0.1:6443"),
             (Some(control_plane(Ok(Some(b'a')))), "", "seeds", "10.0.0.2:7447"),
         ];

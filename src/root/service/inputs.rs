@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::config::{Config, DEFAULT_CA, OPERATOR_FILE};
 use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
-use crate::root::state::{Access, Enrolment, File, read_settings};
+use crate::root::state::{ApiAccess, Enrolment, File, read_settings};
 
 /// Also bounds the delay of an edit that a file system with coarse timestamps hides.
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 pub(super) type Reloads = tokio::sync::watch::Receiver<Option<Config>>;
 
 /// The state of some files, taken before they are read.
-pub(super) struct Inputs {
+pub(super) struct InputSnapshot {
     versions: Vec<(PathBuf, Option<Version>)>,
     taken: Instant,
 }
@@ -40,9 +40,9 @@ struct Version {
     content: Option<(u64, i64, i64)>,
 }
 
-impl Inputs {
+impl InputSnapshot {
     /// The inputs of a reconcile, and its results, which it repairs.
-    pub(super) fn of_reconcile() -> Inputs {
+    pub(super) fn of_reconcile() -> InputSnapshot {
         let mut files = vec![PathBuf::from(OPERATOR_FILE), DEFAULT_CA.into()];
         let own = [
             File::Enrolment,
@@ -65,18 +65,18 @@ impl Inputs {
         }
         if let Ok(Some(node)) = Enrolment::read() {
             files.extend(node.choices.service_account_key);
-            if let Access::Machine { kubeconfig } = node.access {
+            if let ApiAccess::Machine { kubeconfig } = node.access {
                 files.push(kubeconfig);
             }
         }
-        Inputs::of(&files)
+        InputSnapshot::of(&files)
     }
 
-    fn of(files: &[PathBuf]) -> Inputs {
+    fn of(files: &[PathBuf]) -> InputSnapshot {
         // A file is rejected if other users can write to a directory above it.
         let paths: BTreeSet<&Path> = files.iter().flat_map(|file| file.ancestors()).collect();
         let versions = paths.iter().map(|path| (path.into(), version(path)));
-        Inputs {
+        InputSnapshot {
             versions: versions.collect(),
             taken: Instant::now(),
         }
@@ -110,7 +110,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [file, other] = ["file", "other"].map(|name| dir.path().join(name));
         let outdates = |change: &dyn Fn() -> std::io::Result<()>| {
-            let inputs = Inputs::of(std::slice::from_ref(&file));
+            let inputs = InputSnapshot::of(std::slice::from_ref(&file));
             change().unwrap();
             !inputs.are_current()
         };
@@ -122,7 +122,7 @@ mod tests {
         assert!(outdates(&open));
         assert!(outdates(&|| fs::remove_file(&file)));
 
-        let inputs = Inputs::of(&[file]);
+        let inputs = InputSnapshot::of(&[file]);
         tokio::time::advance(MAX_AGE).await;
         assert!(!inputs.are_current());
     }

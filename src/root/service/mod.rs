@@ -17,11 +17,11 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use self::inputs::{Inputs, Reloads};
+use self::inputs::{InputSnapshot, Reloads};
 use self::problems::{Problems, Topic};
 use self::reconcile::RECONCILE_INTERVAL;
 use super::cluster::Cluster;
-use super::redirect::{Change, Loader, Sweeper};
+use super::redirect::{Loader, RulesChange, Sweeper};
 use super::state::{Enrolment, agent_config};
 use super::user::{Account, check_is_root};
 use super::{control_plane, redirect};
@@ -54,7 +54,7 @@ pub(crate) struct Service {
     #[arg(long, value_name = "UID")]
     user: Option<u32>,
     #[command(flatten, next_help_heading = "In a pod of the Helm chart")]
-    pod: pod::Options,
+    pod: pod::PodOptions,
 }
 
 impl Service {
@@ -158,8 +158,8 @@ async fn keep_reconciling(
     let (mut loader, mut sweeper) = (Loader::default(), Sweeper::new(agent.user));
     let mut inputs = None;
     loop {
-        if !inputs.as_ref().is_some_and(Inputs::are_current) {
-            let before = Inputs::of_reconcile();
+        if !inputs.as_ref().is_some_and(InputSnapshot::are_current) {
+            let before = InputSnapshot::of_reconcile();
             let (written, config) = (reconcile::write_files(agent).await, agent_config().await);
             problems.update(Topic::Files, &written);
             // The cause of a problem may be in any file, so the next reconcile tries again.
@@ -186,14 +186,14 @@ async fn keep_reconciling(
             }
             let loaded = loader.load(&config, &names.resolved.borrow_and_update(), agent.user);
             match loaded {
-                Ok(Change::Loaded) => print_error("has loaded the rules"),
-                Ok(Change::Repaired) => {
+                Ok(RulesChange::Loaded) => print_error("has loaded the rules"),
+                Ok(RulesChange::Repaired) => {
                     print_error(
                         "has loaded the rules again, because another program changed or removed them",
                     );
                     sweeper.note_repair();
                 }
-                Ok(Change::None) | Err(_) => {}
+                Ok(RulesChange::None) | Err(_) => {}
             }
             problems.update(Topic::Rules, &loaded);
             let user = if config.redirect.is_some() {

@@ -18,14 +18,14 @@ use crate::root::keys::secret::Shared;
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::{Client, Stored};
 use crate::root::redirect::check_no_other_agent;
-use crate::root::state::{self, Access, Enrolment, File, Writer};
+use crate::root::state::{self, ApiAccess, Enrolment, File, Writer};
 use crate::root::user::Account;
 
 /// The volume in which the agent creates its state directory.
 const STATE_VOLUME: &str = "/var/lib/prismesh";
 
 #[derive(Debug, Args)]
-pub(super) struct Options {
+pub(super) struct PodOptions {
     /// The Secret in the pod's namespace. The other options of this section need it
     #[arg(long, value_name = "NAME")]
     secret: Option<String>,
@@ -46,7 +46,7 @@ pub(super) struct Options {
     dedicated_port: bool,
 }
 
-impl Options {
+impl PodOptions {
     /// Records the arguments without a request to the API. Does nothing outside a pod.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl Options {
             .and_then(|()| fs::set_permissions(STATE_VOLUME, Permissions::from_mode(0o770)))
             .with_context(|| format!("cannot let the agent write in {STATE_VOLUME}"))?;
         let node = Enrolment {
-            access: Access::Pod {
+            access: ApiAccess::Pod {
                 secret,
                 manages_keys: self.manage_keys,
             },

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 
-use super::desired::{Membership, Node, Observed, agent_settings, desired};
+use super::desired::{MemberNode, Node, Observed, agent_settings, desired};
 use crate::config::{AGENT_FILE, DEFAULT_CA, OPERATOR_FILE, Settings};
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
@@ -72,7 +72,7 @@ pub(crate) async fn node() -> Result<Node> {
 }
 
 /// A member of this cluster, as yet without the Secret.
-pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membership {
+pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> MemberNode {
     // The watch reports a kubeconfig that cannot be read.
     let (ca, ca_file) = match Kubeconfig::of(&enrolment.access) {
         Ok(Kubeconfig { ca, ca_file, .. }) => {
@@ -84,7 +84,7 @@ pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> Membership 
     if File::NeedsToken.exists() {
         probe_token = File::ProbeToken.read().ok().flatten();
     }
-    Membership {
+    MemberNode {
         cluster,
         ca,
         ca_file,

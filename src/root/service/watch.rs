@@ -21,12 +21,12 @@ use crate::config::OPERATOR_FILE;
 use crate::engine::policy::RETRY_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
-use crate::root::cluster::{Cluster, ClusterEndpoint, Inputs};
+use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs};
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::Objects;
 use crate::root::kubernetes::{API_TIMEOUT, Backoff, Client, Kubeconfig, is_refused};
 use crate::root::on_own_thread;
-use crate::root::state::{self, Access, Enrolment, File, Writer};
+use crate::root::state::{self, ApiAccess, Enrolment, File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
 
@@ -70,7 +70,7 @@ fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
         File::Accepted.read().ok().flatten(),
         File::Joined.read().ok().flatten(),
     ];
-    if let Access::Machine { kubeconfig } = &node.access {
+    if let ApiAccess::Machine { kubeconfig } = &node.access {
         inputs.push(state::read(&kubeconfig.to_string_lossy()).ok().flatten());
     }
     inputs
@@ -254,7 +254,7 @@ impl Watcher<'_> {
     /// Only control-plane pods write to the API.
     async fn repair_secret(&self, client: &Client, objects: &Objects) {
         let (
-            Access::Pod {
+            ApiAccess::Pod {
                 manages_keys: true, ..
             },
             Some(secret),
@@ -288,7 +288,7 @@ impl Watcher<'_> {
         let mut cluster = Cluster::last_known();
         let before = cluster.listed.clone();
         cluster
-            .update(&Inputs {
+            .update(&ClusterInputs {
                 enrolment: self.node,
                 kubeconfig,
                 operator: &operator,

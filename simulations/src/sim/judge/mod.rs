@@ -27,12 +27,12 @@ pub(crate) const PROMISES: [&str; 8] = [
     "a node's cost for an apiserver has a flat ceiling",
 ];
 
-/// The findings by the number of their promise. A promise that was not exercised is missing.
+/// The results by the number of their promise. A promise that was not exercised is missing.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Verdict(pub(crate) BTreeMap<usize, Finding>);
+pub(crate) struct Verdict(pub(crate) BTreeMap<usize, PromiseResult>);
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Finding {
+pub(crate) struct PromiseResult {
     pub(crate) checks: usize,
     pub(crate) violations: usize,
     /// Describes one violation.

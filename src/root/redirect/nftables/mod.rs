@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use self::rule::data;
-pub(super) use self::rule::{Direction, Field, Rule, SetOperation, Side};
+pub(super) use self::rule::{ConntrackDirection, Field, HeaderSide, Rule, SetOperation};
 use self::uapi::*;
 use crate::world::real::netlink::{
     self, Attributes, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, ParsedAttributes, attributes, octets,
@@ -26,7 +26,7 @@ pub(super) enum Hook {
 
 /// What the elements of a set are.
 #[derive(Clone, Copy)]
-pub(super) enum Key {
+pub(super) enum SetKey {
     Ip,
     /// See [`Field::Socket`].
     Socket,
@@ -75,15 +75,15 @@ impl Table {
 
     /// Declares a set. The kernel limits a set that rules fill to 65,535 elements; an explicit size
     /// would allocate the memory for all of them.
-    pub(super) fn set(&mut self, name: &str, key: Key, timeout: Duration) {
+    pub(super) fn set(&mut self, name: &str, key: SetKey, timeout: Duration) {
         let (ip_type, ip_bytes) = if self.family.is_ipv4() {
             (TYPE_IPADDR, 4)
         } else {
             (TYPE_IP6ADDR, 16)
         };
         let (key_type, key_bytes) = match key {
-            Key::Ip => (ip_type, ip_bytes),
-            Key::Socket => (ip_type << TYPE_BITS | TYPE_INET_SERVICE, ip_bytes + 4),
+            SetKey::Ip => (ip_type, ip_bytes),
+            SetKey::Socket => (ip_type << TYPE_BITS | TYPE_INET_SERVICE, ip_bytes + 4),
         };
         let milliseconds = u64::try_from(timeout.as_millis()).expect("a timeout is short");
         let set = attributes()

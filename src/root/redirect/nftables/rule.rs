@@ -18,14 +18,14 @@ const TCP_FLAGS: Range<u32> = 13..14;
 /// The direction of a packet in its connection.
 #[derive(Clone, Copy)]
 #[repr(u8)]
-pub(crate) enum Direction {
+pub(crate) enum ConntrackDirection {
     Original = IP_CT_DIR_ORIGINAL,
     Reply = IP_CT_DIR_REPLY,
 }
 
 /// One of the two addresses, or of the two ports, in a packet's headers.
 #[derive(Clone, Copy)]
-pub(crate) enum Side {
+pub(crate) enum HeaderSide {
     Source,
     Destination,
 }
@@ -37,10 +37,10 @@ pub(crate) enum Field {
     /// The owner of the socket. A rule with this field does not match a packet without a socket.
     User,
     TcpFlags,
-    Ip(Side),
-    Port(Side),
+    Ip(HeaderSide),
+    Port(HeaderSide),
     /// The address and the port together, as the key of a set.
-    Socket(Side),
+    Socket(HeaderSide),
     /// The index of the interface through which the packet was routed before any translation.
     OutputInterface,
     Direction,
@@ -119,10 +119,10 @@ impl Rule {
     }
 
     /// Changes the source or the destination of the connection.
-    pub(crate) fn translate(self, side: Side, to: SocketAddr) -> Rule {
+    pub(crate) fn translate(self, side: HeaderSide, to: SocketAddr) -> Rule {
         let kind = match side {
-            Side::Source => NFT_NAT_SNAT,
-            Side::Destination => NFT_NAT_DNAT,
+            HeaderSide::Source => NFT_NAT_SNAT,
+            HeaderSide::Destination => NFT_NAT_DNAT,
         };
         let nat = attributes()
             .number(NFTA_NAT_TYPE, kind)
@@ -173,10 +173,10 @@ impl Rule {
             Field::TcpFlags => self.payload(NFT_REG_1, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS),
             Field::Ip(side) => {
                 let bytes = match (side, self.is_ipv4) {
-                    (Side::Source, true) => IPV4_SOURCE,
-                    (Side::Source, false) => IPV6_SOURCE,
-                    (Side::Destination, true) => IPV4_DESTINATION,
-                    (Side::Destination, false) => IPV6_DESTINATION,
+                    (HeaderSide::Source, true) => IPV4_SOURCE,
+                    (HeaderSide::Source, false) => IPV6_SOURCE,
+                    (HeaderSide::Destination, true) => IPV4_DESTINATION,
+                    (HeaderSide::Destination, false) => IPV6_DESTINATION,
                 };
                 self.payload(NFT_REG_1, NFT_PAYLOAD_NETWORK_HEADER, bytes)
             }
@@ -192,10 +192,12 @@ impl Rule {
             Field::OutputInterface => self.meta(NFT_META_OIF),
             Field::Direction => self.conntrack(NFT_CT_DIRECTION, None),
             Field::Status => self.conntrack(NFT_CT_STATUS, None),
-            Field::Client => self.conntrack(source, Some(Direction::Original)),
-            Field::Destination => self.conntrack(destination, Some(Direction::Original)),
-            Field::DestinationPort => self.conntrack(NFT_CT_PROTO_DST, Some(Direction::Original)),
-            Field::Server => self.conntrack(source, Some(Direction::Reply)),
+            Field::Client => self.conntrack(source, Some(ConntrackDirection::Original)),
+            Field::Destination => self.conntrack(destination, Some(ConntrackDirection::Original)),
+            Field::DestinationPort => {
+                self.conntrack(NFT_CT_PROTO_DST, Some(ConntrackDirection::Original))
+            }
+            Field::Server => self.conntrack(source, Some(ConntrackDirection::Reply)),
         }
     }
 
@@ -206,10 +208,10 @@ impl Rule {
         self.push("meta", &meta)
     }
 
-    fn port(self, register: u32, side: Side) -> Rule {
+    fn port(self, register: u32, side: HeaderSide) -> Rule {
         let bytes = match side {
-            Side::Source => TCP_SOURCE_PORT,
-            Side::Destination => TCP_DESTINATION_PORT,
+            HeaderSide::Source => TCP_SOURCE_PORT,
+            HeaderSide::Destination => TCP_DESTINATION_PORT,
         };
         self.payload(register, NFT_PAYLOAD_TRANSPORT_HEADER, bytes)
     }
@@ -223,7 +225,7 @@ impl Rule {
         self.push("payload", &payload)
     }
 
-    fn conntrack(self, key: u32, direction: Option<Direction>) -> Rule {
+    fn conntrack(self, key: u32, direction: Option<ConntrackDirection>) -> Rule {
         let mut content = attributes()
             .number(NFTA_CT_DREG, NFT_REG_1)
             .number(NFTA_CT_KEY, key);

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use self::namespace::inside;
 pub(crate) use self::namespace::{DIRECTORY, names};
 pub(crate) use self::network::Obstacle;
-pub(crate) use self::plan::Plan;
+pub(crate) use self::plan::SteeringPlan;
 use super::reset::{reset, send_syn};
 use super::{MAX_SOCKETS, conntrack};
 use crate::engine::policy::{
@@ -45,7 +45,7 @@ const MAX_POD_RESET_ROUNDS: u32 = 6;
 
 /// What the last visit has found and done.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Outcome {
+pub(crate) struct VisitOutcome {
     /// The pod's own address, by which an operator can find the pod.
     pub(crate) address: Option<IpAddr>,
     pub(crate) obstacle: Option<Obstacle>,
@@ -63,7 +63,7 @@ pub(crate) struct Outcome {
 pub(crate) struct Pod {
     /// The name of the namespace; [`None`] for the programs in the node's own network.
     name: Option<String>,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: VisitOutcome,
     /// The namespace has or may have our table.
     has_table: bool,
     steering: Option<Steering>,
@@ -72,7 +72,7 @@ pub(crate) struct Pod {
     /// When the pod last failed to reach any target, and how long to wait before the next trial.
     unreachable: Option<(Instant, Duration)>,
     /// When the sockets were last listed, and for which plan.
-    scanned: Option<(Instant, Arc<Plan>)>,
+    scanned: Option<(Instant, Arc<SteeringPlan>)>,
     reset_rounds: TokenBucket,
     /// The inodes of the sockets that have outlasted the last reset.
     survivors: Vec<u32>,
@@ -99,7 +99,7 @@ impl Pod {
     pub(crate) fn new(name: Option<String>) -> Pod {
         Pod {
             name,
-            outcome: Outcome::default(),
+            outcome: VisitOutcome::default(),
             has_table: true,
             steering: None,
             steered: Vec::new(),
@@ -111,9 +111,9 @@ impl Pod {
     }
 
     /// Carries out the plan, and returns the time until the next visit.
-    pub(crate) async fn visit(&mut self, plan: &Arc<Plan>) -> Duration {
+    pub(crate) async fn visit(&mut self, plan: &Arc<SteeringPlan>) -> Duration {
         let plan = if self.name.is_none() && plan.skips_host_network {
-            &Arc::new(Plan::new(plan.cluster_ip))
+            &Arc::new(SteeringPlan::new(plan.cluster_ip))
         } else {
             plan
         };
@@ -124,10 +124,10 @@ impl Pod {
             result
         });
         if let Err(error) = result {
-            self.outcome = Outcome {
+            self.outcome = VisitOutcome {
                 address: self.outcome.address,
                 obstacle: Some(Obstacle::Failed(error.to_string())),
-                ..Outcome::default()
+                ..VisitOutcome::default()
             };
         }
 
@@ -145,11 +145,11 @@ impl Pod {
     }
 
     /// An apiserver that has left the Service matters only to the pods that still use it.
-    fn has_work(&self, plan: &Plan) -> bool {
+    fn has_work(&self, plan: &SteeringPlan) -> bool {
         plan.is_urgent() || !self.outcome.connected_to.is_empty()
     }
 
-    fn carry_out(&mut self, plan: &Arc<Plan>) -> io::Result<()> {
+    fn carry_out(&mut self, plan: &Arc<SteeringPlan>) -> io::Result<()> {
         let name = self.name.clone();
         let name = name.as_deref();
         let needs_scan = self.needs_scan(plan);
@@ -188,7 +188,7 @@ impl Pod {
     }
 
     /// A scan walks the sockets of all namespaces, and is most of a visit's cost.
-    fn needs_scan(&self, plan: &Arc<Plan>) -> bool {
+    fn needs_scan(&self, plan: &Arc<SteeringPlan>) -> bool {
         let is_current = self
             .scanned
             .as_ref()
@@ -198,7 +198,7 @@ impl Pod {
     }
 
     /// The connections to the API, each with its address after the translations inside the pod.
-    fn observe(&mut self, plan: &Plan, needs_scan: bool) -> io::Result<Vec<Connection>> {
+    fn observe(&mut self, plan: &SteeringPlan, needs_scan: bool) -> io::Result<Vec<Connection>> {
         self.outcome.address = network::source_for(plan.cluster_ip).ok();
         self.outcome.obstacle = match self.name {
             Some(_) => network::obstacle(plan.cluster_ip)?,
@@ -225,7 +225,7 @@ impl Pod {
     }
 
     /// Returns whether new connections are steered now.
-    fn steer(&mut self, plan: &Plan) -> io::Result<bool> {
+    fn steer(&mut self, plan: &SteeringPlan) -> io::Result<bool> {
         let is_at_risk = |avoided: &SocketAddr| {
             plan.listed.contains(avoided) || self.outcome.connected_to.contains(avoided)
         };
@@ -264,7 +264,7 @@ impl Pod {
     }
 
     /// A random target that the pod can reach. Its policy may allow only some, or only the ClusterIP.
-    fn choose_target(&mut self, plan: &Plan) -> io::Result<Option<Steering>> {
+    fn choose_target(&mut self, plan: &SteeringPlan) -> io::Result<Option<Steering>> {
         let last = self.unreachable;
         if plan.targets.is_empty() || last.is_some_and(|(then, pause)| then.elapsed() < pause) {
             return Ok(None);
@@ -291,7 +291,7 @@ impl Pod {
     }
 
     /// Ends the steering. The table stays while a connection needs its translation.
-    fn withdraw(&mut self, plan: &Plan) -> io::Result<()> {
+    fn withdraw(&mut self, plan: &SteeringPlan) -> io::Result<()> {
         let table = rules::empty(plan.cluster_ip);
         let was_steered = self.steering.take().is_some();
         if !self.has_table {
@@ -327,7 +327,7 @@ impl Pod {
     }
 
     /// conntrack would send each retransmitted SYN where the first SYN went.
-    fn release_dials(&self, plan: &Plan, connections: &[Connection]) -> io::Result<()> {
+    fn release_dials(&self, plan: &SteeringPlan, connections: &[Connection]) -> io::Result<()> {
         for Connection { socket, apiserver } in connections {
             let tuple = [socket.local, socket.remote];
             if socket.is_dialling()
@@ -343,14 +343,14 @@ impl Pod {
 
     /// Whether a new connection in place of this socket would reach the target. A program that has
     /// dialled one apiserver on purpose has nowhere better to go.
-    fn is_steered_to_target(&self, plan: &Plan, socket: &Socket) -> bool {
+    fn is_steered_to_target(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         socket.remote == plan.cluster_ip
             || (self.steering).is_some_and(|one| one.translates_at_connect)
     }
 
     /// Without a target, only a client that waits gains: its new dial does not inherit the kernel's
     /// backoff.
-    fn gains_from_reset(&self, plan: &Plan, socket: &Socket) -> bool {
+    fn gains_from_reset(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         if self.outcome.is_steered {
             self.is_steered_to_target(plan, socket)
         } else {
@@ -358,7 +358,7 @@ impl Pod {
         }
     }
 
-    fn reset(&mut self, plan: &Plan, connections: &[Connection]) -> io::Result<()> {
+    fn reset(&mut self, plan: &SteeringPlan, connections: &[Connection]) -> io::Result<()> {
         let mut doomed = Vec::new();
         for Connection { socket, apiserver } in connections {
             if let Some(quiet_time) = apiserver.and_then(|one| plan.evicted.get(&one))
@@ -400,7 +400,7 @@ impl Pod {
 }
 
 impl Steering {
-    fn destinations(self, plan: &Plan) -> Vec<SocketAddr> {
+    fn destinations(self, plan: &SteeringPlan) -> Vec<SocketAddr> {
         let mut destinations = vec![plan.cluster_ip];
         if self.translates_at_connect {
             destinations.extend(&plan.avoided);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// The agent's [`PodOrders`](crate::engine::event::PodOrders), as far as root has confirmed them.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct SteeringPlan {
     pub(crate) cluster_ip: SocketAddr,
     /// The addresses that the Service lists, or has listed within the last hour.
     pub(crate) apiservers: Vec<SocketAddr>,
@@ -19,9 +19,9 @@ pub(crate) struct Plan {
     pub(crate) skips_host_network: bool,
 }
 
-impl Plan {
-    pub(crate) fn new(cluster_ip: SocketAddr) -> Plan {
-        Plan {
+impl SteeringPlan {
+    pub(crate) fn new(cluster_ip: SocketAddr) -> SteeringPlan {
+        SteeringPlan {
             cluster_ip,
             apiservers: Vec::new(),
             listed: BTreeSet::new(),

@@ -3,8 +3,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::super::nftables::Side::{Destination, Source};
-use super::super::nftables::{Field, Hook, Key, SetOperation, Table};
+use super::super::nftables::HeaderSide::{Destination, Source};
+use super::super::nftables::{Field, Hook, SetKey, SetOperation, Table};
 use super::super::reset::send_syn;
 use super::super::rules::{BEFORE_NAT, FIRST, SYN, packets, tcp, to};
 use crate::root::STEERING_EXPIRY;
@@ -32,7 +32,7 @@ pub(super) fn table(
 ) -> Table {
     let mut table = empty(cluster_ip);
     for set in [STEERED, CLIENTS, SERVERS] {
-        table.set(set, Key::Socket, STEERING_EXPIRY);
+        table.set(set, SetKey::Socket, STEERING_EXPIRY);
     }
     table.chain("first-output", ("filter", Hook::Output, FIRST));
     // On the node, kube-proxy's rules would translate the connection first.

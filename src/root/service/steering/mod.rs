@@ -20,7 +20,7 @@ use crate::agent::root_link::AgentReport;
 use crate::config::Config;
 use crate::engine::policy::POD_VISIT_INTERVAL;
 use crate::root::STEERING_EXPIRY;
-use crate::root::redirect::pods::{self, Plan, Pod};
+use crate::root::redirect::pods::{self, Pod, SteeringPlan};
 use crate::world::real::uptime;
 
 mod planner;
@@ -69,9 +69,9 @@ pub(super) async fn withdraw(config: &Config) {
     let Some(cluster_ip) = config.steer_pods else {
         return;
     };
-    let plan = Arc::new(Plan {
+    let plan = Arc::new(SteeringPlan {
         apiservers: config.all_service_endpoints(),
-        ..Plan::new(cluster_ip)
+        ..SteeringPlan::new(cluster_ip)
     });
     let names = pods::names().unwrap_or_default().into_iter().map(Some);
     let visits = (names.chain([None])).map(async |name| Pod::new(name).visit(&plan).await);

@@ -1,4 +1,4 @@
-//! Makes a [`Plan`] of those orders of the agent that root can confirm.
+//! Makes a [`SteeringPlan`] of those orders of the agent that root can confirm.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::engine::Endpoint;
 use crate::engine::event::PodOrders;
 use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
 use crate::report::output::print_error;
-use crate::root::redirect::pods::{POD_SEARCH_INTERVAL, Plan};
+use crate::root::redirect::pods::{POD_SEARCH_INTERVAL, SteeringPlan};
 use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
 
@@ -22,7 +22,7 @@ use crate::support::token_bucket::TokenBucket;
 const MAX_PLAN_CHANGES: u32 = 12;
 
 pub(super) struct Planner {
-    pub(super) plan: watch::Sender<Arc<Plan>>,
+    pub(super) plan: watch::Sender<Arc<SteeringPlan>>,
     /// When the orders expire.
     pub(super) expiry: watch::Sender<Instant>,
     orders: PodOrders,
@@ -32,7 +32,7 @@ pub(super) struct Planner {
 impl Planner {
     pub(super) fn new(cluster_ip: SocketAddr, config: &Config) -> Planner {
         let mut planner = Planner {
-            plan: watch::Sender::new(Arc::new(Plan::new(cluster_ip))),
+            plan: watch::Sender::new(Arc::new(SteeringPlan::new(cluster_ip))),
             expiry: watch::Sender::new(Instant::now()),
             orders: PodOrders::default(),
             changes: TokenBucket::new(MAX_PLAN_CHANGES, POD_SEARCH_INTERVAL),
@@ -42,7 +42,7 @@ impl Planner {
     }
 
     pub(super) fn configure(&mut self, config: &Config) {
-        let mut plan = Plan::clone(&self.plan.borrow());
+        let mut plan = SteeringPlan::clone(&self.plan.borrow());
         plan.apiservers = config.all_service_endpoints();
         (plan.apiservers).retain(|one| one.is_ipv4() == plan.cluster_ip.is_ipv4());
         plan.listed = plan.apiservers.iter().copied().collect();
@@ -65,7 +65,7 @@ impl Planner {
         if Instant::now() >= *self.expiry.borrow() {
             self.orders = PodOrders::default();
         }
-        let plan = self.confirm(Plan::clone(&self.plan.borrow()));
+        let plan = self.confirm(SteeringPlan::clone(&self.plan.borrow()));
         if plan != **self.plan.borrow() && self.changes.take() {
             self.publish(plan);
         }
@@ -81,7 +81,7 @@ impl Planner {
         }
     }
 
-    fn confirm(&self, mut plan: Plan) -> Plan {
+    fn confirm(&self, mut plan: SteeringPlan) -> SteeringPlan {
         let orders = &self.orders;
         plan.avoided = addresses(&orders.avoided);
         plan.avoided.retain(|one| plan.apiservers.contains(one));
@@ -95,7 +95,7 @@ impl Planner {
         plan
     }
 
-    fn publish(&self, plan: Plan) {
+    fn publish(&self, plan: SteeringPlan) {
         let before = self.plan.borrow().clone();
         if *before == plan {
             return;
@@ -124,9 +124,9 @@ mod tests {
     async fn a_flood_of_orders_causes_few_visits_of_the_pods() {
         let addresses = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 6443)));
         let mut planner = Planner {
-            plan: watch::Sender::new(Arc::new(Plan {
+            plan: watch::Sender::new(Arc::new(SteeringPlan {
                 apiservers: addresses.into(),
-                ..Plan::new("10.96.0.1:443".parse().unwrap())
+                ..SteeringPlan::new("10.96.0.1:443".parse().unwrap())
             })),
             expiry: watch::Sender::new(Instant::now()),
             orders: PodOrders::default(),

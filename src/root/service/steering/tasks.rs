@@ -14,7 +14,7 @@ use crate::admin::status::PodStatus;
 use crate::engine::policy::PATH_CHECK_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
-use crate::root::redirect::pods::{self, Outcome, POD_SEARCH_INTERVAL, Plan, Pod};
+use crate::root::redirect::pods::{self, POD_SEARCH_INTERVAL, Pod, SteeringPlan, VisitOutcome};
 use crate::world::real::netlink;
 
 /// The name of a pod's namespace; [`None`] for the node's own namespace.
@@ -22,14 +22,14 @@ type Name = Option<String>;
 
 pub(super) struct Tasks {
     pods: BTreeMap<Name, Task>,
-    visited: mpsc::Sender<(Name, Outcome)>,
-    outcomes: mpsc::Receiver<(Name, Outcome)>,
+    visited: mpsc::Sender<(Name, VisitOutcome)>,
+    outcomes: mpsc::Receiver<(Name, VisitOutcome)>,
     resets: u64,
 }
 
 struct Task {
     found: Instant,
-    outcome: Outcome,
+    outcome: VisitOutcome,
     _handle: AbortOnDropHandle<()>,
 }
 
@@ -56,7 +56,7 @@ impl Tasks {
                 let visits = visit_forever(name.clone(), plans, expiry, self.visited.clone());
                 Task {
                     found: Instant::now(),
-                    outcome: Outcome::default(),
+                    outcome: VisitOutcome::default(),
                     _handle: AbortOnDropHandle::new(tokio::spawn(visits)),
                 }
             });
@@ -146,9 +146,9 @@ fn describe(name: &Name, address: Option<IpAddr>) -> String {
 
 async fn visit_forever(
     name: Name,
-    mut plans: watch::Receiver<Arc<Plan>>,
+    mut plans: watch::Receiver<Arc<SteeringPlan>>,
     expiry: watch::Receiver<Instant>,
-    visited: mpsc::Sender<(Name, Outcome)>,
+    visited: mpsc::Sender<(Name, VisitOutcome)>,
 ) {
     let (mut pod, found) = (Pod::new(name.clone()), Instant::now());
     loop {
