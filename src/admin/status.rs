@@ -59,13 +59,13 @@ impl Status {
         (self.redirects.iter()).filter(|one| one.state == RedirectState::Active)
     }
 
-    /// Whether the apiserver at this address is down, and the Service no longer lists it. The root
-    /// service keeps such an address for an hour, so its silence is no problem.
+    /// Whether the apiserver at this address is down, and neither the Service nor gossip still names
+    /// it. prismesh remembers such an address for a while, so `doctor` does not warn of it.
     pub(crate) fn may_have_left(&self, ip: IpAddr) -> bool {
         self.upstreams.iter().any(|one| {
             one.endpoint.addr().ip() == ip
                 && one.state == HealthState::Down
-                && one.sources == [Source::Departed]
+                && matches!(one.sources[..], [Source::Departed | Source::Cache])
         })
     }
 

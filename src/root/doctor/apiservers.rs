@@ -73,7 +73,7 @@ pub(super) async fn certificates_and_clock(
 /// `warnings` names the endpoints that did not answer.
 fn certificates(trust: &Trust, found: &Inspections, mut warnings: Vec<String>) -> Outcome {
     if found.is_empty() && warnings.is_empty() {
-        return Outcome::Skipped("no endpoint is known".into());
+        return Outcome::Skipped("no endpoint has answered".into());
     }
     if !trust.has_ca() {
         warnings.push("there is no CA to verify them with".into());
