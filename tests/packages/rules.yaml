@@ -19,8 +19,8 @@ tests:
           - {labels: '{alertname="PrismeshNotProtected"}', value: 1}
           - {labels: '{alertname="PrismeshClientsFailing"}', value: 1}
           - {labels: '{alertname="PrismeshForgedGossip"}', value: 1}
-          - {labels: '{alertname="PrismeshApiserverNotReady"}', value: 1}
           - {labels: '{alertname="PrismeshLoadBalancerDown"}', value: 1}
+          - {labels: '{alertname="PrismeshApiserverNotReady"}', value: 1}
 
   - name: no alert fires for a healthy agent, old errors, a short gap or a normal stop
     interval: 1m

@@ -49,8 +49,7 @@ is_not_steering() { on worker-1 prismesh status --json | jq -e '.pods.steered ==
 # A restart would hide a leak.
 processes_of() { on "$1" systemctl show --value --property MainPID prismesh prismesh-root | grep .; }
 
-# probe_connections NODE: the agent's connections to apiservers that serve no client, but at most one for each apiserver. The agent can keep a
-# probe's connection only once it sends its token, and that begins when an apiserver restarts and refuses an anonymous probe.
+# probe_connections NODE: the agent's connections to apiservers that serve no client, but at most one for each apiserver. They carry its pings.
 probe_connections() {
     on "$1" 'ss -Htnp state established | grep "pid=$(systemctl show --value --property MainPID prismesh),"' |
         awk -v most="$(wc -w <<<"$control_planes")" '$4 ~ /:6443$/ { count++ } $3 ~ /:7445$/ { count-- }

@@ -530,7 +530,7 @@ impl Agent {
     /// Checks that exactly `count` lines of the log contain all these words. Waits for missing
     /// lines, because the agent's log thread may be behind its status.
     pub fn check_logged(&self, count: usize, words: &[&str]) -> Result<()> {
-        let deadline = Instant::now() + allowed(Duration::ZERO);
+        let deadline = Instant::now() + allowed(TIMEOUT);
         while self.log_lines(words).len() < count && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -153,8 +153,10 @@ fn a_pod_that_fights_its_steering_delays_no_other_pod() -> Result<()> {
 /// Runs prismesh with only the capabilities that the service's unit has with `--pods`.
 fn as_in_unit(node: &Node) -> Result<std::process::Command> {
     let mut capabilities = "-all".to_owned();
-    for file in ["prismesh-root.service", "pods.conf"] {
-        let unit = std::fs::read_to_string(format!("docs/deploy/systemd/{file}"))?;
+    for unit in [
+        include_str!("../../../../docs/deploy/systemd/prismesh-root.service"),
+        include_str!("../../../../docs/deploy/systemd/pods.conf"),
+    ] {
         for name in unit
             .split([' ', '=', '\n'])
             .filter_map(|word| word.strip_prefix("CAP_"))
