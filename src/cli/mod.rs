@@ -107,7 +107,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let command = match Cli::try_parse_from(args) {
         Ok(cli) => cli.command,
         Err(error) => {
-            // A unit with a wrong flag must not leave the previous agent's connections frozen.
+            // Release the sockets inherited from systemd. Otherwise a wrong flag in the unit would
+            // leave the previous agent's connections hanging.
             drop(crate::agent::service_manager::inherited());
             // Help, version or wrong usage. A closed output is ignored.
             let _ = error.print();

@@ -101,7 +101,7 @@ impl InvalidValue {
     }
 }
 
-/// Foreign text, quoted for a message: control characters escaped, long text shortened.
+/// Quotes untrusted text for a message: escapes control characters, and truncates long text.
 pub(crate) fn quoted(text: &str) -> String {
     const MAX_CHARS: usize = 100;
     let shown: String = text.chars().take(MAX_CHARS).collect();

@@ -15,8 +15,8 @@ pub(crate) const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
 pub(crate) const MAX_FILE_BYTES: usize = 1024 * 1024;
 
 impl Settings {
-    /// Names kubeadm's CA if it exists and no CA is set. A file that cannot be read counts, because
-    /// without a CA any server would be trusted.
+    /// Defaults `ca` to kubeadm's CA file if that exists, even if it is unreadable. Skipping an
+    /// unreadable CA would make the agent trust any server.
     pub(crate) async fn add_default_ca(&mut self, store: &dyn Store) {
         if self.ca.is_some() || self.ca_data.is_some() {
             return;
@@ -58,7 +58,7 @@ impl Settings {
 }
 
 async fn read(key: &str, path: &Path, store: &dyn Store) -> Result<String, InvalidValue> {
-    // Any other value may be a secret that was written in place of its path.
+    // Quote only absolute paths in errors: another value may be a secret pasted in by mistake.
     let name = match path.to_str() {
         Some(name) if path.is_absolute() => name,
         _ => "the file",

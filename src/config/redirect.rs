@@ -7,7 +7,7 @@ use crate::world::address::dialable;
 
 /// The agent sends its heartbeats to this port of each redirected address.
 pub(crate) const HEARTBEAT_PORT: u16 = 7445;
-/// The port for the heartbeats of a redirect that is stable.
+/// The heartbeat port by which the agent signals that the redirect's hold-down period is over.
 pub(crate) const STABLE_PORT: u16 = 7446;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

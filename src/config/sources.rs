@@ -83,7 +83,7 @@ impl Sources {
             })?;
             file = Settings::from_yaml(path, &bytes)?;
         }
-        // The flag of a list has the singular.
+        // A list's flag is singular: the setting `seeds` has the flag `--seed`.
         let flag = |key: &str| Origin::Flag(key.trim_end_matches('s').to_owned());
         let merged = file.overlay(&self.flags.clone().with_origin(flag));
         Ok(merged.with_defaults(self.hostname.as_deref()))

@@ -37,7 +37,7 @@ pub struct Config {
     pub evict: bool,
     /// The load balancer whose clients on this node are redirected to the agent.
     pub redirect: Option<HostPort>,
-    /// The ClusterIP whose clients on this node are redirected to the agent.
+    /// The ClusterIP whose clients on this node are steered to a ready apiserver during a fault.
     pub steer_pods: Option<SocketAddr>,
     /// Whether the root service may write the name of `redirect` to `/etc/hosts`.
     pub hosts_fallback: bool,
@@ -107,7 +107,7 @@ impl Config {
         Some(setting)
     }
 
-    /// What is valid but unsafe.
+    /// Warnings about settings that are valid but unsafe.
     pub(crate) fn warnings(&self) -> Vec<&'static str> {
         let mut warnings = Vec::new();
         if self.ca.is_none() {

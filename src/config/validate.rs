@@ -122,8 +122,8 @@ impl Settings {
         })
     }
 
-    /// Parses the setting `data`, unless it is empty. If it was read from the file that the setting
-    /// `file` names, an error has the place of that setting.
+    /// Parses the setting `data`, unless it is empty. If the content came from the path in the
+    /// setting `file`, errors are attributed to that setting.
     fn content<T>(
         &self,
         file: &str,
@@ -295,7 +295,8 @@ fn apiservers(
     Ok(apiservers)
 }
 
-/// An own listener is no error here, because no person wrote this list. The engine ignores it.
+/// Parses a list of Service endpoints. The list is usually generated, so the agent's own listen
+/// address is tolerated in it; the engine ignores that address.
 fn service_endpoints(given: &Settings, key: &str) -> Result<Vec<SocketAddr>, ConfigError> {
     let listed = given.list(key, parse::destination)?;
     if listed.len() > policy::MAX_SERVICE_ENDPOINTS {

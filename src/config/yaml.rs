@@ -139,7 +139,7 @@ impl File<'_> {
     fn parse<T: DeserializeOwned + Default>(&self) -> Result<T, Error> {
         let options = serde_saphyr::options! {
             with_snippet: false,
-            // An ID such as 1e999 is no number.
+            // Keep an ID such as 1e999 as a string, instead of parsing it as an infinite float.
             non_finite_float_policy: NonFiniteFloatPolicy::AsString,
         };
         serde_saphyr::from_str_with_options(self.text, options).map(Option::unwrap_or_default)
@@ -161,7 +161,7 @@ impl File<'_> {
         }
     }
 
-    /// The numbers of the lines with a dash that directly follow this line.
+    /// The line numbers of the list items (`- value`) under the key on line `key`.
     fn items_after(&self, key: u64) -> Vec<u64> {
         (1..)
             .zip(self.text.lines().map(str::trim))

@@ -61,7 +61,8 @@ impl StatusOptions {
     }
 }
 
-/// An agent keeps running after a mistake in its configuration file, so such a file is left out.
+/// The agent's admin address. An invalid configuration file is skipped with a warning, because the
+/// agent may still be running.
 pub(crate) async fn admin_address(sources: &Sources) -> Result<SocketAddr, Failure> {
     let mut admin = sources.admin(&real::Files).await;
     if let Err(error) = &admin
@@ -91,7 +92,8 @@ pub(crate) async fn fetch(admin: SocketAddr, path: &str) -> Result<String, Failu
         Ok(Ok((code, body))) => {
             return Err(anyhow!("the agent at {admin} answered {code}: {}", body.trim()).into());
         }
-        // Only the dial fails with this type. An agent whose admin port is flooded resets requests.
+        // Only a failed connect gives an `io::Error`. Other errors do not mean that the agent is
+        // down: it resets requests when its admin port is flooded.
         Ok(Err(error)) if !error.is::<std::io::Error>() => {
             return Err(error
                 .context(format!("the request to {admin} failed"))

@@ -14,17 +14,17 @@ use crate::report::output::{Failure, Span, Text, Tone, WIDTH, print_error, print
 use crate::report::table::{duration, table};
 use crate::report::table::{seconds, state};
 
-/// A terminal of 24 lines also has room for the next prompt.
+/// Maximum height of the report: a 24-line terminal, minus one line for the shell prompt.
 const MAX_LINES: usize = 23;
 /// The verdict, two empty lines, and the line that counts what does not fit.
 const FRAME_LINES: usize = 4;
-/// The table of apiservers may have so many lines, however many findings there are.
+/// The lines reserved for the table of apiservers, however many findings there are.
 const MIN_TABLE_LINES: usize = 10;
 /// The longest host name of Linux.
 const MAX_NAME: usize = 64;
-/// What is left of a longer name. A row of the table then needs only one line.
+/// Names longer than `MAX_NAME` are shortened to this length, so that a table row fits one line.
 const CUT_NAME: usize = 40;
-/// Of a finding, after its label.
+/// The column at which a finding's text begins, after its label.
 const INDENT: usize = 9;
 
 #[derive(Debug, Args)]
@@ -89,7 +89,8 @@ impl ClusterOptions {
     }
 }
 
-/// Such a fault needs no confirmation. The view does not know the age of other problems.
+/// Whether an apiserver has been unready for `CONFIRMATION_TIME`, so that the command need not wait
+/// to confirm the fault. The view records no duration for other problems.
 fn has_lasting_fault(view: &ClusterView) -> bool {
     let has_lasted = |one: &Apiserver| one.since_s >= CONFIRMATION_TIME.as_secs();
     view.apiservers

@@ -50,8 +50,8 @@ impl Span {
     }
 }
 
-/// Lines for people. Colours are kept beside the characters, so that no character can select a colour.
-/// [`Display`](fmt::Display) gives the lines without colours.
+/// Human-readable output. Colours are stored apart from the text, so that untrusted text cannot
+/// inject them. [`Display`](fmt::Display) gives the lines without colours.
 #[derive(Debug, Default)]
 pub(crate) struct Text(Vec<Vec<Span>>);
 
@@ -168,7 +168,7 @@ impl Failure {
     }
 }
 
-/// Prints lines without other control characters than tabs, whoever has supplied a part of the text.
+/// Prints possibly untrusted text, replacing all control characters except newlines and tabs.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     print_raw(&text.replace(
         |character| is_control(character) && !matches!(character, '\n' | '\t'),

@@ -49,7 +49,7 @@ fn row(peer: &PeerStatus) -> [Span; 7] {
     } else {
         peer.keys.join(",")
     };
-    // A worker does not need the signing keyring.
+    // Flag a worker that has the signing keyring: only control-plane nodes should have it.
     let signing = if peer.signing_keyring && peer.role == Role::Worker {
         " signing"
     } else {

@@ -104,7 +104,7 @@ fn text(status: &admin::Status) -> Text {
             .gossip
             .map_or("off".into(), |gossip| gossip.to_string()),
     );
-    // The verdict has the other redirects.
+    // List only healthy redirects here. The verdict already reports the others.
     for redirect in status
         .redirects
         .iter()
@@ -170,7 +170,7 @@ fn node_of(status: &admin::Status, addr: SocketAddr) -> Option<&String> {
     if status.upstreams.iter().any(is_own) {
         return Some(&status.node);
     }
-    // A node that is away may have left its address to another node.
+    // Prefer a live peer, because a dead node's address may have been reassigned.
     let owners = status
         .peers
         .iter()

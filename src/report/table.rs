@@ -6,14 +6,14 @@ use crate::report::output::{Span, Text, Tone, WIDTH};
 /// A cell without a value.
 pub(crate) const NONE: &str = "-";
 const GAP: usize = 2;
-/// Of the further lines of a row.
+/// The indentation of a row's continuation lines.
 const INDENT: usize = 4;
 
 /// Rows under a heading, with columns aligned to the left. Columns without any value are omitted.
 ///
-/// No cell is cut. While the table is too wide, its widest column is folded. The cells of the first
-/// column name their rows, and get a line above the row. Those of other columns get a labelled line
-/// below the row. The column STATE is folded last, because readers scan it.
+/// Cells are never truncated. While the table is too wide, its widest column moves to separate
+/// lines: the first column above each row, any other column below it with a label. The column STATE
+/// moves last, because readers scan it.
 pub(crate) fn table<const COLUMNS: usize>(
     heading: [&str; COLUMNS],
     rows: &[[impl Into<Span> + Clone; COLUMNS]],

@@ -11,7 +11,7 @@ use crate::engine::verdict::Finding;
 
 /// The account that the packages create.
 const ACCOUNT: &str = "prismesh";
-/// The user of the image. Many other images have this user too.
+/// The UID of the container image, which many other images use too.
 const IMAGE_USER: u32 = 65_532;
 
 /// The user and the group of the packages' account.
@@ -36,8 +36,8 @@ pub(crate) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails with a warning if containers may well have this number. The redirect stays, because it still
-/// protects all other clients.
+/// Returns a warning if containers are likely to share the agent's UID, which exempts them from the
+/// redirect. The redirect stays on, because it still protects all other clients.
 pub(crate) fn check_is_uncommon(user: u32) -> anyhow::Result<()> {
     // `useradd` hands out the lower numbers, also in images. The higher numbers are those of
     // distroless images and of user namespaces.

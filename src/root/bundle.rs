@@ -114,8 +114,8 @@ async fn journal(filter: &str) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-/// The prefixes by which secrets are recognised. No section is made from a secret file, but a
-/// secret that was written in place of its file's name appears in messages.
+/// The prefixes of the secrets to redact. The bundle includes no secret file, but an error message
+/// may quote a secret that an operator has pasted in place of a path.
 async fn secrets(sources: &Sources) -> Vec<String> {
     // Gossip keys, PEM, PEM in base64, and JSON web tokens.
     const KNOWN: [&str; 5] = [

@@ -21,12 +21,14 @@ use crate::world::real::socket_table::is_client_of;
 /// The key of the kubeconfig in kube-proxy's ConfigMap.
 const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
 
-/// A process, by its directory in `/proc`. Only commands find processes: that needs `CAP_SYS_PTRACE`.
+/// A process, identified by its directory in `/proc`. Finding a process needs `CAP_SYS_PTRACE`,
+/// which CLI commands have and the root service lacks.
 pub(crate) struct Process(PathBuf);
 
 impl Process {
-    /// The running kubelet. A container has another root directory or other processes, and does not
-    /// count. A mount namespace of its own, which systemd may give kubelet, does no harm.
+    /// Finds the host's kubelet. Ignores processes with another root directory, PID namespace or
+    /// user namespace, which are containers. The mount namespace may differ, as systemd can unshare
+    /// it.
     pub(crate) fn kubelet() -> Option<Process> {
         let own = Path::new("/proc/self");
         Process::all("kubelet").find(|process| {
@@ -91,8 +93,8 @@ impl Process {
         Ok(self.0.strip_prefix("/proc")?.to_string_lossy().parse()?)
     }
 
-    /// A redirected connection does not count, because its socket keeps the address that the
-    /// process has dialled.
+    /// Whether the process has dialled one of the agent's `listeners` directly. A redirected
+    /// connection does not count, because its socket keeps the original destination.
     pub(crate) fn is_connected_to(&self, listeners: &[SocketAddr]) -> bool {
         let is_agent = |server| reaches(server, listeners);
         self.pid().is_ok_and(|pid| is_client_of(pid, is_agent))
@@ -145,8 +147,8 @@ pub(crate) fn kubelet_file() -> PathBuf {
     kubelet_path("--kubeconfig", usual.unwrap_or(KUBELET_KUBECONFIGS[0]))
 }
 
-/// The copy of kube-proxy's kubeconfig that kubelet keeps for its pod. Good for showing and
-/// checking, and never input to a change.
+/// The path of kube-proxy's kubeconfig in its ConfigMap volume. Use this file only for reports and
+/// checks, never as the input of a change.
 pub(crate) fn kube_proxy_file() -> Option<PathBuf> {
     Some(kube_proxy_pod()?.1)
 }

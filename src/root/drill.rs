@@ -1,5 +1,5 @@
-//! `prismesh drill`: cuts this node from the load balancer for a moment, and checks that its clients
-//! keep the API.
+//! `prismesh drill`: briefly blocks this node's traffic to the load balancer (the *cut*), and
+//! checks that its clients can still reach the API.
 //!
 //! What is cut comes from root's own configuration and rules. The agent's verdict can only make the
 //! command refuse.
@@ -31,7 +31,8 @@ use crate::root::user::check_is_root;
 use crate::support::text::list;
 use crate::world::{WallClock as _, real};
 
-/// kubelet renews its lease every 10 s, and its node is marked as not ready after 40 s or more.
+/// How long the load balancer is blocked: longer than kubelet's lease renewal interval (10 s), and
+/// shorter than the time until the node is marked as not ready (40 s or more).
 const DURATION: Duration = Duration::from_secs(20);
 /// The last check begins this long before the end, so that no check can succeed after the cut.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
@@ -55,7 +56,8 @@ struct Report {
     failure: Option<String>,
     /// The addresses from which the node was cut.
     addresses: Vec<SocketAddr>,
-    /// What limits the protection or the proof, as known before the drill.
+    /// Findings from before the drill that limit the node's protection, or what the drill can
+    /// verify.
     findings: Vec<Finding>,
     /// The new connections that got an answer from the API.
     connections: u32,
@@ -89,7 +91,8 @@ impl Drill {
         }
         if !self.yes {
             ask()?;
-            // The answer may have taken long.
+            // Check again, because the state may have changed while the prompt waited for the
+            // operator.
             report = Report::prepare(host).await?;
         }
         let result = unless_interrupted(self.cut_and_check(&reader, &mut report)).await;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-/// For a kubelet that is stopped, or is part of another program.
+/// Default paths, used if no kubelet process is found: it is stopped, or embedded as in k3s.
 pub(super) const KUBELET_KUBECONFIGS: &[&str] = &[
     // kubeadm, and the installers that use it.
     "/etc/kubernetes/kubelet.conf",

@@ -22,7 +22,8 @@ use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
 use crate::world::real::{Files, Place};
 
 pub(super) const DIRECTORY: &str = "/var/lib/prismesh-root";
-/// A reconcile holds the lock for milliseconds. A frozen service must not keep the agent from starting.
+/// How long to wait for a file lock. A reconcile holds the lock for milliseconds; the timeout keeps
+/// a frozen root service from blocking the agent's start.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,7 +203,7 @@ impl Enrolment {
     }
 }
 
-/// A file that merely cannot be examined, or a link to a missing file system, is not deleted.
+/// Whether `path` is certainly absent. False for a dangling symlink and for other I/O errors.
 pub(super) fn is_deleted(path: &Path) -> bool {
     fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
@@ -237,7 +238,7 @@ pub(super) fn read(path: &str) -> Result<Option<Vec<u8>>> {
 /// at once, so that neither a reader nor a crash finds it half done. The caller must hold a lock.
 pub(super) fn replace(path: &Path, content: &[u8], mode: u32, group: u32) -> io::Result<()> {
     let draft = path.with_added_extension("new");
-    // A crash may have left a draft.
+    // Remove the temporary file that a crash may have left.
     let _ = fs::remove_file(&draft);
     let mut file = OpenOptions::new()
         .write(true)
@@ -249,11 +250,12 @@ pub(super) fn replace(path: &Path, content: &[u8], mode: u32, group: u32) -> io:
     file.set_permissions(Permissions::from_mode(mode))?;
     file.sync_all()?;
     fs::rename(draft, path)?;
-    // Files that name each other must reach the disk in the order in which they were written.
+    // Sync the directory, so that files that depend on each other reach the disk in order.
     fs::File::open(path.with_file_name("."))?.sync_all()
 }
 
-/// Locks a file that only root can open. Any user could lock a directory.
+/// Takes an exclusive lock on a file that only root can open. Locking the directory instead would
+/// let any user hold the lock.
 pub(super) async fn lock(path: &str) -> Result<fs::File> {
     let file = Place::of(path.as_ref(), None)
         .and_then(|place| Ok(place.open(rustix::fs::OFlags::CREATE)?))

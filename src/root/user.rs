@@ -40,7 +40,7 @@ pub(super) async fn check_only_root_can_write(file: &Path) -> Result<()> {
         .chain(target.ancestors().enumerate())
     {
         let found = path.metadata().with_context(cannot_examine)?;
-        // In a directory such as /tmp, users cannot replace a directory of root's.
+        // A sticky ancestor such as /tmp is safe: users cannot replace root's subdirectory in it.
         let is_safe =
             found.mode() & WRITABLE_BY_OTHERS == 0 || (depth > 1 && found.mode() & STICKY != 0);
         let path = path.display();

@@ -184,7 +184,7 @@ impl Key {
         self.0.id
     }
 
-    /// Signing keys sign, verify-only keys do not.
+    /// Whether this is a signing key or a verify-only key.
     pub fn kind(&self) -> KeyKind {
         if self.0.signing.is_some() {
             KeyKind::Signing
@@ -212,12 +212,12 @@ impl Key {
             .map(|signing| derive(&signing.control_plane, purpose, cluster))
     }
 
-    /// Verifies what this key signed. It is never a weak key.
+    /// The Ed25519 public key. It is never a weak (small-order) key.
     pub(crate) fn verifying(&self) -> &VerifyingKey {
         &self.0.verifying
     }
 
-    /// Signs. [`None`] for a verify-only key.
+    /// The Ed25519 private key. [`None`] for a verify-only key.
     pub(crate) fn signing(&self) -> Option<&SigningKey> {
         self.0.signing.as_ref().map(|signing| &signing.key_pair)
     }
@@ -328,8 +328,8 @@ impl Keyring {
         })
     }
 
-    /// Reads the keyring file of one node. A control-plane node signs what it says of itself, so a verify-only
-    /// keyring is of no use to it.
+    /// Parses a node's keyring file. Rejects a verify-only keyring on a control-plane node, which
+    /// must sign its gossip records.
     pub fn parse_for(file: &[u8], control_plane: bool) -> Result<Keyring, KeyringError> {
         let keyring = Keyring::parse(file)?;
         if control_plane && !keyring.can_sign() {

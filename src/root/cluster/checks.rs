@@ -74,7 +74,7 @@ pub(super) async fn setting_covers_kubelet(
     let Ok(setting) = setting.parse::<HostPort>() else {
         return Ok(());
     };
-    // Two answers for the same name may differ.
+    // Compare the names first, because two DNS lookups of one name may return different addresses.
     if setting == *kubelet {
         return Ok(());
     }

@@ -52,7 +52,7 @@ pub(super) fn choose(
         | (_, Some((server, Remote | OwnAddress)))
         | (Some((server, OwnAddress)), _) => Ok(server),
         (Some((_, Listener)), _) | (_, Some((_, Listener))) => Err(ClusterEndpoint::Listener),
-        // All nodes share the published server, so every worker has a proxy there.
+        // A cluster-wide server address on loopback implies that each worker runs a local proxy.
         (_, Some((server, Loopback))) => Err(ClusterEndpoint::LocalProxy(server.to_string())),
         (Some((server, Loopback)), _) if !is_control_plane => {
             Err(ClusterEndpoint::LocalProxy(server.to_string()))

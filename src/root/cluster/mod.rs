@@ -30,7 +30,8 @@ mod endpoint;
 /// An apiserver leaves the Service's list seconds after it stops or loses etcd, and may be the first to
 /// return after an outage. So its address is kept until it has been silent for this long.
 const MAX_SILENT_MINUTES: u32 = 60;
-/// 5,000 nodes then make about eight connections a second to an unlisted apiserver.
+/// How often a node checks an apiserver that has left the Service. With 5,000 nodes, that apiserver
+/// gets about eight connections a second.
 const MINUTES_BETWEEN_CHECKS: u32 = 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,7 +88,8 @@ impl Cluster {
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
     }
 
-    /// A change restarts the agent, so a forged list must not move a known apiserver to another port.
+    /// Finds this node's apiserver in the list. A new address replaces the known one only if an
+    /// apiserver answers there, so that a forged list cannot restart the agent.
     async fn find_own_apiserver(&mut self, ca: &[u8]) {
         let known = self.own_apiserver.filter(|own| is_own_address(*own));
         let listed = self.listed.iter().copied().find(|one| is_own_address(*one));
@@ -97,7 +99,8 @@ impl Cluster {
         };
     }
 
-    /// The setting replaces a list that does not name the apiservers, also for the seeds and the role.
+    /// Updates the apiserver list from the Service, or from `service-endpoints` if that is set. The
+    /// gossip seeds and the node's role derive from this list.
     fn follow_list(&mut self, listed: &BTreeSet<SocketAddr>, operator: &Settings) {
         if let Some(given) = &operator.service_endpoints {
             self.set_listed(&given.iter().flat_map(|address| address.parse()).collect());
@@ -166,7 +169,7 @@ impl Cluster {
             operator,
             objects,
         } = inputs;
-        // The API group alone ends no redirect, because some operators install it in other clusters.
+        // Keep an existing redirect: OpenShift's API group can also be installed in other clusters.
         if objects.is_openshift && self.endpoint.redirect().is_none() && operator.redirect.is_none()
         {
             let reason = "this is OpenShift, whose apiservers have another certificate and CA for each name, and whose \
@@ -312,7 +315,8 @@ impl Cluster {
             }
             let has_answered =
                 checks::load_balancer(&inputs.kubeconfig.ca, server, &addresses).await?;
-            // A node can be enabled during an outage, but one lost answer must not lift a refusal.
+            // Tolerate an unreachable load balancer, so that `enable` works during an outage,
+            // unless an earlier check has rejected the endpoint.
             if !has_answered && matches!(self.endpoint, ClusterEndpoint::Refused { .. }) {
                 let reason =
                     format!("the load balancer {server} does not answer, and cannot be checked");

@@ -102,8 +102,8 @@ impl ControlPlaneFiles {
             is_restore: endpoint.is_none(),
             ..EditPlan::default()
         };
-        // After a join as a worker, kubelet's file names the endpoint too, but the earlier server
-        // is gone.
+        // Restore nothing on a node that has rejoined as a worker: the local apiserver that the
+        // journal records no longer exists.
         if !self.are_of_control_plane() {
             return Ok(plan);
         }
@@ -134,7 +134,8 @@ impl ControlPlaneFiles {
         Ok(plan)
     }
 
-    /// Returns the changed paths. If pointing fails, the files get back the servers that they had.
+    /// Edits the kubeconfigs, restarts their programs, and returns the changed paths. If switching
+    /// to the endpoint fails, the edits are rolled back.
     pub(super) fn apply(
         &self,
         mut plan: EditPlan,
@@ -149,7 +150,8 @@ impl ControlPlaneFiles {
             };
             if !plan.is_restore {
                 for change in &plan.changes[..=position] {
-                    // The journal stays, so the next command completes what fails here.
+                    // Ignore a failed rollback: the journal stays, so the next command can finish
+                    // it.
                     let _ = change.set(&change.old, &mut restart);
                 }
             }

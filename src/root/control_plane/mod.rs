@@ -40,7 +40,7 @@ pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>>
     if plan.programs().is_empty() {
         return Ok(Vec::new());
     }
-    // The holder of a VIP counts: its redirect begins when the address moves away.
+    // A node that holds the VIP passes this check: its redirect begins when the VIP moves away.
     let mut redirects = status.redirects.iter();
     ensure!(
         redirects.any(|one| one.state.is_as_intended()),
@@ -64,7 +64,7 @@ pub(crate) fn restore() -> Result<Vec<String>> {
 
 /// Fails with a [`Finding`] unless the programs use `endpoint`, which is the redirected address.
 pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
-    // The option outlasts a join as a worker.
+    // `--control-plane` stays recorded after the node rejoins as a worker, where it has no effect.
     if !files().are_of_control_plane() {
         return Ok(());
     }

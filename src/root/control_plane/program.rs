@@ -21,7 +21,8 @@ pub(super) enum Program {
 }
 
 impl Program {
-    /// In the order of their restarts. A new kubelet starts the other two without a backoff.
+    /// In restart order. kubelet is last, because a restarted kubelet starts the two static pods
+    /// without a crash-loop backoff.
     pub(super) const ALL: [Program; 3] = [
         Program::Scheduler,
         Program::ControllerManager,
@@ -65,7 +66,7 @@ impl Program {
 }
 
 fn restart_kubelet() -> Result<()> {
-    // A package can be removed in a chroot.
+    // systemd may not be running, for example when the package is removed in a chroot.
     if !Path::new("/run/systemd/system").exists() {
         return Ok(());
     }

@@ -15,12 +15,12 @@ use crate::support::text::list;
 use crate::world::real::RealNet;
 
 const MIN_DAYS_LEFT: u64 = 30;
-/// kubeadm's new certificates are valid from five minutes ago. This leaves a margin.
+/// Tolerated clock skew. Well below the five minutes by which kubeadm backdates new certificates.
 const MAX_CLOCK_OFFSET_S: f64 = 30.0;
 /// Names by which clients without `tls-server-name` reach the agent.
 const LOCAL_NAMES: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 
-/// By the endpoint's address and node.
+/// The TLS inspection of each endpoint, keyed by a label with its address and node name.
 type Inspections = BTreeMap<String, Inspection>;
 
 pub(super) async fn certificates_and_clock(

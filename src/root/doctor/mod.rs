@@ -135,7 +135,8 @@ async fn load(sources: &Sources) -> anyhow::Result<(Config, Trust)> {
     Ok((config, trust))
 }
 
-/// An agent without a root service has no Unix socket, and that of a DaemonSet is known only in its pod.
+/// Asks for the status over the Unix socket, and falls back to the admin port. An agent without a
+/// root service has no socket, and the socket's path for a DaemonSet is known only in the pod.
 async fn ask_agent(sources: &Sources, config: Option<&Config>) -> Result<Status, Failure> {
     if let Some(config) = config
         && let Ok(status) = super::status::ask(config).await

@@ -68,7 +68,7 @@ impl Disable {
 
         // The enrolment is removed late, so that a command that was interrupted can be repeated.
         print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
-        // The control plane's clients leave the endpoint while its redirect still works.
+        // Point control-plane components back at the local apiserver before the redirect ends.
         changed.extend(self.restore_control_plane()?);
         systemd::set_enabled(false)?;
         command::turn_off()?;
@@ -87,7 +87,8 @@ impl Disable {
             check_load_balancer_works().await?;
             check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
         }
-        // kube-proxy keeps its rules without the API, and cannot be changed for one node.
+        // Only warn for kube-proxy: its rules keep working without the API, and its kubeconfig
+        // cannot be changed for a single node.
         if let Err(error) =
             check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await
         {

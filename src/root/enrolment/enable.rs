@@ -81,7 +81,8 @@ impl Options {
 async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool) -> Result<()> {
     installation.apply()?;
     if needs_restart {
-        // A running service would overwrite the inputs from a watch with the earlier choices.
+        // Stop the root service first: it still uses the old options, and would overwrite these
+        // files.
         systemd::stop(ROOT_SERVICE)?;
         write(&plan.inputs()?, Account::of_agent()?).await?;
     }
@@ -97,7 +98,7 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
         verdict = proof::wait().await?;
     }
     ensure!(verdict.level != Level::Unprotected, "{verdict}");
-    // An output that is closed is no reason to undo the changes.
+    // Ignore print errors: a closed stdout must not roll back a successful `enable`.
     let _ = Text::from(verdict.to_string()).print();
     Ok(())
 }

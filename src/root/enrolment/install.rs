@@ -30,7 +30,8 @@ const SYSUSERS: &str = include_str!("../../../docs/deploy/systemd/sysusers.conf"
 const SYSUSERS_FILE: &str = "/etc/sysusers.d/prismesh.conf";
 const FOR_PODS: &str = include_str!("../../../docs/deploy/systemd/pods.conf");
 const FOR_PODS_FILE: &str = "/etc/systemd/system/prismesh-root.service.d/pods.conf";
-/// Applies if the user's number is taken. In the file, it would apply to other programs' users too.
+/// The fallback UID range if the agent's preferred UID is taken. It is kept out of the sysusers.d
+/// file, where it would also apply to other programs' users.
 const SYSUSERS_RANGE: &str = "r - 60747-60799";
 /// The path that the units name.
 const PACKAGED_PROGRAM: &str = "/usr/bin/prismesh";
@@ -40,7 +41,7 @@ const HEADER: &str = "# Written by `prismesh enable`. If you change this file, d
 /// The files that differ from what they should be.
 pub(super) struct Installation(Vec<Change>);
 
-/// [`None`] stands for no file.
+/// A change to one file. [`None`] in `old` or `new` means that the file is absent.
 struct Change {
     path: PathBuf,
     mode: u32,

@@ -31,7 +31,7 @@ pub(super) struct Plan {
     client: Client,
     objects: Objects,
     cluster: Cluster,
-    /// Decided here too, so that the agent has its token from the start.
+    /// Whether probes need a token. `enable` checks this so that the agent has it from the start.
     needs_token: bool,
 }
 
@@ -45,7 +45,8 @@ impl Plan {
             "{OPERATOR_FILE} names a keyring, but an enabled node takes its keys from the cluster's Secret. \
              Remove the setting `keyring` to go on"
         );
-        // systemd holds the listeners as root. Without a package the account does not exist yet.
+        // Allow root, because systemd owns the listening sockets. The agent's account may not exist
+        // yet.
         check_no_other_agent(
             &operator,
             &[0, Account::of_agent().unwrap_or_default().user],
@@ -64,7 +65,8 @@ impl Plan {
         let kubeconfig = match (&options.endpoint, &options.token) {
             _ if node.has_credentials() => Kubeconfig::of(&node.access)?,
             (Some(endpoint), Some(token)) => {
-                // These arguments may be those of another cluster than the node has known.
+                // Discard the cached state, because the join arguments may name a different
+                // cluster.
                 cluster = Cluster::default();
                 cluster_info::discover(endpoint, &apiservers, token, &options.pins).await?
             }

@@ -10,8 +10,8 @@ use crate::engine::policy::{HEARTBEAT_INTERVAL, PATH_CHECK_INTERVAL, REDIRECT_HO
 use crate::engine::verdict::{Level, Verdict};
 use crate::root::state::agent_status;
 
-/// An agent that works needs about 2 s to find the apiservers and to activate the redirect. After a
-/// crash it holds the redirect down first.
+/// How long to wait for the verdict. An agent normally activates the redirect in about 2 s, but
+/// after a crash it first waits for `REDIRECT_HOLD_DOWN`.
 const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(PATH_CHECK_INTERVAL);
 
 /// Returns the first stable verdict that rests on a check since this call, or the last verdict at
@@ -21,7 +21,7 @@ const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(PATH_CHECK_INT
 /// The agent does not answer at the timeout.
 pub(super) async fn wait() -> Result<Verdict> {
     let deadline = Instant::now() + PROOF_TIMEOUT;
-    // A service that has just started checks the path before the API has answered it.
+    // Skip the root service's first path check, which runs before it has read the API.
     sleep(2 * HEARTBEAT_INTERVAL).await;
     let began = Instant::now();
     let mut protects_since = None;
@@ -43,8 +43,8 @@ pub(super) async fn wait() -> Result<Verdict> {
     Ok(agent_status().await?.verdict)
 }
 
-/// Whether waiting could neither remove a finding nor add one about gossip. A control-plane node may be
-/// the first node.
+/// Whether the verdict is final: it has no findings, and gossip, if enabled, has found a peer. A
+/// control-plane node needs no peer, because it may be the cluster's first node.
 fn is_complete(status: &Status) -> bool {
     status.verdict.findings.is_empty()
         && (status.is_control_plane()

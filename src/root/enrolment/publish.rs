@@ -19,7 +19,7 @@ use crate::root::kubernetes::objects::{NAME, NAMESPACE};
 use crate::root::kubernetes::{Client, Stored, is_refused};
 use crate::root::state::Enrolment;
 
-/// How often the Secret is written while other control-plane nodes write it too.
+/// Maximum attempts to write the Secret when writes conflict with other control-plane nodes.
 const MAX_WRITES: usize = 8;
 /// The account without bindings whose token the agents send in probes, and that token's Secret.
 const PROBE: &str = "prismesh-probe";
@@ -78,7 +78,8 @@ impl Publisher<'_> {
         bail!("other nodes keep changing the Secret")
     }
 
-    /// A node without the service-account key can neither make keys nor judge them.
+    /// The desired Secret. Returns `old` on a node without the service-account key, which is needed
+    /// to encrypt or validate the keyring.
     fn content(&self, old: &Secret) -> Result<Secret> {
         let Some(key) = store::sealing_key(self.node)? else {
             return Ok(old.clone());
@@ -151,7 +152,8 @@ impl Publisher<'_> {
 #[derive(Clone, Copy, PartialEq)]
 enum Reader {
     Kubelet,
-    /// Gets nothing that would outlast the token: neither a watch, nor the probes' token.
+    /// A joining node. It may neither watch nor read the probe token, because that access would
+    /// outlive the bootstrap token.
     BootstrapToken,
 }
 

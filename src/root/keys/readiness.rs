@@ -34,11 +34,12 @@ pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
         return Some(format!("this node has heard only {known} of {size} nodes"));
     }
     let own = (!status.keys.is_empty() && status.keys != keys).then_some(status.node.as_str());
-    // A control-plane node that misses a step can no longer report the status of its apiserver.
+    // Also wait for a peer that seems dead while its apiserver answers: its gossip may be
+    // unreadable only because it has missed a rotation step.
     let is_behind = |peer: &&PeerStatus| {
         (peer.alive || status.answering_endpoint(peer).is_some()) && peer.keys != keys
     };
-    // A thief can report under the name of a real node, so the address is shown too.
+    // Show the address too, because an attacker with a stolen key can use a real node's name.
     let behind: Vec<String> = status
         .peers
         .iter()

@@ -78,7 +78,8 @@ impl Rotate {
             self.wait_for_nodes(&next.key_ids()).await?;
             current = next;
         }
-        // With --force, the last wait also ends if the Secret has other keys by now.
+        // Verify that the Secret still has the new key. With `--force`, the last wait may have
+        // timed out because another writer replaced the keys.
         advance(&store, &key, &current, &current).await?;
         print(&format!("The rotation is complete. Keys: {new}\n"))
     }

@@ -89,8 +89,8 @@ impl Shared {
         })
     }
 
-    /// What the Secret should hold, by the knowledge of a control-plane node whose `own` keys these
-    /// are. [`None`] if neither the Secret nor the node has keys.
+    /// Computes the correct content of the Secret. `own` is this node's cluster name and signing
+    /// keyring, used if the Secret is unusable. [`None`] if neither has keys.
     ///
     /// # Errors
     /// The node can neither open the Secret's signing keyring nor has one.
@@ -147,7 +147,8 @@ fn verify_only_of(keyring: &Keyring) -> Result<Keyring> {
 pub(crate) struct SealingKey(XChaCha20Poly1305);
 
 impl SealingKey {
-    /// Refuses all but a private key. The apiserver publishes the public key, kubeadm's `sa.pub`.
+    /// Derives the sealing key from the service-account private key. Rejects a public key such as
+    /// `sa.pub`, because the apiserver publishes it.
     pub(crate) fn from_signing_key(pem: Vec<u8>) -> Result<SealingKey> {
         ensure!(
             PrivateKeyDer::from_pem_slice(&pem).is_ok(),
@@ -258,7 +259,8 @@ mod tests {
                 (&shared.cluster, &shared.verify_only),
                 (&correct.cluster, &correct.verify_only)
             );
-            // A new seal has a new nonce, and would wake all nodes.
+            // A valid keyring must not be re-encrypted: the new nonce would trigger every node's
+            // watch.
             assert_eq!(shared == correct, number < 2);
         }
         assert!(Shared::repaired(&other.to_secret(), &key(b'a'), None).is_err());

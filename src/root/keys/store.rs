@@ -88,7 +88,8 @@ pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>
         }
         return Ok(None);
     };
-    // A control-plane node keeps the copy from which it can repair a forged Secret.
+    // On a control-plane node, reject a Secret that does not decrypt. The node's good copy is
+    // needed to repair a forged Secret.
     if signing_keyring().is_some() {
         shared.keyring(sealing_key(node)?.as_ref())?;
     }

@@ -146,7 +146,7 @@ fn tls(config: &Config) -> Result<ClientConfig> {
         user.client_certificate.as_deref(),
     )?;
     let (Some(chain), Some(key)) = (chain, key) else {
-        // The cause may quote a key that an `exec` program has printed.
+        // Discard the original error: it may quote a private key that an `exec` plugin has printed.
         let tls = config.rustls_client_config().ok();
         return tls.context("the kubeconfig's CA, client certificate or key is invalid");
     };
@@ -214,7 +214,7 @@ pub(crate) fn explain(error: kube::Error) -> anyhow::Error {
             message: status.message
         }),
         kube::Error::Auth(cause) => without_output(&cause),
-        // The renewal of a token fails in this way.
+        // kube wraps the `AuthError` of a failed token refresh in this variant.
         kube::Error::Service(cause) => match cause.downcast_ref() {
             Some(cause) => without_output(cause),
             None => anyhow!(cause),
@@ -244,8 +244,7 @@ pub(crate) fn is_refused(error: &anyhow::Error, status: StatusCode) -> bool {
         .is_some_and(|refusal| refusal.code == status)
 }
 
-/// The pauses between attempts. They double from 1 s, and are up to half longer at random, so that
-/// nodes that have failed together do not return together.
+/// Exponential backoff from 1 s, with up to 50% jitter so that nodes do not retry in step.
 #[derive(Default)]
 pub(crate) struct Backoff(pub(crate) Duration);
 

@@ -43,7 +43,8 @@ impl Kubeconfig {
         }
     }
 
-    /// The file is trusted: a user who can change it can make kubelet run any program as root.
+    /// Reads a kubeconfig and trusts its `exec` plugin. That adds no risk: a user who can change
+    /// kubelet's kubeconfig can already make kubelet run any program as root.
     pub(crate) fn read(path: &Path) -> Result<Kubeconfig> {
         let mut kubeconfig = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
         // An interactive program would inherit standard error, and so write to the service's log.
@@ -53,8 +54,8 @@ impl Kubeconfig {
         Ok(kubeconfig)
     }
 
-    /// An administrator of the same cluster: from the `given` file, or else from an installer's file.
-    /// Without either, these credentials themselves may be an administrator's.
+    /// Loads an admin kubeconfig of the same cluster from `given`, or else from an installer's
+    /// default path. Falls back to `self`, which may have admin permissions.
     pub(crate) fn administrator(&self, given: Option<&Path>) -> Result<Kubeconfig> {
         // The `exec` program of this file may ask the operator to log in.
         if let Some(path) = given {

@@ -24,7 +24,7 @@ use crate::root::state::ApiAccess;
 /// The namespace and the name of the Secret, unless the chart has made it.
 pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const NAME: &str = "prismesh";
-/// The duration of a watch in seconds. Nodes that start together do not stay in step.
+/// The range of a watch's random timeout, in seconds. The jitter spreads the nodes' reconnects.
 const WATCH_SECONDS: Range<u32> = 1_200..1_800;
 
 /// An object is [`None`] if the node may not read it, and empty if it does not exist.
@@ -133,7 +133,8 @@ impl Objects {
         server_in(self.kube_proxy.as_ref()?)
     }
 
-    /// [`None`] also while kube-proxy's ConfigMap, which has priority, cannot be read.
+    /// The server in `cluster-info`. [`None`] if the node may not read kube-proxy's ConfigMap,
+    /// because the server in that ConfigMap would take priority.
     pub(crate) fn cluster_info_server(&self) -> Option<HostPort> {
         self.kube_proxy.as_ref()?;
         server_in(self.cluster_info.as_ref()?)
@@ -200,7 +201,8 @@ where
         .boxed_local())
 }
 
-/// Nothing else in a published kubeconfig is used, because it could make root run a program.
+/// The server address of the kubeconfig in a ConfigMap. All other fields are ignored, because an
+/// `exec` plugin there would run as root.
 fn server_in(config_map: &ConfigMap) -> Option<HostPort> {
     host_port(&cluster_in(config_map)?.server?.parse().ok()?)
 }

@@ -27,10 +27,10 @@ use crate::config::HostPort;
 use crate::root::resolve::resolve;
 use crate::world::real::socket_for_any_mtu;
 
-/// Every apiserver's certificate covers this name, and that of a load balancer has no reason to.
+/// A name that every apiserver's certificate covers, and a load balancer's normally does not.
 pub(crate) const APISERVER_NAME: &str = "kubernetes.default.svc";
-/// Limit for the head of a response, for silence before a ping, and for the answer to that ping. A new
-/// connection gets half. Common load balancers have longer idle timeouts, so a watch lasts.
+/// The timeout for response headers, and the HTTP/2 keepalive interval and timeout. Connecting may
+/// take half as long. The pings keep common load balancers from closing an idle watch.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API's limit for a Secret is 1 MiB, before base64. A watch that reaches this limit is renewed.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -41,7 +41,7 @@ pub(super) struct Transport {
     server: HostPort,
     /// The name that the server's certificate must cover.
     server_name: String,
-    /// Asked if the server does not answer.
+    /// Fallback addresses, tried if `server` does not answer.
     apiservers: Vec<SocketAddr>,
     tls: TlsConnector,
     /// The connection over which the last response has come.
@@ -130,7 +130,7 @@ impl Transport {
                 .timer(TokioTimer::new())
                 .keep_alive_interval(API_TIMEOUT)
                 .keep_alive_timeout(API_TIMEOUT)
-                // Otherwise hyper can take a connection for idle during a watch.
+                // hyper can consider a connection idle during a watch, and would then stop pinging.
                 .keep_alive_while_idle(true)
                 .handshake(TokioIo::new(stream))
                 .await?;

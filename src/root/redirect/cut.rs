@@ -12,7 +12,8 @@ use super::rules::{BEFORE_FIREWALL, LOOPBACK, tcp};
 
 const CUT: &str = "cut";
 
-/// The cut ends when this value is dropped. If the process is killed, the kernel ends it in time.
+/// A rule that drops traffic to these addresses until this value is dropped. If the process is
+/// killed, a timeout in the kernel ends the block.
 pub(crate) struct Cut(Vec<SocketAddr>);
 
 impl Cut {
@@ -30,7 +31,8 @@ impl Cut {
             };
             let mut table = empty(any.ip());
             table.set(CUT, SetKey::Socket, duration);
-            // A redirected packet has the agent's address by then.
+            // This chain runs after DNAT, so it does not drop packets that are redirected to the
+            // agent.
             table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
             // If a VIP moves to this node meanwhile, its health checks must pass.
             let rule = (tcp(&table).found_in(Field::Socket(Destination), CUT))

@@ -36,7 +36,7 @@ const FAMILIES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::UNSPECIFIED),
     IpAddr::V6(Ipv6Addr::UNSPECIFIED),
 ];
-/// Bounds the scans that delay the steering of pods: that of one pod, and that before a repair.
+/// Maximum sockets read in a pod's scan or before a rule repair. Long scans would delay steering.
 const MAX_SOCKETS: usize = 1024;
 
 /// What a reconcile has done to the rules, in ascending order of importance.
@@ -52,7 +52,8 @@ pub(crate) enum RulesChange {
 /// intact, and loads them once more.
 #[derive(Default)]
 pub(crate) struct Loader {
-    /// For each address family, the last table that was loaded, and what the kernel made of it.
+    /// For each address family, the last loaded table and its snapshot as read back from the
+    /// kernel.
     tables: BTreeMap<IpAddr, (Table, Option<Snapshot>)>,
     host_redirects: BTreeMap<SocketAddr, SocketAddr>,
 }
@@ -106,7 +107,7 @@ impl Loader {
         Ok(change)
     }
 
-    /// Only reads if nothing differs.
+    /// Loads `table` into the kernel, unless the kernel already has exactly these rules.
     fn apply(&mut self, family: IpAddr, table: Table) -> std::io::Result<RulesChange> {
         let mut change = match self.tables.get(&family) {
             Some((last, snapshot)) if snapshot.is_none() || last.snapshot()? != *snapshot => {
@@ -116,7 +117,8 @@ impl Loader {
             _ => RulesChange::Loaded,
         };
         if change == RulesChange::Repaired {
-            // The sweep reports a kernel that lacks the modules, and the rules must return anyway.
+            // Restore the rules even if this cleanup fails. The sweeper reports missing kernel
+            // modules.
             let _ = self.forget_unanswered_dials();
         }
         if change != RulesChange::None {
@@ -129,8 +131,9 @@ impl Loader {
         Ok(change)
     }
 
-    /// conntrack keeps the translation of a SYN that the agent never got. While the rules were gone, the
-    /// next SYN may have reached the load balancer, and the returning rules would break that connection.
+    /// Deletes the conntrack entries of unanswered SYN packets. While the rules were missing, a
+    /// retransmitted SYN may have reached the load balancer; the stale NAT entry would break that
+    /// connection once the rules are restored.
     fn forget_unanswered_dials(&self) -> std::io::Result<()> {
         let addresses: Vec<_> = self.host_redirects.keys().copied().collect();
         for socket in Socket::at_most(MAX_SOCKETS, &[], &addresses)? {
@@ -257,7 +260,8 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
         }
         anyhow::Ok(stream)
     };
-    // An agent that needs longer to accept a connection loses the redirect too.
+    // Use the heartbeat expiry as the timeout: an agent that stalls longer loses the redirect
+    // anyway.
     let connected = timeout(HEARTBEAT_EXPIRY, connect).await.ok();
     connected
         .with_context(|| format!("a connection to {address} does not arrive at the agent"))?

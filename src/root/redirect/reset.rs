@@ -29,7 +29,8 @@ pub(super) fn reset<'a>(
     sockets: &[&'a Socket],
     may_abort: impl Fn(&Socket) -> bool,
 ) -> Vec<&'a Socket> {
-    // A firewall or a missing right can make each step fail. The sockets then show that.
+    // A firewall or a missing capability can fail any step. Ignore the errors, and check afterwards
+    // which sockets are still open.
     let clients: Vec<_> = sockets.iter().map(|socket| socket.local).collect();
     if table.fill(set, &clients).is_ok() {
         for socket in sockets {
@@ -38,7 +39,8 @@ pub(super) fn reset<'a>(
         if sockets.iter().any(|socket| socket.is_still_open()) {
             std::thread::sleep(RESET_TIME);
         }
-        // A new connection may get the same port. If this fails, the elements expire.
+        // Clear the set, so that a new connection from the same port is not reset. If this fails,
+        // the elements expire anyway.
         let _ = table.fill(set, &[]);
     }
     let mut survivors = Vec::new();
@@ -67,7 +69,8 @@ pub(super) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()>
 /// A packet without options or data (RFC 791, RFC 8200, RFC 9293).
 /// Any sequence number causes a challenge ACK.
 fn syn(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
-    // Up to the addresses: version, length, TCP, and 64 hops. The kernel adds the checksum of IPv4.
+    // The IP header fields before the addresses: version, length, protocol TCP, and a TTL of 64.
+    // The kernel fills in the IPv4 checksum.
     const IPV4: &[u8] = &[0x45, 0, 0, 40, 0, 0, 0, 0, 64, 6, 0, 0];
     const IPV6: &[u8] = &[0x60, 0, 0, 0, 0, 20, 6, 64];
     const FIVE_WORDS_AND_SYN: [u8; 2] = [0x50, 0x02];

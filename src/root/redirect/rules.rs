@@ -19,21 +19,21 @@ use crate::world::real::netlink::octets;
 
 /// The redirected addresses with a recent heartbeat.
 pub(super) const ACTIVE: &str = "active";
-/// The active addresses whose hold-down is over.
+/// The set of active addresses whose redirect has stayed up for the whole hold-down period.
 pub(super) const STABLE: &str = "stable";
-/// The addresses of the clients whose translation was restored a moment ago.
+/// The set of client addresses whose NAT entry was recently restored after a conntrack flush.
 pub(super) const RESTORED: &str = "restored";
 /// Longer than an apiserver's keepalive of 3 minutes, and than TCP's longest pause between
 /// probes, so that an open connection keeps its client in a set.
 const CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Before conntrack, and before the table `raw` of iptables, which has -300.
+/// Chain priority before conntrack, and before the `raw` table of iptables (-300).
 pub(super) const FIRST: i32 = -310;
-/// After conntrack, which has -200, and before all translations.
+/// Chain priority after conntrack (-200), and before all NAT.
 const AFTER_CONNTRACK: i32 = -150;
-/// Before kube-proxy's translations, which have -100.
+/// Chain priority before kube-proxy's NAT (-100).
 pub(super) const BEFORE_NAT: i32 = -110;
-/// After all translations, and before firewalls, which usually have 0 to 10.
+/// Chain priority after DNAT, and before firewalls (usually 0 to 10).
 pub(super) const BEFORE_FIREWALL: i32 = -50;
 
 const TCP: [u8; 1] = [6];
@@ -41,7 +41,7 @@ pub(super) const SYN: [u8; 1] = [0x02];
 const PUSH: [u8; 1] = [0x08];
 /// The index of the interface through which the node reaches its own addresses.
 pub(super) const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
-/// The source or the destination of the connection is translated.
+/// The conntrack status bits `IPS_SRC_NAT | IPS_DST_NAT`.
 const TRANSLATED: [u8; 4] = 0x30_u32.to_ne_bytes();
 
 /// The set of the clients whose connection to this address is redirected.
@@ -59,7 +59,8 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table 
     let mut table = Table::new(family);
     table.set(ACTIVE, SetKey::Ip, HEARTBEAT_EXPIRY);
     table.set(STABLE, SetKey::Ip, HEARTBEAT_EXPIRY);
-    // Each connection has a packet within this time, so that one flush is one event.
+    // Keepalives restore every connection within this timeout, so a conntrack flush is counted
+    // once.
     table.set(RESTORED, SetKey::Ip, 2 * CLIENT_KEEPALIVE_IDLE);
     table.chain("first-output", ("filter", Hook::Output, FIRST));
     table.chain("early-output", ("filter", Hook::Output, AFTER_CONNTRACK));
@@ -135,7 +136,7 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
 
     let rule = syn.change(clients, SetOperation::Delete, Field::Socket(Source));
     table.add("early-output", "a port is used anew", &rule);
-    // conntrack takes the agent for the client if the agent has sent first after a flush.
+    // Match both directions: after a flush, conntrack treats the first sender as the client.
     for agent in [Field::Server, Field::Client] {
         let rule = (client.clone().has_bit(Field::Status, &TRANSLATED, true))
             .is(agent, &octets(listener.ip()))

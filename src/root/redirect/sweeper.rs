@@ -94,7 +94,8 @@ impl Sweeper {
             needs_scan |= sweep.needs_scan(now, phase_of(address, path_works));
         }
         if needs_scan {
-            // Any user can open so many sockets that a scan takes seconds. Pods must not wait for that.
+            // Scan on another thread: with many sockets a scan takes seconds, and would delay pod
+            // steering.
             let mut sweeper = std::mem::replace(self, Sweeper::new(self.user));
             let redirects = redirects.clone();
             let work = move || (sweeper.scan_and_reset(now, &redirects, path_works), sweeper);
@@ -114,7 +115,7 @@ impl Sweeper {
         path_works: bool,
     ) -> Result<Vec<Finding>> {
         let (addresses, listeners): (Vec<_>, Vec<_>) = redirects.clone().into_iter().unzip();
-        // A kernel that lacks the module is reported before a client hangs.
+        // This dummy lookup reports a missing conntrack module before a client needs a reset.
         conntrack::other_end([addresses[0]; 2]).context(NO_CONNTRACK)?;
         let sockets = Socket::all(&listeners, &addresses).context(NO_SOCK_DIAG)?;
         let by_tuple =
@@ -200,8 +201,8 @@ impl Sweeper {
         Ok(scan)
     }
 
-    /// Only conntrack can say which socket of the agent belongs to a client. Several connections can
-    /// share a port, and the translation then changes one of them.
+    /// Finds where a client's connection ends. This needs conntrack, because NAT changes the source
+    /// port if two connections would collide.
     fn path_of(
         &self,
         client: &Socket,
@@ -252,7 +253,7 @@ fn phase_of(address: SocketAddr, path_works: bool) -> Phase {
 
 fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
     if scan.phase == Phase::Inactive {
-        // All programs bypass the agent, and the verdict has the reason.
+        // Add no finding: the verdict already says why all programs bypass the agent.
         None
     } else if sweep.is_overdue() && !orders.waiting.is_empty() {
         about(

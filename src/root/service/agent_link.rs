@@ -15,9 +15,9 @@ use crate::report::output::print_error;
 use crate::root::user::Account;
 use crate::world::real::Link;
 
-/// Four lists of 32 IPv6 addresses need 8 KiB.
+/// Size limit of an agent's report. Its four lists of up to 32 IPv6 addresses need 8 KiB.
 const MAX_REPORT_BYTES: usize = 16 << 10;
-/// Follows each message of the agent, so that a flood cannot occupy the service's only thread.
+/// The pause after each message from the agent, so that a flood cannot starve other tasks.
 const AGENT_PAUSE: Duration = Duration::from_millis(5);
 
 /// Sends the service's report, and passes the agent's reports to `received`.
@@ -35,7 +35,8 @@ pub(super) async fn run(
             .map(|config| config.state_dir.clone());
         if let Some(state_dir) = state_dir {
             match Link::connect(&state_dir, agent.user, MAX_REPORT_BYTES).await {
-                // The agent's verdict reports a link that keeps failing, and its orders expire.
+                // Ignore errors: the agent reports a failing link itself, and its orders for pods
+                // expire.
                 Ok(link) => _ = exchange_reports(link, problems, received).await,
                 // No agent runs.
                 Err(error)

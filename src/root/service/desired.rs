@@ -58,7 +58,7 @@ pub(crate) struct Desired {
     /// In the order in which they must be written. [`None`] removes a file, and a file that is not
     /// listed stays as it is.
     pub(crate) files: Vec<(File, Option<Vec<u8>>)>,
-    /// The first reason why an input is not in force.
+    /// The first error that kept an input from being applied.
     pub(crate) problem: Option<Error>,
 }
 
@@ -89,7 +89,8 @@ pub(crate) fn desired(observed: Observed) -> Desired {
             desired.problem = Some(error.context(format!(
                 "{OPERATOR_FILE} is rejected, and its last valid content stays in force"
             )));
-            // Keys and apiservers go on following the cluster while the operator's file is wrong.
+            // While the operator's file is invalid, use its last valid settings, so that the agent
+            // still gets updates of keys and apiservers.
             match agent_settings(accepted, node) {
                 Ok(settings) => settings,
                 Err(_) => return desired,
@@ -115,7 +116,7 @@ pub(crate) fn desired(observed: Observed) -> Desired {
     desired
 }
 
-/// The operator's settings on top of the found settings, validated.
+/// Merges the operator's settings over the discovered settings, and validates the result.
 pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Settings> {
     match node {
         // A CA file that has vanished must not make the agent trust any server.
@@ -139,7 +140,8 @@ pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Sett
             };
             settings.keyring_data = Some(keyring.map(|keys| keys.to_text()).unwrap_or_default());
         }
-        // Even the operator's addresses would lead the next join to the old cluster.
+        // The node has left its cluster. Clear all endpoints, including the operator's, so that the
+        // next join does not reach the old cluster.
         Node::Outside => {
             settings = Settings {
                 cluster: Some("none".into()),
@@ -161,7 +163,7 @@ pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Sett
     Ok(settings)
 }
 
-/// The settings that the root service has found, for a node whose `operator` has written these.
+/// The settings that the root service has discovered. Some depend on the `operator`'s settings.
 fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> {
     let cluster = &member.cluster;
     let name = member

@@ -17,7 +17,8 @@ use crate::config::{Config, DEFAULT_CA, OPERATOR_FILE};
 use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
 use crate::root::state::{ApiAccess, Enrolment, File, read_settings};
 
-/// Also bounds the delay of an edit that a file system with coarse timestamps hides.
+/// Files are read again after this time even if their metadata is unchanged, because coarse
+/// timestamps can hide an edit.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The configuration from which the agent runs; [`None`] while its file is missing or wrong. A reconcile
@@ -41,7 +42,7 @@ struct Version {
 }
 
 impl InputSnapshot {
-    /// The inputs of a reconcile, and its results, which it repairs.
+    /// Snapshots the files that a reconcile reads, and those that it writes and may have to repair.
     pub(super) fn of_reconcile() -> InputSnapshot {
         let mut files = vec![PathBuf::from(OPERATOR_FILE), DEFAULT_CA.into()];
         let own = [
@@ -73,7 +74,7 @@ impl InputSnapshot {
     }
 
     fn of(files: &[PathBuf]) -> InputSnapshot {
-        // A file is rejected if other users can write to a directory above it.
+        // Include the parent directories: their permissions decide whether a file is accepted.
         let paths: BTreeSet<&Path> = files.iter().flat_map(|file| file.ancestors()).collect();
         let versions = paths.iter().map(|path| (path.into(), version(path)));
         InputSnapshot {

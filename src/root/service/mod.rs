@@ -162,7 +162,8 @@ async fn keep_reconciling(
             let before = InputSnapshot::of_reconcile();
             let (written, config) = (reconcile::write_files(agent).await, agent_config().await);
             problems.update(Topic::Files, &written);
-            // The cause of a problem may be in any file, so the next reconcile tries again.
+            // Cache the file metadata only on success, so that the next reconcile retries a
+            // failure.
             inputs = (written.is_ok() && config.is_ok()).then_some(before);
             reloaded.send_replace(config.ok());
         }

@@ -41,7 +41,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
     let mut certificate = Certificate::new();
     let mut pod_trial: Option<Result<(), Finding>> = None;
     loop {
-        // If the reconciles hang, the checks end too, and the verdict says so.
+        // Wait for a reconcile, so that a hung reconcile loop shows in the verdict as a stale
+        // check.
         problems.next_reconcile().await;
         let Some(config) = reloads.borrow().clone() else {
             continue;
@@ -69,7 +70,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         }
         paths.control_plane = control_plane::coverage(&covered);
         if let Some(cluster_ip) = config.steer_pods {
-            // Privileges and kernel stay the same, and each trial creates a namespace.
+            // Repeat the steering self-test only until it passes. Each run creates a network
+            // namespace, and neither privileges nor the kernel change afterwards.
             if pod_trial.as_ref().is_none_or(Result::is_err) {
                 pod_trial = Some(pods::try_out(cluster_ip).await);
             }
@@ -80,7 +82,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         }
         problems.publish_check(PathCheck::new(&config, paths));
 
-        // At first each reconcile has a check, because `enable` or a rollout waits for the verdict.
+        // Right after startup, check after every reconcile, because `enable` or a rollout waits for
+        // the verdict. Later, check once per interval.
         if started.elapsed() >= PATH_CHECK_INTERVAL {
             due = Instant::now() + PATH_CHECK_INTERVAL;
         }

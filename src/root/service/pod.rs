@@ -50,7 +50,7 @@ impl PodOptions {
     /// Records the arguments without a request to the API. Does nothing outside a pod.
     ///
     /// # Errors
-    /// The package runs an agent on this node. The pod then leaves the node alone.
+    /// Fails without changing the node if another agent, such as the package's, already runs there.
     pub(super) async fn enrol(&self, agent: Account) -> Result<()> {
         let Some(secret) = self.secret.clone() else {
             return Ok(());
@@ -59,7 +59,7 @@ impl PodOptions {
             return Ok(());
         }
         check_no_other_agent(&state::read_settings(OPERATOR_FILE)?, &[agent.user])?;
-        // kubelet creates a directory of the node for root alone, whatever the pod's `fsGroup` is.
+        // kubelet ignores `fsGroup` for hostPath volumes, so give the agent's group write access.
         chown(STATE_VOLUME, None, Some(agent.group))
             .and_then(|()| fs::set_permissions(STATE_VOLUME, Permissions::from_mode(0o770)))
             .with_context(|| format!("cannot let the agent write in {STATE_VOLUME}"))?;
@@ -110,7 +110,8 @@ pub(super) async fn fetch_sealing_key(
     bail!("another program keeps emptying the Secret {}", store.name)
 }
 
-/// Makes the first keys, or repairs the Secret. After a conflict, the watch brings the other pod's keys.
+/// Generates the first keys, or repairs the Secret. If another pod writes first, this pod receives
+/// that pod's keys through its watch.
 pub(super) async fn fill_secret(client: &Client, node: &Enrolment, secret: &Secret) -> Result<()> {
     let key = store::sealing_key(node)?.context("this pod has no sealing key")?;
     let shared = match store::repaired(secret, &key)? {

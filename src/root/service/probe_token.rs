@@ -28,9 +28,9 @@ pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport
         if !File::NeedsToken.exists() {
             let _ = reports.wait_for(|report| report.is_probe_refused).await;
         }
-        // A reconcile reports a directory that cannot be written, and the next check tries again.
+        // Ignore errors: the next check retries, and the reconcile reports failed writes.
         let _ = check(agent).await;
-        // A refusal that has lasted is likely to last, so the checks become rare.
+        // Back off while apiservers refuse anonymous probes, because that rarely changes.
         pause = if File::NeedsToken.exists() {
             (2 * pause).min(100 * RETRY_INTERVAL)
         } else {

@@ -14,7 +14,7 @@ use crate::engine::verdict::{Finding, Level};
 use crate::report::output::{print_error, print_with_priority};
 use crate::support::text::printable;
 
-/// An error may quote a long answer of a server.
+/// Limits the length of a finding's reason, because an error may quote a long server response.
 const MAX_REASON_BYTES: usize = 1_000;
 
 /// A part of the service's work. Each part has at most one problem.

@@ -40,7 +40,8 @@ pub(super) async fn write_files(agent: Account) -> Result<()> {
     desired.problem.map_or(Ok(()), Err)
 }
 
-/// Drops a problem that only belongs in the verdict, and is no mistake in the configuration.
+/// Turns a `Finding` into success, because it describes the node's health and is no configuration
+/// error. Returns all other errors.
 pub(crate) fn ignore_finding(problem: anyhow::Error) -> Result<()> {
     if problem.is::<Finding>() {
         Ok(())
@@ -71,7 +72,7 @@ pub(crate) async fn node() -> Result<Node> {
     }
 }
 
-/// A member of this cluster, as yet without the Secret.
+/// Builds the state of a node that belongs to `cluster`. The caller fills in `secret`.
 pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> MemberNode {
     // The watch reports a kubeconfig that cannot be read.
     let (ca, ca_file) = match Kubeconfig::of(&enrolment.access) {
@@ -118,7 +119,8 @@ pub(crate) async fn observe(node: Node) -> Observed {
     let operator = async {
         let text = read_operator_file(last_text.as_deref()).await?;
         let settings = operator_settings(OPERATOR_FILE, &text, &node).await?;
-        // A typo would restart a working agent with a directory that its sandbox forbids it to create.
+        // Reject a new `state-dir` that does not exist. The change would restart a working agent,
+        // whose sandbox cannot create the directory.
         if let (Some(old), Some(path)) = (&accepted, &settings.state_dir)
             && old.state_dir != settings.state_dir
             && !Path::new(path).is_dir()
@@ -161,7 +163,7 @@ pub(crate) async fn operator_settings(path: &str, text: &[u8], node: &Node) -> R
     let mut settings = Settings::from_yaml(path.as_ref(), text)?;
     match node {
         Node::ConfiguredByHand { .. } => settings.add_default_ca(&real::Files).await,
-        // A keyring that was made by hand would miss the next rotation.
+        // Ignore the operator's keyring: only the keys in the cluster's Secret are rotated.
         Node::Member(_) => settings.keyring = None,
         // These files may have been deleted when the node left.
         Node::Outside => return Ok(settings),
@@ -175,7 +177,8 @@ async fn read_operator_file(accepted: Option<&[u8]>) -> Result<Vec<u8>> {
     if text.is_empty() || accepted == Some(&text) {
         return Ok(text);
     }
-    // The file decides the rules. kubelet's volumes have the mode 1777, but are mounted read-only.
+    // This file controls the nftables rules, so only root may write it. Pods skip the check: their
+    // volume has mode 1777, but is mounted read-only.
     if !matches!(Enrolment::read(), Ok(Some(node)) if node.is_pod()) {
         check_only_root_can_write(OPERATOR_FILE.as_ref()).await?;
     }

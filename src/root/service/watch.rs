@@ -30,8 +30,8 @@ use crate::root::state::{self, ApiAccess, Enrolment, File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
 
-/// How often the files are worked out without an event.
-/// [`Cluster::count_minute`] relies on this value.
+/// How often the stored cluster state is recomputed without a watch event.
+/// [`Cluster::count_minute`] requires one minute.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(super) async fn run(
@@ -102,14 +102,15 @@ impl Watcher<'_> {
                 Err(_) => Ok(()),
             };
             if let Err(error) = ended {
-                // One refused watch beside working watches must not cause a session every second.
+                // Use the longest backoff after a 403. Events of the permitted watches reset the
+                // backoff, so one forbidden watch would otherwise cause a retry every second.
                 if is_refused(&error, StatusCode::FORBIDDEN) {
                     backoff = Backoff(RETRY_INTERVAL);
                 }
                 self.report_failure(error.context("cannot follow the API"), &backoff)
                     .await;
-                // All nodes of a failed apiserver get here at once, while the other apiservers have
-                // more urgent clients.
+                // Add jitter: all watches on a failed apiserver break at once, and more urgent
+                // clients should reconnect to the remaining apiservers first.
                 if began.elapsed() > CHECK_INTERVAL {
                     sleep(rand::random_range(Duration::ZERO..CHECK_INTERVAL / 4)).await;
                 }
@@ -128,7 +129,7 @@ impl Watcher<'_> {
         } else {
             print_error(&format!("{error:#}"));
         }
-        // The pod's agent starts nevertheless, so that its verdict can give the reason.
+        // Store an empty cluster, so that the pod's agent can start and report the failure.
         if is_first
             && self.node.is_pod()
             && let Ok(writer) = Writer::lock(self.agent.group).await
@@ -151,7 +152,8 @@ impl Watcher<'_> {
         let mut changes = pin!(objects.watch(&client, &self.node.access).await?);
         let began = Instant::now();
         loop {
-            // A refusal usually lasts, and each check of it costs several handshakes.
+            // Back off rechecking an endpoint that was rejected for redirection: the result rarely
+            // changes, and each check costs several TLS handshakes.
             if matches!(
                 Cluster::last_known().endpoint,
                 ClusterEndpoint::Refused { .. }
@@ -167,7 +169,8 @@ impl Watcher<'_> {
                     }
                     None => return Ok(()),
                 },
-                // Never in answer to an event: two pods that disagree must not keep each other busy.
+                // Repair only on the timer. If events triggered repairs, two pods that disagree
+                // would overwrite the Secret in a tight loop.
                 Err(_) => self.repair_secret(&client, &objects).await,
             }
             self.store(kubeconfig, &client, &objects).await?;
@@ -176,9 +179,9 @@ impl Watcher<'_> {
 
     /// Reads all objects, and returns them with the client that has read them.
     ///
-    /// The usual path leads through the agent, which follows the last list. So a wrong list could block
-    /// its own repair: a listed relay can stall the requests, and an apiserver whose etcd was emptied
-    /// lists only itself. If the answer is late or lacks apiservers, the load balancer decides.
+    /// Requests normally pass through the agent, which uses the last known apiserver list, so a
+    /// wrong list could prevent its own correction. If the response fails, is late or omits a known
+    /// apiserver, this function asks the load balancer directly and prefers its response.
     async fn fetch(&self, kubeconfig: &Kubeconfig) -> Result<(Client, Objects)> {
         let (known, access) = (Cluster::last_known(), &self.node.access);
         let (own, apiservers) = (kubeconfig.clone(), known.apiservers());
@@ -211,7 +214,8 @@ impl Watcher<'_> {
             Ok(answer) => answer?,
             Err(_) => usual.await?,
         };
-        // With such a list, this node would never return to the apiservers that it knows.
+        // Ignore an unconfirmed list without any known apiserver: the node could not recover from
+        // it.
         if !known.listed.is_empty() && known.listed.is_disjoint(&objects.listed) {
             objects.listed = known.listed;
         }
@@ -227,7 +231,7 @@ impl Watcher<'_> {
         if let Ok(client) = timeout(RETRY_INTERVAL, &mut client).await {
             return client?;
         }
-        // Another attempt would only add another process that hangs.
+        // Report the hang and keep waiting. A retry would only start another process that hangs.
         let finding = Finding::degraded(
             "the `exec` program of the kubeconfig hangs",
             "repair that program, and run `systemctl restart prismesh-root`",
@@ -279,7 +283,7 @@ impl Watcher<'_> {
         client: &Client,
         objects: &Objects,
     ) -> Result<()> {
-        // A pod has accepted no file before its first reconcile.
+        // Before a pod's first reconcile, there is no validated copy of the operator's file.
         let operator = if File::Accepted.exists() {
             state::read_settings(&File::Accepted.path())?
         } else {
@@ -301,7 +305,7 @@ impl Watcher<'_> {
         }
 
         let writer = Writer::lock(self.agent.group).await?;
-        // A reconcile may have ended the membership meanwhile, and must not find the old cluster again.
+        // If the node has left the cluster meanwhile, do not recreate the files of that cluster.
         ensure!(self.node.has_credentials(), "the kubeconfig is deleted");
         writer.write(File::Cluster, Some(&cluster.to_json()?))?;
         if cluster.listed != before {

@@ -166,7 +166,7 @@ impl Table {
 
     pub(super) fn remove(&self) -> io::Result<()> {
         let table = attributes().text(NFTA_TABLE_NAME, self.name);
-        // With the creation, this succeeds even if another process has just removed the table.
+        // Create the table first, so that deleting succeeds even if the table is already gone.
         transaction(&[&self.creation(), &self.message(NFT_MSG_DELTABLE, 0, &table)])
     }
 
@@ -244,8 +244,8 @@ impl Table {
             (false, false) => transaction(&[&create, &content])?,
             (true, true) => self.remove()?,
             (true, false) => {
-                // The sets keep their elements, so that the redirect has no gap. That fails if they
-                // are declared differently, and it leaves foreign chains.
+                // Update in place, which keeps the set elements and so the redirect. Recreate the
+                // table if the set declarations differ, or if another program has added chains.
                 let is_updated = transaction(&[&create, &self.removals()?, &content]).is_ok();
                 if !is_updated || self.snapshot()?.is_none() {
                     transaction(&[&delete, &create, &content])?;
@@ -291,7 +291,7 @@ impl Table {
                 .text(NFTA_CHAIN_NAME, name);
             parts.extend(self.ask(NFT_MSG_GETCHAIN, 0, &chain)?);
         }
-        // The header has a number that changes with any table.
+        // Strip the header: its generation ID changes whenever any nftables table changes.
         for part in &mut parts {
             part.drain(..size_of::<Nfgenmsg>().min(part.len()));
         }

@@ -36,14 +36,14 @@ mod network;
 mod plan;
 mod rules;
 
-/// During a fault, the root service looks for new pods at this interval. A container takes longer to
-/// start.
+/// During a fault, the root service looks for new pods at this interval, which is shorter than a
+/// container's startup.
 pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Capacity of the token bucket that limits one pod's resets, whatever the agent orders. A visit that
 /// resets connections takes a token, and each [`RETRY_INTERVAL`] adds one.
 const MAX_POD_RESET_ROUNDS: u32 = 6;
 
-/// What the last visit has found and done.
+/// The result of the last visit, in which the root service applies the plan in a pod's namespace.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct VisitOutcome {
     /// The pod's own address, by which an operator can find the pod.
@@ -52,7 +52,7 @@ pub(crate) struct VisitOutcome {
     pub(crate) is_steered: bool,
     /// The avoided apiservers to which the pod has connections.
     pub(crate) connected_to: BTreeSet<SocketAddr>,
-    /// The pod has connections to the ClusterIP, and conntrack knows the apiserver of none.
+    /// The pod has connections to the ClusterIP, but conntrack shows no backend for any of them.
     pub(crate) has_unknown_apiserver: bool,
     /// The connections that this visit has reset.
     pub(crate) resets: u64,
@@ -133,7 +133,8 @@ impl Pod {
 
         // A pod that has just started has no network yet.
         let may_be_starting = self.outcome.address.is_none();
-        // These warnings can pass by themselves. After a flush, conntrack learns each connection again.
+        // Recheck transient warnings sooner. For example, conntrack relearns connections after a
+        // flush.
         let warning_may_pass = self.outcome.has_unknown_apiserver
             || matches!(self.outcome.obstacle, Some(Obstacle::Failed(_)));
         match (self.has_work(plan), may_be_starting) {
@@ -144,7 +145,8 @@ impl Pod {
         }
     }
 
-    /// An apiserver that has left the Service matters only to the pods that still use it.
+    /// Whether the pod needs frequent visits: the Service still lists an apiserver that should be
+    /// avoided, or the pod is still connected to such an apiserver.
     fn has_work(&self, plan: &SteeringPlan) -> bool {
         plan.is_urgent() || !self.outcome.connected_to.is_empty()
     }
@@ -155,7 +157,8 @@ impl Pod {
         let needs_scan = self.needs_scan(plan);
         let mut connections = inside(name, || self.observe(plan, needs_scan))?;
 
-        // Only the node knows where it has sent a connection to the ClusterIP.
+        // The ClusterIP is translated outside the pod, so look up each backend in the node's
+        // conntrack.
         let mut connected_to = BTreeSet::new();
         for connection in &mut connections {
             let Connection { socket, apiserver } = connection;
@@ -187,7 +190,8 @@ impl Pod {
         })
     }
 
-    /// A scan walks the sockets of all namespaces, and is most of a visit's cost.
+    /// Whether to list the pod's sockets again. That is expensive, because the kernel walks the
+    /// sockets of all namespaces.
     fn needs_scan(&self, plan: &Arc<SteeringPlan>) -> bool {
         let is_current = self
             .scanned
@@ -209,7 +213,8 @@ impl Pod {
             return Ok(Vec::new());
         }
         let mut connections = Vec::new();
-        // On the node, probes and health checks must reach the apiserver that they ask for.
+        // In the host network, leave direct connections to apiservers alone: they may be health
+        // checks.
         let mut servers = vec![plan.cluster_ip];
         if self.name.is_some() {
             servers.extend(&plan.apiservers);
@@ -234,7 +239,7 @@ impl Pod {
             return Ok(false);
         }
         let steering = match self.steering {
-            // The pod's policy can change during a long fault.
+            // Reuse a target only if recently reached, because the pod's network policy can change.
             Some(steering)
                 if plan.targets.contains(&steering.target)
                     && steering.reached.elapsed() < RETRY_INTERVAL =>
@@ -284,7 +289,8 @@ impl Pod {
                 }));
             }
         }
-        // The policy of a new pod may not be in force yet.
+        // Retry soon, with backoff: the network policy that admits a new pod may not be applied
+        // yet.
         let pause = last.map_or(POD_SEARCH_INTERVAL, |(_, pause)| 2 * pause);
         self.unreachable = Some((Instant::now(), pause.min(RETRY_INTERVAL)));
         Ok(None)
@@ -297,14 +303,15 @@ impl Pod {
         if !self.has_table {
             return Ok(());
         }
-        // On the node, the rules of kube-proxy keep the translations alive.
+        // Only pods must keep the table. On the node, kube-proxy's rules keep the NAT hooks active.
         if self.name.is_some() {
             if !was_steered && plan.is_urgent() {
                 return Ok(());
             }
             // If the pod has changed the table, the elements expire or are gone.
             let _ = table.fill(rules::STEERED, &[]);
-            // A steered socket may have the address of an apiserver that is long gone.
+            // Match by port only: a steered socket may name an apiserver that is no longer in the
+            // plan.
             let any = match plan.cluster_ip {
                 SocketAddr::V4(_) => IpAddr::from([0; 4]),
                 SocketAddr::V6(_) => IpAddr::from([0; 16]),
@@ -326,7 +333,8 @@ impl Pod {
         Ok(())
     }
 
-    /// conntrack would send each retransmitted SYN where the first SYN went.
+    /// Deletes the conntrack entries of pending connects to avoided apiservers, so that the
+    /// retransmitted SYN is steered instead of following the first SYN.
     fn release_dials(&self, plan: &SteeringPlan, connections: &[Connection]) -> io::Result<()> {
         for Connection { socket, apiserver } in connections {
             let tuple = [socket.local, socket.remote];
@@ -341,15 +349,15 @@ impl Pod {
         Ok(())
     }
 
-    /// Whether a new connection in place of this socket would reach the target. A program that has
-    /// dialled one apiserver on purpose has nowhere better to go.
+    /// Whether a reconnect of this socket would be steered to the target. A program that dials a
+    /// specific apiserver instead of the ClusterIP is not steered.
     fn is_steered_to_target(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         socket.remote == plan.cluster_ip
             || (self.steering).is_some_and(|one| one.translates_at_connect)
     }
 
-    /// Without a target, only a client that waits gains: its new dial does not inherit the kernel's
-    /// backoff.
+    /// Whether a reset helps this client. If no apiserver is ready, it helps only a client that
+    /// awaits a response, because reconnecting escapes TCP's retransmission backoff.
     fn gains_from_reset(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         if self.outcome.is_steered {
             self.is_steered_to_target(plan, socket)
@@ -372,7 +380,7 @@ impl Pod {
         if doomed.is_empty() || !self.reset_rounds.take() {
             return Ok(());
         }
-        // A client that has just sent something may be a leader whose lease is running out.
+        // Reset the most recent senders first: they may be renewing a leader election lease.
         doomed.sort_by_key(|socket| socket.since_sent);
         doomed.truncate(MAX_LOST_RESETS);
 
@@ -418,8 +426,8 @@ fn translation_of(socket: &Socket) -> io::Result<Option<SocketAddr>> {
         .filter(|server| *server != socket.remote))
 }
 
-/// Beside kube-proxy, Cilium translates each packet as it leaves the pod. The node's conntrack then sees
-/// a connection from the pod's port to an apiserver.
+/// Finds a socket's apiserver when Cilium runs alongside kube-proxy. Cilium translates packets as
+/// they leave the pod, so the node's conntrack sees a direct connection to the apiserver.
 fn translation_before_conntrack(
     socket: &Socket,
     apiservers: &[SocketAddr],
@@ -437,7 +445,7 @@ fn translation_before_conntrack(
     })
 }
 
-/// Does in an empty namespace what a fault would need in a pod, to find a missing right or module.
+/// Tests steering in an empty network namespace, to detect a missing capability or kernel module.
 pub(crate) async fn try_out(cluster_ip: SocketAddr) -> Result<(), Finding> {
     let trial = on_own_thread(move || {
         namespace::enter_new()?;

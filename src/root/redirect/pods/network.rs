@@ -25,7 +25,8 @@ pub(crate) enum Obstacle {
     Failed(String),
 }
 
-/// Sends no packet, because a policy may report each packet that it drops.
+/// Why this namespace cannot be steered, if anything prevents it. Sends no packet, because a
+/// network policy may log each packet that it drops.
 pub(super) fn obstacle(cluster_ip: SocketAddr) -> io::Result<Option<Obstacle>> {
     let legacy = match cluster_ip {
         SocketAddr::V4(_) => "/proc/thread-self/net/ip_tables_names",
@@ -55,7 +56,7 @@ pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
 /// The address from which this namespace reaches the apiserver; [`None`] if a SYN gets no answer.
 pub(super) fn reach(apiserver: SocketAddr) -> io::Result<Option<IpAddr>> {
     let socket = half_open(apiserver)?;
-    // A pod's policy drops a SYN silently. The trial ends when the next visit is due.
+    // A network policy drops a SYN silently, so limit the wait to one visit interval.
     if (socket.connect_timeout(&apiserver.into(), POD_VISIT_INTERVAL)).is_err() {
         return Ok(None);
     }
@@ -71,14 +72,14 @@ pub(super) fn translates_at_connect(
     const ACCEPT_NOTHING: SockFilter = SockFilter::new(0x06, 0, 0, 0); // BPF_RET | BPF_K
     let socket = half_open(cluster_ip)?;
     socket.set_nonblocking(true)?;
-    // The refusal of a dead apiserver would end the socket before it is found.
+    // Drop all replies: a RST from a dead apiserver would close the socket before the lookup below.
     socket.attach_filter(&[ACCEPT_NOTHING])?;
-    // The socket has its addresses without an answer.
+    // Do not wait for the handshake: `connect()` assigns both addresses immediately.
     let _ = socket.connect(&cluster_ip.into());
     let Some(local) = socket.local_addr()?.as_socket() else {
         return Ok(false);
     };
-    // Cilium makes `getpeername()` return the ClusterIP.
+    // Look the socket up in the kernel, because Cilium makes `getpeername()` return the ClusterIP.
     let leads_to = |to: SocketAddr| Socket::find(local, to).is_ok_and(|found| found.remote == to);
     Ok(apiservers.iter().copied().any(leads_to))
 }

@@ -13,7 +13,8 @@ pub(crate) struct SteeringPlan {
     /// The addresses to which the Service leads new connections now.
     pub(crate) listed: BTreeSet<SocketAddr>,
     pub(crate) avoided: BTreeSet<SocketAddr>,
-    /// The listed apiservers that are ready. Without any, only clients that wait are evicted.
+    /// The listed apiservers that are ready. If there are none, only connections that await a
+    /// response are reset.
     pub(crate) targets: Vec<SocketAddr>,
     pub(crate) evicted: BTreeMap<SocketAddr, Duration>,
     pub(crate) skips_host_network: bool,

@@ -14,12 +14,12 @@ pub(super) const STEERED: &str = "steered";
 /// The local and the remote addresses of the sockets that the root service is resetting.
 pub(super) const CLIENTS: &str = "reset_clients";
 pub(super) const SERVERS: &str = "reset_servers";
-/// After the translations of a service mesh, which have -100, so that no connection passes its proxy.
+/// Chain priority after a service mesh's NAT (-100), so that steering never bypasses its proxy.
 const AFTER_NAT: i32 = -90;
-/// No connection has this port.
+/// The destination port of the packets that `renew` sends. No real connection uses port 0.
 const RENEWAL_PORT: u16 = 0;
 
-/// The table without its content, for questions and for its removal.
+/// A handle without rules, used to query or remove the table.
 pub(super) fn empty(cluster_ip: SocketAddr) -> Table {
     Table::named("prismesh-pods", cluster_ip.ip())
 }
@@ -39,7 +39,7 @@ pub(super) fn table(
     let priority = node_source.map_or(AFTER_NAT, |_| BEFORE_NAT);
     table.chain("nat-output", ("nat", Hook::Output, priority));
 
-    // conntrack may start with this table, and then takes older connections for new.
+    // Match only SYNs: if this table activates conntrack, established connections look new too.
     let syn = tcp(&table).has_bit(Field::TcpFlags, &SYN, true);
     let rule = (syn.found_in(Field::Socket(Destination), STEERED)).translate(Destination, target);
     table.add(
@@ -48,8 +48,8 @@ pub(super) fn table(
         &rule,
     );
 
-    // The kernel has chosen the source for the ClusterIP. With IPVS, that is the ClusterIP itself.
-    // Only packets of this namespace have a user.
+    // SNAT is needed because the kernel chose the source address for the ClusterIP; with IPVS, that
+    // is the ClusterIP itself. The UID match excludes forwarded packets.
     if let Some(source) = node_source {
         table.chain("nat-postrouting", ("nat", Hook::Postrouting, BEFORE_NAT));
         let syn = packets(&table, Destination, target).has_bit(Field::TcpFlags, &SYN, true);
@@ -86,10 +86,10 @@ pub(super) fn table(
 /// Restarts the timeout of an element of [`STEERED`], and returns false if the element is gone. `own` is
 /// an address of this namespace.
 ///
-/// A packet does this, because each transaction makes a running `iptables-restore` begin again. In a
-/// large cluster, kube-proxy would then never finish.
+/// The renewal uses a packet, because each nftables transaction makes a running `iptables-restore`
+/// start over. In a large cluster, kube-proxy would then never finish.
 pub(super) fn renew(destination: SocketAddr, own: IpAddr) -> bool {
-    // The rule drops the packet, which is an error to its sender.
+    // Sending is expected to fail, because the renewal rule drops the packet.
     let _ = send_syn(destination, SocketAddr::new(own, RENEWAL_PORT));
     empty(destination).contains(STEERED, destination)
 }

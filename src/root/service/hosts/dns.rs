@@ -22,7 +22,7 @@ pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> b
         let answer = ask_name_servers(resolv_conf, &name).await;
         answer.is_ok_and(|answer| answer.addrs.iter().any(|ip| addresses.contains(ip)))
     };
-    // Some servers answer every question with the same address.
+    // The second lookup rules out wildcard DNS servers, which resolve every name.
     !addresses.is_empty()
         && leads_there(format!("{MARK}.")).await
         && !leads_there(format!("no-{MARK}.")).await
@@ -31,7 +31,7 @@ pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> b
 /// Whether the servers behind a local forwarder are known, and resolve the name.
 pub(super) async fn resolves_upstream(name: &str) -> bool {
     for path in UPSTREAM_FILES {
-        // One forwarder may list another.
+        // An upstream server may itself be a local forwarder that answers from `/etc/hosts`.
         if Path::new(path).exists()
             && let Ok(answer) = ask_name_servers(path, name).await
             && !echoes(path, &answer.addrs).await

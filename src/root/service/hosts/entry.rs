@@ -9,13 +9,13 @@ use crate::names::address_for;
 /// forwarders show it. No real name server knows it (RFC 6761, section 6.2).
 pub(super) const MARK: &str = "prismesh-fallback.test";
 const COMMENT: &str = "# added by prismesh until DNS answers";
-/// Ends our first line if the line before it had no newline.
+/// Marks that prismesh had to add a newline before its entry, so that removal can undo that too.
 const ADDED_NEWLINE: &str = ", with the newline before it\n";
 
 /// What a file says about a name.
 #[derive(Default)]
 pub(super) struct Found {
-    /// Those in our entry.
+    /// The addresses in the lines that prismesh has added.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) has_foreign_line: bool,
 }

@@ -55,17 +55,17 @@ impl Fallback {
         self.due <= Instant::now()
     }
 
-    /// Looks the name up, and makes the entry fit.
+    /// Resolves the name, and adds or removes its entry in `/etc/hosts` accordingly.
     ///
     /// # Errors
-    /// Clients depend on the entry, or a file cannot be written.
+    /// Returns a finding while clients depend on the entry, or an error if file access fails.
     pub(super) async fn update(&mut self, file: &HostsFile, agent: Account) -> Result<()> {
         let begin = Instant::now();
         self.due = begin + MAX_RETRY_DELAY;
         let name = self.last.name.clone();
         let found = entry::find(&file::read()?, &name);
         if found.has_foreign_line {
-            // Clients do not ask DNS for this name.
+            // The hosts file already has another line for this name, so no fallback is needed.
             return file.set_entry("");
         }
         if self.last.addresses.is_empty() {

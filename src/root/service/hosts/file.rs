@@ -18,7 +18,8 @@ use crate::report::output::print_error;
 use crate::world::real::open_regular;
 
 const PATH: &str = "/etc/hosts";
-/// Replacing an entry takes two edits. The rest is for edits that give way.
+/// Limit of attempts. Replacing an entry takes two edits; the rest are retries after another
+/// program has changed the file concurrently.
 const MAX_EDITS: usize = 8;
 
 /// Inode, length and the time of the last change.
@@ -35,7 +36,8 @@ impl HostsFile {
         }
     }
 
-    /// Replaces our lines by `entry`, which may be empty. Writes nothing if they fit already.
+    /// Replaces prismesh's lines by `entry`, which may be empty. Writes nothing if they already
+    /// match.
     ///
     /// Ends the process if only a restart makes the file writable again.
     pub(super) fn set_entry(&self, entry: &str) -> Result<()> {
@@ -43,8 +45,9 @@ impl HostsFile {
             let version = version();
             let text = read()?;
             let edit = next_edit(&text, entry);
-            // The unit and the pod mount this one file, and lose it when a program such as `sed -i`
-            // renames another file over it. An entry that fits must stay removable too.
+            // The service's bind mount of this file goes stale when a program such as `sed -i`
+            // replaces the file. Restart even if the entry is correct, to be able to remove it
+            // later.
             if (edit.is_some() || !entry.is_empty())
                 && version.is_some()
                 && self.was_writable
@@ -86,7 +89,8 @@ pub(super) fn version() -> Option<Version> {
     Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
 }
 
-/// A mounted file that has no link left is not the file that the node's programs read.
+/// Whether writes reach the node's hosts file. A link count of 0 means that the bind mount is
+/// stale.
 fn is_writable() -> bool {
     access(PATH, Access::WRITE_OK).is_ok() && fs::metadata(PATH).is_ok_and(|file| file.nlink() > 0)
 }
@@ -95,7 +99,7 @@ fn append(lines: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().append(true).open(PATH)?;
     let written = file.write(lines)?;
     if written < lines.len() {
-        // Half a line has no mark, and would stay for ever.
+        // Undo a partial write: a line without prismesh's marker would never be removed.
         let end = file.stream_position()?;
         file.set_len(end - written as u64)?;
         return Err(ErrorKind::StorageFull.into());

@@ -1,7 +1,7 @@
 //! Keeps the redirected name in `/etc/hosts` while DNS does not resolve it.
 //!
-//! A deleted cloud load balancer takes its name along. Clients then fail before they send a packet
-//! that could be redirected. Any of the name's last addresses gets them to the agent again.
+//! Deleting a cloud load balancer also deletes its DNS name. Clients then fail before they send a
+//! packet that could be redirected. With the last known addresses, they reach the agent again.
 //!
 //! [`dns`] observes the name, [`outage`] decides whether the entry is needed, [`entry`] computes
 //! the text, and [`mod@file`] writes it. The last addresses are kept on disk, because the entry does not

@@ -1,8 +1,8 @@
-//! Decides whether a name that is not known to resolve needs the entry. Reads and writes nothing.
+//! Decides whether a name needs its fallback entry in `/etc/hosts` during a DNS outage. No I/O.
 //!
-//! A forwarder that echoes the entry hides what clients would get without it. Only a *trial*, which
-//! removes the entry, shows that. A failed trial costs clients a few seconds, so trials are rare,
-//! and there are none while the forwarder's own servers show that the name is dead.
+//! A local DNS forwarder may answer from ("echo") that entry, which hides whether DNS has
+//! recovered. A *trial* removes the entry to find out. A failed trial costs clients a few seconds,
+//! so trials are rare, and none runs while the upstream servers are known to fail.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::names::{MAX_RETRY_DELAY, MAX_TTL};
 /// Look-ups must fail for this long before the entry is written. A pod that starts while the entry
 /// exists keeps a copy for good, so a name server that starts late or restarts must change no file.
 const MIN_OUTAGE: Duration = Duration::from_secs(10);
-/// Trials without evidence come after 5 minutes at first, and after 80 minutes in the end.
+/// Caps the backoff between trial removals of the hosts entry, which grows from 5 to 80 minutes.
 const MAX_DOUBLINGS: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Symptom {
-    /// A denial, an empty answer, an error or silence. To a client they are all the same.
+    /// The lookup gave NXDOMAIN, an empty answer, an error or a timeout.
     NoAddress,
-    /// A forwarder echoes the entry, and nothing more is known.
+    /// A local forwarder answers from our hosts entry, and the state of upstream DNS is unknown.
     Echo,
     /// The forwarder's servers used to resolve the name, and do not now.
     EchoOfDeadName,
@@ -39,17 +39,17 @@ impl Outage {
         Outage { since, trials: 0 }
     }
 
-    /// Whether the file should have the entry. `now` is when the look-up began, because the time
-    /// until its timeout says nothing about DNS.
+    /// Whether `/etc/hosts` should have the entry. Pass the lookup's start as `now`, so that
+    /// waiting for its timeout does not count towards the outage.
     pub(super) fn decide(&mut self, now: Instant, symptom: Symptom, has_entry: bool) -> bool {
         let age = now - self.since;
         let is_trial_due = match symptom {
-            // After a trial, the outage is known to be real.
+            // After a failed trial removal, restore the entry without waiting for `MIN_OUTAGE`.
             Symptom::NoAddress => return has_entry || self.trials > 0 || age >= MIN_OUTAGE,
             Symptom::EchoOfDeadName => return true,
             // The forwarder has not noticed the removal yet, and serves the clients meanwhile.
             _ if !has_entry => return false,
-            // This trial fails if the forwarder has cached a denial.
+            // Retry after `MAX_TTL`, because the forwarder may have cached a negative answer.
             Symptom::EchoOfLiveName => self.trials == 0 || age >= MAX_TTL,
             Symptom::Echo => age >= MAX_TTL * (1 << self.trials.min(MAX_DOUBLINGS)),
         };

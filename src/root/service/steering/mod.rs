@@ -48,7 +48,7 @@ pub(super) async fn run(
             )
             .await
         };
-        // While the agent's file is wrong, the agent keeps its last setting too.
+        // Ignore an invalid configuration (`None`): the agent also keeps its last valid one.
         let differs =
             |new: &Option<Config>| new.as_ref().is_some_and(|new| new.steer_pods != cluster_ip);
         tokio::select! {

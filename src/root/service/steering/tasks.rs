@@ -1,4 +1,4 @@
-//! Each pod has a task that visits it, so that a pod that is slow delays no other pod.
+//! Runs one task per pod to apply the steering plan, so that a slow pod delays no other pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -94,7 +94,8 @@ impl Tasks {
         status
     }
 
-    /// Only warnings, because any pod can cause some of them.
+    /// Reports problems with steering. The findings are only warnings, because an untrusted pod can
+    /// cause some of them.
     pub(super) fn assess(&self) -> Result<()> {
         if self.pods.len() == 1 && netlink::has_peer_namespaces()? {
             bail!(Finding::warning(
@@ -128,14 +129,15 @@ impl Tasks {
 }
 
 impl Task {
-    /// The network of a pod that has just started may not be complete.
+    /// Why the pod cannot be steered. Not reported for a new pod, whose network may be incomplete.
     fn obstacle(&self) -> Option<&pods::Obstacle> {
         let obstacle = self.outcome.obstacle.as_ref();
         obstacle.filter(|_| self.found.elapsed() >= PATH_CHECK_INTERVAL)
     }
 }
 
-/// Root has no right to read pods in the API. `kubectl get pods -A -o wide` shows their addresses.
+/// Names a pod by its IP address, because the root service may not read pod names from the API.
+/// `kubectl get pods -A -o wide` maps addresses to names.
 fn describe(name: &Name, address: Option<IpAddr>) -> String {
     match (name, address) {
         (None, _) => "the pods in the node's network".to_owned(),
@@ -153,13 +155,13 @@ async fn visit_forever(
     let (mut pod, found) = (Pod::new(name.clone()), Instant::now());
     loop {
         let plan = plans.borrow_and_update().clone();
-        // After a freeze of this process, the plan may be obsolete.
+        // Do not apply an expired plan, which can remain after this process was suspended.
         if !plan.avoided.is_empty() && Instant::now() >= *expiry.borrow() {
             let _ = timeout(POD_SEARCH_INTERVAL, plans.changed()).await;
             continue;
         }
         let mut pause = pod.visit(&plan).await;
-        // The init container of a service mesh may run later.
+        // Check a new pod again soon: a service mesh's init container may still add NAT rules.
         if found.elapsed() < PATH_CHECK_INTERVAL {
             pause = pause.min(PATH_CHECK_INTERVAL);
         }
