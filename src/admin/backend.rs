@@ -16,8 +16,8 @@ pub(crate) trait Backend: Send + Sync {
     /// Checks that the agent's main loops respond.
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
 
-    /// Whether an apiserver answers. With the root service's file: whether the node has protected
-    /// its clients at some time since the start.
+    /// Whether an upstream answers. If the root service manages the agent: whether the node has
+    /// protected its clients at least once since the start.
     fn ready(&self) -> Result<(), Unavailable>;
 
     /// The answer to `/status`.
@@ -48,12 +48,12 @@ pub enum Unavailable {
     HealthTimedOut,
     #[error("no upstream answers")]
     NoUpstream,
-    /// With the verdict.
+    /// The node has not protected its clients yet. Contains the text of the verdict.
     #[error("{0}")]
     NotYetProtected(String),
     #[error("gossip does not run on this node")]
     NoGossip,
-    /// With the names of the control-plane nodes.
+    /// This node is a worker. Contains the names of the control-plane nodes to ask instead.
     #[error("a worker does not know all nodes; ask a control-plane node [{}]", .0.join(", "))]
     NotControlPlane(Vec<String>),
 }

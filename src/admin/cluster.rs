@@ -8,27 +8,28 @@ use serde::{Deserialize, Serialize};
 use crate::engine::Endpoint;
 use crate::engine::event::HealthState;
 
-/// Maximum number of names of a group.
+/// The maximum number of node names that are listed for a group of nodes.
 const MAX_NAMES: usize = 5;
 
 /// The whole cluster, as one control-plane node sees it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ClusterView {
     pub cluster: String,
-    /// The node that was asked.
+    /// The name of the node that produced this view.
     pub node: String,
     /// Whether no finding is a problem.
     pub all_right: bool,
     pub verdict: String,
     /// A sentence with the numbers of apiservers and nodes.
     pub summary: String,
-    /// The nodes from which gossip arrives, with the asked node.
+    /// The number of nodes that are live in gossip, including this node.
     pub live_nodes: usize,
     /// By name. The load balancer comes last.
     pub apiservers: Vec<Apiserver>,
     /// Problems first.
     pub findings: Vec<ClusterFinding>,
-    /// One for each node in a small cluster; otherwise the most common opinions.
+    /// How the nodes see the apiservers: a row for each node, or the largest groups in a big
+    /// cluster.
     pub opinions: Vec<Opinion>,
     /// The latest first.
     pub changes: Vec<StateChange>,
@@ -77,7 +78,8 @@ impl ClusterView {
                     self.summarise(self.ready_apiservers(), live);
                 }
             }
-            // A number that is too low excuses no worker.
+            // If more nodes are live than expected, or no number is given, absences remain
+            // problems.
             _ => {}
         }
         self.judged()
@@ -93,11 +95,11 @@ pub(crate) struct Apiserver {
     /// The address with the best state.
     pub endpoint: Endpoint,
     pub state: HealthState,
-    /// Seconds since the state began. The start of the asked agent limits this time.
+    /// Seconds in the current state, at most the agent's uptime.
     pub since_s: u64,
     /// The connections of all live nodes, as they report them.
     pub connections: u64,
-    /// Those connections in percent of all.
+    /// This apiserver's percentage of all reported connections.
     pub share: u64,
 }
 
@@ -112,9 +114,9 @@ pub(crate) struct ClusterFinding {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FindingKind {
     Problem,
-    /// A problem, unless the operator's number of nodes shows that no node is missing.
+    /// A node may be missing. This is a problem unless `--nodes` equals the number of live nodes.
     Absence,
-    /// Leaves the cluster all right.
+    /// Information only: it does not affect `all_right`.
     Note,
 }
 
@@ -145,7 +147,7 @@ pub(crate) struct Nodes {
     pub count: usize,
     /// The first names in alphabetical order.
     pub names: Vec<String>,
-    /// Whether a worker is in the group because of its own statement, which no signature covers.
+    /// Whether the group relies on a worker's self-reported, unsigned data.
     pub reported: bool,
 }
 
@@ -167,7 +169,7 @@ pub(crate) struct Opinion {
     pub nodes: Nodes,
     /// In the order of [`ClusterView::apiservers`]; [`None`] where the nodes name no state.
     pub states: Vec<Option<HealthState>>,
-    /// In the same order.
+    /// The number of these nodes' connections to each apiserver, in the order of `states`.
     pub connections: Vec<u64>,
 }
 
@@ -175,7 +177,7 @@ pub(crate) struct Opinion {
 pub(crate) struct StateChange {
     pub ago_s: f64,
     pub text: String,
-    /// The place in [`ClusterView::apiservers`].
+    /// An index into [`ClusterView::apiservers`].
     pub apiserver: usize,
     pub state: HealthState,
 }

@@ -69,9 +69,9 @@ const QUOTA_INTERVAL: Duration = Duration::from_millis(100);
 /// A connection beyond the quota has this long from its handshake to send its request. The flood
 /// meanwhile waits in the kernel's queue, which holds 4,096 connections.
 const REQUEST_GRACE: Duration = Duration::from_millis(30);
-/// After so many connections beyond the quota, the other tasks get a turn.
+/// The accept loop yields to other tasks after this many over-quota connections.
 const BATCH: u64 = 8;
-/// After so many polls, a connection is polled at most once in the interval.
+/// After this many polls, a connection is polled at most once per `POLL_INTERVAL`.
 const UNPACED_POLLS: u8 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum size of a request's head in bytes.
@@ -113,7 +113,7 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
         if since.elapsed() >= QUOTA_INTERVAL {
             (quota, since, is_healthy) = (Quota::default(), Instant::now(), None);
         }
-        // A simulated stream has no queue in the kernel that could overflow.
+        // The quota applies only to real sockets: simulated streams have no accept queue.
         let Some(socket) = socket_of(&*stream).filter(|_| !quota.admits(from)) else {
             free_capacity(&mut connections, &server.rejections);
             connections.push(serve_connection(stream, server.clone()));
@@ -150,8 +150,7 @@ fn serve_connection(stream: Box<dyn Stream>, server: Arc<Server>) -> AdminConnec
     }
 }
 
-/// Clients that send single bytes would otherwise have all their tasks run in each turn of the
-/// thread.
+/// Limits how often `work` is polled, so that clients that trickle bytes cannot hog the thread.
 async fn paced<T>(work: impl Future<Output = T>) -> T {
     let (mut work, mut pause, mut polls) = (pin!(work), pin!(sleep(Duration::ZERO)), 0);
     poll_fn(|cx| {
@@ -199,7 +198,7 @@ const PAGE: [PageFile; 3] = [
     ),
 ];
 
-/// The last directive makes the browser refuse to turn any string into HTML.
+/// The page's Content Security Policy. Trusted Types stop scripts from turning strings into HTML.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 

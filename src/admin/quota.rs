@@ -12,15 +12,15 @@ use super::connections::MAX_CONNECTIONS;
 /// The quota of one [`QUOTA_INTERVAL`](super::QUOTA_INTERVAL).
 #[derive(Default)]
 pub(super) struct Quota {
-    /// The connections from other addresses, and from loopback. Pods thus take nothing from kubelet
-    /// and from the commands.
+    /// Connection counts for remote (0) and loopback (1) clients. They are separate, so that pods
+    /// cannot use up the quota of kubelet and the CLI.
     connections: [usize; 2],
     seen: BTreeSet<IpAddr>,
 }
 
 impl Quota {
-    /// The first connection of an address has a share of its own, so that a flood from a few
-    /// addresses fails no scrape.
+    /// Counts a connection, and returns whether to serve it. First connections of an address have a
+    /// separate quota, so that a flood from a few addresses cannot block a scrape.
     pub(super) fn admits(&mut self, from: IpAddr) -> bool {
         let connections = &mut self.connections[usize::from(from.is_loopback())];
         *connections += 1;

@@ -41,7 +41,7 @@ pub(crate) struct Status {
     pub upstreams: Vec<Explanation>,
     /// The other nodes. Only a control-plane node lists workers.
     pub peers: Vec<PeerStatus>,
-    /// The addresses whose clients the configuration leads to this agent.
+    /// The state of each address that is configured to be redirected to this agent.
     #[serde(default)]
     pub redirects: Vec<RedirectStatus>,
     /// [`None`] unless the root service looks after pods.
@@ -135,12 +135,12 @@ fn why_inactive(state: RedirectState) -> Option<&'static str> {
     })
 }
 
-/// The pods with a network of their own, as the root service has reported them a few seconds ago.
+/// Counts of the pods that have their own network namespace, from the root service's last report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PodStatus {
     pub untouched: u64,
     pub steered: u64,
-    /// These are left untouched during a fault too.
+    /// Pods that the root service cannot steer, even during a fault.
     pub uncovered: u64,
     /// The connections that were reset since the root service started.
     pub resets: u64,

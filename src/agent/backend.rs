@@ -31,7 +31,7 @@ use crate::support::panics;
 use crate::world::real::ProcessStats;
 use crate::world::{BoxFuture, World};
 
-/// Makes a command of the channel for its answer.
+/// Builds a driver command from the channel on which the driver replies.
 type Question<T> = fn(oneshot::Sender<T>) -> Command;
 
 /// The addresses at which this agent listens, with the ports that were really bound.
@@ -43,7 +43,7 @@ pub(super) struct BoundAddresses {
 }
 
 label_values! {
-    /// Something that an agent can serve without, and waits for.
+    /// A resource that is still missing. The agent serves clients while it waits.
     pub(super) enum WaitingFor {
         Address = "address",
         AdminPort = "admin_port",
@@ -70,7 +70,7 @@ pub(super) struct Conditions {
     /// Why the agent cannot listen for the root service.
     pub(super) socket_problem: Option<String>,
     pub(super) root: RootReport,
-    /// The verdict, until the node protects its clients for the first time.
+    /// The verdict that `/readyz` fails with; `None` once the node has protected its clients.
     pub(super) not_yet_protected: Option<String>,
     pub(super) unprotected_since: Option<Moment>,
 }
@@ -132,7 +132,7 @@ pub(super) struct AdminBackend {
     pub(super) conditions: Mutex<Conditions>,
     /// Whether an apiserver has answered its last probe with 401 or 403.
     pub(super) is_probe_refused: watch::Sender<bool>,
-    /// Brings the next verdict forward.
+    /// Triggers an immediate recomputation of the verdict.
     pub(super) verdict_wanted: Notify,
     pub(super) rejections: Arc<admin::Rejections>,
     pub(super) store: Arc<RetryingStore>,
@@ -214,7 +214,8 @@ impl admin::Backend for AdminBackend {
 
     fn ready(&self) -> Result<(), Unavailable> {
         if self.config.load().is_managed() {
-            // A pod that has been ready stays so, or an outage would block the rollout of its repair.
+            // Once ready, the pod stays ready. Otherwise an outage would block the rollout of a
+            // fix.
             match self.conditions.lock().not_yet_protected.clone() {
                 Some(verdict) => Err(Unavailable::NotYetProtected(verdict)),
                 None => Ok(()),
@@ -296,7 +297,8 @@ impl admin::Backend for AdminBackend {
             let mut view = gossip.survey(|survey| {
                 cluster_view::build(&config.cluster, &survey, &engine.endpoints, &timeline, now)
             });
-            // Gossip carries only levels. This node's reason is often that of the others too.
+            // Gossip carries verdict levels without reasons, so add this node's own reason, which
+            // often applies to other nodes too.
             if verdict.level != Level::Protected {
                 let text = format!("{} is {}", config.node, verdict.headline());
                 view.findings

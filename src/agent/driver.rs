@@ -36,7 +36,7 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum Command {
     /// Send the engine's current knowledge.
     Explain(oneshot::Sender<EngineStatus>),
-    /// Send the recent intervals of each endpoint, for a handover.
+    /// Reply with the ping history of each endpoint, for a handover.
     ListHistories(oneshot::Sender<Vec<(Endpoint, History)>>),
     /// Apply a new configuration, and the keys of gossip from the same reload.
     Configure(Arc<Config>),
@@ -176,7 +176,7 @@ impl Driver {
 
     fn follow_news(&mut self) {
         let news = self.inputs.news.borrow_and_update().clone();
-        // During an outage, the file keeps the addresses that worked before.
+        // Keep the saved peer addresses while no control-plane node answers.
         if !news.records.is_empty() {
             self.learnt
                 .send_modify(|learnt| learnt.peers = news.addresses);
@@ -271,7 +271,7 @@ impl Driver {
             Event::ProbeFinished(probe) => {
                 self.counters.count_probe(probe.endpoint);
             }
-            // No probe is sent while the connection for pings cannot be opened.
+            // Count this as a probe, because real probes pause until the ping connection is open.
             Event::Ping(endpoint, PingEvent::ConnectFailed(_)) => {
                 self.counters.count_probe(*endpoint);
             }

@@ -35,7 +35,8 @@ use crate::engine::event::History;
 use crate::proxy::handover::{Connection, DirectionEnd, Handover, Route, Side};
 use crate::world::real::{socket_of, stream_of};
 
-/// Changes only if an earlier release would misread the state. That release ignores new fields.
+/// The version of the handover format. Raise it only if an older release would misread the state.
+/// New fields need no new version.
 const VERSION: u32 = 1;
 /// Time for systemd to close a carrier that it has refused. The agent still serves meanwhile.
 const CLOSE_DELAY: Duration = Duration::from_millis(200);
@@ -54,12 +55,12 @@ struct ConnectionState {
 
 #[derive(Serialize, Deserialize)]
 struct SideState {
-    /// The number of bytes.
+    /// The length of this side's unsent data, which follows the JSON in the state file.
     unsent: u64,
     end: Option<DirectionEnd>,
 }
 
-/// The sending end of a carrier that systemd holds.
+/// Sends a handover into a socket pair whose other end is in systemd's file descriptor store.
 pub(super) struct Sender {
     socket: UnixDatagram,
     state: File,
@@ -77,8 +78,8 @@ impl Sender {
         // The kernel grants twice `net.core.wmem_max`. Its default is enough for 70,000 connections.
         set_socket_send_buffer_size(&socket, 1 << 24)?;
         service_manager::store(carrier).await?;
-        // systemd does not answer, but closes a descriptor that it does not keep. From version 254
-        // on, a child process does that a moment later.
+        // systemd rejects a descriptor by closing it, asynchronously since version 254. So wait,
+        // and then test the socket with an empty datagram.
         tokio::time::sleep(CLOSE_DELAY).await;
         socket.send(&[]).map_err(|_| {
             io::Error::other("the unit has no file descriptor store (FileDescriptorStoreMax=)")
@@ -155,7 +156,7 @@ pub(super) fn receive(carrier: &StoredSocket, limit: usize) -> Handover {
 
 const TOO_FEW_DESCRIPTORS: &str = "the limit of file descriptors is too low";
 
-/// Reads the queue up to its end, or up to the first descriptor for which this process has no capacity.
+/// Receives file descriptors until the queue is empty or the process reaches its descriptor limit.
 fn receive_descriptors(carrier: &StoredSocket, header: &mut [u8]) -> Vec<OwnedFd> {
     let mut descriptors = Vec::new();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];

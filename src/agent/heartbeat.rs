@@ -34,9 +34,9 @@ use crate::world::address::covers;
 use crate::world::real::{self, RealNet};
 use crate::world::{BoxFuture, DISK_TIMEOUT, Listener, Net, Store as _, Stream};
 
-/// A heartbeat that arrives at all does so at once.
+/// The timeout of a heartbeat. It is short, because a redirected heartbeat never leaves the node.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
-/// This file in the state directory is not empty from the start of an agent to its orderly end.
+/// A crash marker in the state directory: written at startup, and emptied at a clean shutdown.
 const RUNNING_FILE: &str = "running";
 
 pub(super) struct Heartbeat {
@@ -200,8 +200,9 @@ impl Heartbeat {
         stream.write_all(&[0]).await
     }
 
-    /// Whether an accepted connection is a heartbeat. Its source would not tell: the kernel changes a
-    /// port that another connection to the listener has had recently, and any user can cause that.
+    /// Whether an accepted connection is a heartbeat, judged by its original destination. The
+    /// source port is unreliable, because NAT rewrites it after a collision that any user can
+    /// cause.
     fn takes(&self, stream: &dyn Stream) -> bool {
         let Some(to) = stream.original_destination() else {
             return false;
@@ -211,7 +212,7 @@ impl Heartbeat {
             state.last_arrival = Some(Instant::now());
             let _ = arrived.send(());
         }
-        // A heartbeat that comes too late is no client either.
+        // Recognise late heartbeats too, so that they are not proxied as clients.
         [HEARTBEAT_PORT, STABLE_PORT].contains(&to.port())
             && state.redirected.iter().any(|one| one.ip() == to.ip())
     }

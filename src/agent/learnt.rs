@@ -34,7 +34,7 @@ pub(super) struct Learnt {
 }
 
 impl Learnt {
-    /// While a CA is rotated, its bundle has the old and the new certificate.
+    /// Compares the cluster name and the CA. One shared certificate suffices, to allow CA rotation.
     fn is_of_same_cluster(&self, other: &Learnt) -> bool {
         let is_unknown = self.ca.is_empty() || other.ca.is_empty();
         self.cluster == other.cluster && (is_unknown || !self.ca.is_disjoint(&other.ca))
@@ -73,7 +73,7 @@ pub(super) async fn follow(
 
     let mut changes = learnt.subscribe();
     loop {
-        // A file that was ignored by mistake stays until there is something better.
+        // Never overwrite the file with empty lists: it may have been ignored only by mistake.
         let is_news =
             |now: &Learnt| *now != written && !(now.apiservers.is_empty() && now.peers.is_empty());
         let Ok(latest) = changes.wait_for(is_news).await.map(|latest| latest.clone()) else {
@@ -87,7 +87,7 @@ pub(super) async fn follow(
     }
 }
 
-/// Fails if another user could have chosen the content.
+/// Reads the file. Fails if its owner or mode would let another user write it.
 async fn read(store: &dyn Store, path: &Path) -> io::Result<Learnt> {
     access::state_file(path, &store.access(path).await?, store.user())
         .map_err(|invalid| io::Error::other(invalid.problem))?;

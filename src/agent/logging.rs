@@ -75,7 +75,7 @@ struct Lines {
     format: LogFormat,
     is_journal: bool,
     level: Level,
-    /// The answer of [`log_limit::admit`] for the event.
+    /// The number of lines suppressed before this event; `None` if the rate limit drops this event.
     admitted: Option<u64>,
 }
 

@@ -440,7 +440,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn the_page_explains_the_values_of_each_label_that_an_agent_exports() {
-        // Their values explain themselves, or depend on the configuration.
+        // Labels whose values need no documentation: they are obvious or depend on the settings.
         const OTHERS: [&str; 7] = [
             "address",
             "clients",

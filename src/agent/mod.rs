@@ -75,7 +75,7 @@ pub struct Agent {
     backend: Arc<AdminBackend>,
     /// Empty until the admin port is bound.
     admin_task: OnceLock<AbortOnDropHandle<()>>,
-    /// Leads to the engine.
+    /// Sends events to the policy engine.
     events: mpsc::Sender<Event>,
     pod_orders: watch::Receiver<PodOrders>,
     names: Names,
@@ -279,7 +279,7 @@ impl Agent {
 
     /// Stops without ending a connection. [`Agent::take_over`] of the next agent continues them.
     pub async fn hand_over(self) -> Handover {
-        // Whatever takes time comes before the pause.
+        // Do the slow steps first, so that the connections are paused only briefly.
         if let Some(gossip) = self.backend.gossip.get() {
             gossip.leave().await;
         }

@@ -23,13 +23,15 @@ use crate::support::mutex::Mutex;
 use crate::world::connection_error::ConnectionError;
 use crate::world::{AckState, BoxFuture, PingConnection, PingHandshake, Stream, World};
 
-/// Linux retransmits after 200 ms at the earliest, so a quicker answer needs no system call.
+/// The retransmission counter is read only for answers slower than this. That saves a system call,
+/// because Linux retransmits after 200 ms at the earliest.
 const MIN_RETRANSMISSION_TIME: Duration = Duration::from_millis(100);
 
 pub(super) struct Pings {
     pub(super) world: World,
     pub(super) events: mpsc::Sender<Event>,
-    /// The queues stay short, because only an event of the task leads to more than a few orders.
+    /// Each endpoint's order queue and task. The unbounded queues stay short, because the engine
+    /// sends few orders until the task responds.
     pub(super) tasks: BTreeMap<Endpoint, (mpsc::UnboundedSender<PingOrder>, AbortOnDropHandle<()>)>,
 }
 
@@ -74,7 +76,7 @@ struct Task<'w> {
     current: Option<Connection>,
     /// The connection that is being opened. It has a socket once its dial has connected.
     successor: Option<(Option<SharedStream>, BoxFuture<'w, Progress>)>,
-    /// The bare dials. Each ends with what it has shown, if anything.
+    /// Pending TCP dials that only test whether the endpoint is reachable.
     dials: FuturesUnordered<BoxFuture<'w, Option<PingEvent>>>,
 }
 
@@ -83,7 +85,7 @@ struct Connection {
     socket: SharedStream,
     /// When the outstanding ping was sent.
     sent: Option<Instant>,
-    /// The kernel's count when it was last read.
+    /// The socket's TCP retransmission counter when it was last read.
     retransmissions: u32,
 }
 
@@ -113,7 +115,8 @@ impl Task<'_> {
                     None => pending().await,
                 }
             };
-            // The connections come first, so that their bytes are sent before an ack is checked.
+            // Poll the connections before the orders, so that a ping is sent before `CheckAck`
+            // runs.
             let event = tokio::select! {
                 biased;
                 is_answered = answer => self.handle_answer(is_answered),

@@ -29,7 +29,8 @@ use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 /// How often the process reads its configuration, repeats failed writes, and checks the driver and the
 /// accept loops.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Those tasks count as stuck after this time without an answer. Established connections need neither.
+/// The driver and the accept loops count as stuck after this time without an answer. Established
+/// connections keep working without them.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// File descriptors that connections may not use: 64 for probes, gossip, cache and admin port, the
 /// others for connection attempts.
@@ -46,7 +47,7 @@ pub(crate) enum StartError {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// The operating system refused something else.
+    /// Any other I/O error.
     #[error(transparent)]
     Io(#[from] std::io::Error),
     /// The process could not be set up.
@@ -217,7 +218,8 @@ impl Process<'_> {
         }
     }
 
-    /// Lets the agent know its endpoints even if DNS does not work from the start. Never completes.
+    /// Loads and saves resolved addresses, so that the agent can start without DNS. Never
+    /// completes.
     async fn follow_names(&self) {
         follow_names(self.agent).await;
         std::future::pending::<()>().await;
@@ -313,7 +315,8 @@ impl Process<'_> {
             if old.listen != new.listen {
                 sockets::check_new_ports(&new, &self.agent.backend.addresses.proxy)?;
             }
-            // An agent without the root service may have no supervisor that would start it again.
+            // Exit for a restart only if the root service manages this agent. Otherwise there may
+            // be no supervisor to start it again.
             anyhow::ensure!(
                 old.is_managed(),
                 "the change of `{setting}` needs a restart"
@@ -398,7 +401,7 @@ async fn follow_names(agent: &Agent) {
     let json = state_files::read(&path).await.unwrap_or_default();
     let earlier = &agent.names.earlier;
     let earlier = earlier.get_or_init(|| serde_json::from_slice(&json).unwrap_or_default());
-    // Makes the task of the names publish again.
+    // Wake the resolver task, so that it publishes the addresses just loaded.
     agent.resolved_hosts.send_modify(|_| ());
     let mut resolved = agent.names.resolved.clone();
     loop {

@@ -38,7 +38,7 @@ pub(crate) enum Request {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct AgentReport {
-    /// The machine's [`uptime`]. A root service that was frozen reads old orders.
+    /// The machine's [`uptime`] at sending, by which the root service recognises stale orders.
     pub(crate) sent: Option<Duration>,
     pub(crate) orders: PodOrders,
     /// An apiserver has answered its last probe with 401 or 403.
@@ -94,7 +94,7 @@ async fn listen(
                 yield_now().await;
             }
             Some(_) = connections.join_next() => {}
-            // The root service may stay away because the socket was deleted.
+            // Recreate the socket while nothing is connected, in case its file was deleted.
             () = sleep_until(renewal), if connections.is_empty() => {
                 listener = Link::listen(&state_dir).await?;
             }
@@ -115,7 +115,8 @@ async fn serve(
     backend.conditions.lock().root_links += 1;
     store(&backend, *report);
     let Err(error) = exchange_reports(link, &backend, orders).await;
-    // The last report stays, because the rules outlive the service. Its check expires by itself.
+    // Keep the root service's last report, because its rules still work after it disconnects. The
+    // path check in that report expires by age.
     backend.conditions.lock().root_links -= 1;
     backend.verdict_wanted.notify_one();
     Err(error)

@@ -94,7 +94,7 @@ impl PathCheck {
 }
 
 impl RootReport {
-    /// What the report proves now, for an agent with this configuration.
+    /// The last path check and its age, if the check was made for this configuration.
     pub(super) fn check_for(&self, config: &Config) -> LastPathCheck {
         if !has_root_service(config) {
             LastPathCheck::NotNeeded
@@ -113,7 +113,7 @@ impl RootReport {
 }
 
 pub(super) fn has_root_service(config: &Config) -> bool {
-    // Only the root service loads rules, wherever the agent's settings come from.
+    // A redirect or pod steering needs the root service even with a hand-written configuration.
     config.needs_root_service() || config.is_managed()
 }
 

@@ -12,7 +12,8 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
             .enable_all()
             .build()
     };
-    // The first runtime loads the code from the disk, which would take too long for `TICKS`.
+    // Build a throwaway runtime to page in the code, so that `TICKS` is initialised right after the
+    // real runtime's timer starts.
     drop(build());
     build()
         .inspect(|_| _ = *real::TICKS)

@@ -37,8 +37,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a notification that could not be sent is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A pause of the process may begin just before a notification is due. With this interval, the
-/// unit's `WatchdogSec=5` tolerates each pause of up to 4.4 s.
+/// The maximum time between watchdog notifications. With `WatchdogSec=5`, the agent survives a
+/// stall of up to 4.4 s, even one that begins just before a notification is due.
 const MAX_WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The last state and the last status text that could not be sent, for example because the service
@@ -131,7 +131,8 @@ pub(crate) async fn store(socket: UnixDatagram) -> io::Result<()> {
     }
     let (mut closed, barrier) = tokio::net::UnixStream::pair()?;
     let storing = async move {
-        // The store has capacity for one socket, and the removal of the last one may have been lost.
+        // Clear the store first: it holds only one socket, and an earlier removal may have been
+        // lost.
         send_patiently(REMOVE_STORED, &[]).await?;
         send_patiently(STORE, &[socket.as_fd()]).await?;
         // The service manager closes this descriptor after it has handled all earlier messages.
@@ -275,8 +276,8 @@ impl Inherited {
         }
         if let Ok(Some(socket)) = passed.take_unix_datagram(index) {
             socket.set_nonblocking(true)?;
-            // Grows the table of descriptors now. With a second thread, each doubling of the table
-            // waits for about 15 ms, while the connections are paused.
+            // Grow the kernel's descriptor table while the process has one thread. Later, each
+            // doubling would block for about 15 ms while the inherited connections are paused.
             let _ = rustix::io::fcntl_dupfd_cloexec(&socket, 4095);
             self.stored = Some(StoredSocket(socket));
             return Ok(());

@@ -100,7 +100,7 @@ pub(super) fn proxy(
         }
     }
     if listeners.is_empty() {
-        // All addresses were skipped, so the first one is treated as if it were configured.
+        // All addresses were skipped, so bind the first one even if the machine lacks it.
         listeners.push(listener(
             bind_even_if_missing(configured[0], PROXY, RealListener::bind_with),
             configured[0],

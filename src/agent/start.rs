@@ -49,7 +49,7 @@ async fn serve(
     // handler, the write fails instead.
     let _file_too_large =
         signal(SignalKind::from_raw(libc::SIGXFSZ)).context("cannot handle signals")?;
-    // Before any wait: process 1 of a container receives only the signals that it handles.
+    // Install the handlers early: PID 1 of a container does not receive unhandled signals.
     let signals = Signals::new().context("cannot handle signals")?;
     let settings = sources.read(&real::Files).await?;
     let config = sources.parse(&settings)?;

@@ -1,4 +1,4 @@
-//! The files of the state directory. Only their owner and mode show that the agent wrote them.
+//! The files of the state directory. They are unsigned, so reads check their owner and mode.
 
 use std::io;
 use std::path::Path;
@@ -62,7 +62,7 @@ mod tests {
         }
     }
 
-    /// The owner of a link cannot be checked together with the opening of its target.
+    /// Symlinks are rejected, because checking a link's owner and opening its target would race.
     #[tokio::test]
     async fn a_link_in_the_state_directory_is_not_read() {
         let directory = tempfile::tempdir().unwrap();

@@ -30,7 +30,7 @@ impl AdminBackend {
                 let verdict = self.verdict(&engine);
                 self.update_readiness(&verdict);
                 level = verdict.level;
-                // Without a redirect, each cause has a line of its own in a log.
+                // Without a root service, the verdict would only repeat other log lines.
                 if level != before && config.needs_root_service() {
                     info!("this node is {}", verdict.headline());
                 }
@@ -127,7 +127,8 @@ impl AdminBackend {
                 "check the configured addresses of all nodes",
             ));
         }
-        // The agent keeps the last addresses. The root service finds out whether clients suffer.
+        // A DNS failure is only a warning, because the agent keeps the last addresses. The root
+        // service's path check detects whether clients are affected.
         for (name, reason) in &*self.unresolved.borrow() {
             all.push(Finding::warning(
                 format!("{name} cannot be resolved: {reason}"),
@@ -138,7 +139,7 @@ impl AdminBackend {
     }
 }
 
-/// The redirects as the heartbeats find them.
+/// The agent's own view of whether each redirect, and the steering of pods, works.
 fn paths(config: &Config, conditions: &Conditions) -> Paths {
     let mut paths = Paths::default();
     for redirect in &conditions.redirects {

@@ -36,14 +36,15 @@ const FAULT_INTERVALS: u32 = 5;
 /// A degraded apiserver still works, so clients leave it only for an apiserver that has been almost
 /// faultless for this number of intervals. They therefore cannot move in circles during an overload.
 const FAULTLESS_INTERVALS: u32 = 30;
-/// After 6.2 s without an ack, the kernel retransmits next at 12.6 s. A new connection works as soon
-/// as the path does, which is in time for a leader.
+/// Unreachable intervals after which an endpoint is cut off. After 6.2 s, TCP's next retransmission
+/// is at 12.6 s, too late for a leader's lease. A new connection works as soon as the network does.
 const CUT_OFF_INTERVALS: u32 = 7;
 /// A load balancer stops using an apiserver that answers no dials within this number of intervals.
 const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
-/// Slightly less than the time for which the ping of a dead endpoint has been unanswered.
+/// An eviction from a dead or cut-off endpoint spares connections that received data within this
+/// time. It is slightly shorter than the time to detect a dead endpoint.
 const QUIET_TIME: Duration = Duration::from_millis(4_500);
-/// When etcd returns for all apiservers, they report that at times that are up to this far apart.
+/// The maximum time between two apiservers reporting the same recovery of etcd.
 pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
 
 /// What the pings of one endpoint have shown in one interval.
@@ -77,9 +78,9 @@ pub struct History {
 }
 
 impl History {
-    /// Adds an interval. This node is `offline` if all remote endpoints are unreachable, and the
-    /// interval then counts only towards `cut off`. Otherwise a harmless gap would disqualify all
-    /// references for 30 intervals, and the endpoint that returns last would be dead.
+    /// Adds an interval. `offline` means that all remote endpoints are unreachable. The interval is
+    /// then neither good nor late, so that an outage of this node's network does not count against
+    /// the endpoints afterwards.
     pub(super) fn push(&mut self, interval: Option<Interval>, offline: bool) {
         self.newest = interval;
         let Some(interval) = interval else {
@@ -100,7 +101,7 @@ impl History {
         }
     }
 
-    /// The ping or a dial was answered, or the connection has ended.
+    /// Clears the counts of unanswered intervals, after an answer or a closed connection.
     pub(super) fn end_silence(&mut self) {
         (self.unanswered, self.unreachable) = (0, 0);
     }
@@ -191,8 +192,8 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         all.filter(move |other| other.is_reference && other.history.is_good_for(intervals))
     };
 
-    // The pings through a load balancer end at one apiserver, and its other connections end at
-    // others. Its own kernel and its silence while all apiservers answer are all that it shows.
+    // Pings through a load balancer reach only one backend. If an apiserver is silent too, it may
+    // be that backend, so the load balancer is not declared dead while it still sends TCP ACKs.
     let may_be_backend = |other: &&Evidence| {
         !other.is_load_balancer
             && other.history.unanswered > 0
@@ -205,7 +206,8 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         && !is_excused
         && references(FAULT_INTERVALS).next().is_some();
 
-    // While etcd stalls for all apiservers, no reference has etcd in the middle of the fault.
+    // Evict only if another apiserver reached etcd during the fault, so that a cluster-wide etcd
+    // stall evicts nothing.
     let is_without_etcd = !endpoint.is_load_balancer
         && endpoint.without_etcd.as_ref().is_some_and(|lost| {
             let mut periods = references(FAULT_INTERVALS).flat_map(|other| &other.with_etcd);

@@ -17,7 +17,7 @@ impl Endpoint {
         self.0
     }
 
-    /// Costs a SHA-256 hash.
+    /// The short ID of this endpoint in gossip. Each call computes a SHA-256 hash.
     pub fn tag(self) -> EndpointTag {
         let mut hash = Sha256::new();
         match self.0.ip() {
@@ -108,7 +108,7 @@ pub enum HealthState {
     Ready,
     /// The endpoint answers that it is not ready, or its certificate has expired.
     NotReady,
-    /// The endpoint has not shown a certificate that this node could verify, or not its readiness.
+    /// The endpoint's certificate is not verified yet, or its readiness is not known yet.
     Unverified,
     /// A new connection has failed, or pings are late.
     Suspect,

@@ -24,10 +24,10 @@ pub enum Event {
     OwnListeners(BTreeSet<Endpoint>),
     /// The addresses that an earlier run has learnt.
     Cached(Vec<Endpoint>),
-    /// The recent intervals that the previous agent has handed over with its connections.
+    /// The ping histories that the previous agent process handed over.
     Inherited(Vec<(Endpoint, History)>),
 
-    /// The records of the other control-plane nodes that gossip hears now.
+    /// The gossip records of the other live control-plane nodes.
     Records(Vec<MemberRecord>),
     /// The median round trips of other nodes.
     PeerRtts(BTreeMap<EndpointTag, Duration>),
@@ -129,8 +129,8 @@ pub enum ApiserverState {
     WithoutEtcd,
     /// The apiserver refuses connections, or does not answer.
     Down,
-    /// The apiserver answers 401 or 403. Without this state, its node would have nothing to announce
-    /// when an apiserver that starts goes from 403 to 200.
+    /// The apiserver answers probes with 401 or 403. This is a separate state so that gossip
+    /// announces when a starting apiserver goes from 403 to 200.
     ReadinessUnknown,
 }
 
@@ -183,7 +183,7 @@ pub enum PingEvent {
     },
     Connected {
         certificate: Certificate,
-        /// Without HTTP/2, the connection was closed again.
+        /// If false, the connection cannot carry pings and has already been closed.
         has_http2: bool,
     },
     ConnectFailed(ProbeOutcome),
@@ -229,13 +229,13 @@ pub struct ProbeLimits {
 }
 
 impl ProbeLimits {
-    /// `/readyz` has two checks of etcd that can take 2 s each.
+    /// The timeouts of probes. The answer gets 5 s, because `/readyz` has two etcd checks of 2 s.
     pub(crate) const OF_PROBES: ProbeLimits = ProbeLimits {
         dial: super::policy::DIAL_TIMEOUT,
         handshake: Duration::from_secs(3),
         answer: Duration::from_secs(5),
     };
-    /// The ClientHello counts as a ping, so it may stay unanswered for as long as client-go allows.
+    /// The timeouts for opening a ping connection. The handshake gets 10 s, as in client-go.
     pub(super) const OF_PINGS: ProbeLimits = ProbeLimits {
         handshake: Duration::from_secs(10),
         ..ProbeLimits::OF_PROBES
@@ -313,13 +313,13 @@ pub enum ResetOrder {
     },
 }
 
-/// What the proxy has made of a [`ResetOrder`].
+/// The outcome of a [`ResetOrder`], as the proxy reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResetResult {
     pub endpoint: Endpoint,
     pub reason: ResetReason,
     pub reset: u32,
-    /// The other connections. For a move, only those with HTTP/2.
+    /// The number of connections left open. A move counts only HTTP/2 connections.
     pub spared: u32,
 }
 

@@ -18,8 +18,8 @@ const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 const STEP_FACTOR: f64 = 1.4;
 /// Weight of the peer-reported RTT, in samples.
 const PEER_RTT_WEIGHT: f64 = 2.0;
-/// Beside an own estimate, the peer-reported RTT counts as at least this share of it, and at most as much: noise
-/// only ever lengthens a sample. A false peer-reported RTT thus shortens the estimate by at most a third.
+/// The peer-reported RTT is clamped between this fraction and 100% of this node's own estimate. A
+/// false report thus lowers the estimate by at most a third.
 const MIN_PEER_RTT_SHARE: f64 = 0.5;
 /// With this many own samples, the peer-reported RTT is ignored.
 const STABLE_SAMPLES: u32 = 8;

@@ -14,13 +14,13 @@ use super::policy::MAX_ENDPOINTS;
 use super::selection::is_load_balancer;
 use super::{Endpoint, Source};
 
-/// All that decides which endpoints there are.
+/// The inputs from which the set of endpoints is computed.
 #[derive(Debug, Default)]
 pub(super) struct EndpointInputs {
     pub(super) configuration: Configuration,
     /// The addresses at which other nodes reach this node's own apiserver.
     pub(super) advertised: Vec<Endpoint>,
-    /// A connection to one of these would return to this agent as another client, in a loop.
+    /// This agent's listen addresses. Using one as an upstream would create a proxy loop.
     pub(super) own_listeners: BTreeSet<Endpoint>,
     pub(super) records: Vec<MemberRecord>,
     /// The verified addresses that gossip has named, in this run or an earlier run. They stay if gossip
@@ -31,7 +31,7 @@ pub(super) struct EndpointInputs {
 #[derive(Debug, Default)]
 pub(super) struct EndpointSet {
     pub(super) entries: BTreeMap<Endpoint, Entry>,
-    /// The addresses that a source names in vain.
+    /// The addresses that were rejected as endpoints, each with its source and the reason.
     pub(super) left_out: BTreeMap<Endpoint, (Source, LeftOut)>,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Entry {
     /// The addresses by which the Service lists the apiserver, or did so until recently.
     pub(super) service_addresses: Vec<Endpoint>,
     pub(super) is_last_resort: bool,
-    /// The status of the apiserver's own node, while gossip hears that node.
+    /// The apiserver's state as its own node gossips it; `None` while that node is silent.
     pub(super) status: Option<ApiserverState>,
     /// The reason that came with `status`.
     pub(super) reason: String,

@@ -74,7 +74,7 @@ pub struct EngineSettings {
     pub discovers: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
-    /// Intervals begin at its ticks.
+    /// The node's shared timer phase, to which ping intervals are aligned.
     pub(crate) tick: Tick,
 }
 
@@ -163,7 +163,7 @@ impl Engine {
         monitors.into_iter().map(explain).collect()
     }
 
-    /// The addresses that a source names in vain.
+    /// The addresses that were rejected as endpoints, each with its source and the reason.
     pub(crate) fn left_out(&self) -> &BTreeMap<Endpoint, (Source, LeftOut)> {
         &self.left_out
     }
@@ -217,7 +217,7 @@ impl Engine {
         }
     }
 
-    /// Changes the inputs of the membership, and makes the monitors follow.
+    /// Applies `change` to the inputs, and adds, updates or retires monitors to match.
     fn change(&mut self, change: impl FnOnce(&mut EndpointInputs)) {
         change(&mut self.inputs);
         let membership = self.inputs.membership();
@@ -271,7 +271,8 @@ impl Engine {
         })
     }
 
-    /// An endpoint whose source is still to come is retired until then.
+    /// Restores the previous agent's ping histories. An endpoint that no source names yet is marked
+    /// as retired until a source names it.
     fn inherit(&mut self, histories: Vec<(Endpoint, History)>) {
         let entry = Entry {
             sources: vec![Source::Cache],
@@ -303,7 +304,7 @@ impl Engine {
         monitor.handle_ping_event(self.now, event);
     }
 
-    /// Takes the step that is due. Returns whether an interval has ended.
+    /// Runs the next step of the ping schedule if it is due. Returns whether an interval has ended.
     fn advance_interval(&mut self) -> bool {
         let (now, context) = (self.now, self.context());
         let awaited = self.monitors.values().map(|one| one.pinger.awaited_rtt());
@@ -344,7 +345,8 @@ impl Engine {
             monitor.pinger.record(interval, is_offline);
         }
 
-        // Waiting clients find out for themselves while the token bucket holds back the next attempt.
+        // Let waiting clients retry if an endpoint answers, or if the handshake rate limit prevents
+        // this node from checking it.
         let may_work = |one: &Monitor| one.is_answering() || !one.has_token(now, 1);
         if self.monitors.values().any(may_work) {
             self.effects.push(Effect::ReleaseClients);
@@ -386,7 +388,7 @@ impl Engine {
             }
         }
 
-        // An outage ends only with an answer, so a new endpoint that fails too begins no second one.
+        // An outage lasts until an endpoint answers, so adding a dead endpoint logs no new outage.
         let all = || self.monitors.values();
         match self.outage_began {
             None if all().len() > 0 && all().all(|one| one.state() == HealthState::Down) => {
@@ -406,7 +408,7 @@ impl Engine {
     fn update_routing(&mut self) {
         let mut eligible = Vec::from_iter(self.monitors.values());
         eligible.retain(|one| one.retired.is_none());
-        // A last resort gains nothing from answering first, or from one failure of another endpoint.
+        // Last-resort endpoints are eligible only if all other endpoints are down or not ready.
         let has_failed =
             |one: &Monitor| matches!(one.state(), HealthState::NotReady | HealthState::Down);
         if !eligible
@@ -480,7 +482,8 @@ impl Engine {
         self.find_reference(&evidence);
     }
 
-    /// Without gossip, an apiserver may have become ready since its last probe.
+    /// Probes the unready apiservers when an endpoint is silent and there is no failover target.
+    /// Without gossip, one of them may have become ready unnoticed.
     fn find_reference(&mut self, evidence: &[Evidence]) {
         let is_silent = |one: &Evidence| one.history.unanswered() > 0;
         let has_reference = (evidence.iter()).any(|one| one.is_reference && !is_silent(one));
@@ -494,7 +497,8 @@ impl Engine {
         }
     }
 
-    /// Without gossip, only a probe can show that a reference has had etcd during another's fault.
+    /// When an apiserver loses etcd, probes a healthy apiserver to learn whether that one still
+    /// reaches etcd. This is needed only without gossip.
     fn probe_reference(&mut self, evidence: &[Evidence]) {
         let faults = evidence.iter().filter(|one| !one.is_load_balancer);
         let Some(since) = faults
@@ -539,7 +543,8 @@ impl Engine {
         let has_redirect = self.inputs.configuration.has_redirect;
         let mut to_leave = BTreeMap::new();
         for one in self.monitors.values().filter(|_| has_target) {
-            // An apiserver that shuts down leaves the Service's list too, and ends its connections itself.
+            // Move off an unlisted apiserver only if it is ready. Otherwise it may be shutting
+            // down, and will close its connections itself.
             if one.entry.is_last_resort && one.state() == HealthState::Ready
                 || one.entry.is_load_balancer() && has_redirect
                 || self.left_out.contains_key(&one.endpoint)

@@ -33,9 +33,10 @@ const MAX_HANDSHAKE_BURST: u32 = 5;
 const TIME_PER_HANDSHAKE: Duration = Duration::from_secs(12);
 /// The time between two probes of an apiserver whose node does not report that it is ready.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The same if its node does report that. These probes only show that new connections work.
+/// The probe interval while the apiserver's node reports it as ready. These probes only verify that
+/// new connections work.
 const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
-/// The unit of all short pauses between two attempts.
+/// The base delay for retries. Other short delays are multiples of it.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A failed endpoint is tried again after half the time for which it has failed, up to this limit.
 /// That spreads the handshakes of all nodes when an apiserver returns.
@@ -72,7 +73,7 @@ pub(super) struct Monitor {
     pub(super) failure: Option<FailureStreak>,
     /// The eviction that is in force.
     pub(super) eviction: Option<Eviction>,
-    /// The state in the last notice.
+    /// The health state that was logged last.
     pub(super) logged_state: HealthState,
     pub(super) state_since: Moment,
     /// The score in the last ranking; [`None`] if the endpoint got no new connections.
@@ -92,7 +93,7 @@ pub(super) struct Monitor {
 pub(super) struct FailureStreak {
     /// How the last connection failed.
     pub(super) outcome: ProbeOutcome,
-    /// Errors of this node itself do not count.
+    /// The number of failures, excluding local errors such as a lack of file descriptors.
     count: u32,
     first: Moment,
     last: Moment,
@@ -182,8 +183,8 @@ impl Monitor {
         self.is_verified() && self.failures() == 0 && self.state() != HealthState::Down
     }
 
-    /// Whether a client's bytes may go there. The operator has chosen a configured address, so such an
-    /// endpoint need not be verified first.
+    /// Whether the proxy may send client traffic to this endpoint. An address that the operator
+    /// configured is trusted even before its certificate is verified.
     pub(super) fn is_trusted(&self) -> bool {
         self.is_verified() || self.entry.is_configured() && !self.is_rejected()
     }
@@ -196,11 +197,11 @@ impl Monitor {
         self.pinger.awaited_rtt().is_some() || probes_own_apiserver || retries_soon
     }
 
-    /// `has_loss`: a ping of this node was retransmitted recently.
+    /// The input for the failure detector. `has_loss` means that a ping was retransmitted recently.
     pub(super) fn evidence(&self, now: Moment, has_loss: bool) -> Evidence {
         let is_load_balancer = self.entry.is_load_balancer();
-        // This node's own apiserver answers without a network. Only `/readyz` shows that it works, and
-        // it cannot show whether this node's link or another's loses packets.
+        // Pings to the local apiserver cross no network. It is therefore a valid reference only if
+        // `/readyz` confirms it and there is no packet loss, which could be on this node's link.
         let is_unproven = self.entry.is_local() && (self.is_readiness_unknown() || has_loss);
         let is_ready = self.is_ready() && !is_unproven;
         Evidence {
@@ -218,7 +219,8 @@ impl Monitor {
     pub(super) fn candidate(&self) -> Candidate {
         let state = self.state();
         let is_readiness_unknown = state == HealthState::Ready && self.is_readiness_unknown();
-        // The band has no hysteresis across a change of state, nor while peers influence the round trip.
+        // The previous score gives the latency band its hysteresis. Ignore it after a change of
+        // state, and while the estimate still depends on peer-reported RTTs.
         let last = self.score.filter(|last| {
             (last.state, last.is_readiness_unknown) == (state, is_readiness_unknown)
                 && self.latency.is_stable()
@@ -262,7 +264,7 @@ impl Monitor {
 
     /// Brings the next probe forward, as far as the token bucket allows.
     pub(super) fn trigger_probe(&mut self) {
-        // All nodes would probe at the moment at which a silence ends.
+        // Skip this while a ping is overdue, or all nodes would probe at once on recovery.
         if self.pending_probes == 0 && self.pinger.history.unanswered() == 0 {
             self.next_probe = Moment::START;
         }
@@ -323,7 +325,7 @@ impl Monitor {
     }
 
     fn is_probe_due(&mut self, now: Moment, context: Context) -> bool {
-        // A probe would add nothing to what the pings show.
+        // Do not probe while the pings already show that the endpoint fails.
         if !self.pinger.is_connected() || self.pinger.history.unanswered() > 0 {
             return false;
         }
@@ -334,7 +336,7 @@ impl Monitor {
         if self.pending_probes > 0 || self.pinger.is_connecting || !self.is_calm(now) {
             return false;
         }
-        // All nodes may shorten their interval at the same moment, so each draws a new phase.
+        // If the interval has shrunk, reschedule at random, so that nodes do not probe in sync.
         let interval = self.probe_interval(context);
         if self.next_probe > now + interval {
             self.next_probe = now + interval.mul_f64(self.jitter.next());
@@ -385,7 +387,7 @@ impl Monitor {
                 certificate,
                 has_http2,
             } => {
-                // Another process may have the address now.
+                // Probe at once after a reconnect, because the apiserver may have restarted.
                 if !self.pinger.is_connected() && !self.readiness.is_reported() {
                     self.next_probe = Moment::START;
                 }
@@ -393,7 +395,8 @@ impl Monitor {
                 (self.certificate, self.failure) = (Some(certificate), None);
             }
             PingEvent::ConnectFailed(outcome) => {
-                // An apiserver that shuts down closes its port, and still serves its connections.
+                // A refusal ends the silence only if no ping connection is open. An open connection
+                // is judged by its own pings, because it outlives the apiserver's listener.
                 if outcome == ProbeOutcome::Refused && !self.pinger.is_connected() {
                     self.pinger.history.end_silence();
                 }
@@ -420,11 +423,11 @@ impl Monitor {
         let (code, certificate) = match probe.outcome.clone() {
             ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
             ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),
-            // The pings show the same, and will also show when it is over.
+            // Ignore the timeout during an overload, which the pings already track.
             ProbeOutcome::HandshakeTimedOut if !self.is_calm(now) && !self.entry.is_local() => {
                 return;
             }
-            // The handshake has succeeded, so the process works, but something that it needs does not.
+            // TLS works but `/readyz` hangs: treat the apiserver as not ready rather than down.
             ProbeOutcome::AnswerTimedOut if self.is_expired() => (503, Certificate::Expired),
             ProbeOutcome::AnswerTimedOut => (503, Certificate::Valid),
             outcome => return self.record_failure(now, probe.sent, outcome),
@@ -447,7 +450,7 @@ impl Monitor {
             self.readiness.record_other_failed_check();
         }
         self.record_readiness(now, probe.sent, state);
-        // Without a status, only further probes can confirm a fault or show its end.
+        // If gossip does not report this state, probe sooner to confirm the fault or see it end.
         if state != ApiserverState::Ready && !self.readiness.is_reported() {
             let pause = now.since(self.readiness.since()).max(4 * RETRY_DELAY);
             self.next_probe = self.next_probe.min(now + pause);
@@ -464,7 +467,7 @@ impl Monitor {
 
     fn record_failure(&mut self, now: Moment, sent: Moment, outcome: ProbeOutcome) {
         use ProbeOutcome::{DialTimedOut, LocalError, NotTls, Refused, Unreachable};
-        // These attempts have not cost the apiserver a handshake.
+        // Refund the token, because these failures cost the apiserver no TLS handshake.
         if matches!(
             outcome,
             Refused | DialTimedOut | Unreachable(_) | LocalError(_)
@@ -472,7 +475,7 @@ impl Monitor {
             self.refilled = self.refilled - TIME_PER_HANDSHAKE;
         }
         match outcome {
-            // The next process at this address will not be ready at first.
+            // Discard the old readiness, because a restarted apiserver is not ready at first.
             Refused => self.record_readiness(now, sent, ApiserverState::Down),
             // A configured endpoint may be a load balancer that shows an error page for a moment.
             NotTls if self.entry.is_configured() => {}

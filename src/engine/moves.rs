@@ -17,22 +17,23 @@ use super::event::{ResetOrder, ResetResult};
 use super::jitter::Jitter;
 use super::{Effect, Endpoint, Moment};
 
-/// Moves begin when they have been possible for this long. The apiserver has then proved itself, and
-/// an apiserver that was unlisted only for its shutdown is gone.
+/// Moves begin after they have been possible for this long. By then the target has proved stable,
+/// and an apiserver that left the Service only to shut down is gone.
 const DELAY: Duration = Duration::from_secs(60);
 /// The period over which the moves off one endpoint are spread.
 const SPREAD: Duration = Duration::from_secs(240);
 /// The minimum time between two orders for one endpoint.
 const ORDER_INTERVAL: Duration = Duration::from_millis(50);
-/// A client waits for no answer if it has been answered, and has sent nothing for this long. A
-/// leader renews its lease every 2 s. client-go lists anew if a watch ends within its first second.
+/// A client counts as idle if it has its response and has sent nothing for this long. That fits
+/// between a leader's lease renewals (2 s), and spares watches in their first second, whose end
+/// would make client-go relist.
 const CLIENT_PAUSE: Duration = Duration::from_secs(1);
 /// This long after its turn, a connection is moved even if its client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Moves {
-    /// Since when each endpoint should be left.
+    /// For each endpoint, since when its connections have needed to move.
     wanted_since: BTreeMap<Endpoint, Moment>,
     running: BTreeMap<Endpoint, Move>,
     jitter: Jitter,
@@ -82,7 +83,7 @@ impl Moves {
             if now < since + DELAY || connections == 0 {
                 continue;
             }
-            // The turns are evenly spaced, from a random beginning.
+            // Resets are evenly spaced, starting at a random offset.
             let running = self.running.entry(endpoint).or_insert_with(|| {
                 let gap = (SPREAD / connections).max(ORDER_INTERVAL);
                 let turn = now + gap.mul_f64(self.jitter.next());
@@ -95,8 +96,8 @@ impl Moves {
             });
             if now >= running.next_order {
                 running.next_order = now + ORDER_INTERVAL;
-                // The pause shrinks towards the timeout, so that a busy client is moved between two
-                // requests too.
+                // The required idle time shrinks as the timeout nears, so that even a busy client
+                // is moved between two requests.
                 let patience = (running.turn + TIMEOUT).since(now);
                 let pause = CLIENT_PAUSE.mul_f64(patience.div_duration_f64(TIMEOUT));
                 effects.push(Effect::Reset(endpoint, ResetOrder::Move { pause }));

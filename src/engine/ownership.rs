@@ -58,7 +58,7 @@ impl Redirected {
         routing: &Routing,
         names_of: impl Fn(Endpoint) -> BTreeSet<String>,
     ) -> Owner {
-        // Whatever else leads to the listener was pointed there on purpose.
+        // A client that did not dial a redirected address chose the agent's listener on purpose.
         if self.is_named_by(addressee) || !self.addresses.contains(&destination) {
             return Owner::Cluster;
         }
@@ -66,7 +66,8 @@ impl Redirected {
         let dialled = upstreams.iter().find(|one| one.endpoint == destination);
         let is_passthrough = match addressee {
             Addressee::Destination => true,
-            // The cluster's clients would send the name, so this client has chosen its apiserver.
+            // Ordinary clients send the cluster's name as SNI. A client that dials an apiserver's
+            // IP address without SNI wants that specific apiserver.
             Addressee::Unnamed => {
                 self.apiservers.contains(&destination)
                     || dialled.is_some_and(|one| one.sources != [Source::LoadBalancer])
@@ -98,7 +99,7 @@ impl Redirected {
         }
     }
 
-    /// Whether a client of the redirected host would send this.
+    /// Whether the ClientHello's SNI, or its absence, matches the host in the setting `redirect`.
     fn is_named_by(&self, addressee: &Addressee) -> bool {
         match (addressee, &self.name) {
             (Addressee::Named(name), Some(own)) => name == own.trim_end_matches('.'),

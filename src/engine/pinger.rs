@@ -22,22 +22,22 @@ use super::event::PingOrder;
 use super::policy::PING_INTERVAL;
 use super::{Moment, Tick};
 
-/// The time that an answer may take beside the path's round trip.
+/// A ping is late if its answer takes this much longer than the network round trip.
 const LATE_AFTER: Duration = Duration::from_millis(500);
 /// The time between two steps of an interval.
 const STEP: Duration = Duration::from_millis(128);
 /// The steps that can send a ping. One more step closes the interval.
 const PING_STEPS: u32 = 4;
-/// The intervals with a ping in each step that follow a retransmission.
+/// After a retransmission, this many intervals send a ping in every step to measure packet loss.
 const FAST_INTERVALS: u32 = 5;
 /// An apiserver closes a connection without requests after 90 s, in spite of pings. The successor is
 /// opened first, so that no interval is unmeasured.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(85);
 /// Without HTTP/2, only the handshakes of new connections measure the endpoint.
 const HTTP1_CONNECTION_LIFETIME: Duration = Duration::from_secs(20);
-/// An apiserver that leaves a ping unanswered for more intervals than this serves no client either.
+/// After more unanswered intervals than this, an apiserver counts as hung rather than overloaded.
 pub(super) const OVERLOAD_INTERVALS: u32 = 10;
-/// A ping that has waited this long is retransmitted too rarely to measure a path that works again.
+/// After this wait, TCP's backoff is so long that a new connection detects a recovery sooner.
 const MAX_BACKOFF: Duration = Duration::from_secs(7);
 
 /// The steps of the intervals, which all endpoints share.
@@ -183,7 +183,8 @@ impl Pinger {
         self.outstanding.as_ref().map(|_| self.path_rtt)
     }
 
-    /// A load balancer is never degraded and never a reference, so its loss is not measured.
+    /// Returns the orders for one step. A load balancer gets no extra pings to measure packet loss,
+    /// because the detector would not use the result.
     pub(super) fn step(&mut self, step: Step, is_load_balancer: bool) -> Vec<PingOrder> {
         let is_fast = step.is_fast && !is_load_balancer;
         let mut orders = Vec::new();
@@ -203,7 +204,7 @@ impl Pinger {
             self.outstanding = Some(Ping::default());
             orders.push(PingOrder::Ping);
         } else if self.history.is_unreachable() && step.number == 0 {
-            // The previous agent has handed over a silence, and only a dial can show its end in time.
+            // The inherited history says unreachable, so dial to detect a recovery quickly.
             orders.push(PingOrder::Dial);
         }
         orders
@@ -218,7 +219,7 @@ impl Pinger {
                 if ping.is_acknowledged {
                     Some(Interval::Unanswered)
                 } else if ping.path_works {
-                    // The ping only waits for its next retransmission.
+                    // The network works again, and the ping is only waiting for TCP to retransmit.
                     None
                 } else {
                     Some(Interval::Unreachable)
@@ -228,7 +229,7 @@ impl Pinger {
             None => match self.connection {
                 Some(connection) if connection.has_http2 => answers,
                 Some(_) => answers.or(Some(Interval::Good)),
-                // The previous agent has handed over a silence, and this agent's dials fail too.
+                // The endpoint was silent before the handover, and is still not connected.
                 None if self.history.unanswered() > 0 => Some(Interval::Unreachable),
                 None => Some(Interval::Unmeasured),
             },
@@ -254,8 +255,8 @@ impl Pinger {
         };
         match &self.outstanding {
             Some(ping) if ping.is_counted && ping.is_acknowledged => {
-                // Handshakes with a hung apiserver would only pile up. An overloaded apiserver gets them on
-                // schedule: it answers all nodes at about the same time, so postponed ones would be a burst.
+                // Do not renew the connection to a hung apiserver, where handshakes would pile up.
+                // Renew on schedule during an overload, or all nodes would later renew at once.
                 let is_hung = self.history.unanswered() > OVERLOAD_INTERVALS;
                 ping.is_abandoned || has_other_backend || now >= connection.replace_at && !is_hung
             }
@@ -286,8 +287,8 @@ impl Pinger {
         } else {
             HTTP1_CONNECTION_LIFETIME
         };
-        // After a restart of the apiserver or a gap, all nodes connect together. With similar lifetimes,
-        // their handshakes would return as a wave, and the waves would flatten only slowly.
+        // After an apiserver restart or a network outage, all nodes connect at once. The first
+        // lifetime gets more jitter, so that their renewals are not synchronised.
         let is_renewal = self.connection.is_some_and(|old| now >= old.replace_at);
         let spread = if has_http2 && !is_renewal { 0.75 } else { 0.2 };
         self.is_connecting = false;
@@ -338,15 +339,16 @@ impl Pinger {
         }
     }
 
-    /// A gap in the network has ended. It may have held back the answer to an acknowledged ping.
+    /// Called when the network recovers. Abandons a long-overdue acknowledged ping, whose answer
+    /// may be stuck in the server's TCP backoff.
     pub(super) fn handle_end_of_gap(&mut self) {
         if let Some(ping) = &mut self.outstanding {
             ping.is_abandoned |= ping.is_acknowledged && ping.waited >= MAX_BACKOFF;
         }
     }
 
-    /// A firewall that rejects packets refuses dials too. After a gap in the network, however, a refusal
-    /// shows that the path is back, and that the apiserver has begun to shut down meanwhile.
+    /// Handles a refused dial. A firewall can refuse dials too, so a refusal counts as a working
+    /// path only after a network outage of this node, or if no ping is outstanding.
     pub(super) fn handle_refusal(&mut self, random: f64) {
         if self.outstanding.as_ref().is_none_or(|ping| ping.spans_gap) {
             self.handle_path_works(random);

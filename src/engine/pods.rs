@@ -14,7 +14,8 @@ use super::monitor::Monitor;
 pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> PodOrders {
     let mut apiservers = Vec::from_iter(monitors.values());
     apiservers.retain(|one| !one.entry.service_addresses.is_empty());
-    // An apiserver that starts answers 403 until it has loaded RBAC, and forbids its clients too.
+    // Prefer apiservers that are known to be ready and are not slow. Unknown readiness may mean
+    // that the apiserver is starting, and answers 403 to clients until it has loaded RBAC.
     let doubts = |one: &Monitor| (one.is_readiness_unknown(), one.is_slow());
     let ready = apiservers
         .iter()
@@ -52,7 +53,8 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
             );
         }
     }
-    // Pods that have nowhere better to go gain nothing, unless their network has a gap.
+    // Without a healthy target, pods are left alone. The exception is a network outage of this
+    // node, after which new connections recover sooner than old ones.
     if orders.avoided.is_empty() || orders.targets.is_empty() && !is_cut_off {
         return PodOrders::default();
     }

@@ -127,17 +127,17 @@ pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
 /// After an expiry of the redirect, the connections that went past the agent are left alone for this
 /// time. Most of them end meanwhile, and a fault that repeats sooner causes no reset.
 pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
-/// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer does not answer, because its connections
-/// have nothing to lose. A load balancer that returns with its apiserver answers within this time.
+/// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer is down, because connections through it
+/// are broken anyway. The delay lets a load balancer recover just after its apiserver.
 pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
 /// The root service resets at most this many bypassing connections at once, twice a second. They
 /// still work, and each client may reconnect with many handshakes.
 pub(crate) const MAX_BYPASS_RESETS: usize = 10;
-/// The same for connections that are lost. Each reset needs a challenge ACK, of which Linux 5.10 may
-/// send only 500 a second.
+/// The maximum number of lost connections that are reset in one scan. Each reset needs a challenge
+/// ACK, of which Linux 5.10 may send only 500 a second.
 pub(crate) const MAX_LOST_RESETS: usize = 240;
-/// How often the root service takes the path of a client. Each check may cost a DNS query. After three
-/// intervals without a check, the node no longer counts as protected.
+/// How often the root service tests the redirect by connecting as a client. Each check may cost a
+/// DNS query. After three missed checks, the node no longer counts as protected.
 pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The root service repeats costly work at this interval: a request that keeps failing, a trial of a
 /// pod's path, and the scan of an idle node's sockets.

@@ -78,8 +78,8 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
     }
 }
 
-/// Whether the health state of an endpoint has changed. Unless the observations cover all endpoints
-/// (`is_complete`), noise decides which endpoints are among them, so a newcomer is no change.
+/// Whether the health state of an endpoint has changed. A newly listed endpoint counts only if
+/// `is_complete`, because latency noise changes which endpoints a truncated list contains.
 fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool) -> bool {
     health.observations.iter().any(|observation| {
         let previous = last

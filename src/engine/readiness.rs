@@ -11,8 +11,8 @@ use super::Moment;
 use super::detector::ETCD_SKEW;
 use super::event::ApiserverState;
 
-/// An apiserver's check of etcd fails after 2 s, and other requests get the previous result meanwhile.
-/// After one apiserver's first failure, another can therefore pass for this long without etcd.
+/// How long `/readyz` may still pass on one apiserver after another first reports an etcd outage.
+/// The etcd check takes 2 s to fail, and its cached result is served meanwhile.
 const STALE_ANSWER_TIME: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(super) struct Readiness {
     since: Moment,
     /// When a probe or a change of the status last showed `state`.
     confirmed: Moment,
-    /// The status of the apiserver's own node, while gossip hears that node.
+    /// The apiserver's state as its own node gossips it; `None` while that node is silent.
     status: Option<ApiserverState>,
     /// For this node's own apiserver: when a probe first named etcd in the current fault.
     etcd_failed: Option<Moment>,
@@ -56,9 +56,10 @@ impl Readiness {
         }
     }
 
-    /// Applies what a connection that began at `sent` has shown of another node's apiserver.
+    /// Records the result of a probe of a remote apiserver. `sent` is when the probe began.
     pub(super) fn record_probe(&mut self, now: Moment, sent: Moment, state: ApiserverState) {
-        // The apiserver's own node knows more about a failure, and may have a token that this node lacks.
+        // A probe overrides the gossiped status only if it is newer and contradicts it. The
+        // apiserver's own node has more detail, and may have a token that this node lacks.
         let adds_nothing = match self.state {
             Some(ApiserverState::Ready) => !state.is_failing(),
             Some(known) => known.is_failing() && state != ApiserverState::Ready,
@@ -100,13 +101,13 @@ impl Readiness {
         } else if self.is_reported() {
             Some(self.since..=now)
         } else {
-            // Anything may have happened between two probes.
+            // Without gossip, the state is known only for the moment of the last probe.
             Some(self.confirmed..=self.confirmed)
         }
     }
 
-    /// The period in which the apiserver is known to have failed its check of etcd. It begins when
-    /// the answers of other apiservers can no longer be older than the fault.
+    /// The period in which the apiserver is known to have failed its etcd check. It excludes the
+    /// start of the fault, when other apiservers may still serve cached results.
     pub(super) fn without_etcd(&self, now: Moment) -> Option<RangeInclusive<Moment>> {
         if self.state != Some(ApiserverState::WithoutEtcd) {
             None

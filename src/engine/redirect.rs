@@ -45,7 +45,7 @@ impl RedirectState {
 /// What the agent observes before each heartbeat.
 pub(crate) struct Situation<'a> {
     pub(crate) is_stopping: bool,
-    /// The agent holds the address to which the rules lead. Otherwise any user could listen there.
+    /// The agent listens at the redirect's target address. Otherwise any local user could bind it.
     pub(crate) has_listener: bool,
     /// This node has the redirected address itself.
     pub(crate) is_local: bool,
@@ -81,7 +81,7 @@ impl HeartbeatSchedule {
         HeartbeatSchedule {
             load_balancer,
             held_since: has_crashed.then_some(Moment::START),
-            // The clients of an agent in a crash loop would break with each next agent.
+            // Pause the redirect after a crash, or a crash loop would break clients repeatedly.
             pause: has_crashed.then_some(RedirectState::HeldDown),
             state: RedirectState::Starting,
             failures: None,
@@ -116,7 +116,7 @@ impl HeartbeatSchedule {
             (self.state, self.failures) = (state, None);
             return false;
         }
-        // Without the rules, heartbeats reach the real load balancer, so they slow down.
+        // Back off after failures: if the rules are missing, heartbeats hit the real load balancer.
         self.failures.is_none_or(|(first, last)| {
             now.since(last) >= (last.since(first) / 2).min(MAX_HEARTBEAT_PAUSE)
         })
@@ -128,7 +128,7 @@ impl HeartbeatSchedule {
             (self.last_arrival, self.has_expired) = (Some(sent), false);
             return;
         }
-        // Clients may fail as the heartbeat did, or have missed the redirect in a flushed ruleset.
+        // A failed heartbeat restarts the hold-down, because clients may have bypassed the agent.
         if self.last_arrival.is_some() {
             self.held_since = Some(sent);
         }
@@ -143,18 +143,20 @@ impl HeartbeatSchedule {
 
     /// Begins, extends or ends the hold-down.
     fn hold_down(&mut self, now: Moment, reason: Option<RedirectState>, routing: &Routing) {
-        // Before the first heartbeat, and in a gap that the kernel bridges, no client is sent away.
+        // Start a hold-down only if an active redirect has expired. A gap shorter than
+        // `HEARTBEAT_EXPIRY` affects no client.
         if let Some(last) = self.last_arrival
             && now.since(last) >= HEARTBEAT_EXPIRY
             && (!self.has_expired || reason.is_some())
         {
             self.has_expired = true;
-            // A pause lets the redirect expire, which is no further fault.
+            // An expiry caused by the agent's own pause does not extend the hold-down.
             if self.pause.is_none() || reason.is_some() {
                 self.held_since = Some(now);
             }
         }
-        // Otherwise an agent that is full most of the time would keep the redirect active.
+        // At the connection limit, pause for a whole hold-down. Otherwise occasional heartbeats
+        // would keep redirecting clients to an agent that is mostly full.
         if reason == Some(RedirectState::NoCapacity) {
             (self.pause, self.held_since) = (reason, Some(now));
         }
@@ -174,7 +176,8 @@ impl HeartbeatSchedule {
         routing.is_available(self.load_balancer)
     }
 
-    /// The time is limited, because a firewall may stop only the agent's own connections.
+    /// Whether clients should wait at the agent because the load balancer is down too. This is
+    /// limited in time, because a firewall may be blocking only the agent's connections.
     fn hides_outage(&self, now: Moment, routing: &Routing) -> bool {
         let is_short = (self.apiserver_answered).is_some_and(|at| now < at + CLIENT_WAIT_TIMEOUT);
         is_short && !self.has_fail_open_path(routing)

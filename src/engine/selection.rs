@@ -104,9 +104,8 @@ impl Upstream {
         is_load_balancer(&self.sources)
     }
 
-    /// How long a pending dial to this upstream keeps load balancers out of the race. A connection
-    /// through a load balancer cannot be rescued when its apiserver fails, so a short stall must not
-    /// decide for that path.
+    /// How long the proxy waits for this upstream before it also dials a load balancer. Direct
+    /// connections fail over better, so a short stall must not divert a client.
     pub(crate) fn head_start(&self) -> Option<Duration> {
         (self.state == HealthState::Ready && !self.is_load_balancer())
             .then_some(policy::MAX_ATTEMPT_DELAY)
@@ -208,8 +207,7 @@ pub(crate) enum Distance {
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) endpoint: Endpoint,
-    /// The score while the distance is [`Distance::Unmeasured`]. Only endpoints of the same class are
-    /// compared by distance.
+    /// The score without the distance. Latency is compared only among endpoints of equal class.
     pub(super) class: Score,
     pub(super) is_answering: bool,
     pub(super) sources: Vec<Source>,
@@ -250,8 +248,7 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     let (Some(rtt), Some((lowest, last_of_nearest))) = (candidate.rtt, nearest) else {
         return candidate.class;
     };
-    // A candidate keeps its place in the band only if the nearest endpoint was known when it got
-    // this place.
+    // Hysteresis applies only if the nearest endpoint was already measured in the last ranking.
     let was_near =
         candidate.last_distance == Distance::Near && last_of_nearest != Distance::Unmeasured;
     let band = band(lowest);

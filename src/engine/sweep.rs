@@ -59,7 +59,8 @@ pub(crate) struct End {
 }
 
 impl End {
-    /// A peer that merely does not read has unread data, and answers probes.
+    /// Whether this end's packets no longer reach `peer`. A peer that merely stopped reading does
+    /// not count: it has unread data, and answers TCP probes.
     fn cannot_reach(self, peer: End) -> bool {
         self.silence >= CLIENT_KEEPALIVE_IDLE
             && (self.is_probing || self.has_unacknowledged && !peer.has_unread)
@@ -90,11 +91,12 @@ pub(crate) struct Scan {
 pub(crate) struct Orders {
     pub(crate) reset_lost: Vec<Inode>,
     pub(crate) reset_bypassing: Vec<Inode>,
-    /// These dials lose their translation, so that their next SYN fails open.
+    /// Connection attempts whose NAT entry is removed, so that their next SYN fails open.
     pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
-    /// These connections missed a redirect that worked, and their successors would probably miss it too.
+    /// Connections that bypassed a working redirect. They are not reset, because their clients
+    /// would probably bypass it again.
     pub(crate) unredirectable: Vec<Inode>,
 }
 
@@ -109,7 +111,7 @@ enum State {
 #[derive(Clone, Copy)]
 struct Connection {
     state: State,
-    /// The resets that were ordered. A connection that is still there has outlasted them.
+    /// The number of resets ordered for this connection so far.
     attempts: u32,
 }
 
@@ -131,7 +133,7 @@ impl Retries {
         if pause < self.backoff {
             return false;
         }
-        // A successor that misses the redirect is retried as soon as the backoff is over.
+        // The last reset has helped if no connection bypassed the redirect for twice the backoff.
         let has_helped = pause >= 2 * self.backoff;
         self.backoff = if has_helped {
             REDIRECT_HOLD_DOWN
@@ -192,7 +194,8 @@ impl Sweep {
         if scan.phase != self.phase || self.was_repaired {
             self.changed_at = now;
         }
-        // A retransmitted SYN follows the first one, even into a firewall that has ended the redirect.
+        // conntrack keeps redirecting retransmitted SYNs after the redirect has expired, possibly
+        // into a firewall, so pending connection attempts are released.
         if scan.phase == Phase::Inactive {
             orders.release.clone_from(&scan.dials);
         }
@@ -202,8 +205,8 @@ impl Sweep {
             let known = self.connections.get(&inode);
             let before = known.map(|known| known.state);
             let mut state = self.state_of(scan, path, before);
-            // No rule has translated or hidden this connection, so it has probably met an expiry that
-            // the scans have not seen.
+            // No other rule explains the bypass. The connection probably began while the redirect
+            // had expired between two scans, so a reset may help.
             if scan.phase == Phase::Stable
                 && state == State::Unredirectable
                 && matches!(path, ClientPath::Direct)
@@ -213,7 +216,8 @@ impl Sweep {
             }
             let attempts = known.map_or(0, |known| known.attempts);
             connections.insert(inode, Connection { state, attempts });
-            // A dial can outlast the hold-down. Its state remembers that it began during the expiry.
+            // A socket that is still connecting is not reset yet. Its state is kept for when it
+            // connects, which may be after the hold-down.
             if matches!(path, ClientPath::Dialling) {
                 continue;
             }
@@ -253,7 +257,8 @@ impl Sweep {
 
     /// Keeps the first `max` resets, and returns the others.
     fn limit(&mut self, resets: &mut Vec<Inode>, max: usize, scan: &Scan) -> Vec<Inode> {
-        // Sockets that cannot be ended must not use up the limit. kubelet has the lowest user ID.
+        // Sockets that survived earlier resets go last, so that they do not use up the limit. Low
+        // user IDs go first, because kubelet runs as root.
         resets.sort_by_cached_key(|inode| {
             let aborts = self.connections[inode].attempts / RESETS_PER_ABORT;
             (aborts, scan.clients[inode].user)
@@ -280,8 +285,8 @@ impl Sweep {
             (ClientPath::Nowhere, _) | (_, Some(State::Served | State::Lost)) => State::Lost,
             (ClientPath::Elsewhere, _) => State::Unredirectable,
             (_, Some(state)) => state,
-            // A flush of both the rules and conntrack leaves no trace of a new redirected connection.
-            // If it is a direct connection instead, its reset only comes early.
+            // After a flush of both the rules and conntrack, a redirected connection looks
+            // untracked, so it counts as lost. A direct connection is merely reset early.
             (ClientPath::Untracked, None) if self.was_repaired && self.phase != Phase::Inactive => {
                 State::Lost
             }
@@ -513,7 +518,7 @@ mod tests {
         }
         assert_eq!(resets, [6, 36, 96, 216, 456, 936, 1_896]);
 
-        // The backoff ends when no connection has missed for as long.
+        // The backoff starts over after a long time without bypassing connections.
         for pause in [3_600, 30] {
             node.sees(&[]);
             node.now += Duration::from_secs(pause);

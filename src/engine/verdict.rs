@@ -18,7 +18,7 @@ use super::explain::Explanation;
 use super::policy::PATH_CHECK_INTERVAL;
 use super::selection::is_load_balancer;
 
-/// A command fails only for a problem that lasts this long. A pause of 3 s harms no client.
+/// A command fails only if the node stays unprotected for this long, so brief stalls are ignored.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 
 /// In ascending order of severity.
@@ -91,8 +91,8 @@ pub(crate) struct Verdict {
     pub reason: String,
     /// The groups of clients that fail over.
     pub covered: Vec<String>,
-    /// The other groups, each with the observation. They do not lower the level, because an operator
-    /// may have chosen this, and one node always holds the VIP.
+    /// The groups of clients that do not fail over, each with the reason. They do not lower the
+    /// level, because the gap may be intended, as on the node that holds the VIP.
     pub not_covered: Vec<String>,
     /// The worst first.
     pub findings: Vec<Finding>,
@@ -163,7 +163,7 @@ fn name_covered(covered: &[String]) -> String {
 /// What the agent knows about its node.
 #[derive(Default)]
 pub(crate) struct Facts<'a> {
-    /// The problems of the root service and of the agent's files, whose level depends on nothing else.
+    /// Findings whose level is already decided, such as those of the root service.
     pub(crate) findings: Vec<Finding>,
     pub(crate) endpoints: &'a [Explanation],
     pub(crate) paths: Paths,
@@ -186,8 +186,8 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// A broken path leaves the node unprotected, unless another path works. The pods' path is no
-    /// substitute for that of kubelet.
+    /// One finding for each broken path: degraded if a host path still works, and unprotected
+    /// otherwise. Pod paths decide the level only if there are no host paths.
     fn findings(&self) -> Vec<Finding> {
         let main = if self.host.is_empty() {
             &self.pods
@@ -212,7 +212,7 @@ pub(crate) enum LastPathCheck {
     /// The agent runs without a root service, and its clients use the listener.
     #[default]
     NotNeeded,
-    /// There is none for this boot and this configuration.
+    /// No check has been reported for the current configuration.
     Missing,
     Made {
         age: Duration,
@@ -220,7 +220,7 @@ pub(crate) enum LastPathCheck {
     },
 }
 
-/// Among findings of one level, causes come before their effects.
+/// Computes the verdict. Findings are sorted by severity, and causes precede their effects.
 pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     let mut findings = std::mem::take(&mut facts.findings);
     findings.extend(judge_apiservers(facts.endpoints));
@@ -240,7 +240,7 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
         LastPathCheck::Made { age, paths } if *age < 3 * PATH_CHECK_INTERVAL => {
             (Some(age.as_secs_f64()), paths.findings())
         }
-        // The rules outlive the service, so clients probably still reach the agent.
+        // Only degraded: the redirect rules keep working without the root service.
         LastPathCheck::Missing | LastPathCheck::Made { .. } => (
             None,
             vec![Finding::degraded(
@@ -249,7 +249,7 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
             )],
         ),
     };
-    // Otherwise the check would only repeat what is known, without the cause.
+    // Omit the path check's findings if another finding already explains the lack of protection.
     if findings.iter().all(|one| one.level != Level::Unprotected) {
         findings.extend(of_check);
     }
@@ -336,7 +336,7 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
         (Level::Degraded, "new apiservers stay unknown")
     };
 
-    // If TCP fails too, nothing points at UDP or at the keys.
+    // If all remote apiservers are down too, do not blame UDP or the gossip keys.
     let mut remote = Vec::from_iter(facts.endpoints);
     remote.retain(|one| !is_load_balancer(&one.sources) && !one.sources.contains(&Source::Local));
     let remedy = if !remote.is_empty() && remote.iter().all(|one| one.state == HealthState::Down) {
@@ -351,7 +351,7 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
     ))
 }
 
-/// The redirect hides a dead load balancer from all other programs on this node, including monitors.
+/// Warns if the load balancer is down, because the redirect hides that from local monitoring.
 fn judge_load_balancer(endpoints: &[Explanation]) -> Option<Finding> {
     let addresses = endpoints
         .iter()
@@ -369,7 +369,8 @@ fn judge_load_balancer(endpoints: &[Explanation]) -> Option<Finding> {
     ))
 }
 
-/// A failed apiserver is no finding while another is ready: the protection is then at work.
+/// Reports if no apiserver is ready, or if readiness is unknown. A single failed apiserver is not
+/// reported, because failover handles it.
 fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
     const REMEDY: &str = "check the apiservers and the network";
     let mut apiservers: Vec<&Explanation> = endpoints.iter().collect();

@@ -17,8 +17,8 @@ use crate::engine::policy::SILENT_MEMBER_TIME;
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 /// Some NATs forget a flow after 30 s of silence, and would then drop pushes.
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
-/// Between those limits, the interval follows the cluster's size, so that a control-plane node gets
-/// this number of reports each second.
+/// The target rate of reports at each control-plane node. The report interval grows with the
+/// cluster to keep this rate, from `MIN_INTERVAL` to `MAX_INTERVAL`.
 const REPORTS_PER_SECOND: u32 = 250;
 /// An unanswered report is repeated at each tick, up to this number of times in all.
 const ATTEMPTS: u8 = 5;
@@ -62,7 +62,7 @@ pub(super) enum Identity {
     ControlPlane(Box<Member>),
 }
 
-/// What a control-plane node has signed.
+/// A control-plane node, as its last signed update describes it.
 pub(super) struct Member {
     pub(super) sighting: Sighting,
     serial: u64,
@@ -135,7 +135,7 @@ impl Contacts {
         self.add(now, &addresses);
     }
 
-    /// Reports to those of these addresses that are new.
+    /// Adds the unknown addresses as contacts, and schedules a report to each.
     pub(super) fn add<'a>(&mut self, now: Instant, new: impl IntoIterator<Item = &'a SocketAddr>) {
         for &address in new {
             if self.all.contains_key(&address) || Some(address) == self.own_address {
@@ -186,7 +186,8 @@ impl Contacts {
         for question in self.all.values_mut().flat_map(|one| &mut one.question) {
             question.is_due = true;
         }
-        // If a control-plane node was known by a VIP that has moved, its own address is an alias.
+        // When a member goes silent, retry the aliases. The member may have been known by a VIP
+        // that has moved, and still answer at its own address.
         let live_count = self.live(now).count();
         for contact in self.all.values_mut() {
             if live_count < self.live_count && matches!(contact.identity, Identity::Alias) {
@@ -240,7 +241,8 @@ impl Contacts {
         due
     }
 
-    /// The contact whose open report has this nonce. The source address of an answer proves nothing.
+    /// The contact whose pending report has this nonce. Answers are matched by nonce, because
+    /// source addresses can be spoofed.
     pub(super) fn asked_with(&self, nonce: Nonce) -> Option<SocketAddr> {
         let mut all = self.all.iter();
         let (address, _) =
@@ -248,8 +250,8 @@ impl Contacts {
         Some(*address)
     }
 
-    /// The contact for which this push is news. A push carries no nonce, so it can only change a
-    /// record that is live, and does not keep that record alive.
+    /// The live contact whose record is older than this push. A push has no nonce and could be a
+    /// replay, so it never extends a record's lifetime.
     pub(super) fn updated_by(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
         let member = self.live(now).find(|one| {
             one.sighting.record.instance == push.record.instance && one.serial < push.serial
@@ -260,13 +262,13 @@ impl Contacts {
     pub(super) fn handle_referral(&mut self, now: Instant, from: SocketAddr, referral: &Referral) {
         if let Some(contact) = self.all.get_mut(&from) {
             contact.identity = Identity::Worker;
-            // While a cluster starts, the worker may know more at the next attempt.
+            // Keep retrying after an empty referral: the worker may soon find the control plane.
             if !referral.members.is_empty() {
                 contact.question = None;
             }
         }
-        // Only seeds may refer. Otherwise the holder of a stolen worker's key could name one of its
-        // own addresses in each referral, and keep this node sending without end.
+        // Follow referrals only from seeds. Otherwise an attacker with a worker's key could chain
+        // referrals, and keep this node sending forever.
         if self.is_seed(from) {
             self.add(now, referral.members.iter().take(MAX_MEMBERS));
         }
@@ -336,7 +338,7 @@ impl Contacts {
         members: &[SocketAddr],
     ) {
         for address in members.iter().filter(|one| !before.contains(one)) {
-            // A report that was sent just now may still be answered.
+            // Do not replace a report that is still being retried, because its answer may arrive.
             if let Some(contact) = self.all.get_mut(address)
                 && !contact.is_live(now)
                 && (contact.question.as_ref()).is_none_or(|open| open.attempts_left == 0)

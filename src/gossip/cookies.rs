@@ -62,7 +62,7 @@ impl Header {
 
 /// The receiver's side: issues cookies, and admits each request once.
 pub(super) struct Issuer {
-    /// Keyed at random for each start.
+    /// The HMAC for cookies. Its key is random, so a restart invalidates all cookies.
     hash: Hmac<Sha256>,
     started: Instant,
     last_issued: u64,
@@ -81,7 +81,7 @@ impl Issuer {
         }
     }
 
-    /// The first request has no valid cookie, nor has the next request after a restart of the receiver.
+    /// Whether the request has an unexpired cookie that this process issued to `from`.
     pub(super) fn has_cookie(&self, now: Instant, from: SocketAddr, request: Header) -> bool {
         let Cookie { issued, tag } = request.cookie;
         let hash = self.hash_of(issued, from);
@@ -142,7 +142,7 @@ pub(super) struct Jar {
 
 struct Receiver {
     header: Header,
-    /// The last request, until it has been repeated once.
+    /// The last request, kept so that it can be resent once with a new cookie.
     request: Option<(Kind, Vec<u8>)>,
 }
 
@@ -156,7 +156,7 @@ impl Jar {
 
     /// The plaintext of a new request.
     pub(super) fn request(&mut self, to: SocketAddr, kind: Kind, body: Vec<u8>) -> Vec<u8> {
-        // A lost cookie costs only one retry.
+        // Clearing the table is safe: each forgotten cookie costs only one extra round trip.
         if self.receivers.len() >= MAX_RECEIVERS {
             self.receivers.clear();
         }

@@ -17,7 +17,7 @@ use crate::support::text::list;
 
 /// A node is isolated after this time without a live peer.
 const ISOLATION_DELAY: Duration = Duration::from_secs(10);
-/// An error is part of the message for this time. The log gets at most one error in this time.
+/// How long an error is quoted in the isolation warning. At most one error is logged in this time.
 const ERROR_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_NAMED_ADDRESSES: usize = 3;
 
@@ -53,7 +53,7 @@ impl IsolationWatch {
                  another value of the setting `cluster`"
             ),
         };
-        // The sender gets no answer, so only this node can tell what is wrong.
+        // Log the error here, because the sender gets no reply and cannot diagnose it.
         warn!("{text}");
         self.error = Some((now, text));
     }
@@ -91,7 +91,7 @@ impl IsolationWatch {
         }
     }
 
-    /// [`None`] for a control-plane node that knows of no other node.
+    /// Explains why this node has no peer; [`None`] for a control-plane node that knows no other.
     fn describe(&self, now: Instant, own: &Record, contacts: &Contacts) -> Option<Finding> {
         let (mut workers, mut silent) = (Vec::new(), Vec::new());
         for (address, identity) in contacts.identities() {
@@ -102,7 +102,8 @@ impl IsolationWatch {
             }
         }
 
-        // Behind one-to-one NAT all nodes are workers, and a node's own public address may be silent.
+        // Check for workers first: behind one-to-one NAT, control-plane nodes mistake themselves
+        // for workers, and a silent address may just be this node's own public address.
         let (mut observation, remedy) = if !workers.is_empty() {
             let mut observation = format!("only workers answer: {}", name_some(&workers));
             if !silent.is_empty() {

@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const DEAD_MEMBER_TIME: Duration = Duration::from_secs(30);
 /// chitchat keeps each member that it is told of, so it is restarted beyond this number.
 const MAX_KNOWN_MEMBERS: usize = 256;
-/// Further messages are dropped, as on a network.
+/// The capacity of the queues to and from chitchat. A full queue drops messages.
 const QUEUE_CAPACITY: usize = 64;
 
 /// A message, with its sender or its receiver.
@@ -105,7 +105,7 @@ impl Membership {
     pub(super) async fn next_message(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         loop {
             let (to, message) = self.outgoing.recv().await?;
-            // An ACK carries nothing but values, and there are none, so it is not sent.
+            // Drop chitchat's ACKs: they only carry key-value updates, which prismesh does not use.
             if !matches!(message, ChitchatMessage::Ack { .. }) {
                 return Some((to, message.serialize_to_vec()));
             }
@@ -119,7 +119,7 @@ impl Drop for Membership {
     }
 }
 
-/// Accepts only messages without values, because chitchat would expand 20 bytes of those to 64 KiB.
+/// Rejects messages with key-value data, because 20 bytes of it can decompress to 64 KiB.
 ///
 /// ```text
 /// SYN:      magic 2 | version 1 | 0 | digest | cluster

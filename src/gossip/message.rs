@@ -24,10 +24,10 @@ use crate::engine::{Endpoint, EndpointTag};
 pub(super) const MAX_MEMBERS: usize = 12;
 /// The round trips in one update.
 pub(super) const MAX_ROUND_TRIPS: usize = 8;
-/// As in DNS.
+/// The maximum length of a node name, which is that of a DNS name.
 const MAX_NAME_BYTES: usize = 253;
 const MAX_VERSION_BYTES: usize = 64;
-/// Limits the memory that a false length in a message can claim.
+/// Limits the allocation that a forged length prefix can cause.
 const MAX_DECODED_BYTES: usize = 16 << 10;
 /// Zeros that stand for the fields that an older build does not send.
 const MISSING_FIELDS: [u8; 64] = [0; 64];
@@ -38,7 +38,8 @@ pub(super) type Nonce = [u8; 8];
 /// What a node says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Record {
-    /// Random for each start. It tells one node with two addresses from two nodes with one name.
+    /// A random ID of this agent process. It distinguishes one node with two addresses from two
+    /// nodes with the same name.
     pub instance: [u8; 8],
     pub name: String,
     #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
@@ -83,11 +84,12 @@ pub struct Update {
     pub nonce: Option<Nonce>,
     /// Counts the changes that this instance has pushed.
     pub serial: u64,
-    /// The agent stops. Its successor needs a report before it can push.
+    /// The sender is stopping. Receivers must report again, so that the next agent can push to
+    /// them.
     pub is_last: bool,
     /// The number of live nodes.
     pub cluster_size: u32,
-    /// The medians of nodes near the receiver. Empty in a push.
+    /// The median RTT to each endpoint, as nodes near the receiver measure it. Empty in a push.
     pub round_trips: Vec<RoundTrip>,
     pub record: Record,
 }

@@ -17,7 +17,8 @@ pub(super) const GRACE: Duration = Duration::from_secs(7);
 pub(super) struct Sighting {
     pub(super) record: Record,
     pub(super) address: SocketAddr,
-    /// The address of this machine to which a reporter sends. A stateful firewall admits no other source.
+    /// The local address to which the peer reports. Pushes use it as their source, so that they
+    /// pass stateful firewalls.
     pub(super) local_address: Option<IpAddr>,
     /// When this instance was first heard at the address.
     first: Instant,
@@ -50,7 +51,6 @@ impl Sighting {
     }
 }
 
-/// One node.
 #[derive(Clone, Copy)]
 pub(crate) struct Peer<'a> {
     /// Signed if it is the record of a control-plane node.
@@ -89,7 +89,8 @@ pub(super) fn distinct<'a>(
     let mut peers = Vec::new();
     for one in all {
         let latest = latest[&*one.record.name];
-        // A node that has restarted at another address was last heard before its successor began.
+        // Two instances are duplicates only if they ran at the same time. Otherwise the node has
+        // just restarted at another address.
         let is_duplicate = one.record.instance != latest.record.instance
             && one.is_live(now)
             && one.last > latest.first;

@@ -36,7 +36,7 @@ pub(crate) struct GossipSettings {
 /// What gossip tells the agent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct News {
-    /// Of the other control-plane nodes that answer.
+    /// The records of the other live control-plane nodes.
     pub(crate) records: Vec<MemberRecord>,
     /// The median round trips that other nodes report.
     pub(crate) peer_rtts: BTreeMap<EndpointTag, Duration>,
@@ -270,7 +270,8 @@ impl GossipProtocol {
         }
     }
 
-    /// A worker takes the size from the control-plane nodes. So does a control-plane node at first.
+    /// The number of live nodes. Workers, and control-plane nodes that have just started, rely on
+    /// the counts that control-plane nodes report.
     fn cluster_size(&self, now: Instant) -> u32 {
         let told = self.contacts.live(now).map(|one| one.cluster_size);
         if self.own.is_control_plane() && now >= self.started + MAX_INTERVAL {
@@ -307,7 +308,7 @@ impl GossipProtocol {
             return Ok(None);
         }
         if !self.own.is_control_plane() {
-            // This worker may be the only seed of a new control-plane node.
+            // Contact the sender too: if this worker is its only seed, no other node knows it yet.
             if report.record.is_control_plane() {
                 self.contacts.add(now, [&from]);
             }
@@ -403,8 +404,8 @@ impl GossipProtocol {
     }
 }
 
-/// Keeps a record from aiming the probes of a cluster at each node itself, or at the metadata service
-/// of a cloud. The engine applies `allow-cidrs`.
+/// Whether a gossiped endpoint may be probed. Rejects addresses that lead to the probing node
+/// itself or to a cloud metadata service. The engine applies `allow-cidrs`.
 fn is_addressable(endpoint: Endpoint, allows_loopback: bool) -> bool {
     let (ip, port) = (endpoint.addr().ip(), endpoint.addr().port());
     let is_special = match ip {

@@ -16,7 +16,7 @@ use super::peers::Sighting;
 use super::stats::DropReason;
 use crate::engine::event::HealthState;
 
-/// Kubernetes supports 5,000 nodes.
+/// Limits the nodes that are tracked. It is well above the 5,000 that Kubernetes supports.
 pub(super) const MAX_NODES: usize = 16_384;
 /// A silent worker stays in the cluster view for this time.
 const AWAY_TIME: Duration = Duration::from_hours(1);
@@ -38,7 +38,7 @@ impl Reporters {
         if previous.is_none() && self.0.len() >= MAX_NODES {
             return Err(DropReason::TableFull);
         }
-        // These fields count only with a signature.
+        // Reports are unsigned, so clear the fields that are trusted only with a signature.
         let record = Record {
             endpoints: Vec::new(),
             status: None,
@@ -63,7 +63,7 @@ impl Reporters {
         live.map(|one| (one.local_address, one.address))
     }
 
-    /// A node that claims to be a control-plane node is known by its signed record instead.
+    /// The reporting workers. Control-plane nodes are listed from their signed records instead.
     pub(super) fn workers(&self) -> impl Iterator<Item = &Sighting> + Clone {
         self.0.values().filter(|one| !one.record.is_control_plane())
     }

@@ -35,7 +35,7 @@ pub(super) struct Task {
     world: World,
     socket: Arc<dyn DatagramSocket>,
     pub(super) protocol: Mutex<GossipProtocol>,
-    /// The handle has changed the protocol.
+    /// Wakes the task after the `Gossip` handle has changed the protocol's state.
     pub(super) wake: Notify,
     news: watch::Sender<News>,
     budget: Budget,
@@ -135,7 +135,7 @@ impl Task {
             }
             answer
         };
-        // A stateful firewall drops an answer from another address than the request was sent to.
+        // Reply from the address at which the request arrived, to pass stateful firewalls.
         if let Some(answer) = answer {
             self.send(received.at, received.from, &answer).await;
         }
@@ -150,7 +150,7 @@ impl Task {
         } in transmits
         {
             self.send(source, to, &datagram).await;
-            // A push to 5,000 nodes is too much for one turn.
+            // Yield between datagrams, so that a push to 5,000 nodes does not stall the proxy.
             self.budget.pause().await;
         }
     }

@@ -13,12 +13,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::mutex::Mutex;
 
-/// Work is paid for after this many times its duration, so it gets a fifth of the thread.
+/// Work is charged at this multiple of its duration, which limits it to a fifth of the thread.
 const PRICE: u32 = 5;
-/// Work may be this far ahead of its payment. That allows 0.2 s of work without a pause, in which a
-/// control-plane node pushes to 5,000 workers.
+/// The burst allowance, in charged time. It permits 0.2 s of work without a pause, enough for a
+/// control-plane node to push to 5,000 workers.
 const CREDIT: Duration = Duration::from_secs(1);
-/// Caps the debt, because a process that is suspended in the middle of its work seems to work.
+/// Caps a pause, because time in which the process was suspended is also measured as work.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// After this much work, the other tasks and their sockets get a turn.
 const TURN: Duration = Duration::from_micros(200);
@@ -62,12 +62,12 @@ impl Budget {
         self.begin();
     }
 
-    /// The time from now until the next pause is work.
+    /// Starts timing a piece of work.
     fn begin(&self) {
         self.0.lock().working_since = Some(Instant::now());
     }
 
-    /// Returns by how much the credit is exceeded.
+    /// Charges the work since `begin`, and returns how long the caller must pause.
     fn charge(&self) -> Duration {
         let (now, mut account) = (Instant::now(), self.0.lock());
         let began = account.working_since.take().unwrap_or(now);

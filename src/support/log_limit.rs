@@ -13,7 +13,7 @@ use super::token_bucket::TokenBucket;
 const BURST: u32 = 20;
 const TIME_PER_LINE: Duration = Duration::from_mins(1);
 
-/// By file and line.
+/// The rate limit of each log statement, by source file and line.
 static STATEMENTS: LazyLock<Mutex<BTreeMap<(String, u32), Statement>>> =
     LazyLock::new(Mutex::default);
 

@@ -1,7 +1,7 @@
 //! A mutex without poisoning.
 //!
-//! The agent outlives a panic of one connection, probe or supervised task. With a poisoned lock,
-//! that panic would spread to every task that shares the lock.
+//! The agent survives a panic in gossip. With a poisoned lock, that panic would spread to every
+//! task that shares the lock.
 
 use std::sync::{self, MutexGuard, PoisonError};
 

@@ -28,7 +28,7 @@ tokio::task_local! {
 pub(crate) fn set_hook(exit: impl Fn(&str) + Send + Sync + 'static) {
     let survived = SURVIVED.get_or_init(AtomicU64::default);
     std::panic::set_hook(Box::new(move |panic| {
-        // A library may quote what another node has sent.
+        // Sanitise the message, because it may quote untrusted data from another node.
         let message = printable(&panic.to_string().replace('\n', " "));
         let task = tokio::task::try_id();
         if task.is_some() && task == LIBRARY_TASK.get() || IS_SURVIVABLE.try_get().is_ok() {
@@ -52,7 +52,7 @@ pub(crate) async fn survive(work: impl Future<Output = ()>) {
         .await;
 }
 
-/// A panic of the calling task ends only that task. For the one task that chitchat spawns itself.
+/// Lets the process survive a panic of the calling task. Used for the task that chitchat spawns.
 pub(crate) fn survive_in_library_task() {
     LIBRARY_TASK.set(tokio::task::try_id());
 }

@@ -1,4 +1,4 @@
-//! The apiservers about which the nodes have opinions.
+//! The columns of the cluster view: one for each apiserver, and one for the load balancer.
 
 use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, Explanation};
@@ -17,7 +17,7 @@ pub(super) struct Column<'a> {
 pub(super) enum ColumnKind {
     /// A control-plane node announces the apiserver, so all nodes should know it.
     Announced,
-    /// Other nodes need not know the apiserver.
+    /// No node announces the apiserver in gossip, so other nodes may not know it.
     Unannounced,
     LoadBalancer,
 }

@@ -11,7 +11,7 @@ use crate::engine::policy::MAX_OBSERVATIONS;
 use crate::engine::verdict::Level;
 use crate::gossip::{Peer, Survey};
 
-/// Why nodes are in a group. The findings have this order.
+/// The property by which nodes are grouped into a finding. Findings are listed in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Trait {
     Unprotected,
@@ -42,7 +42,7 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// Takes a node, and the state in which the node finds each column.
+    /// Adds a node to its groups. `states` is the node's view of each column's health.
     pub(super) fn add(&mut self, node: &Peer<'_>, states: &[Option<HealthState>]) {
         let (record, is_worker) = (node.record, !node.record.is_control_plane());
         let mut add = |reason| {
@@ -71,7 +71,7 @@ impl<'a> Findings<'a> {
         if votes.clone().any(|(_, is_ready)| is_ready) {
             votes.for_each(|(place, is_ready)| add(Trait::Finds(place, is_ready)));
         } else if record.verdict == Some(Level::Protected) {
-            // Observations travel at once, and the verdict may follow some seconds later.
+            // The node sees no ready apiserver, but its verdict does not reflect that yet.
             add(Trait::NoApiserver);
         }
         if node.has_duplicate_name {
@@ -135,7 +135,7 @@ impl<'a> Findings<'a> {
                 )))
             }
             HealthState::Ready => None,
-            // A machine without power leaves the Service's list just as a deleted node does.
+            // The node may have failed or been deleted: both remove it from the Service.
             HealthState::Down if is_unannounced && best.sources == [Source::Departed] => {
                 Some(ClusterFinding::absence(format!(
                     "{text}. The Service no longer lists it. If deleted, give --nodes N"
@@ -159,7 +159,7 @@ impl<'a> Findings<'a> {
             Trait::Finds(place, is_ready) => {
                 let others = self.groups.get(&Trait::Finds(place, !is_ready))?.count;
                 let column = &self.columns[place];
-                // The smaller group disagrees. In a tie, this node's probes decide.
+                // Report only the minority. In a tie, report the group that contradicts this node.
                 let agrees = is_ready == (column.state() == HealthState::Ready);
                 if (size, agrees) > (others, !agrees) {
                     return None;

@@ -20,8 +20,8 @@ use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, EndpointTag, Explanation, Moment, Source};
 use crate::gossip::{Peer, Survey};
 
-/// Up to so many nodes each have an opinion of their own. Of more nodes, so many of the most
-/// common opinions are kept.
+/// The maximum number of rows. A small cluster gets a row for each node. In a larger cluster, nodes
+/// that see the same states share a row, and the largest groups are kept.
 const MAX_OPINIONS: usize = 12;
 
 pub(super) fn build(
@@ -103,7 +103,7 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     if !known.iter().any(is_listed) {
         return;
     }
-    // A new node may have the address of the node that it replaces.
+    // An address that a live node has taken over does not keep its former owner in the view.
     let live = nodes.iter().filter(|node| node.away.is_none());
     let taken: Vec<Endpoint> = live
         .flat_map(|node| node.record.endpoints.clone())
@@ -125,7 +125,7 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     });
 }
 
-/// Each address is in one column.
+/// Builds a column for each apiserver and the load balancer. No address appears in two columns.
 fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> {
     let mut columns: Vec<Column<'_>> = Vec::new();
     let mut add = |name: &str, kind, mut endpoints: Vec<Endpoint>| {
@@ -152,7 +152,7 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
         false => ColumnKind::Announced,
     };
     add(&me.name, own_kind, own.collect());
-    // A new node may have the address of the node that it replaces.
+    // Live nodes go first, so that a reused address belongs to the replacement node.
     let mut control_plane: Vec<_> = nodes
         .iter()
         .filter(|node| node.record.is_control_plane())

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Promise 2.
+/// The maximum failover time that prismesh promises.
 const FAILOVER_TIME: Duration = Duration::from_secs(8);
 
 #[test]
@@ -90,7 +90,8 @@ fn a_gap_in_the_network_does_not_delay_the_next_failover() {
 
 #[test]
 fn the_apiserver_that_returns_last_after_a_gap_is_not_dead() {
-    // The second has closed its port during the gap, and TCP's backoff keeps its connections silent.
+    // `Rejecting` is an apiserver that closed its port during the network outage, and whose
+    // connections are still in TCP backoff.
     for (late, lasts) in [(Server::Silent, secs(3)), (Server::Rejecting, secs(20))] {
         let mut node = Harness::new(&[1, 2]);
         node.is_cut_off = true;

@@ -13,7 +13,7 @@ mod evictions;
 mod redirect;
 
 const ROUND_TRIP: Duration = Duration::from_millis(1);
-/// The number of the load balancer.
+/// The last octet of the load balancer's IP address.
 const LOAD_BALANCER: u8 = 9;
 
 fn secs(seconds: u64) -> Duration {
@@ -31,7 +31,7 @@ enum Server {
     WithoutHttp2,
     /// Each ping is answered after a retransmission.
     Lossy,
-    /// Only its kernel works.
+    /// The process hangs, but its kernel still accepts connections and sends ACKs.
     Hung,
     /// Loses all packets.
     Silent,

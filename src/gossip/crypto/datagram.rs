@@ -24,7 +24,7 @@ const FORMAT: u8 = 1;
 /// Format, kind and key id, which are authenticated but not encrypted.
 const HEADER_BYTES: usize = 6;
 const NONCE_BYTES: usize = 24;
-/// What passes every path of an IPv6 network (1,280 bytes), with room for tunnels.
+/// The maximum datagram size: IPv6's minimum MTU (1,280 bytes), less room for headers and tunnels.
 pub(crate) const MAX_DATAGRAM: usize = 1_200;
 
 /// What a datagram carries. The numbers are part of the format.
@@ -67,7 +67,7 @@ pub struct OpenError {
 /// The keys of one keyring, for one cluster. The primary key comes first.
 pub struct Cipher {
     keys: Vec<DerivedKey>,
-    /// Precedes each signed message.
+    /// A prefix of each signed message, which binds signatures to this format and cluster.
     context: Vec<u8>,
 }
 
@@ -169,7 +169,7 @@ impl Cipher {
         let key = KeyId(key);
         let known = self.find(Some(key));
         let known = known.map_err(|reason| error(reason, Some(key)))?;
-        // A worker gets chitchat's messages for a while after it was a control-plane node.
+        // Workers lack chitchat's key, but a former control-plane node still gets such messages.
         let cipher = (known.cipher(kind)).ok_or(error(DropReason::UnknownKey, None))?;
         let payload = Payload {
             msg: encrypted,

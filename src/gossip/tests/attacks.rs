@@ -108,7 +108,7 @@ async fn without_the_key_nothing_can_be_read_or_changed() {
     assert_eq!(all_dropped() - before, 5);
 }
 
-/// What a thief would like other nodes to believe.
+/// Changes a record as an attacker would: a false role, status and endpoint.
 fn forge(record: &mut Record) {
     record.role = Some(Role::ControlPlane);
     record.status = Some(WithoutEtcd);

@@ -162,7 +162,7 @@ async fn with_30_percent_loss_a_record_is_nearly_always_live() {
     assert!(live > 3 * 475, "{live}");
 }
 
-/// With the headers of UDP and IPv4.
+/// The average send rate of a host, including the UDP and IPv4 headers.
 async fn bytes_per_second(lan: &Lan, host: u16) -> usize {
     let packets = lan.record(sleep(secs(100))).await.into_iter();
     let sent = packets.filter(|packet| packet.from == at(host));
@@ -192,7 +192,7 @@ async fn a_worker_sends_at_most_140_bytes_a_second() {
     settings.name = "ip-10-100-200-250.eu-central-1.compute.internal".to_owned();
     let worker = lan.start(10, &[9], settings);
     worker.gossip.publish(health(1));
-    // The start takes a few reports more.
+    // Exclude the extra reports at startup from the measurement.
     sleep(secs(10)).await;
     let sent = bytes_per_second(&lan, 10).await;
     assert!(sent <= 140, "{sent}");

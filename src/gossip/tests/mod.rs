@@ -122,7 +122,7 @@ impl Lan {
         }
     }
 
-    /// Its apiserver is ready.
+    /// Starts a control-plane node whose apiserver is ready.
     fn control_plane(&self, host: u16, seeds: &[u16]) -> Node {
         let node = self.start(host, seeds, self.settings(host, true));
         node.set_status(ApiserverState::Ready);
@@ -202,7 +202,7 @@ impl DatagramSocket for LanSocket {
     }
 }
 
-/// Dropping a node is a crash.
+/// A running gossip node. Dropping it simulates a crash.
 struct Node {
     gossip: Gossip,
     news: watch::Receiver<News>,
@@ -217,7 +217,7 @@ impl Node {
         });
     }
 
-    /// What the engine is told, by host.
+    /// The apiserver statuses that gossip passes to the engine, by host number.
     fn statuses(&self) -> BTreeMap<u16, Option<ApiserverState>> {
         let mut statuses = BTreeMap::new();
         for record in &self.news.borrow().records {

@@ -40,7 +40,7 @@ fn seen(endpoint: Endpoint, state: HealthState) -> Observation {
 }
 
 impl Cluster {
-    /// All is right.
+    /// A healthy cluster without findings.
     pub(crate) fn new(apiservers: usize, workers: usize) -> Cluster {
         let observations: Vec<_> = (0..apiservers)
             .map(|at| seen(endpoint(at), Ready))
@@ -75,7 +75,7 @@ impl Cluster {
         }
     }
 
-    /// For all nodes.
+    /// Sets the state in which all nodes see this apiserver.
     pub(crate) fn set_state(&mut self, apiserver: usize, state: HealthState) {
         self.known[apiserver].state = state;
         for node in &mut self.nodes {
@@ -236,7 +236,7 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
     let lacking = "1 of 4 nodes cannot use cp-2 [worker-2] reported";
     cluster.check(false, &[lacking]);
 
-    // A report has no capacity for all apiservers.
+    // A missing apiserver is not a finding if the report is too small to list them all.
     let mut cluster = Cluster::new(crate::engine::policy::MAX_OBSERVATIONS + 1, 1);
     cluster.nodes[1].record.observations.pop();
     cluster.check(true, &[]);
@@ -295,7 +295,7 @@ fn a_control_plane_node_that_is_silent_and_unlisted_leaves_the_view() {
     cluster.set_state(1, Down);
     let away = "No gossip from 1 node of the control plane [cp-2]";
     let problems = ["cp-2 is down: the reason []", away];
-    // Without a list, and while the list names the node.
+    // The node stays in the view while the Service's list is unknown or still includes it.
     cluster.check(false, &problems);
     for known in &mut cluster.known {
         known.sources.push(Source::Service);
