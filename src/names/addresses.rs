@@ -29,7 +29,7 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    /// Sorted, so IPv4 comes first.
+    /// All known addresses, sorted with IPv4 first.
     pub(super) fn all(&self) -> Vec<IpAddr> {
         let mut all = Vec::from_iter(self.known.iter().map(|(ip, _)| *ip));
         all.sort();
@@ -73,7 +73,7 @@ impl Addresses {
             );
         }
         self.failure = Some((reason, repeats));
-        // Without an address, the node may have no other way to an apiserver.
+        // Back off less while no address is known: the name may be the only way to an apiserver.
         let max_doublings = if self.known.is_empty() { 1 } else { 5 };
         MAX_RETRY_DELAY.min(MIN_RETRY_DELAY * (1 << repeats.min(max_doublings)))
     }

@@ -41,7 +41,7 @@ type Earlier = Arc<OnceLock<BTreeMap<String, Vec<SocketAddr>>>>;
 pub(crate) struct Names {
     pub resolved: watch::Receiver<Resolved>,
     pub unresolved: watch::Receiver<Unresolved>,
-    /// Used for a name until a look-up has brought an address.
+    /// Addresses saved by an earlier run. They are used until a look-up of the name succeeds.
     pub earlier: Earlier,
     _running: AbortOnDropHandle<()>,
 }
@@ -65,7 +65,8 @@ impl Names {
 
 #[derive(Default)]
 struct Refresher {
-    /// Each name has exactly one pending look-up. A name that is no longer a target stays until that ends.
+    /// Each name has exactly one pending look-up. A name that is no longer configured is removed
+    /// when its look-up finishes.
     names: BTreeMap<String, Addresses>,
     earlier: Earlier,
     resolved: watch::Sender<Resolved>,
@@ -140,7 +141,7 @@ impl Refresher {
     }
 }
 
-/// The resolver parses what strangers send, so its panic counts as a failed look-up.
+/// Resolves a name. The resolver parses untrusted input, so a panic is treated as a failed look-up.
 async fn look_up(
     resolver: &dyn Resolver,
     name: String,

@@ -16,19 +16,20 @@ use crate::engine::Endpoint;
 use crate::engine::event::{ProbeOutcome, ProbeRequest};
 use crate::world::{Net, Stream};
 
-/// The dials that one connection may need, so that a lost packet is no failure.
+/// Maximum number of dials per connection, so that one lost SYN does not fail a probe.
 const MAX_DIALS: u32 = 3;
 
 /// A stream, and the round trip of its dial.
 type Dialled = (Box<dyn Stream>, Duration);
 
-/// Dials within the request's limit.
+/// Connects to the endpoint within the request's dial timeout.
 ///
 /// # Errors
 /// How the last dial has failed.
 pub async fn dial(net: &dyn Net, request: &ProbeRequest) -> Result<Dialled, ProbeOutcome> {
     let limit = request.limits.dial;
-    // The kernel repeats a SYN after a second, so the dials share the first half of the limit.
+    // Start all dials in the first half of the timeout, instead of waiting a second for the kernel
+    // to retransmit a lost SYN.
     let dials = dial_repeatedly(net, request.endpoint, limit / 2 / MAX_DIALS);
     let dialled = within(limit, dials)
         .await

@@ -30,7 +30,8 @@ const AGENT: &str = concat!("prismesh/", env!("CARGO_PKG_VERSION"));
 const MAX_HEAD_BYTES: usize = 16 << 10;
 /// Longer bodies are ignored. A failing `/readyz` lists its checks in 2 to 4 KiB.
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// Time for the body after the head, including a retransmission. The status counts without it too.
+/// Timeout for the response body, long enough for one retransmission. If it expires, the probe
+/// still reports the status code.
 const BODY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An answer to `GET /readyz`.
@@ -87,8 +88,8 @@ pub(super) async fn get_readyz(
     answer.await.map_err(|error| precise.unwrap_or(error))
 }
 
-/// The most telling failed check in the body of `/readyz`. An apiserver that shuts down closes its
-/// client of etcd, and then fails those checks too.
+/// The most relevant failed check in the body of `/readyz`. A shutdown takes priority over etcd,
+/// because an apiserver that shuts down also fails its etcd checks.
 fn main_failed_check(body: &[u8]) -> Option<String> {
     let body = String::from_utf8_lossy(body);
     let failed = body
@@ -107,7 +108,8 @@ fn main_failed_check(body: &[u8]) -> Option<String> {
     )
 }
 
-/// It sends no request, because an apiserver closes the connection after an anonymous request.
+/// An HTTP/2 connection for PING frames only. It sends no request, because an apiserver closes the
+/// connection after an anonymous request.
 pub(super) struct Http2Pings<S> {
     connection: h2::client::Connection<S>,
     pings: h2::PingPong,

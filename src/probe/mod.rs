@@ -78,7 +78,7 @@ impl TlsProber {
         }
     }
 
-    /// The trust that new connections use.
+    /// The current CA, server name and token for new connections.
     fn trust(&self) -> Arc<Trust> {
         self.state.lock().trust.clone()
     }

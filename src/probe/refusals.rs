@@ -52,8 +52,8 @@ impl Refusals {
 
     pub(super) fn record_with_token(&mut self, endpoint: Endpoint, status: StatusCode) {
         if let Some(refusal) = self.0.get_mut(&endpoint) {
-            // An apiserver that starts answers 403 until it has read its roles. If it has answered
-            // an anonymous probe with 401, the token is still the better choice.
+            // A starting apiserver answers 403 until it has loaded its RBAC roles. So a 403 counts
+            // against the token only if the anonymous probe also got a 403.
             refusal.is_token_refused =
                 status == StatusCode::UNAUTHORIZED || status == refusal.status;
         }

@@ -39,7 +39,7 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// The trust of an agent's probes.
+    /// Builds the TLS settings for the agent's probes from its configuration.
     ///
     /// # Errors
     /// The TLS library rejects the CA or the server name.
@@ -50,7 +50,8 @@ impl Trust {
         Ok(trust)
     }
 
-    /// The trust of any client. The CA, the certificate and its key are PEM.
+    /// Builds the TLS settings for an arbitrary client. The CA, the certificate and its key are
+    /// PEM.
     pub(crate) fn of_client(
         wall: Arc<dyn WallClock>,
         ca: Option<&[u8]>,
@@ -206,7 +207,8 @@ impl Trust {
         )
     }
 
-    /// The token, if this server may have it: only with a valid certificate of a known CA.
+    /// The bearer token, but only if the server presented a valid certificate from the configured
+    /// CA.
     pub(super) fn token_for(&self, observed: &ObservedCertificate) -> Option<&HeaderValue> {
         if self.ca.is_none() || observed.is_expired {
             return None;
@@ -266,7 +268,7 @@ pub(crate) fn with_identity(
     }
 }
 
-/// Lets rustls read the time of day through the seam.
+/// Adapts `WallClock` to rustls, so that tests can control the time of verification.
 struct WallTime(Arc<dyn WallClock>);
 
 impl fmt::Debug for WallTime {

@@ -195,7 +195,7 @@ fn verify_bundled(
 /// expires. It is therefore enough to try each certificate's `notAfter`.
 ///
 /// # Errors
-/// What is wrong beside the validity, or the validity if no time succeeds.
+/// No time makes the chain valid. Other errors take priority over those about the validity period.
 fn verify_ignoring_validity(
     verify_at: impl Fn(UnixTime) -> Result<(), Error>,
     now: UnixTime,
@@ -269,7 +269,7 @@ pub(super) fn describe_invalidity(
     ))
 }
 
-/// In seconds since 1970. Both ends are inclusive.
+/// A certificate's validity period in Unix seconds. Both ends are inclusive.
 struct Validity {
     not_before: i64,
     not_after: i64,

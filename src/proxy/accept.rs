@@ -57,8 +57,8 @@ impl AcceptLoop {
             if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if self.shared.clients.is_full() {
-                // Before the next eviction, accepted clients get their ClientHello read, and
-                // evicted clients free their descriptors.
+                // Yield before evicting another client, so that new sessions can read their
+                // ClientHello and evicted sessions can close their sockets.
                 tokio::task::yield_now().await;
             }
         }

@@ -22,8 +22,8 @@ pub(super) struct Attempt {
     hello_sent_at: Option<Instant>,
     /// The first-byte timeout has passed.
     pub(super) is_late: bool,
-    /// The first bytes of an upstream that answered with something else than a TLS handshake. The
-    /// client receives these bytes if no other upstream answers better.
+    /// The upstream's first bytes, if they are not a TLS handshake. The client receives these bytes
+    /// unless another upstream answers with a handshake.
     pub(super) answer: Option<Vec<u8>>,
     write_failed: bool,
     is_shut_down: bool,

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 use crate::engine::ownership::{Addressee, DIRECT_PROTOCOL};
 
-/// What a client's bytes are, as far as they have arrived.
+/// The classification of the bytes that a client has sent so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HelloState {
     /// The beginning of a ClientHello, or nothing yet.

@@ -14,8 +14,8 @@ use super::stats::RejectReason;
 use crate::engine::{Endpoint, policy};
 use crate::support::mutex::Mutex;
 
-/// Age that a connection may reach even if the drain ends first, so that a request that has just
-/// begun can finish.
+/// At shutdown, a connection is not reset before it reaches this age, so that a request that has
+/// just begun can finish.
 pub(super) const DRAIN_MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Clients {
     pub(super) closing: CancellationToken,
     /// After `closing`: resets all connections, whatever their age.
     pub(super) reset_all: CancellationToken,
-    /// Each connection pauses, for the next agent.
+    /// Tells each connection to pause, so that it can be handed over to the new agent process.
     pub(super) handover: CancellationToken,
 }
 
@@ -122,7 +122,7 @@ impl Clients {
         *self.open.borrow()
     }
 
-    /// How many of the connected clients are passed on.
+    /// The number of passthrough connections.
     pub(super) fn passthrough(&self) -> usize {
         self.table.lock().passthrough.len()
     }
@@ -142,7 +142,7 @@ impl Clients {
         let _ = self.open.subscribe().wait_for(|open| *open == 0).await;
     }
 
-    /// Follows [`Clients::connections`].
+    /// Subscribes to the number of established connections per upstream.
     pub(super) fn watch_connections(&self) -> watch::Receiver<BTreeMap<Endpoint, u32>> {
         self.connections.subscribe()
     }
@@ -213,8 +213,8 @@ impl EndpointTraffic {
 }
 
 impl ConnectionPermit {
-    /// The client no longer counts as silent, because it has sent a complete ClientHello or was
-    /// answered.
+    /// Exempts the client from eviction at the connection limit. Called once the client has sent a
+    /// complete ClientHello or received an answer.
     pub(super) fn protect(&self) {
         self.clients.table.lock().silent.remove(&self.id);
     }

@@ -61,7 +61,7 @@ impl Dial<'_> {
 pub(super) struct Dials<'n> {
     net: &'n dyn Net,
     in_flight: Vec<Dial<'n>>,
-    /// At most one for each endpoint: the oldest.
+    /// Dials that have timed out but may still connect. Only the oldest per endpoint is kept.
     late: Vec<Dial<'n>>,
     next_start: Instant,
 }
@@ -86,7 +86,7 @@ impl<'n> Dials<'n> {
         });
     }
 
-    /// Late dials do not count.
+    /// Whether no dial is in flight, ignoring dials that have timed out.
     pub(super) fn is_empty(&self) -> bool {
         self.in_flight.is_empty()
     }
@@ -122,7 +122,8 @@ impl<'n> Dials<'n> {
             let _ = self.poll_late(cx);
             for index in 0..self.in_flight.len() {
                 if let Poll::Ready(connected) = self.in_flight[index].connecting.as_mut().poll(cx) {
-                    // The attempt delay waits only for the newest dial (RFC 8305, section 5).
+                    // If the newest dial has finished, the next may start at once (RFC 8305,
+                    // section 5).
                     if index + 1 == self.in_flight.len() {
                         self.next_start = Instant::now();
                     }
@@ -153,7 +154,7 @@ impl<'n> Dials<'n> {
         Poll::Pending
     }
 
-    /// Makes the dials late whose timeout has passed. Returns their endpoints.
+    /// Marks the dials whose timeout has passed as late, and returns their endpoints.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<Endpoint> {
         let mut expired = Vec::new();
         for dial in self.in_flight.extract_if(.., |dial| dial.deadline() <= now) {

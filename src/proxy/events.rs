@@ -19,8 +19,9 @@ impl ProxyState {
         let _ = self.events.try_send(Event::ClientFailed(endpoint));
     }
 
-    /// Starts the task that reports the numbers of connections. It ends with the proxy, or with the
-    /// engine's driver. It waits for capacity in the channel, because the next change may be hours away.
+    /// Spawns the task that reports connection counts to the engine, until the proxy or the engine
+    /// stops. If the channel is full, the task waits instead of dropping the report, because the
+    /// next report may be hours away.
     pub(super) fn start_reporting(&self) {
         let (mut numbers, events) = (self.clients.watch_connections(), self.events.clone());
         tokio::spawn(async move {

@@ -9,17 +9,17 @@ use crate::engine::Endpoint;
 use crate::engine::event::History;
 use crate::world::Stream;
 
-/// All that an agent leaves to its successor.
+/// The state that an agent passes to the new agent process on a restart.
 #[derive(Default)]
 pub struct Handover {
     pub(crate) connections: Vec<Connection>,
-    /// The recent intervals of each endpoint, so that a restart does not delay an eviction.
+    /// The recent health history of each endpoint, so that a restart does not delay an eviction.
     pub(crate) histories: Vec<(Endpoint, History)>,
-    /// The number of connections that have not arrived, and were therefore reset.
+    /// The number of connections that could not be transferred, and were therefore reset.
     pub(crate) lost: u32,
 }
 
-/// A client's connection that no task serves.
+/// A client connection that no task is serving, such as one paused for a handover.
 pub(crate) struct Connection {
     pub(crate) client: Side,
     /// [`None`] if the client still needs an upstream. The client's `unsent` bytes are then all that
@@ -27,7 +27,7 @@ pub(crate) struct Connection {
     pub(crate) upstream: Option<(Side, Route)>,
 }
 
-/// One socket of a connection, and the direction that reads from it.
+/// One socket of a connection, with the state of forwarding from that socket.
 pub(crate) struct Side {
     pub(crate) stream: Box<dyn Stream>,
     /// Bytes that were read from this socket, and not written to the other socket.
@@ -46,12 +46,12 @@ pub(crate) enum DirectionEnd {
     },
 }
 
-/// What the rules for resets need to know about an established connection.
+/// The properties of an established connection that decide whether the proxy may reset it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Route {
     pub(crate) endpoint: Endpoint,
     pub(crate) is_http2: bool,
-    /// The connection was passed on, and `endpoint` is its original destination.
+    /// This is a passthrough connection, and `endpoint` is its original destination.
     #[serde(rename = "is_foreign")]
     pub(crate) is_passthrough: bool,
 }

@@ -11,7 +11,7 @@
 //! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
 //!    If a redirected client is not this cluster's, `passthrough` takes the place of steps 3 and 4.
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
-//!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays, and
+//!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
 //!    races again.
 //! 5. `forward` copies bytes in both directions. `reset` carries out the engine's orders to reset
@@ -132,13 +132,13 @@ impl Proxy {
         self.shared.clients.usage()
     }
 
-    /// Applies to new connections only.
+    /// Updates the proxy's view of the redirect. Affects new connections only.
     pub(crate) fn set_redirected(&self, redirected: Option<Redirected>) {
         self.shared.redirected.send_replace(redirected);
     }
 
-    /// Releases the clients that wait now, in batches. Called in each
-    /// interval, so it must be cheap while no client waits.
+    /// Releases all waiting clients, in batches. Called periodically, so it must be cheap when the
+    /// queue is empty.
     pub(crate) fn release_clients(&self) {
         self.shared.wait_queue.release();
     }
@@ -182,13 +182,13 @@ impl Proxy {
         self.closing.cancel();
         self.accept_loops.wait().await;
         self.shared.clients.handover.cancel();
-        // No task waits for anything before it pauses its connection.
+        // This needs no timeout, because each task pauses its connection without waiting for I/O.
         self.shared.clients.all_closed().await;
         std::mem::take(&mut self.shared.paused.lock())
     }
 
-    /// Continues the connections that another proxy has paused, and counts those that were `lost`
-    /// on the way.
+    /// Resumes the connections that the previous proxy has paused. `lost` is the number of
+    /// connections that could not be transferred, for the statistics.
     pub(crate) fn resume(&self, connections: Vec<Connection>, lost: u32) {
         for connection in connections {
             let permit = self.shared.clients.admit_inherited();

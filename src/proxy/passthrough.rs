@@ -1,7 +1,7 @@
 //! Finds and dials the original destination of a connection that is not meant for this cluster.
 //!
-//! [`ownership`](crate::engine::ownership) has the rule. The engine never learns of such a
-//! connection, so the connection is no evidence, and is neither moved nor reset.
+//! [`ownership`](crate::engine::ownership) decides which connections these are. The engine never
+//! sees them, so they do not affect endpoint health and are never moved or evicted.
 
 use tokio::time::{sleep_until, timeout};
 
@@ -28,7 +28,8 @@ pub(super) async fn dial(
     addressee: &Addressee,
     permit: &ConnectionPermit,
 ) -> Result<Option<Box<dyn Stream>>, RejectReason> {
-    // Another program's rule could lead the agent's own dial back here, again and again.
+    // Never pass the agent's own connections through: another program's NAT rule could redirect
+    // them back to this proxy in an endless loop.
     if owner(shared, destination, addressee).await == Owner::Cluster || client.is_from_own_user() {
         return Ok(None);
     }
@@ -45,7 +46,8 @@ pub(super) async fn dial(
 
 async fn owner(shared: &ProxyState, destination: Endpoint, addressee: &Addressee) -> Owner {
     let (mut redirected, mut routing) = (shared.redirected.subscribe(), shared.routing.clone());
-    // Until then, the previous agent's heartbeats bring clients to an agent that knows nothing yet.
+    // After a restart, the previous agent's redirect stays active until its heartbeat expires. Wait
+    // up to that long for the information that is needed to classify the connection.
     let started = Moment::START + HEARTBEAT_EXPIRY;
     loop {
         {

@@ -49,7 +49,7 @@ use crate::world::connection_error::ConnectionError;
 
 /// If the bucket has no replay token, a connection tries again after this time.
 pub(super) const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Times that the ClientHello of one connection is sent again to another upstream.
+/// How many times one connection's ClientHello may be replayed to another upstream.
 pub(super) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
 
 pub(super) enum RaceOutcome {
@@ -57,15 +57,15 @@ pub(super) enum RaceOutcome {
     /// The client has to wait in the queue.
     NoUpstreamLeft,
     ClientClosed,
-    /// The only upstream that may have the client's bytes closed its connection.
+    /// The upstream closed the connection, and the client's bytes cannot be retried elsewhere.
     UpstreamClosed,
-    /// The only upstream that may have the client's bytes reset its connection.
+    /// The upstream reset the connection, and the client's bytes cannot be retried elsewhere.
     UpstreamReset,
-    /// The next agent has to find the upstream.
+    /// The agent is restarting. The new agent process will find an upstream for this client.
     Handover,
 }
 
-/// What a client keeps from one race to the next.
+/// Per-client state that persists across the client's races.
 pub(super) struct ClientContext<'a> {
     pub(super) client: &'a mut Box<dyn Stream>,
     pub(super) buffer: &'a mut ReplayBuffer,
@@ -105,8 +105,8 @@ enum RaceEvent<'n> {
 }
 
 impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
-    /// A race over the upstreams of the newest routing. `dials` has the late dials of the client's
-    /// earlier races.
+    /// Creates a race over the upstreams of the current routing. `dials` holds the dials of the
+    /// client's earlier races that have timed out but may still connect.
     pub(super) fn new(
         shared: &'a ProxyState,
         context: &'a mut ClientContext<'c>,
@@ -218,7 +218,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         });
         let timer = async {
             sleep_until(deadline.unwrap_or_else(Instant::now)).await;
-            // What the runtime knows of the sockets may date from before a pause.
+            // Yield, so that tokio polls the sockets first: their readiness is stale if the process
+            // was paused.
             yield_now().await;
         };
         tokio::select! {
@@ -256,7 +257,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
                 return Some(RaceOutcome::ClientClosed);
             }
             RaceEvent::Client(Ok(_)) => self.keep_one_if_not_replayable(),
-            // The next agent can race again, unless an upstream has bytes that may not be replayed.
+            // On a restart, the new agent repeats the race. If an upstream has already received
+            // bytes that cannot be replayed, that upstream wins instead.
             RaceEvent::Handover => {
                 let bound = self.attempts.iter().position(Attempt::is_pending);
                 return Some(
@@ -286,8 +288,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             self.shared.dial_finished(loser.candidate.endpoint, outcome);
             self.requeue(loser.candidate);
         }
-        // A late dial may be from an earlier race, or may have won against a second dial to its
-        // upstream.
+        // Mark the upstream as tried. It can still be among the candidates if this dial had timed
+        // out before it connected.
         let DialTarget {
             endpoint, state, ..
         } = dial.candidate;
@@ -354,7 +356,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         None
     }
 
-    /// `outcome` applies if the client's bytes may not be sent to another upstream.
+    /// Handles an upstream's close or reset. Returns `outcome` if the client's bytes cannot be
+    /// retried on another upstream.
     fn handle_close(&mut self, index: usize, outcome: RaceOutcome) -> Option<RaceOutcome> {
         let is_newest = index + 1 == self.attempts.len();
         let attempt = self.attempts.remove(index);
@@ -363,14 +366,14 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         if buffer.is_exactly_one_hello() {
             shared.report_failure(attempt.candidate.endpoint);
         }
-        // No upstream answers half a ClientHello, however long the race lasts.
+        // Stop retrying an incomplete ClientHello at the deadline: no upstream will answer it.
         let is_hopeless =
             !buffer.is_exactly_one_hello() && self.context.wait_deadline <= Instant::now();
         if is_hopeless || !buffer.is_replayable() {
             return Some(outcome);
         }
-        // Older attempts that are still pending are late or `down`, so the race does not wait for
-        // them alone.
+        // If the newest attempt has closed, dial another upstream. Any older pending attempt has
+        // already timed out, or its upstream is `down`.
         self.wants_connection |= is_newest || !self.attempts.iter().any(Attempt::is_pending);
         self.attempt_failed(attempt.candidate);
         None
@@ -450,8 +453,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.replay_if_late();
     }
 
-    /// Lets the race dial an upstream again that it has tried, if the upstream was worse than
-    /// `not-ready` meanwhile and has recovered.
+    /// Makes a tried upstream a candidate again if its health was worse than `not-ready` and has
+    /// since recovered.
     fn allow_recovered(&mut self, routing: &Routing) {
         let Race {
             tried,
@@ -471,9 +474,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         });
     }
 
-    /// Moves on from upstreams that are `down`, if a better upstream is still untried. An attempt
-    /// is abandoned only if its upstream has left the routing, or if it would only keep the
-    /// alert of another upstream from the client.
+    /// Dials another upstream if all pending attempts go to `down` upstreams and a healthier one is
+    /// untried. Drops a pending attempt only if its upstream has left the routing, or is `down`
+    /// while another upstream's TLS alert waits to be delivered.
     fn pass_down_upstreams(&mut self, routing: &Routing) {
         let mut others = routing
             .upstreams
@@ -497,7 +500,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             .attempts
             .iter()
             .all(|attempt| !attempt.is_pending() || is_down(attempt));
-        // Without an attempt, the race is still dialling and needs no push.
+        // If there was no attempt (`before == 0`), the race is already dialling.
         self.wants_connection |= all_are_down && before > 0;
     }
 

@@ -18,7 +18,8 @@ const SPREAD: Duration = Duration::from_millis(200);
 /// Selects the connections that exist now, and starts a task that resets them.
 pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOrder) {
     let mut connections = shared.clients.connections_to(endpoint);
-    // A client may read the last bytes of a closed connection, whatever happens to the upstream.
+    // Skip connections that are already being reset, and those that the upstream has closed: their
+    // clients may still be reading the last bytes.
     connections.retain(|one| one.reset_reason().is_none() && !one.has_upstream_closed());
     let (shared, now) = (shared.clone(), shared.clock.now());
     tokio::spawn(async move {
@@ -39,15 +40,16 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
             reset,
             spared: u32::try_from(connections.len()).unwrap_or(u32::MAX) - reset,
         };
-        // The driver may have ended.
+        // Sending fails only if the engine has stopped.
         let _ = shared.events.send(Event::ResetFinished(result)).await;
     });
 }
 
-/// Returns the number of connections that it has reset.
+/// Resets the connections whose upstream has been silent for long enough. Returns their number.
 async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Moment) -> u32 {
     let mut evicted = Vec::from_iter(connections.iter().filter(|one| {
-        // A handover must not start the quiet time anew.
+        // A handover resets the statistics. A connection that has received nothing since then
+        // counts as quiet, so that a restart does not delay its eviction.
         let is_quiet = |time| one.to_client() == 0 || now.since(one.last_from_upstream()) >= time;
         if one.is_http2 {
             is_quiet(eviction.quiet_time_of_http2)
@@ -55,7 +57,7 @@ async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Mo
             eviction.quiet_time_of_others.is_some_and(is_quiet)
         }
     }));
-    // A client that has just sent something may be a leader whose lease is running out.
+    // Reset the most recent senders first: they may be leaders that are trying to renew a lease.
     evicted.sort_by_cached_key(|one| Reverse(one.last_to_upstream()));
     let (count, begun) = (
         u32::try_from(evicted.len()).unwrap_or(u32::MAX),
@@ -68,12 +70,13 @@ async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Mo
     count
 }
 
-/// Whether the client probably waits for no answer. With a `pause` of zero, that does not matter.
+/// Whether the connection appears to have no request in flight. Always true if `pause` is zero.
 fn has_paused(connection: &ConnectionStats, pause: Duration, now: Moment) -> bool {
     pause.is_zero()
         || connection.last_from_upstream() >= connection.last_to_upstream()
             && !connection.has_backlog()
             && now.since(connection.last_to_upstream()) >= pause
-            // A watch may never pause for long, and an answer rarely has a gap.
+            // Require a shorter silence from the upstream: a busy watch is never silent for long,
+            // and even a short gap suggests that a response is complete.
             && now.since(connection.last_from_upstream()) >= pause / 10
 }

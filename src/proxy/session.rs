@@ -60,7 +60,8 @@ pub(super) async fn serve(
     permit: &ConnectionPermit,
 ) {
     let mut reset_requested = pin!(permit.reset_requested().fuse());
-    // Boxed, so that the memory of the search is freed before forwarding, which can last for days.
+    // Boxed, so that the large `establish` future is freed before forwarding, which can last for
+    // days.
     let (stats, mut forwarding) =
         match Box::pin(establish(shared, *connection, permit, &mut reset_requested)).await {
             Some(it) => (it.stats.clone(), Box::pin(it.forward(shared, permit))),
@@ -91,11 +92,12 @@ impl Established {
 
     async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
         let (endpoint, stats) = (self.route.endpoint, &self.stats);
-        // Evictions and moves reach only the connections that are listed.
+        // Register the connection, so that the engine can evict or move it. Passthrough connections
+        // are exempt.
         let _listed =
             (!self.route.is_passthrough).then(|| permit.forwarding(endpoint, stats.clone()));
         let result = tokio::select! {
-            // First, so that a reset that was requested is not handed over.
+            // Poll `forward` first, so that a pending reset takes priority over a handover.
             biased;
             result = self.pair.forward(&PIPES, stats) => Some(result),
             () = shared.clients.handover.cancelled() => None,
@@ -129,7 +131,7 @@ async fn establish(
 ) -> Option<Established> {
     if let Some((upstream, route)) = upstream {
         if route.is_passthrough {
-            // An inherited connection continues even beyond the limit.
+            // Ignore the passthrough limit for a connection inherited from the previous agent.
             permit.mark_passthrough();
         }
         return Some(Established::new(shared, Pair::new(client, upstream), route));
@@ -185,7 +187,7 @@ async fn find_upstream(
     buffer: &mut ReplayBuffer,
     permit: &ConnectionPermit,
 ) -> Found {
-    // First, because a flush of conntrack can erase the destination.
+    // Read the original destination right away, because a conntrack flush can erase it.
     let destination = passthrough::destination(shared, &**client);
     let hello_deadline = permit.accepted_at + CLIENT_HELLO_TIMEOUT;
     while buffer.is_partial_hello() {

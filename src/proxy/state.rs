@@ -42,8 +42,8 @@ impl ProxyState {
         }
     }
 
-    /// Changes the counts of one upstream. If there are counts of too many upstreams, the counts of
-    /// upstreams without connections are dropped.
+    /// Updates the counters of one upstream. If too many upstreams are tracked, drops the counters
+    /// of those without connections.
     pub(super) fn count_upstream(
         &self,
         endpoint: Endpoint,

@@ -31,13 +31,14 @@ label_values! {
 label_values! {
     /// Why the proxy rejected a client.
     pub(crate) enum RejectReason {
-        /// The client sent no complete ClientHello in time, or something else than TLS that no
-        /// upstream answered. Its connection was closed.
+        /// The proxy closed the connection, because the client sent no complete ClientHello in
+        /// time, or sent non-TLS data that no upstream answered.
         Silent = "silent",
-        /// The connection limit was reached, and this client was silent. Its connection was reset.
+        /// The proxy reset this client to admit a new one at the connection limit. The client had
+        /// not sent a complete ClientHello yet.
         Evicted = "evicted",
-        /// The connection limit was reached, and no client was silent. The new connection was
-        /// reset.
+        /// The proxy reset a new connection at the connection limit, because no existing client
+        /// could be evicted.
         MaxConnections = "max_connections",
         /// No endpoint answered, and the wait queue was full. The connection was reset.
         QueueFull = "queue_full",
@@ -146,7 +147,8 @@ pub(crate) struct UpstreamCounts {
     pub resets: BTreeMap<ResetReason, u64>,
 }
 
-/// Maximum number of upstreams with counts. A dial can still end after its endpoint was forgotten.
+/// Maximum number of upstreams to keep counters for. The limit is needed because a dial that
+/// finishes after its endpoint was removed creates the counters again.
 const MAX_UPSTREAMS: usize = 4 * policy::MAX_ENDPOINTS;
 
 #[derive(Debug, Default)]
@@ -168,7 +170,8 @@ impl Stats {
     pub(super) fn count_passthrough(&self, destination: Endpoint, addressee: &Addressee) {
         let mut counts = self.counts.lock();
         counts.passthrough_dials += 1;
-        // A shared address is no fault, so the lines become ever rarer.
+        // Passthrough is normal if other services share the address, so log only the 1st, 2nd, 4th,
+        // 8th connection, and so on.
         if counts.passthrough_dials.is_power_of_two() {
             let server_name = match addressee {
                 Addressee::Named(name) => Some(name.as_str()),
@@ -191,13 +194,13 @@ impl Stats {
             .entry(reason)
             .and_modify(|total| *total += 1)
             .or_insert(1);
-        // The end of the drain is part of every normal stop.
+        // Every normal shutdown resets the remaining clients, so that needs no warning.
         if reason != RejectReason::Shutdown {
             tracing::warn!(reason = reason.as_str(), total, "rejected a client");
         }
     }
 
-    /// Changes the counts of one upstream. Returns true if there are counts of too many upstreams.
+    /// Updates the counters of one upstream. Returns true if too many upstreams are now tracked.
     pub(super) fn count_upstream(
         &self,
         endpoint: Endpoint,

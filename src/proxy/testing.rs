@@ -309,7 +309,8 @@ pub(super) fn hello_with(extensions: &[u16]) -> Vec<u8> {
     hello_ending_in(&encoded.collect::<Vec<_>>().concat())
 }
 
-/// With padding, because a fake upstream waits for as many bytes as [`hello`] has.
+/// A ClientHello that offers `h2`. It is padded, because a fake upstream waits for as many bytes as
+/// [`hello`] has.
 pub(super) fn hello_offering_http2() -> Vec<u8> {
     hello_ending_in(b"\0\x10\0\x05\0\x03\x02h2\0\x15\0\0")
 }

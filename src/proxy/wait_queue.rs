@@ -84,7 +84,8 @@ impl WaitQueue {
         self.start_batches(&mut state);
     }
 
-    /// Starts the task that sends out batches, unless it runs or has nothing to do.
+    /// Spawns the task that wakes released clients in batches, unless that task is already running
+    /// or no client is released.
     fn start_batches(self: &Arc<WaitQueue>, state: &mut State) {
         if !state.is_releasing && !state.released.is_empty() {
             state.is_releasing = true;

@@ -1,4 +1,4 @@
-//! What the kernel makes of wildcard addresses.
+//! Helpers for wildcard addresses (`0.0.0.0` and `::`) that mirror the kernel's behaviour.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

@@ -42,10 +42,10 @@ pub(crate) mod testing;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Time limit for an answer to a command or to the root service. A healthy peer needs milliseconds.
+/// How long a CLI command or the root service waits for a reply. A healthy peer needs milliseconds.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The seams of one agent.
+/// The I/O interfaces of one agent, which tests and simulations can replace.
 #[derive(Clone)]
 pub struct World {
     pub datagram: Arc<dyn Datagram>,
@@ -74,7 +74,8 @@ impl Clock {
         }
     }
 
-    /// This clock with a [`Tick`] at `at`, which is not before its start.
+    /// Aligns this clock so that a [`Tick`] falls on `at`, which must not precede the clock's
+    /// start.
     #[must_use]
     pub fn with_tick(mut self, at: Instant) -> Clock {
         self.tick = Tick(self.moment(at));
@@ -104,7 +105,7 @@ impl Clock {
     }
 }
 
-/// Seam: UDP. Datagrams may be lost, duplicated or reordered.
+/// Abstracts UDP. Datagrams may be lost, duplicated or reordered.
 pub trait Datagram: Send + Sync {
     /// Binds a socket. Port 0 selects a free port. A socket bound to the IPv6 wildcard also serves
     /// IPv4, and reports IPv4 senders as IPv4 addresses.
@@ -173,7 +174,7 @@ impl Received {
     }
 }
 
-/// Seam: TCP.
+/// Abstracts TCP.
 pub trait Net: Send + Sync {
     /// Listens for connections. Port 0 selects a free port.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
@@ -206,12 +207,13 @@ pub trait Listener: Send + Sync {
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>>;
 }
 
-/// A TCP connection. Dropping the stream closes the connection in order (FIN).
+/// A TCP connection. Dropping the stream closes the connection gracefully (FIN).
 pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
     /// Makes the drop of this stream send an RST in place of a FIN.
     fn reset_on_drop(&mut self);
 
-    /// Whether the user of this process is known to own the other end of this accepted connection.
+    /// Whether the client of this accepted connection is known to run locally, with this process's
+    /// UID.
     fn is_from_own_user(&self) -> bool {
         false
     }
@@ -242,7 +244,7 @@ pub struct AckState {
     /// Data is in flight, or waits for the remote end to open its window.
     pub has_unacknowledged: bool,
     pub acknowledged_bytes: u64,
-    /// The segments that this end has sent again, in all.
+    /// The total number of segments that this end has retransmitted.
     pub retransmissions: u32,
     /// The kernel's estimate of the round trip.
     pub round_trip: Duration,
@@ -280,7 +282,7 @@ pub trait PingConnection: Send {
 /// The result of [`Prober::open_for_pings`]. There is no connection if the server declines HTTP/2.
 pub type PingHandshake = Result<(Certificate, Option<Box<dyn PingConnection>>), ProbeOutcome>;
 
-/// Seam: health checks, as far as they need TLS.
+/// Abstracts the parts of health checks that need TLS.
 pub trait Prober: Send + Sync {
     /// Completes the TLS handshake on a new connection, within the limit that the request sets.
     fn open_for_pings(
@@ -313,7 +315,7 @@ pub trait Prober: Send + Sync {
     }
 }
 
-/// Seam: name resolution.
+/// Abstracts name resolution.
 pub trait Resolver: Send + Sync {
     /// Resolves a name in both address families. Ends by itself, even if no name server answers.
     fn lookup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Lookup>>;
@@ -331,10 +333,10 @@ pub struct Lookup {
     pub complete: bool,
 }
 
-/// How long work that can go on without a file waits for the disk.
+/// Timeout for file operations that the caller can proceed without.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Seam: files.
+/// Abstracts the file system.
 ///
 /// Each call ends within seconds, if necessary with [`io::ErrorKind::TimedOut`], so that a file
 /// system that hangs does not stop its caller. The operation may then still complete later.
@@ -358,8 +360,8 @@ pub trait Store: Send + Sync {
         Box::pin(async move { self.read(path, usize::MAX).await.map(|_| private) })
     }
 
-    /// The user id of this process. A store without users returns an id other than root's, which
-    /// owns all files.
+    /// The UID of this process. The default, for stores without users, is a non-root UID that owns
+    /// all files.
     fn user(&self) -> u32 {
         1
     }
@@ -376,7 +378,7 @@ pub struct Access {
     pub link_owners: BTreeSet<u32>,
 }
 
-/// Seam: the time of day. The time may jump in both directions.
+/// Abstracts the wall clock. The time may jump in both directions.
 pub trait WallClock: Send + Sync {
     fn now(&self) -> SystemTime;
 

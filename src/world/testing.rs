@@ -20,7 +20,7 @@ use super::{
 };
 use crate::engine::event::{ProbeRequest, ProbeResult};
 
-/// A seam that the test does not use. Its methods fail or never complete.
+/// A stub for an I/O trait that the test does not use. Its methods fail or never complete.
 pub(crate) struct Unused;
 
 fn refused<'a, T: Send + 'a>() -> BoxFuture<'a, io::Result<T>> {
@@ -193,7 +193,7 @@ pub(crate) fn released_samples() -> Vec<PathBuf> {
     releases
 }
 
-/// Computes for this time, as a paused clock sees it: no other task runs meanwhile.
+/// Simulates CPU-bound work: advances the paused clock without letting other tasks run.
 pub(crate) fn compute_for(span: Duration) {
     // `advance` moves the clock first, and then yields.
     let _ = futures_util::FutureExt::now_or_never(tokio::time::advance(span));

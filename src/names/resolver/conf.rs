@@ -34,7 +34,7 @@ impl Conf {
         };
         let mut domains = None;
         for line in text.split(|byte| *byte == b'\n') {
-            // Bytes that are not UTF-8 only occur in comments and in words without a meaning here.
+            // Lossy decoding is safe: invalid UTF-8 occurs only in comments and in ignored words.
             let line = String::from_utf8_lossy(line);
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let mut words = line.split_ascii_whitespace();
@@ -71,8 +71,8 @@ impl Conf {
                     .map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS));
             }
             ("use-vc", _) => self.use_vc = true,
-            // Timeouts and attempts are constants of this resolver, each question has its own
-            // socket, and `rotate` would only spread load.
+            // Ignore other options: this resolver has fixed timeouts and attempts, uses one socket
+            // per query, and does not need `rotate`.
             _ => {}
         }
     }

@@ -77,7 +77,8 @@ async fn over_udp(
     if !answer.metadata.truncation {
         return Ok(answer);
     }
-    // Go asks for larger datagrams, and may need no TCP. So the truncated answer counts if TCP fails.
+    // Fall back to the truncated answer if TCP fails. Go accepts larger UDP answers, so Go clients
+    // may work on a network that blocks DNS over TCP.
     Ok(over_tcp(server, request, limit).await.unwrap_or(answer))
 }
 

@@ -30,11 +30,11 @@ const MIN_TTL: Duration = Duration::from_secs(5);
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(300);
 /// The time for one server's answer in the first attempt.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same in the second attempt. By default, Go waits this long in both attempts.
+/// The timeout for one server's answer in the second attempt. This is Go's default for both.
 const SECOND_TIMEOUT: Duration = Duration::from_secs(5);
 /// client-go gives up a dial, including its look-up, after this time.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Limits what a name server can make the agent ping, and root write.
+/// Limits how many addresses a DNS answer can make the agent ping and the root service redirect.
 const MAX_ADDRESSES_PER_FAMILY: usize = 16;
 
 /// Resolves names as configured on this machine.
@@ -106,7 +106,8 @@ async fn ask_both_families(conf: &Conf, name: &Name) -> io::Result<Vec<Record>> 
     }
 }
 
-/// The name server has followed all aliases, so every address in its answer counts.
+/// Collects all addresses in an answer, whatever their name: the server has already followed
+/// CNAMEs.
 fn lookup(records: &[Record]) -> Option<Lookup> {
     let mut addrs = Vec::from_iter(records.iter().filter_map(|record| record.data.ip_addr()));
     // Some name servers block a name by returning an address that cannot be dialled.

@@ -60,8 +60,8 @@ async fn certificates_that_go_accepts_are_verified() {
     }
 }
 
-/// client-go's ClientHello has about 1.7 KB since Go 1.24. A path that loses large packets must
-/// lose that of a probe as well.
+/// client-go's ClientHello has about 1.7 KB since Go 1.24. A probe's must be as large, so that
+/// probes also fail on a path that drops large packets.
 #[tokio::test]
 async fn the_client_hello_is_as_large_as_that_of_client_go() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

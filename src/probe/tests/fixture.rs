@@ -148,7 +148,7 @@ impl TestIdentity {
     pub(super) fn tls(&self) -> ServerConfig {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.serialize_der()));
         let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).unwrap();
-        // The server need not understand its own certificate, so it is not checked.
+        // Skip the key check, so that tests can serve certificates that rustls cannot parse.
         let key = CertifiedKey::new(self.chain.clone(), key);
         builder()
             .with_no_client_auth()

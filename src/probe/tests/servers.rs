@@ -57,7 +57,7 @@ async fn the_request_is_a_valid_get_that_identifies_prismesh() {
 
 #[tokio::test]
 async fn a_free_port_is_refused() {
-    // Another test could take a port that the kernel hands out.
+    // Use port 1 as the closed port, because another test could reuse an ephemeral port.
     let gone = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
     assert_eq!(
         Fixture::without_ca().outcome(gone.into()).await,
@@ -454,8 +454,8 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
         let mut bytes: Vec<u8> = (0..random.random_range(1..400))
             .map(|_| random.random())
             .collect();
-        // Most begin as a TLS record does, to get beyond the first check. Half are sent through
-        // TLS.
+        // Most inputs start with a TLS record header, to pass the first check. Half are sent inside
+        // a TLS session.
         if seed % 4 != 0 {
             let length = u8::try_from(bytes.len() % 200).unwrap();
             bytes.splice(
@@ -502,7 +502,7 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
     }
 }
 
-/// When the next dial starts beside one that has not connected.
+/// The delay after which a second dial starts in parallel with a pending one.
 const REDIAL_DELAY: Duration = Duration::from_millis(250);
 
 /// The round trip of the dial that has connected, and the time for all dials.
@@ -621,7 +621,7 @@ async fn lost_etcd_is_read_from_the_body_unless_the_apiserver_shuts_down() {
     }
 }
 
-/// Other work takes as long in each turn of the thread as a phase of the probe may take.
+/// Simulates CPU starvation: between polls, other work blocks the thread for a whole probe timeout.
 #[tokio::test]
 async fn a_starved_agent_still_tells_a_healthy_server_from_a_hung_one() {
     let ca = TestCa::new();

@@ -21,7 +21,7 @@ pub struct ConnectionStats {
     to_upstream: AtomicU64,
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
-    /// At the last check, bytes of the upstream waited for the client to read.
+    /// Whether, at the last check, forwarding was blocked because the client was not reading.
     has_backlog: AtomicBool,
     last_to_upstream: AtomicU64,
     has_upstream_closed: AtomicBool,
@@ -86,9 +86,8 @@ impl ConnectionStats {
         Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed))
     }
 
-    /// Whether the upstream has closed or reset the connection; known up to a second late. The
-    /// connection then lasts only for the client to read the rest. A later fault of the endpoint
-    /// does not concern the connection.
+    /// Whether the upstream has closed or reset the connection, detected up to a second late. Such
+    /// a connection stays open only for the client to read the remaining bytes, and is not evicted.
     pub(crate) fn has_upstream_closed(&self) -> bool {
         self.has_upstream_closed.load(Ordering::Relaxed)
     }

@@ -13,7 +13,7 @@ use crate::proxy::handover::DirectionEnd;
 use crate::world::Stream;
 use crate::world::real::socket_of;
 
-/// Maximum number of bytes that are copied at once, and kept.
+/// Maximum number of bytes that one copy reads, and so the most that it has to buffer.
 pub(super) const CHUNK: usize = 16 * 1024;
 /// A direction uses `splice` while its [`Direction::bulk_bytes`] reach this value.
 const SPLICE_THRESHOLD: usize = 256 * 1024;
@@ -34,14 +34,14 @@ pub(super) struct Ends<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Direction {
     pub(super) state: State,
-    /// Grows with each large read, up to twice the threshold, and shrinks by a [`CHUNK`] with each
-    /// small read. A watch that follows a large list therefore returns to copying after 17 events
-    /// at most.
+    /// A score that detects bulk transfers. A large read raises it, up to twice `SPLICE_THRESHOLD`,
+    /// and a small read lowers it by a [`CHUNK`]. A watch that follows a large list therefore
+    /// returns from `splice` to copying after at most 17 events.
     bulk_bytes: usize,
 }
 
-/// Nothing is read while bytes wait for the sink. That keeps the bytes in order when the path
-/// changes, and passes back-pressure on.
+/// A direction does not read while it has unwritten bytes. That propagates back-pressure, and keeps
+/// the bytes in order when it switches between copying and `splice`.
 #[derive(Debug, Default)]
 pub(super) enum State {
     #[default]
@@ -62,7 +62,7 @@ impl Direction {
         }
     }
 
-    /// The arguments with which [`Direction::new`] continues this direction.
+    /// Stops forwarding, and returns the state from which [`Direction::new`] can resume.
     pub(super) fn pause(self) -> (Vec<u8>, Option<DirectionEnd>) {
         match self.state {
             // The next read finds the end of stream again.
@@ -107,8 +107,8 @@ impl Direction {
         matches!(self.state, State::Writing(_) | State::Splicing(_))
     }
 
-    /// After a failed write, reads and drops what the source sends. A remote end that reads only
-    /// after its last write would otherwise block, and never take the bytes that it is owed.
+    /// After a failed write, reads and discards what the source sends. Otherwise a peer that
+    /// finishes writing before it reads would block, and never read its response.
     pub(super) fn discard_if_undeliverable(&self, cx: &mut Context<'_>, source: &mut dyn Stream) {
         while let Some(DirectionEnd::WriteFailed { .. }) = self.end() {
             let mut space = [const { MaybeUninit::uninit() }; CHUNK];

@@ -1,5 +1,5 @@
-//! Decides when a forwarded connection is over: when neither end is owed anything that it can still
-//! receive.
+//! Decides when a forwarded connection can be closed: when all bytes that can still be delivered
+//! have been delivered.
 //!
 //! A byte that a socket has accepted is not delivered yet. A reset discards the socket's send
 //! queue. So does a close, if the remote end sends another byte or pauses for some minutes. Both
@@ -30,14 +30,14 @@ pub(super) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until the proxy checks again whether the last bytes of a connection are acknowledged. The
 /// time doubles with each check.
 pub(super) const MIN_END_CHECK_INTERVAL: Duration = Duration::from_millis(4);
-/// The limit of that time, and the interval at which a blocked connection is checked for its end.
-/// Well below the time in which an endpoint counts as dead, so that a closed connection is not evicted.
+/// Maximum interval between checks of a closing or blocked connection. It is well below the time to
+/// declare an endpoint dead, so that the proxy notices an upstream's close before an eviction.
 pub(super) const MAX_END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How [`forward`](super::forward) ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardResult {
-    /// Both ends closed in order.
+    /// Both ends closed gracefully (FIN).
     Closed,
     /// The client reset its connection or vanished.
     ClientFailed,
@@ -93,8 +93,8 @@ impl Ending {
             if let Some(result) = checks.result(upstream, client.ack_state()) {
                 return Poll::Ready(result);
             }
-            // Only now, because most connections end at the first check, and a short timer costs
-            // two system calls.
+            // Arm the timer only after the check: most connections end at the first check, and a
+            // short timer costs two system calls.
             checks
                 .timer
                 .as_mut()
@@ -115,14 +115,16 @@ impl Checks {
         })
     }
 
-    /// Whether to ask the kernel now. If not, the task is woken for the next check.
+    /// Whether it is time to read `TCP_INFO`. If not, the task is woken for the next check.
     fn is_due(&mut self, cx: &mut Context<'_>, ends: DirectionEnds) -> bool {
         let now = Instant::now();
-        // A half-close alone ends nothing. After any other change, often only an ack is missing.
+        // When a direction ends, check at once and retry soon, because often only the last ACK is
+        // missing. A half-close is the exception, because the other direction continues.
         let is_half_closed = matches!(ends, (Some(Complete), None) | (None, Some(Complete)));
         if std::mem::replace(&mut self.ends, ends) != ends && !is_half_closed {
             self.interval = MIN_END_CHECK_INTERVAL;
-        // The timer alone is not enough: it stays pending while transfers use up the task's budget.
+        // Compare the deadline too: the timer stays pending while transfers exhaust tokio's
+        // cooperative scheduling budget.
         } else if now < self.timer.deadline() && self.timer.as_mut().poll(cx).is_pending() {
             return false;
         }
@@ -143,7 +145,8 @@ impl Checks {
         let has_upstream_failed = has_failed(to_client, to_upstream);
         let is_client_gone = has_failed(to_upstream, to_client)
             || client.is_some_and(|acks| acks.remote_end == RemoteEnd::Gone);
-        // A client that has closed looks half-closed until a keepalive, so its FIN starts the time.
+        // Start the timeout at the client's FIN, because a full close looks like a half-close until
+        // the next keepalive.
         let has_client_ended =
             is_client_gone || client.is_some_and(|acks| acks.remote_end != RemoteEnd::Open);
         let acknowledged = upstream.map(|acks| acks.acknowledged_bytes);

@@ -16,9 +16,9 @@
 //! may answer and close without reading the whole request. `ending` decides when the connection is
 //! over. Bytes are lost only in the cases [`ForwardResult::Reset`] and [`ForwardResult::Abandoned`].
 //!
-//! One race remains. A `splice` that has moved some bytes discards the error of a reset that
-//! arrives during the call, and so does a write during the race. That reset is passed on
-//! as a close, also after the last byte.
+//! Known limitation: if a reset arrives during a `splice` that has already moved bytes, the error
+//! is lost. The same holds for a write during upstream selection. The proxy then forwards the reset
+//! as a normal close, after the last byte.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl Pair {
         }
     }
 
-    /// The arguments with which [`Pair::new`] continues this connection.
+    /// Stops forwarding, and returns the state from which [`Pair::new`] can resume the connection.
     pub(super) fn pause(self) -> [Side; 2] {
         [
             (self.client, self.to_upstream),
@@ -143,7 +143,7 @@ impl Pair {
                 },
                 to_upstream.end(),
             );
-            // Last, so that discarded bytes cannot use up the task's budget before the others.
+            // Discard last, so that forwarding gets tokio's cooperative scheduling budget first.
             to_upstream.discard_if_undeliverable(cx, client);
             to_client.discard_if_undeliverable(cx, upstream);
             ending.poll(cx, [to_upstream, to_client], [upstream, client], stats)

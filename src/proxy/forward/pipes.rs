@@ -23,8 +23,8 @@ const MAX_PIPE_BYTES: usize = 1024 * 1024;
 /// Empty pipes that stay open for the next transfer.
 const MAX_IDLE: usize = 4;
 
-/// One pool for the process, because the limit of descriptors applies to the process. The pool
-/// lends nothing before [`PipePool::set_limit`].
+/// The pool is global, because the file descriptor limit applies to the whole process. It provides
+/// no pipes until [`PipePool::set_limit`] is called.
 pub(crate) static PIPES: PipePool = PipePool::new();
 
 /// A bounded number of pipes, which are created when they are needed.
@@ -183,7 +183,7 @@ impl Drop for Pipe {
     fn drop(&mut self) {
         let mut pool = self.pool.0.lock();
         pool.stats.in_use -= 1;
-        // Bytes that are left must never reach another connection.
+        // Reuse only empty pipes: leftover bytes would leak into another connection.
         if self.is_empty() && pool.idle.len() < MAX_IDLE {
             pool.idle.extend(self.descriptors.take());
         }

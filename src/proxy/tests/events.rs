@@ -14,7 +14,7 @@ fn connections(all: &[(u16, u32)]) -> Event {
     )
 }
 
-/// The numbers that the engine has received since the last call.
+/// The connection counts that the engine has received since the last call.
 fn numbers(fixture: &mut Fixture) -> Vec<Event> {
     fixture
         .all_events()

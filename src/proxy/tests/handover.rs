@@ -6,7 +6,8 @@ use tokio::time::{Instant, sleep};
 use super::Behaviour::{Answers, AnswersAfter, Refuses, Silent};
 use super::*;
 
-/// The successor has capacity for one client, and only the upstream 9.
+/// Hands the connections over to a new proxy, which has a limit of one client and a single upstream
+/// on port 9.
 async fn restart(old: &Fixture) -> Fixture {
     sleep(ms(10)).await;
     let begun = Instant::now();
@@ -35,7 +36,6 @@ async fn established_connections_continue_even_beyond_the_limit() {
 async fn clients_in_the_race_and_in_the_queue_get_an_upstream_from_the_successor() {
     for behaviour in [Silent, Refuses] {
         let old = Fixture::new(&[(1, behaviour)]);
-        // The loop guard holds the second client back, because its ClientHello is the same.
         let hello = hello();
         let mut clients = [old.client(), old.client()];
         for client in &mut clients {

@@ -1,4 +1,4 @@
-//! Orders that move one HTTP/2 connection.
+//! Tests of the engine's orders to reset one HTTP/2 connection, so that its client reconnects.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
@@ -19,7 +19,8 @@ pub(super) async fn http2_client(fixture: &Fixture) -> MemStream {
     client
 }
 
-/// Gives an order, and returns how many connections it has reset and spared.
+/// Sends a reset order to the proxy. Returns how many connections were reset and how many were
+/// kept.
 async fn order(fixture: &mut Fixture, pause: u64) -> (u32, u32) {
     fixture
         .proxy

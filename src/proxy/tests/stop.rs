@@ -1,4 +1,4 @@
-//! The stop of the proxy, and the check whether it is responsive.
+//! Tests of the proxy's shutdown and of its liveness check.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};

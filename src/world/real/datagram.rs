@@ -65,16 +65,17 @@ pub(super) fn allow_nonlocal(socket: &Socket, addr: SocketAddr) -> io::Result<()
 
 /// Whether a connection to `addr` stays on this machine, whatever its port is.
 ///
-/// Only the type of the route covers all cases. The route to a secondary address, such as keepalived's
-/// `10.0.0.10/24`, has the primary address as its source. No interface lists the addresses of a local
-/// route. With `ip_nonlocal_bind`, any address can be bound.
+/// Checks for a route of type `local`, because simpler tests fail. Comparing the source address
+/// misses secondary addresses, such as a keepalived VIP. Listing interfaces misses local routes. A
+/// trial `bind` always succeeds with `ip_nonlocal_bind`.
 pub(crate) fn is_own_address(addr: SocketAddr) -> bool {
     let ip = dialable(addr).ip();
     if ip.is_loopback() {
         return true;
     }
     has_local_route(ip).unwrap_or_else(|_| {
-        // There is no route, or a sandbox forbids netlink. The source still reveals a primary address.
+        // There is no route, or a sandbox forbids netlink. Fall back to comparing the source
+        // address, which detects primary addresses only.
         let source = RealDatagram.source_address_for(SocketAddr::new(ip, 9));
         source.is_ok_and(|source| source == ip)
     })
@@ -98,7 +99,7 @@ pub(crate) fn has_route(to: SocketAddr) -> bool {
     }
 }
 
-/// The addresses of one host without those that have no route, unless none has a route.
+/// Removes the addresses that have no route. If none has a route, returns all of them.
 pub(crate) fn routable(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     if addresses.len() > 1 && addresses.iter().copied().any(has_route) {
         addresses.retain(|addr| has_route(*addr));
@@ -120,7 +121,7 @@ impl RealDatagramSocket {
         RealDatagramSocket::bind_with(addr, false)
     }
 
-    /// With `nonlocal`, the machine need not have the address.
+    /// Binds a socket. `nonlocal` allows an address that is not assigned to this machine.
     pub(crate) fn bind_with(addr: SocketAddr, nonlocal: bool) -> io::Result<RealDatagramSocket> {
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
         if nonlocal {
@@ -305,8 +306,8 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// The kernel clears such an error when it reports the error, so a loop that skips these errors
-/// ends.
+/// Whether this is an ICMP error for a datagram sent earlier. The kernel reports each such error
+/// only once, so retrying the receive cannot loop forever.
 fn is_about_earlier_datagram(error: &io::Error) -> bool {
     use io::ErrorKind::{
         ConnectionRefused, ConnectionReset, HostUnreachable, Interrupted, NetworkUnreachable,

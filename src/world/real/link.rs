@@ -25,7 +25,7 @@ impl Link {
         state_dir.join("socket")
     }
 
-    /// Replaces the socket of an earlier agent. That needs no free block on the disk.
+    /// Listens on the Unix socket, replacing that of an earlier agent. Works on a full disk.
     pub(crate) async fn listen(state_dir: &Path) -> io::Result<UnixListener> {
         const GROUP_MAY_SEARCH: u32 = 0o010;
         let (directory, path) = (state_dir.to_owned(), Link::path(state_dir));
@@ -46,7 +46,7 @@ impl Link {
         .await
     }
 
-    /// Fails unless the kernel names one of `users` as the peer. `max_bytes` limits each message of the peer.
+    /// Fails unless the peer's UID is in `users`. `max_bytes` limits the size of received messages.
     pub(crate) fn new(stream: UnixStream, users: &[u32], max_bytes: usize) -> io::Result<Link> {
         let peer = stream.peer_cred()?.uid();
         if !users.contains(&peer) {

@@ -1,4 +1,4 @@
-//! The implementations of the seams that the agent uses: sockets, files and the time of day.
+//! The production implementations of the I/O traits: sockets, files and the wall clock.
 
 mod datagram;
 mod link;

@@ -55,10 +55,10 @@ impl Net for RealNet {
     }
 }
 
-/// Dials from a port that no other socket has, or from a shared port if there is no such port.
+/// Dials from an exclusive source port, or from a shared one if no port is free.
 pub(crate) async fn dial_from_own_port(to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     let socket = upstream_socket(to)?;
-    // One program's connections can leave no port for `bind`, while `connect` still shares them.
+    // Ignore a failure: if `bind` finds no free port, `connect` can still share a port in use.
     let _ = socket.bind(wildcard_for(to));
     dial(socket, to).await
 }
@@ -98,8 +98,8 @@ async fn dial(socket: TcpSocket, to: SocketAddr) -> io::Result<Box<dyn Stream>> 
     connected(stream, to)
 }
 
-/// `EADDRNOTAVAIL` means that this node has no source address for `to`, or no free port. Any user
-/// can cause the latter, so it becomes `EADDRINUSE`, which counts against no endpoint.
+/// `EADDRNOTAVAIL` means either no source address for `to`, or port exhaustion. Maps port
+/// exhaustion, which any local user can cause, to `EADDRINUSE`, so that the endpoint is not blamed.
 fn dial_error(error: io::Error, to: SocketAddr) -> io::Error {
     if error.kind() == io::ErrorKind::AddrNotAvailable && has_route(to) {
         return io::Error::from_raw_os_error(libc::EADDRINUSE);
@@ -122,7 +122,8 @@ fn connected(stream: TcpStream, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
 #[derive(Debug)]
 pub struct RealListener {
     socket: TcpListener,
-    /// A client has inherited the socket options, so all later clients in the queue have too.
+    /// Set once an accepted socket has inherited the listener's options. All later sockets have
+    /// too.
     are_options_inherited: AtomicBool,
 }
 
@@ -133,7 +134,7 @@ impl RealListener {
         RealListener::bind_with(addr, false)
     }
 
-    /// With `nonlocal`, the machine need not have the address.
+    /// Binds and listens. `nonlocal` allows an address that is not assigned to this machine.
     pub(crate) fn bind_with(addr: SocketAddr, nonlocal: bool) -> io::Result<RealListener> {
         let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
         if nonlocal {
@@ -225,11 +226,11 @@ pub(crate) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
         .map(|RealStream(socket)| socket)
 }
 
-/// Reads a new connection once, and sends `answer` if the bytes begin with `request`. Returns whether
-/// it has. The answer leaves in one packet with the close of the socket.
+/// Reads a new connection once, and sends `answer` if the bytes begin with `request`. Returns
+/// whether the answer was sent. `MSG_MORE` puts the answer and the FIN into one packet.
 ///
-/// Waits only for a connection that is silent, until `grace` after its handshake. The waits for all
-/// connections of a listener's queue therefore overlap.
+/// If no data has arrived, waits until `grace` after the TCP handshake. Time in the accept queue
+/// counts, so the waits for several silent connections do not add up.
 pub(crate) async fn answer_at_once(
     socket: &TcpStream,
     grace: Duration,
@@ -237,10 +238,10 @@ pub(crate) async fn answer_at_once(
     answer: &[u8],
 ) -> bool {
     if let Some(left) = silence(socket).and_then(|age| grace.checked_sub(age)) {
-        // `readable` would not wait, because tokio takes an accepted socket for ready.
+        // Use `peek`, not `readable`: tokio assumes that a newly accepted socket is ready.
         let _ = tokio::time::timeout(left, socket.peek(&mut [0])).await;
     }
-    // This read asks the kernel, whatever events the runtime has seen.
+    // Read from the socket directly, bypassing tokio's cached readiness.
     let (socket, mut bytes) = (SockRef::from(socket), [0; 1_024]);
     let flags = libc::MSG_MORE | libc::MSG_NOSIGNAL;
     (&*socket).read(&mut bytes).is_ok()
@@ -288,7 +289,7 @@ impl AsyncWrite for RealStream {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
 
-    /// Otherwise each TLS record of a flight would be a segment of its own.
+    /// Without vectored writes, each TLS record would be sent in its own TCP segment.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -467,7 +468,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_dial_to_a_free_port_is_refused() {
-        // Another test could take a port that the kernel hands out.
+        // Use port 1 as the closed port, because another test could reuse an ephemeral port.
         let addr = (Ipv4Addr::LOCALHOST, 1).into();
         let error = RealNet
             .connect(addr)

@@ -29,7 +29,7 @@ const AF_INET6: u8 = 10;
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 const MAX_DUMP_ATTEMPTS: usize = 10;
 
-/// A list of attributes, each with a number that says what it means.
+/// Encoded netlink attributes (type, length, value).
 #[derive(Clone, Default)]
 pub(crate) struct Attributes(pub(crate) Vec<u8>);
 
@@ -43,7 +43,7 @@ impl Attributes {
         self
     }
 
-    /// In network byte order, as nftables expects.
+    /// Appends a `u32` attribute in network byte order, as nftables expects.
     pub(crate) fn number(self, kind: u16, value: u32) -> Attributes {
         self.bytes(kind, &value.to_be_bytes())
     }
@@ -147,7 +147,8 @@ pub(crate) fn exchange_at_most(
 
 fn exchange_once(protocol: i32, messages: &[u8], limit: usize) -> io::Result<Vec<Vec<u8>>> {
     let mut socket = connect_to_kernel(protocol)?;
-    // The rules for a name with many addresses exceed the default. Linux allows twice as much.
+    // The nftables rules for a name with many addresses can exceed the default send buffer. Linux
+    // allows twice the default.
     if messages.len() > RECEIVE_BUFFER_BYTES {
         socket.set_send_buffer_size(messages.len())?;
     }
@@ -165,8 +166,8 @@ fn exchange_once(protocol: i32, messages: &[u8], limit: usize) -> io::Result<Vec
     Ok(answers)
 }
 
-/// Without the connection, any process with `CAP_NET_ADMIN` in this network namespace could send answers.
-/// In a pod's namespace, that may be the pod.
+/// Opens a netlink socket that receives only from the kernel. On an unconnected socket, any process
+/// with `CAP_NET_ADMIN` in the network namespace, such as a pod, could forge replies.
 fn connect_to_kernel(protocol: i32) -> io::Result<Socket> {
     let kind = Type::DGRAM.nonblocking();
     let socket = Socket::new(libc::AF_NETLINK.into(), kind, Some(protocol.into()))?;
@@ -234,7 +235,7 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Whether a link or a name leads to another network namespace, as `ip netns list-id` would show.
+/// Whether this network namespace has an ID for another one, as `ip netns list-id` would show.
 pub(crate) fn has_peer_namespaces() -> io::Result<bool> {
     let request = message(libc::RTM_GETNSID, NLM_F_DUMP, &[0; 4], &attributes());
     Ok(!exchange_at_most(libc::NETLINK_ROUTE, &request, 1)?.is_empty())

@@ -1,4 +1,4 @@
-//! The place of a file: an open directory, and a name in it.
+//! File access that is safe from symlink races, through an open directory and a file name.
 //!
 //! Another user can change what a path means between two calls. So a path is followed once, one
 //! component at a time, and everything after that uses descriptors. All calls block.
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{self, AtFlags, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
-/// The kernel's limit.
+/// Maximum number of symbolic links in one path, as in the kernel.
 const MAX_LINKS: usize = 40;
 /// The kernel's limit for the value of an extended attribute.
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
@@ -26,8 +26,8 @@ const ACCESS_ATTRIBUTES: [&str; 4] = [
     "system.posix_acl_access",
 ];
 
-/// The name was no symbolic link when the path was followed, and no method follows a link that
-/// appears later. The file need not exist.
+/// A resolved path: an open directory and a file name, which need not exist. The name was not a
+/// symbolic link when it was resolved, and no method follows a link that appears later.
 pub(crate) struct Place {
     directory: File,
     name: PathBuf,
@@ -124,13 +124,13 @@ impl Place {
     /// Opens and reads a regular file.
     pub(crate) fn read(&self, max_bytes: usize) -> io::Result<(File, Vec<u8>)> {
         self.check_is_regular()?;
-        // Without O_NONBLOCK, a FIFO that takes the place now would block.
+        // Without O_NONBLOCK, `open` would block if a FIFO had replaced the file since the check.
         let file = self.open(OFlags::NONBLOCK)?;
         let bytes = read(&file, max_bytes)?;
         Ok((file, bytes))
     }
 
-    /// Root could otherwise open or replace special files such as `/dev/null`.
+    /// Rejects special files such as `/dev/null`, so that root never opens or replaces them.
     fn check_is_regular(&self) -> io::Result<()> {
         match self.open(OFlags::PATH) {
             Ok(found) if !found.metadata()?.is_file() => Err(not_regular()),
@@ -138,10 +138,10 @@ impl Place {
         }
     }
 
-    /// Creates a file that must not exist: with mode 0600, or with the access of `template`.
+    /// Creates a new file, with mode 0600 or with the owner and permissions of `template`.
     pub(crate) fn create(&self, bytes: &[u8], template: Option<&File>) -> io::Result<File> {
         let mut file = self.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-        // The access comes first, so that no other user can read the content in between.
+        // Set the permissions before writing, so that the content is never exposed to other users.
         let written = template
             .map_or(Ok(()), |template| copy_access(&file, template))
             .and_then(|()| file.write_all(bytes))

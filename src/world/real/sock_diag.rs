@@ -29,7 +29,7 @@ const LIVE_STATES: u32 = 0b1011_0011_1110;
 /// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
 type SocketId = [u8; 48];
 
-/// An IPv4 connection has IPv4 addresses here, also on an IPv6 socket.
+/// A TCP socket as the kernel reports it. IPv4-mapped addresses are converted to IPv4.
 pub(crate) struct Socket {
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
@@ -90,7 +90,8 @@ impl Socket {
         self.inode != 0 && matches!(self.state, TCP_ESTABLISHED | TCP_FIN_WAIT1 | TCP_FIN_WAIT2)
     }
 
-    /// Asks the kernel again. The cookie in the ID tells this socket from a successor with its addresses.
+    /// Asks the kernel whether this socket is still open. The socket cookie distinguishes it from a
+    /// newer socket with the same addresses.
     pub(crate) fn is_still_open(&self) -> bool {
         let answers = request(SOCK_DIAG_BY_FAMILY, self.family, &self.id).unwrap_or_default();
         answers
@@ -160,8 +161,8 @@ fn request(kind: u16, family: u8, id: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     netlink::exchange(libc::NETLINK_SOCK_DIAG, &message)
 }
 
-/// The kernel accepts a socket if this program jumps exactly to its end. It is built from its last
-/// operation, which rejects the socket by a jump beyond the end.
+/// Builds the `inet_diag` bytecode that matches these addresses. A jump exactly to the end accepts
+/// a socket, and a jump beyond it rejects. The program is built backwards from the final reject.
 fn filter(local: &[SocketAddr], remote: &[SocketAddr]) -> Vec<u8> {
     let mut program = operation(INET_DIAG_BC_JMP, &[], 4);
     for (code, addresses) in [(INET_DIAG_BC_S_COND, local), (INET_DIAG_BC_D_COND, remote)] {

@@ -26,7 +26,7 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// Any process can take this name.
+    /// Checks only the process name, which any process can spoof.
     pub(crate) fn is_prismesh(&self) -> bool {
         self.name == "prismesh"
     }
@@ -38,8 +38,8 @@ impl fmt::Display for Holder {
     }
 }
 
-/// The processes whose sockets have an address, for listening or for an outgoing connection;
-/// [`None`] if no socket has it. Only root sees the processes of other users.
+/// The processes with a listening or connected socket bound to `addr`; [`None`] if there is no such
+/// socket. Only root sees the processes of other users.
 pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
     let found = sockets_at(protocol, addr);
     (!found.is_empty()).then(|| holders(&found))
@@ -66,11 +66,11 @@ pub(crate) fn is_client_of(pid: i32, is_server: impl Fn(SocketAddr) -> bool) -> 
     Process::new(pid).is_ok_and(|process| holder(&process, &found).is_some())
 }
 
-/// The user who has accepted the other end of this TCP connection; [`None`] while no process of
-/// this machine has. The kernel gives a socket to the user who accepts it, whoever has bound the port.
+/// The UID of the local process that accepted this TCP connection; [`None`] if none has yet. An
+/// accepted socket belongs to the user that called `accept`, not the one that bound the port.
 pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
-    // Any user can make the table in /proc so long that the peer stops waiting, so the table is only
-    // for kernels without sock_diag.
+    // Use /proc only if sock_diag fails: any user can open so many sockets that the peer times out
+    // while the table in /proc is read.
     ask_for_peer_user(own, peer).unwrap_or_else(|_| peer_user_in_table(own, peer))
 }
 

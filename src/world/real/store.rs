@@ -57,8 +57,8 @@ impl Store for Files {
 }
 
 impl Files {
-    /// Reads a file that is no symbolic link. The access is that of the file that was read, even if
-    /// another user replaces the file meanwhile.
+    /// Reads a file that is not a symbolic link. The returned owner and mode belong to the file
+    /// that was read, even if another user replaces the file meanwhile.
     pub(crate) async fn read_with_access(
         &self,
         path: &Path,

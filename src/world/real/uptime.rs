@@ -1,4 +1,4 @@
-//! A clock that processes share, and that nobody can set.
+//! System uptime: a monotonic clock that is comparable across processes.
 
 use std::time::Duration;
 

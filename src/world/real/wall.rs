@@ -1,4 +1,4 @@
-//! The time of day, and the ticks of this process.
+//! The wall clock, and the shared tick that aligns this process's periodic timers.
 
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};

@@ -24,7 +24,7 @@ use crate::sim::report::{Report, page};
 /// Each line has a plan's name or `*`, the number of a promise that it breaks, and a remark.
 const KNOWN_FAILURES: &str = include_str!("../../../known-failures.txt");
 
-/// What a child tells its parent.
+/// The result of one job, which the child process sends to its parent.
 #[derive(Serialize, Deserialize)]
 struct Outcome {
     figures: Figures,
@@ -87,7 +87,7 @@ impl Runner {
         Ok((report, timelines))
     }
 
-    /// The list does not excuse the promise that a mutator is meant to break.
+    /// The promises that this plan is known to break, except the one that the mutator targets.
     fn known_failures(&self, name: &str) -> Vec<usize> {
         let mut promises = Vec::new();
         for line in KNOWN_FAILURES.lines() {
@@ -136,7 +136,7 @@ impl Runner {
 /// The child's part: reads a job from standard input, and writes its outcome to standard output.
 pub(super) fn run_job() -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-    // A panic that ends only one task of an agent would hide the bug.
+    // Make any panic fatal. Otherwise it would end only one task, and the bug could go unnoticed.
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print_panic(panic);

@@ -1,6 +1,7 @@
 //! The command line of the simulator.
 //!
-//! Exit codes: 0 no promise was broken but for known failures, 1 one was, 2 wrong usage or a run that did not end.
+//! Exit codes: 0 if all promises held, apart from known failures; 1 if a promise was broken; 2 for
+//! a usage error or a run that did not finish.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

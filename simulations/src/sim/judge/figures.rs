@@ -14,7 +14,7 @@ pub(crate) struct Figures {
     /// New connections with one request each, and those whose request failed in spite of a retry.
     pub(crate) connections: usize,
     pub(crate) failed: usize,
-    /// Of leaders and of kubelets.
+    /// The number of leases that leaders and kubelets have lost.
     pub(crate) lost_leases: usize,
     pub(crate) cut_watches: usize,
     /// The longest time without an event on a watch.
@@ -84,7 +84,8 @@ impl Record<'_> {
             .collect()
     }
 
-    /// The intervals between these times and the end of the run, unless the node lost power in one.
+    /// The gaps between consecutive `times`, up to the end of the run. Skips gaps in which the
+    /// client's node lost power.
     fn gaps(&self, client: &Client, times: &[Ms]) -> impl Iterator<Item = (Ms, Ms)> {
         let ends = times.iter().copied().skip(1).chain([self.plan.lasts]);
         let gaps = times.iter().copied().zip(ends);

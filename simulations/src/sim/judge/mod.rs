@@ -40,7 +40,7 @@ pub(crate) struct PromiseResult {
 }
 
 impl Verdict {
-    /// Checks all promises but the fourth.
+    /// Checks all promises except number 4, which needs a run without prismesh for comparison.
     pub(crate) fn of(record: &Record<'_>) -> Verdict {
         let mut verdict = Verdict::default();
         for connection in &record.log.connections {
@@ -54,13 +54,15 @@ impl Verdict {
         verdict
     }
 
-    /// Checks promise 4 with the sums of several runs.
+    /// Checks promise 4: clients fare no worse with prismesh than without, summed over several
+    /// runs.
     pub(crate) fn compare(&mut self, with: &Figures, without: &Figures) {
         for (harm, with, without) in [
             ("failed connections", with.failed, without.failed),
             ("lost leases", with.lost_leases, without.lost_leases),
         ] {
-            // Two counts with the same cause seldom differ by more than two standard deviations.
+            // Tolerate random noise: two standard deviations of the difference of two Poisson
+            // counts.
             let noise = 2.0 * ((with + without) as f64).sqrt();
             self.check(4, with as f64 <= without as f64 + noise, || {
                 format!("{with} {harm}, and {without} without prismesh")

@@ -1,4 +1,4 @@
-//! When each promise applies, and what keeps it.
+//! The checks of the promises: when each one applies, and what counts as a violation.
 
 use super::Verdict;
 use super::record::{Condition, Record, has_agent};
@@ -7,20 +7,22 @@ use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, Server, State,
 
 /// Promise 2: a leader's connection to a failed apiserver ends within this time.
 const FAILOVER_TIME: Ms = 8_000;
-/// Promise 2: clients of a starved apiserver need another that has been healthy for this long. No
-/// promise depends on anything older.
+/// The longest time that a check looks back. Promise 2 requires failover from a starved apiserver
+/// only if another apiserver has been healthy for this long.
 const MEMORY: Ms = 30_000;
-/// Promise 2: another apiserver is almost faultless if its faults add up to no more than this.
+/// Promise 2: a failover target still counts as healthy if its faults total at most this many ms.
 const BLIP: Ms = 500;
-/// Promise 3: a fault that is no longer than this cuts nothing.
+/// Promise 3: a fault that lasts at most this long must not cause a connection reset.
 const SHORT_FAULT: Ms = 3_000;
 /// Promise 6: an apiserver is far if its round trip exceeds twice the lowest by this many ms.
 const FAR_MARGIN: u32 = 10;
-/// Promise 8, for each minute: four pings a second, and a few handshakes. Each probe has its own.
+/// Promise 8: the limits for one agent's health checks of one apiserver. Each probe needs a
+/// handshake.
 const MAX_PINGS_PER_MINUTE: usize = 240;
 const MAX_HANDSHAKES_PER_MINUTE: usize = 10;
 
-/// Promises 1 and 7. The connection counts for 7 if the node needed what it has learnt.
+/// Checks that a new connection succeeds if an apiserver is usable. This counts as promise 7 if the
+/// node depended on apiservers that it had discovered earlier, and as promise 1 otherwise.
 pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (node, opened) = (record.client(connection).node, connection.opened);
     let (until, has_answer) = match (connection.answer, connection.ended) {
@@ -36,7 +38,8 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
         (None, Some((at, _))) => (at, false),
     };
     let mut usable = record.healthy(node, opened, until);
-    // Promise 5 forbids a stranger's address until the agent has verified it again, which takes time.
+    // Exclude addresses that a server outside the cluster held recently. Promise 5 forbids using
+    // them until the agent has verified them again.
     usable.retain(|apiserver| {
         let is_genuine = |state: &State| !state.server(*apiserver).mode.is_stranger();
         (record.history).throughout(opened.saturating_sub(MEMORY), opened, is_genuine)
@@ -56,7 +59,7 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
     });
 }
 
-/// Promise 2.
+/// Checks promise 2: a leader fails over from a failed apiserver in time.
 pub(super) fn leader_moves(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (client, history) = (record.client(connection), &record.history);
     let is_covered = connection.is_proxied || client.kind == ClientKind::Pod;
@@ -115,7 +118,8 @@ pub(super) fn leader_moves(record: &Record<'_>, connection: &Connection, verdict
             ))
         });
 
-        // The leader may move to an apiserver that has only just failed too.
+        // Require the lease to survive only if the other apiservers were stable. Otherwise the
+        // leader may fail over to one that has only just failed too.
         let from = began.saturating_sub(FAILOVER_TIME);
         let is_only_fault = others.all(|other| {
             stays(
@@ -127,7 +131,7 @@ pub(super) fn leader_moves(record: &Record<'_>, connection: &Connection, verdict
         });
         let next = client.renewals.partition_point(|at| *at <= began);
         let renewed = client.renewals[next - 1];
-        // A leader that was late already has used up some of its time.
+        // Skip leaders whose lease had too little time left for a failover when the fault began.
         if is_only_fault && began - renewed <= lease - FAILOVER_TIME {
             let is_kept = client
                 .renewals
@@ -143,12 +147,12 @@ pub(super) fn leader_moves(record: &Record<'_>, connection: &Connection, verdict
 pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (client, history) = (record.client(connection), &record.history);
     let is_covered = connection.is_proxied || client.kind == ClientKind::Pod;
-    // Connections leave the load balancer on purpose.
+    // Skip connections through the load balancer, which the agent resets on purpose.
     let Some(answer) = connection.answer.filter(|answer| !answer.is_relayed) else {
         return;
     };
     let (node, apiserver, ended) = (client.node, answer.apiserver, record.end_of(connection));
-    // The reset of a process that has ended may be under way, or the machine may have rebooted.
+    // A reset is expected if the apiserver process was replaced or the agent has stopped.
     let process = history.at(connection.opened).server(apiserver).incarnation;
     let goes_on = |state: &State| {
         state.server(apiserver).incarnation == process
@@ -181,15 +185,14 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     }
 }
 
-/// Promise 5.
+/// Checks promise 5: no bytes are lost, corrupted or sent to a server outside the cluster.
 pub(super) fn keeps_bytes(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (client, history) = (record.client(connection), &record.history);
     let (node, opened, ended) = (client.node, connection.opened, record.end_of(connection));
     if !connection.is_proxied {
         return;
     }
-    // An agent needs time to learn that a stranger has taken over an address, or that its
-    // configuration names a stranger.
+    // An agent needs time to detect that an address belongs to a server outside the cluster.
     let is_old_stranger = |server: &&MachineId| {
         let is_stranger = |state: &State| state.server(**server).mode.is_stranger();
         history.throughout(opened.saturating_sub(MEMORY), ended, is_stranger)
@@ -207,7 +210,7 @@ pub(super) fn keeps_bytes(record: &Record<'_>, connection: &Connection, verdict:
         )
     });
 
-    // A download is complete only if nothing happens to it.
+    // A download must be complete only if the agent ran and the apiserver was healthy throughout.
     let Some(answer) = connection.answer.filter(|answer| !answer.is_relayed) else {
         return;
     };
@@ -229,7 +232,7 @@ pub(super) fn keeps_bytes(record: &Record<'_>, connection: &Connection, verdict:
     }
 }
 
-/// Promise 6.
+/// Checks promise 6: new connections go to a nearby apiserver.
 pub(super) fn goes_near(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let node = record.client(connection).node;
     let (Some(answer), Some(since)) = (connection.answer, connection.opened.checked_sub(MEMORY))
@@ -262,8 +265,8 @@ pub(super) fn goes_near(record: &Record<'_>, connection: &Connection, verdict: &
     });
 }
 
-/// Promise 8, for each agent process. A node watches its own apiserver on behalf of all nodes, which costs the same in a
-/// cluster of any size.
+/// Checks promise 8: each agent process limits its rate of health checks. Checks of the node's own
+/// apiserver are exempt, because their cost does not grow with the cluster.
 pub(super) fn cost_is_flat(record: &Record<'_>, verdict: &mut Verdict) {
     for ((node, apiserver), checks) in &record.log.checks {
         if node == apiserver {

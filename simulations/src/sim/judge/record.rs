@@ -1,4 +1,4 @@
-//! A finished run, and the questions that the promises ask about its world.
+//! A finished run, and the queries that the promise checks make on it.
 
 use std::collections::BTreeSet;
 
@@ -28,11 +28,11 @@ pub(crate) struct Record<'a> {
     seeds: BTreeSet<MachineId>,
 }
 
-/// What an apiserver is for one node.
+/// The true condition of an apiserver from one node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Condition {
     Healthy,
-    /// It serves its clients well, but is not ready or takes no new ones.
+    /// The apiserver serves existing clients, but is not ready or accepts no new connections.
     Leaving,
     /// It has crashed, hangs or cannot be reached.
     Dead,
@@ -99,7 +99,7 @@ impl Record<'_> {
         &self.log.clients[connection.client]
     }
 
-    /// When a connection ended, or else the run.
+    /// When the connection ended, or the end of the run if it stayed open.
     pub(super) fn end_of(&self, connection: &Connection) -> Ms {
         connection.ended.map_or(self.plan.lasts, |(at, _)| at)
     }
@@ -109,7 +109,8 @@ impl Record<'_> {
             .throughout(from, to, |state| has_agent(state, node))
     }
 
-    /// The apiservers that a node can know at `from`, and that are healthy for it until `to`.
+    /// The apiservers that the node could have discovered by `from`, and that stay healthy for it
+    /// until `to`.
     pub(super) fn healthy(&self, node: MachineId, from: Ms, to: Ms) -> Vec<MachineId> {
         let is_healthy = |apiserver: &MachineId| {
             let holds =
@@ -135,7 +136,8 @@ impl Record<'_> {
         })
     }
 
-    /// Whether a node could find this apiserver at that time without its memory and other nodes.
+    /// Whether the node can find this apiserver without saved state or third nodes: the apiserver
+    /// is local, listed in the Service, or a reachable seed peer.
     pub(super) fn is_told(&self, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
         let is_live_seed =
             self.seeds.contains(&apiserver) && gossips(self.history.at(at), node, apiserver);

@@ -9,7 +9,7 @@ pub(crate) struct Log {
     pub(crate) connections: Vec<Connection>,
     pub(crate) clients: Vec<Client>,
     pub(crate) requests: Vec<Request>,
-    /// By node and apiserver: what the node's agent has asked on its own behalf.
+    /// The health checks that each agent has sent, keyed by node and apiserver.
     pub(crate) checks: BTreeMap<(MachineId, MachineId), Checks>,
     /// When an agent process has started on a node, in order.
     pub(crate) agent_starts: BTreeMap<MachineId, Vec<Ms>>,
@@ -34,7 +34,7 @@ pub(crate) enum ClientKind {
     Kubelet,
     /// Keeps a watch and a leader's lease on one connection.
     Leader,
-    /// A leader in a pod, whose connections never pass the agent.
+    /// A leader in a pod, whose connections bypass the agent's proxy.
     Pod,
     /// Keeps a stream without HTTP/2, as `kubectl exec` does.
     Exec,

@@ -69,7 +69,7 @@ pub(crate) struct Server {
     pub(crate) machine: MachineId,
     pub(crate) is_balancer: bool,
     pub(crate) mode: Mode,
-    /// Increases with each process at this address.
+    /// Incremented each time the server process at this address is replaced.
     pub(crate) incarnation: u64,
 }
 
@@ -93,8 +93,8 @@ pub(crate) enum Mode {
     Starved,
     /// Each answer takes this many ms longer.
     Slow(u32),
-    /// Can bear this percentage of the load that it has when the mode begins. Beyond that its answers
-    /// take longer, up to 10 s.
+    /// The server's capacity is this percentage of its load when the mode begins. Above capacity,
+    /// answers take up to 10 s longer.
     Capacity(u32),
     /// etcd does not answer. `/readyz` fails after a while, requests that need etcd wait until it
     /// recovers, and watches stay open without events.
@@ -125,7 +125,8 @@ impl Server {
         }
     }
 
-    /// Changes the mode. A crash, a start after a shutdown, and another server end the process.
+    /// Changes the mode. The server process ends on a crash, on a restart after a shutdown, and
+    /// when another server takes over the address.
     pub(crate) fn set_mode(&mut self, mode: Mode) {
         let has_ended = mode == Mode::Refusing || self.mode == Mode::Closed;
         if mode != self.mode && (has_ended || mode.is_stranger() || self.mode.is_stranger()) {
@@ -145,7 +146,7 @@ pub(crate) enum Traffic {
 /// An impairment of packets from some machines to others.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Rule {
-    /// The step that added the rule and removes it again.
+    /// The index of the plan step that owns this rule.
     pub(crate) id: usize,
     pub(crate) from: Arc<BTreeSet<MachineId>>,
     pub(crate) to: Arc<BTreeSet<MachineId>>,

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use super::state::MachineId;
 
-/// More bytes than a client that does not read can receive, in an order that shows a gap.
+/// A response larger than the receive window. It consists of a counter, so that lost bytes show.
 pub(crate) static LARGE_ANSWER: LazyLock<Vec<u8>> =
     LazyLock::new(|| (0..100_000_u32).flat_map(u32::to_be_bytes).collect());
 
@@ -58,7 +58,7 @@ pub(crate) enum Sender {
     Agent(MachineId),
 }
 
-/// A ClientHello, whose random names its sender.
+/// Builds a ClientHello that encodes `sender` in its `random` field.
 pub(crate) fn client_hello(sender: Sender, offers_http2: bool) -> Vec<u8> {
     let offer = if offers_http2 { OFFER_OF_HTTP2 } else { &[] };
     let mut body = vec![3, 3];
@@ -122,7 +122,7 @@ pub(crate) fn shown(content: &[u8]) -> Option<ServerIdentity> {
     })
 }
 
-/// In place of a status: 500, with a body that names a failed check of etcd.
+/// A pseudo status code. It stands for HTTP 500 with a failed etcd check in the body.
 pub(crate) const ETCD_FAILED: u16 = 599;
 
 /// A request or response on an HTTP/2 stream.

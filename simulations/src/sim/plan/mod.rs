@@ -14,7 +14,7 @@ use crate::sim::model::state::{MachineId, Mode, Ms, Traffic};
 pub(crate) mod random;
 pub(crate) mod shrink;
 
-/// Limits beyond which a file has a typing error: no simulation would end.
+/// Sanity limits. A larger value is probably a typo, and the simulation would never finish.
 const MAX_NODES: usize = 16_384;
 const MAX_DURATION: Ms = 7 * 24 * 3_600_000;
 /// All agents of up to 5,000 nodes have started by then.
@@ -44,11 +44,12 @@ pub(crate) struct Cluster {
     pub(crate) balancer: Option<u8>,
     /// The seed peers of all nodes. By default, these are the control-plane nodes.
     pub(crate) seeds: Option<Names>,
-    /// Whether agents also have the list of the Service `kubernetes`, as after `prismesh enable`.
+    /// Whether agents also know the endpoints of the Service `kubernetes`, as after `prismesh
+    /// enable`.
     pub(crate) listed: bool,
     /// Controllers that hold a lease, spread over the nodes.
     pub(crate) leaders: usize,
-    /// Such controllers in pods, one on each of the first workers. This implies `listed`.
+    /// Lease-holding controllers in pods, one on each of the first workers. This implies `listed`.
     pub(crate) pods: usize,
     /// Streams without HTTP/2, as of `kubectl exec`, spread over the nodes.
     pub(crate) execs: usize,
@@ -80,7 +81,7 @@ impl Default for Cluster {
     }
 }
 
-/// Equal nodes. They are named `cp-1`, `worker-1` or `NAME-1`, and so on.
+/// A group of identical nodes. They are named `cp-1`, `worker-1` or `NAME-1`, and so on.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "kebab-case")]
 pub(crate) struct NodeGroup {
@@ -103,7 +104,7 @@ impl Default for NodeGroup {
     }
 }
 
-/// One node. Its index in [`Cluster::expand`] is its machine's.
+/// One node. Its index in [`Cluster::expand`] is its `MachineId`.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) name: String,
@@ -117,7 +118,7 @@ pub(crate) struct Node {
 pub(crate) struct Step {
     #[serde(with = "span")]
     pub(crate) at: Ms,
-    /// [`None`]: until the end.
+    /// How long the fault lasts; [`None`] means until the end of the run.
     #[serde(
         skip_serializing_if = "Option::is_none",
         serialize_with = "span::maybe::serialize"
@@ -127,7 +128,7 @@ pub(crate) struct Step {
     pub(crate) fault: Fault,
 }
 
-/// A flattened [`Fault`] would accept a misspelt `lasts`.
+/// The file format of a step. With a flattened [`Fault`], serde would accept a misspelt `lasts`.
 #[derive(Deserialize)]
 struct StepInFile {
     at: Span,
@@ -229,7 +230,7 @@ impl Fault {
     }
 }
 
-/// As in a file.
+/// Formats the fault in the syntax of a scenario file.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let json = serde_json::to_string(self).map_err(|_| fmt::Error)?;
@@ -424,7 +425,7 @@ impl Plan {
         Ok(())
     }
 
-    /// A process has one state, so the end of one step would also end the other.
+    /// Rejects overlapping faults of the same process, because ending one would also end the other.
     fn check_overlap(&self, one: &Step, other: &Step) -> Result<()> {
         let end = |step: &Step| step.at.saturating_add(step.lasts.unwrap_or(Ms::MAX));
         let (server, agent) = (Fault::sets_server, Fault::sets_agent);

@@ -31,7 +31,7 @@ pub(crate) fn plan(number: u64) -> Plan {
         pods: if rng.random_bool(0.3) { 3 } else { 0 },
         execs: 3,
         downloads: 1,
-        // New connections can tell an agent about a fault, so some clusters have few.
+        // Client connections help an agent to detect faults, so also test with rare requests.
         request_every: *[1_000, 30_000].choose(rng).expect("a choice"),
         ..Cluster::default()
     };
@@ -102,7 +102,7 @@ fn step(rng: &mut StdRng) -> Step {
             ms: rng.random_range(5..100),
         },
     ];
-    // Short faults must cut nothing, and long ones need a failover.
+    // Mix short faults, which must not reset connections, with long ones, which need a failover.
     let durations = if rng.random_bool(0.3) {
         100..3_000
     } else {

@@ -2,7 +2,7 @@
 
 use super::Plan;
 
-/// The valid plans that are one step simpler, the boldest first.
+/// The valid plans that are one step simpler, with the largest reduction first.
 pub(crate) fn candidates(plan: &Plan) -> Vec<Plan> {
     let mut all = Vec::new();
     let mut add = |change: &dyn Fn(&mut Plan)| {

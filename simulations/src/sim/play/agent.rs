@@ -21,7 +21,7 @@ use crate::sim::model::world::host::Host;
 
 const CONFIG: &str = "/etc/prismesh/config.yaml";
 const MAX_CONNECTIONS: usize = 20_000;
-/// How long no process serves the connections that an agent hands over.
+/// How long connections stall during a handover from the old agent process to the new one.
 const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]

@@ -25,14 +25,14 @@ use crate::sim::plan::{Cluster, Node};
 
 const GOSSIP_PORT: u16 = 7447;
 const JITTER: f64 = 0.1;
-/// Nodes start at one of so many moments. Each moment adds a state to the history.
+/// The number of distinct node start times. It is small, because each adds a state to the history.
 const START_MOMENTS: Ms = 50;
 
 pub(super) struct LiveCluster {
     pub(super) sim: Sim,
-    /// For each node. Empty in a run without prismesh.
+    /// The command channel of each node's agent. Empty in a run without prismesh.
     agents: Vec<mpsc::UnboundedSender<Command>>,
-    /// A service ends only with an error.
+    /// The tasks that supervise the agents. A task finishes only on an error.
     pub(super) services: JoinSet<Result<()>>,
 }
 
@@ -94,7 +94,8 @@ impl LiveCluster {
         let gossip_address = |seed| SocketAddr::new(address(seed), GOSSIP_PORT);
         let mut shared = json!({
             "cluster": "simulated",
-            // Agents get their keys with their sockets, and the model decides about certificates.
+            // Both stay empty: the simulator passes the keys in directly, and models certificate
+            // checks.
             "keyring-data": "",
             "ca-data": "",
             "listen": [PROXY],
@@ -140,7 +141,7 @@ impl LiveCluster {
             .iter()
             .filter_map(|machine| self.agents.get(*machine))
         {
-            // The run reports a service that has ended.
+            // Sending fails only if the agent's supervisor has ended, which is reported elsewhere.
             let _ = agent.send(command);
         }
     }
@@ -187,7 +188,7 @@ fn clients(cluster: &Cluster, nodes: &[Node]) -> Vec<Vec<ClientKind>> {
         (ClientKind::Exec, cluster.execs),
         (ClientKind::Download, cluster.downloads),
     ] {
-        // From the last node on, so that a few clients are on workers.
+        // Assign clients from the last node backwards, so that workers get them first.
         for machine in (0..nodes.len()).rev().cycle().take(count) {
             clients[machine].push(kind);
         }

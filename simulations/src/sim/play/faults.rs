@@ -89,7 +89,7 @@ fn set_mode(sim: &Sim, machines: &BTreeSet<MachineId>, mode: Mode) {
     });
 }
 
-/// Ends early if the step ends, which starts the apiserver again.
+/// Shuts an apiserver down gracefully. Stops early if the fault ends and the apiserver restarts.
 async fn shut_down(sim: Sim, machine: MachineId, delay: Ms) {
     for (pause, mode, verb, next) in [
         (

@@ -40,7 +40,7 @@ pub(crate) fn run(job: &Job) -> Result<(History, Log)> {
     );
     lab::seed::assert_controls_randomness();
     let job = job.clone();
-    // A new thread has drawn no random numbers yet.
+    // Use a new thread, so that thread-local random number generators start in a fresh state.
     let thread = std::thread::Builder::new()
         .stack_size(16 << 20)
         .spawn(move || {
@@ -85,7 +85,7 @@ async fn play(job: &Job) -> Result<(History, Log)> {
         (core.history.clone(), core.log.clone())
     };
 
-    // A request that is under way may be slow, or may be about to fail. Only its end can tell.
+    // Keep running until pending requests finish, to tell slow requests from failed ones.
     for second in 1..=MAX_OVERTIME_SECONDS {
         if log.requests.iter().all(|request| request.end.is_some()) {
             break;

@@ -6,7 +6,7 @@ use crate::sim::judge::{Figures, PROMISES, Verdict};
 
 pub(crate) mod page;
 
-/// The sum of the runs of one plan.
+/// The combined results of all runs of one plan.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     pub(crate) with: Figures,
@@ -70,7 +70,7 @@ impl fmt::Display for Report {
 }
 
 impl Report {
-    /// Names the harm that no broken promise explains.
+    /// Writes notes on client-visible failures that no broken promise accounts for.
     fn write_notes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_broken = |number| self.verdict.broken().any(|(promise, _)| promise == number);
         let (with, without) = (&self.with, &self.without);

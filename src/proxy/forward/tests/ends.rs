@@ -1,4 +1,4 @@
-//! One end leaves while the other end is still owed bytes.
+//! Tests in which one peer disconnects before the other has received all bytes.
 
 use tokio::time::{Instant, sleep, timeout};
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::proxy::forward::ending::GONE_CLIENT_TIMEOUT;
 use crate::world::real::ack_state;
 
-/// More than a receiver's own socket takes while it is not read, and less than the proxy's sockets.
+/// Too many bytes for the receiver's socket buffer, but few enough for the proxy's socket buffers.
 const OWED_BYTES: usize = 400_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ async fn until_acknowledged(stream: &TcpStream) {
     }
 }
 
-/// Lets time pass for the proxy, but not for the kernel.
+/// Advances tokio's clock without waiting in real time.
 pub(super) async fn pause_for(duration: Duration) {
     tokio::time::pause();
     sleep(duration).await;
@@ -42,7 +42,7 @@ pub(super) async fn pause_for(duration: Duration) {
 async fn read_slowly(stream: &mut TcpStream, pings: bool) -> (Vec<u8>, Departure) {
     let (mut got, mut end) = (Vec::new(), Departure::Closes);
     loop {
-        // Whichever call comes first receives a reset.
+        // The kernel reports a reset only once, to either the write or the read.
         if pings
             && let Err(error) = stream.write_all(b"ping").await
             && error.kind() == io::ErrorKind::ConnectionReset
@@ -115,7 +115,8 @@ async fn after_last_answer(
     (client, stats, result)
 }
 
-/// The kernel alone would keep the bytes of a closed socket only for some minutes.
+/// The proxy must keep the socket open: the kernel discards a closed socket's unsent bytes after a
+/// few minutes.
 #[tokio::test]
 async fn a_connection_stays_while_its_client_pauses_after_the_end() {
     for departure in [Departure::Closes, Departure::Resets] {

@@ -33,7 +33,7 @@ fn pool(limit: u64) -> &'static PipePool {
     pool
 }
 
-/// A pool with which everything is copied, and one with a pipe for each direction.
+/// Two pools: an empty one that forces copying, and one that lets both directions use `splice`.
 fn both_paths() -> [&'static PipePool; 2] {
     [pool(0), pool(2)]
 }
@@ -208,8 +208,8 @@ async fn an_answer_before_a_close_arrives_even_if_the_request_was_not_read() {
     }
 }
 
-/// A stream that uses up the task's budget. It has a number of chunks to read, and counts what is
-/// written or fails to write.
+/// A stream that consumes tokio's cooperative scheduling budget. Reads return `chunks` chunks.
+/// Writes are either counted or fail.
 struct BudgetedStream {
     chunks: usize,
     ends: bool,
@@ -305,7 +305,7 @@ async fn a_client_that_does_not_read_delays_only_its_own_bytes() {
             upstream.read_to_end(&mut got).await.expect("read");
             got
         });
-        // Until the sockets are full.
+        // Wait until the socket buffers are full and forwarding stalls.
         let mut before = u64::MAX;
         while stats.to_client() != before {
             before = stats.to_client();

@@ -16,9 +16,10 @@ use crate::world::real::ack_state;
 struct Remote {
     /// The size of each write, and whether a stall precedes it.
     writes: Vec<(usize, bool)>,
-    /// The same for the first reads.
+    /// The size of each of the first reads, and whether a stall precedes it.
     reads: Vec<(usize, bool)>,
-    /// Whether it pauses for long after these reads, if the other remote leaves.
+    /// Whether this peer makes a long pause after `reads`, in cases where the other peer
+    /// disconnects.
     pauses: bool,
     has_small_window: bool,
 }
@@ -37,9 +38,9 @@ enum Ending {
     AnswerAfterHalfClose,
     /// The first remote reads nothing, and resets the connection after its last write.
     RemoteResets,
-    /// The same, but the proxy resets it.
+    /// The first remote reads nothing, and the proxy resets the connection.
     ProxyResets,
-    /// The same, but the first remote waits until its bytes are acknowledged.
+    /// The first remote reads nothing, and disconnects once its bytes are acknowledged.
     RemoteLeaves(Departure),
 }
 
@@ -195,7 +196,7 @@ async fn end_early(
         second.read(&mut reader, &mut got, true),
         second.write(&mut writer)
     );
-    // Whichever call comes first receives the reset.
+    // The kernel reports a reset only once, to either the read or the write.
     let was_reset = [read, written].iter().any(|call| {
         call.as_ref()
             .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)

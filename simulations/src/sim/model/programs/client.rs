@@ -97,7 +97,7 @@ impl Client {
         }
     }
 
-    /// The same numbers with and without prismesh.
+    /// This client's random number generator, seeded identically in runs with and without prismesh.
     fn rng(&self) -> StdRng {
         self.host.sim.core().rng(self.id + 1)
     }
@@ -106,7 +106,7 @@ impl Client {
         self.host.sim.core().state.machines[self.host.machine].up
     }
 
-    /// Opens a connection, uses it, and records its course.
+    /// Opens a connection, runs `work` on it, and logs the outcome.
     async fn connect(&self, work: impl AsyncFnOnce(&mut Session) -> Result<(), End>) -> End {
         let (to, index) = {
             let mut core = self.host.sim.core();
@@ -154,7 +154,8 @@ impl Client {
             }
             return *choices.choose(&mut core.chance).expect("an apiserver");
         }
-        // The redirect fails open. Without a load balancer, clients are pointed at the agent.
+        // The redirect fails open: while the agent is off, clients reach the load balancer. In a
+        // cluster without a load balancer, clients always dial the agent.
         let is_redirected = core.state.machines[node].agent != ProcessState::Off
             || core.mutator == Some(Mutator::FailsClosed);
         match core.state.balancer() {
@@ -203,7 +204,7 @@ impl Client {
                     match frame.verb {
                         Verb::NoMore if is_http2 => return Err(End::GoAway),
                         Verb::Event => core.log.clients[self.id].events.push(now),
-                        // A late answer does not count for the next renewal.
+                        // Match the stream ID, to ignore late answers to earlier renewals.
                         Verb::Lease if frame.stream == renewal => {
                             core.log.clients[self.id].renewals.push(now);
                             renew_at = heard + Duration::from_secs(pause);
@@ -248,7 +249,8 @@ fn service_endpoints(core: &Core) -> Vec<SocketAddr> {
     choices.into_iter().map(api_address).collect()
 }
 
-/// Asks for an answer after which the apiserver ends the connection, and pauses before it reads.
+/// Requests a large response, and waits `pause` ms before reading it. The apiserver closes or
+/// resets the connection after sending.
 async fn download(session: &mut Session, pause: Ms, resets: bool) -> Result<(), End> {
     let verb = if resets {
         Verb::AnswerAndReset

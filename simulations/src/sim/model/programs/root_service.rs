@@ -1,5 +1,5 @@
-//! The part of the root service that steers and resets a node's pod. The model leaves out the CNI,
-//! and root's checks of the agent's orders.
+//! Models how the root service redirects and resets a pod's connections. The model omits the CNI,
+//! and the root service's validation of the agent's orders.
 
 use std::time::Duration;
 

@@ -39,7 +39,7 @@ struct ServedConnection {
     read: Vec<u8>,
     /// Bytes that have arrived and that the process has not read.
     unread: usize,
-    /// Known from the ClientHello on.
+    /// The client or agent that opened the connection; [`None`] until its ClientHello arrives.
     sender: Option<Sender>,
     /// The server has sent its handshake.
     has_spoken: bool,
@@ -161,7 +161,8 @@ impl Core {
         Some(self.state.balancer()?.machine).filter(|balancer| *balancer == peer)
     }
 
-    /// The load balancer is an endpoint of its own, whichever apiserver answers for it.
+    /// The log of this node's health checks of an endpoint. Checks through the load balancer count
+    /// for the load balancer, not for the apiserver behind it.
     fn checks(&mut self, node: MachineId, conn: ConnId, server: Server) -> &mut Checks {
         let endpoint = self.relay_of(conn).unwrap_or(server.machine);
         self.log.checks.entry((node, endpoint)).or_default()

@@ -18,7 +18,7 @@ const CHECK_TIMEOUT: Ms = 2_000;
 #[derive(Debug, Default)]
 pub(crate) struct EtcdChecks {
     checks: BTreeMap<SocketAddr, [Check; CHECKS]>,
-    /// Requests that wait for etcd, by a number that their timeout carries.
+    /// Requests that wait for etcd, keyed by the number in their `EtcdTimeout` event.
     waiting: BTreeMap<u64, Readyz>,
     last_number: u64,
 }

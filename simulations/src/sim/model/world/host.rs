@@ -38,7 +38,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// A program other than the agent.
+    /// Creates the host for a program other than the agent, such as a client.
     pub(crate) fn new(sim: &Sim, machine: MachineId) -> Host {
         Host {
             sim: sim.clone(),
@@ -123,7 +123,7 @@ pub(crate) struct SimListener {
 impl SimListener {
     pub(crate) async fn next(&self) -> io::Result<(SimStream, SocketAddr)> {
         poll_fn(|cx| match std::task::ready!(self.host.gate(cx)) {
-            // The caller would only retry.
+            // The process is dead. Block forever, because an error would make the caller retry.
             Err(_) => Poll::Pending,
             Ok(()) => self
                 .host
@@ -191,7 +191,7 @@ pub(crate) struct SimStream {
 }
 
 impl SimStream {
-    /// After a handover the stream belongs to another process than the one that opened it.
+    /// Checks whether the stream's current owner may run. A handover changes the owning process.
     fn gate(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
         let holder = self.host.sim.core().holder(self.conn, self.end);
         self.host.gate_of(holder.or(self.host.run), cx)
@@ -294,7 +294,7 @@ impl DatagramSocket for SimSocket {
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
         Box::pin(poll_fn(move |cx| {
             match std::task::ready!(self.host.gate(cx)) {
-                // The caller would only retry.
+                // The process is dead. Block forever, because an error would make the caller retry.
                 Err(_) => Poll::Pending,
                 Ok(()) => self.host.sim.core().udp_receive(
                     self.host.machine,

@@ -12,14 +12,15 @@ use crate::sim::model::state::Ms;
 const MAX_OVERLOAD_DELAY: Ms = 10_000;
 /// Time for which a handshake adds to the load, in ms.
 const HANDSHAKE_TIME: Ms = 1_000;
-/// The handshakes of a client that reconnects, beside the one that the model makes.
+/// Extra handshakes charged when a client reconnects, because a real client dials once per
+/// informer.
 pub(super) const INFORMER_HANDSHAKES: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Load {
     pub(super) watchers: usize,
     handshakes: VecDeque<Ms>,
-    /// The load when the mode began.
+    /// The baseline load, measured when the capacity limit began.
     usual: usize,
 }
 

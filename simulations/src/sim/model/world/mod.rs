@@ -46,7 +46,7 @@ pub(crate) struct Core {
     /// The virtual time when the world was last locked.
     pub(crate) now: Ms,
     seed: u64,
-    /// Draws loss and delays of packets.
+    /// The random number generator for packet loss and delay.
     pub(crate) chance: StdRng,
     pub(crate) state: Arc<State>,
     pub(crate) history: History,
@@ -68,7 +68,7 @@ pub(crate) struct Pod {
     /// The apiserver of the pod's established connection.
     pub(crate) apiserver: Option<SocketAddr>,
     pub(crate) last_received: Ms,
-    /// Where new connections are steered; empty if they are not.
+    /// The apiservers to which the pod's new connections are redirected; empty without a redirect.
     pub(crate) targets: Vec<SocketAddr>,
     pub(crate) reset: Arc<Notify>,
 }
@@ -187,7 +187,7 @@ impl Sim {
         self.wake_pump();
     }
 
-    /// Wakes the pump, because an event may be due earlier than it knows.
+    /// Wakes the event loop, because a new event may be due before its current sleep ends.
     pub(crate) fn wake_pump(&self) {
         self.0.pump.notify_one();
     }
@@ -219,7 +219,7 @@ fn rng(seed: u64, stream: usize) -> StdRng {
 }
 
 impl Core {
-    /// Stream 0 is that of the network.
+    /// An independent random number generator for each `stream`. The network uses stream 0.
     pub(crate) fn rng(&self, stream: usize) -> StdRng {
         rng(self.seed, stream)
     }

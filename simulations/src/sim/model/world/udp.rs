@@ -13,7 +13,7 @@ use crate::sim::model::state::{MachineId, RunId, Traffic, address};
 
 /// Maximum payload of a datagram over IPv4.
 const MAX_DATAGRAM: usize = 65_507;
-/// First automatic port.
+/// The first ephemeral port.
 const FIRST_FREE_PORT: u16 = 40_000;
 /// Datagrams that a socket buffers: about as many as the kernel's default of 208 KiB holds.
 const BUFFER: usize = 256;

@@ -33,7 +33,7 @@ impl Side {
     }
 }
 
-/// On loopback.
+/// Runs a contract test on real loopback sockets.
 pub(crate) fn real(contract: impl AsyncFnOnce(Fixture)) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -56,7 +56,7 @@ pub(crate) fn real(contract: impl AsyncFnOnce(Fixture)) {
     });
 }
 
-/// In the model, on two machines or on one.
+/// Runs a contract test in the model: on two machines if `apart`, otherwise on one.
 pub(crate) fn modelled(apart: bool, contract: impl AsyncFnOnce(Fixture)) {
     support::in_virtual_time(support::state(2), async |sim| {
         let side = |machine: usize| {

@@ -1,4 +1,4 @@
-//! Connections: how they begin and end, and what passes.
+//! Contract tests for TCP: connecting, transferring data and closing.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -53,7 +53,7 @@ async fn reset(stream: &mut Box<dyn Stream>) -> bool {
     error.kind() == io::ErrorKind::ConnectionReset
 }
 
-/// Bytes that reveal lost and duplicated ones.
+/// A test pattern in which lost or duplicated bytes are detectable.
 fn bytes(count: usize) -> Vec<u8> {
     (0..count)
         .map(|place| {
@@ -292,7 +292,7 @@ async fn writing_to_a_closed_peer_eventually_fails(ground: Fixture) {
     );
 }
 
-/// Writes more than fits, then ends the stream.
+/// Writes more than the socket buffers hold, then ends the stream.
 fn writes_all(mut stream: Box<dyn Stream>) -> JoinHandle<Box<dyn Stream>> {
     tokio::spawn(async move {
         stream

@@ -18,7 +18,7 @@ use crate::sim::model::world::Sim;
 
 /// Time limit of probes that must succeed.
 const PATIENT: Duration = Duration::from_secs(20);
-/// Time limit of probes that must fail by it.
+/// Timeout for probes that are expected to time out.
 const SHORT: Duration = Duration::from_millis(400);
 
 struct Bench {
@@ -40,7 +40,7 @@ impl Bench {
         addr.into()
     }
 
-    /// An upper bound of a time. It is exact in the model.
+    /// How long an operation may take: `promised` in the model, with extra slack on real sockets.
     fn allowed(&self, promised: Duration) -> Duration {
         match self.apiserver {
             Apiserver::Real(_) => lab::time::allowed(promised),
@@ -61,7 +61,7 @@ impl Bench {
             Apiserver::Real(server) => server.does(mode).await,
             Apiserver::Modelled(sim) => sim.change(|state| state.set_mode(1, mode)),
         }
-        // Connections that this ends have ended by then.
+        // Give the mode change time to close the affected connections.
         sleep(Duration::from_millis(50)).await;
     }
 

@@ -24,7 +24,7 @@ use crate::sim::model::state::Mode;
 
 pub(crate) struct Server {
     pub(crate) addr: SocketAddr,
-    /// No other test can take the address while the port is closed.
+    /// Reserves the address, so that no other test can take it while the port is closed.
     _subnet: Subnet,
     ours: Ca,
     foreign: Ca,
@@ -58,7 +58,7 @@ impl Server {
         TlsProber::new(Arc::new(RealNet), Clock::start(), trust)
     }
 
-    /// Changes its behaviour. A crash ends its connections.
+    /// Switches the server to `mode`. A crash ends its connections.
     pub(crate) async fn does(&mut self, mode: Mode) {
         let before = self.mode.send_replace(mode);
         let foreign = |mode| matches!(mode, Mode::WrongCertificate | Mode::NotTls);

@@ -33,7 +33,8 @@ const MAX_RETRANSMIT_TIMEOUT: Ms = 120_000;
 const KEEPALIVE_TIMEOUT: Ms = 10 * KEEPALIVE;
 /// Maximum length of an accept queue; further SYNs are dropped.
 const BACKLOG: usize = 4096;
-/// Automatic ports: the first of a listener, the first of a dial, and the number of the latter.
+/// Ephemeral ports: where the ranges for listeners and for dials start, and the size of the dial
+/// range.
 const FIRST_LISTENER_PORT: u16 = 41_000;
 const FIRST_DIAL_PORT: u16 = 32_768;
 const DIAL_PORTS: u64 = 28_232;
@@ -71,7 +72,7 @@ pub(crate) struct Conn {
     from: SocketAddr,
     /// Since when its path is broken.
     broken: Option<Ms>,
-    /// Since when the path works and one end has lost its state.
+    /// Since when the connection is half-open: the path works, but one end has lost its state.
     orphan: Option<Ms>,
     /// A [`WorldEvent::Check`] is queued.
     watched: bool,
@@ -147,7 +148,8 @@ pub(crate) enum Piece {
 }
 
 impl Conn {
-    /// An ack travels with the answer. If a prompt answer is lost, this end retransmits too.
+    /// Whether this end's ACK was piggybacked on a reply that got lost, so that this end
+    /// retransmits too.
     fn awaits_lost_ack(&self, end: usize) -> bool {
         let lost = self.flows[1 - end].unacknowledged_since;
         lost.is_some_and(|at| at < self.flows[end].sent + MIN_RETRANSMIT_TIMEOUT)
@@ -181,7 +183,7 @@ impl End {
         }
     }
 
-    /// What has arrived of the peer's end.
+    /// Whether this end has seen the peer close or reset the connection.
     fn remote_end(&self) -> RemoteEnd {
         match (self.error, self.eof) {
             (Some(_), _) => RemoteEnd::Gone,

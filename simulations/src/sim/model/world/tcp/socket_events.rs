@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// Calls by tasks.
+/// Socket calls made by simulated programs.
 impl Core {
     pub(crate) fn read(
         &mut self,
@@ -85,7 +85,7 @@ impl Core {
         }
     }
 
-    /// The agent's process that owns an end now.
+    /// The agent process that currently owns this end of the connection, if any.
     pub(crate) fn holder(&self, id: ConnId, end: usize) -> Option<RunId> {
         self.tcp.conns.get(&id)?.ends[end].owner.run()
     }
@@ -155,7 +155,7 @@ impl Core {
     }
 }
 
-/// Events from outside.
+/// External events that end connections: broken paths, power loss and process exits.
 impl Core {
     /// Starts checks of a connection whose path is broken or whose peer has lost its state.
     pub(crate) fn watch(&mut self, id: ConnId) {
@@ -272,8 +272,8 @@ impl Core {
         }
     }
 
-    /// The kept listeners of a process, and the connections that its proxy has not dropped, pass to
-    /// another process.
+    /// Models a handover: transfers the persistent listeners and the open connections of one agent
+    /// process to another.
     pub(crate) fn pass_sockets(&mut self, from: RunId, to: RunId) {
         for conn in self.tcp.conns.values_mut() {
             let passes = |end: &&mut End| end.held && end.owner == Owner::Agent(from);
