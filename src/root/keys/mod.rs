@@ -30,7 +30,7 @@ pub(crate) enum KeyCommand {
     /// Rotate the keys of all nodes that were enabled. Run it on one control-plane node.
     ///
     /// Waits in each step until all live nodes have followed, and names those that have not. Nodes
-    /// that are off follow when they return. Run the command again to continue after an interruption.
+    /// that are off follow when they return. After an interruption, run the command again.
     Rotate(Rotate),
     /// Print the verify-only keyring, for workers. It is secret too.
     VerifyOnly {

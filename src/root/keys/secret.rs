@@ -244,7 +244,7 @@ mod tests {
             &|shared| shared.cluster = "other".to_owned(),
             &|shared| {
                 (shared.verify_only, shared.sealed) =
-                    (other.verify_only.clone(), other.sealed.clone())
+                    (other.verify_only.clone(), other.sealed.clone());
             },
         ];
         for (number, forge) in forgeries.into_iter().enumerate() {

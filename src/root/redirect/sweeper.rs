@@ -260,7 +260,7 @@ fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
             scan,
             &orders.waiting,
             Level::Degraded,
-            "still bypass the agent, because the redirect has not worked for 30 s in a row",
+            "still bypass the agent, because the redirect has not yet been stable for 30 s",
             "look for expiries in the agent's log, and check that the agent gets CPU time",
         )
     } else if !orders.unredirectable.is_empty() {
