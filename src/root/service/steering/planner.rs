@@ -16,6 +16,7 @@ use crate::report::output::print_error;
 use crate::root::redirect::pods::{POD_SEARCH_INTERVAL, SteeringPlan};
 use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
+use crate::world::real::is_own_address;
 
 /// Capacity of the token bucket that limits how often new orders cause a visit of all pods. The bucket
 /// gains a token in each [`POD_SEARCH_INTERVAL`].
@@ -91,7 +92,9 @@ impl Planner {
         let evicted = orders.evicted.iter().map(|(one, time)| (one.addr(), *time));
         plan.evicted = evicted.collect();
         plan.evicted.retain(|one, _| plan.avoided.contains(one));
-        plan.skips_host_network = orders.skips_host_network;
+        // Without the signing keyring, the agent does not know that this node has an apiserver.
+        plan.skips_host_network =
+            orders.skips_host_network || plan.avoided.iter().copied().any(is_own_address);
         plan
     }
 
