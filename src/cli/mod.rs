@@ -95,7 +95,7 @@ enum CliCommand {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Validate the configuration as `run` does, and print each value with its origin.
+    /// Validate the configuration, and print each value with its origin.
     Check(Box<ConfigOptions>),
 }
 
