@@ -1,4 +1,4 @@
-//! What the simulator, the tests and the fuzz targets need. Any version may change it.
+//! Re-exports for the simulator, the tests and the fuzz targets. This is not a stable API.
 //!
 //! Everything else is `pub(crate)`, so that the compiler finds dead code.
 

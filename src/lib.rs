@@ -18,8 +18,8 @@ mod root;
 mod support;
 mod world;
 
-/// Makes a property test store its failing cases beside its source: those of `parse.rs` in
-/// `parse.regressions`. Its cases derive from the seed of the tests.
+/// The configuration of property tests. It uses the test suite's random seed, and saves failing
+/// cases next to the source file, such as `parse.regressions` for `parse.rs`.
 #[cfg(test)]
 fn proptest_config() -> proptest::test_runner::Config {
     use proptest::test_runner::{Config, FileFailurePersistence, RngSeed};

@@ -1,4 +1,4 @@
-//! What the admin port asks of the agent, and how that can fail.
+//! The interface through which the admin port reads the agent's state, and its errors.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,8 +16,9 @@ pub(crate) trait Backend: Send + Sync {
     /// Checks that the agent's main loops respond.
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
 
-    /// Whether an upstream answers. If the root service manages the agent: whether the node has
-    /// protected its clients at least once since the start.
+    /// The result of `/readyz`. A standalone agent is ready while an upstream responds. An agent
+    /// that the root service manages is ready from the first time that the node's clients are
+    /// protected.
     fn ready(&self) -> Result<(), Unavailable>;
 
     /// The answer to `/status`.

@@ -1,7 +1,7 @@
-//! The JSON of `/cluster.json`, which `prismesh status --cluster` and the page both show.
+//! The JSON of `/cluster.json`, shown by `prismesh status --cluster` and by the web page.
 //!
-//! The agent has judged and worded everything, so that both say the same. The size does not depend
-//! on the number of workers. A later version may add fields.
+//! The JSON contains finished verdicts and messages, so that the command and the page agree. Its
+//! size does not depend on the number of workers. A later version may add fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,26 +17,26 @@ pub(crate) struct ClusterView {
     pub cluster: String,
     /// The name of the node that produced this view.
     pub node: String,
-    /// Whether no finding is a problem.
+    /// True if `findings` is empty or contains only informational notes.
     pub all_right: bool,
     pub verdict: String,
     /// A sentence with the numbers of apiservers and nodes.
     pub summary: String,
     /// The number of nodes that are live in gossip, including this node.
     pub live_nodes: usize,
-    /// By name. The load balancer comes last.
+    /// Sorted by name, with the load balancer last.
     pub apiservers: Vec<Apiserver>,
-    /// Problems first.
+    /// Sorted by severity, with problems before notes.
     pub findings: Vec<ClusterFinding>,
-    /// How the nodes see the apiservers: a row for each node, or the largest groups in a big
-    /// cluster.
+    /// The apiservers' health as each node reports it. In a large cluster, nodes with the same view
+    /// share an entry, and only the largest groups are listed.
     pub opinions: Vec<Opinion>,
-    /// The latest first.
+    /// Recent changes in the apiservers' health, newest first.
     pub changes: Vec<StateChange>,
 }
 
 impl ClusterView {
-    /// Sets the summary, for a cluster that should have so many apiservers and nodes.
+    /// Sets the summary line. `apiservers` and `nodes` are the totals in "X of Y".
     pub(crate) fn summarise(&mut self, apiservers: usize, nodes: usize) {
         let (ready, live) = (self.ready_apiservers(), self.live_nodes);
         self.summary =
@@ -59,8 +59,9 @@ impl ClusterView {
         self
     }
 
-    /// Judges by the number of nodes that should be live, which gossip alone cannot know. If exactly
-    /// so many are live, the absent nodes have been deleted, and the summary does not count them.
+    /// Re-evaluates the view against the expected node count (`--nodes`), because gossip cannot
+    /// tell a failed node from a deleted one. If exactly that many nodes are live, the missing
+    /// nodes are assumed to be deleted.
     pub(crate) fn expecting(mut self, nodes: Option<usize>) -> ClusterView {
         let live = self.live_nodes;
         match nodes {
@@ -78,26 +79,26 @@ impl ClusterView {
                     self.summarise(self.ready_apiservers(), live);
                 }
             }
-            // If more nodes are live than expected, or no number is given, absences remain
-            // problems.
+            // If more nodes are live than expected, or no number is given, missing nodes still
+            // count as problems.
             _ => {}
         }
         self.judged()
     }
 }
 
-/// An apiserver or the load balancer, as the probes of the asked node find it.
+/// An apiserver or the load balancer, with its health as probed by the node serving this view.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Apiserver {
     /// The name of its node, or its address if no node announces it.
     pub name: String,
     pub load_balancer: bool,
-    /// The address with the best state.
+    /// The apiserver's address, or the healthiest one if it has several.
     pub endpoint: Endpoint,
     pub state: HealthState,
     /// Seconds in the current state, at most the agent's uptime.
     pub since_s: u64,
-    /// The connections of all live nodes, as they report them.
+    /// The total number of connections to this apiserver that live nodes report.
     pub connections: u64,
     /// This apiserver's percentage of all reported connections.
     pub share: u64,
@@ -145,7 +146,7 @@ impl ClusterFinding {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Nodes {
     pub count: usize,
-    /// The first names in alphabetical order.
+    /// Up to `MAX_NAMES` of the nodes' names, in alphabetical order.
     pub names: Vec<String>,
     /// Whether the group relies on a worker's self-reported, unsigned data.
     pub reported: bool,
@@ -163,11 +164,12 @@ impl Nodes {
     }
 }
 
-/// Nodes that find each apiserver in the same state.
+/// A group of nodes that agree on the health of every apiserver.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Opinion {
     pub nodes: Nodes,
-    /// In the order of [`ClusterView::apiservers`]; [`None`] where the nodes name no state.
+    /// The health of each apiserver, in the order of [`ClusterView::apiservers`]; [`None`] if these
+    /// nodes report nothing about it.
     pub states: Vec<Option<HealthState>>,
     /// The number of these nodes' connections to each apiserver, in the order of `states`.
     pub connections: Vec<u64>,

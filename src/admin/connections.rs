@@ -40,7 +40,7 @@ pub(super) struct AdminConnection {
     pub(super) has_request: Arc<AtomicBool>,
 }
 
-/// Evicts a connection if the port is full, and counts that. `open` has the oldest connection first.
+/// Evicts one connection if `MAX_CONNECTIONS` are open. `open` must be ordered oldest first.
 pub(super) fn free_capacity(open: &mut Vec<AdminConnection>, rejections: &Rejections) {
     open.retain(|one| !one.task.is_finished());
     if open.len() < MAX_CONNECTIONS {

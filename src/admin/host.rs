@@ -13,10 +13,10 @@ use hyper::http::uri::Authority;
 
 use super::backend::Backend;
 
-/// Whether each name in the request's line and in its `Host` headers names this agent: an address
-/// of this machine, `localhost` or the node's name. `listener` is where the admin port listens.
-/// Ports are ignored, because they may have been forwarded. A request without any name passes:
-/// HTTP/1.0 allows such a request, and no browser sends it.
+/// Whether every host in the request URI and the `Host` headers refers to this agent: an address of
+/// this machine, `localhost` or the node's name. `listener` is the admin port's address. Ports are
+/// ignored, to allow port forwarding. A request without a host is accepted: HTTP/1.0 allows it, and
+/// browsers never send one.
 pub(super) fn names_this_agent<B>(
     request: &Request<B>,
     listener: SocketAddr,
@@ -32,7 +32,7 @@ pub(super) fn names_this_agent<B>(
             .to_str()
             .ok()
             .and_then(|host| host.parse::<Authority>().ok());
-        // `Host` has no user part.
+        // Reject `user@host`, which `Authority` parses but which is invalid in a `Host` header.
         authority
             .is_some_and(|authority| !authority.as_str().contains('@') && is_own(authority.host()))
     });

@@ -15,11 +15,11 @@
 //! connections, their lifetime and the size of a request. A
 //! connection carries one request, so pipelining gains nothing.
 //!
-//! All requests are charged to a [`Budget`], but only the expensive ones wait for it. A liveness
-//! check must not wait, because the agent is restarted otherwise. Accepting must not wait either,
-//! because the check is in the same queue of the kernel as a flood. To keep that queue short, a
-//! connection beyond the [`Quota`] costs less than it has cost its sender: one read, and then a
-//! fixed answer to a liveness check, or a reset.
+//! All requests are charged to a CPU time [`Budget`], but only expensive ones are throttled,
+//! because a delayed liveness check would get the agent restarted. Accepting is not throttled
+//! either, because liveness checks share the kernel's accept queue with any flood. To drain that
+//! queue quickly, a connection over the [`Quota`] gets just one read, followed by a canned response
+//! if it is a liveness check, and by a reset otherwise.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -64,10 +64,11 @@ use quota::Quota;
 use server::{HttpResponse, Server, method_not_allowed, respond, text};
 pub(crate) use status::{PeerStatus, Status};
 
-/// The quota is renewed after this time, and so is the result for liveness checks beyond the quota.
+/// How often the connection quota is reset. The health result that is served to over-quota liveness
+/// checks is cached for the same time.
 const QUOTA_INTERVAL: Duration = Duration::from_millis(100);
-/// A connection beyond the quota has this long from its handshake to send its request. The flood
-/// meanwhile waits in the kernel's queue, which holds 4,096 connections.
+/// How long after its TCP handshake an over-quota connection may take to send its request. Kept
+/// short, because other connections pile up in the accept queue (4,096 entries) meanwhile.
 const REQUEST_GRACE: Duration = Duration::from_millis(30);
 /// The accept loop yields to other tasks after this many over-quota connections.
 const BATCH: u64 = 8;
@@ -105,7 +106,7 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
             Ok((stream, from)) => (stream, from.ip().to_canonical()),
             Err(error) => {
                 tracing::debug!(%error, "cannot accept an admin connection");
-                // A lack of file descriptors must not cause a busy loop.
+                // Back off, so that running out of file descriptors does not cause a busy loop.
                 sleep(QUOTA_INTERVAL).await;
                 continue;
             }
@@ -187,7 +188,7 @@ const HELP: &str = "prismesh: /healthz (the agent works), /readyz (it serves cli
 /// The path, the content type and the content.
 type PageFile = (&'static str, &'static str, &'static str);
 
-/// The files of the page. They contain nothing about the cluster.
+/// The static files of the cluster web page. They hold no cluster data, so need no `Host` check.
 const PAGE: [PageFile; 3] = [
     ("/cluster", "text/html", include_str!("page/cluster.html")),
     ("/cluster.css", "text/css", include_str!("page/cluster.css")),
@@ -242,7 +243,7 @@ fn page_file(&(_, content_type, content): &PageFile) -> HttpResponse {
     answer
 }
 
-/// The answer to a check: 200, or 503 with the reason.
+/// The response to a health or readiness check: 200, or 503 with the reason.
 fn check(result: Result<(), Unavailable>) -> HttpResponse {
     match result {
         Ok(()) => text(StatusCode::OK, "ok\n"),

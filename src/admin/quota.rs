@@ -1,15 +1,15 @@
-//! Which connections the admin port serves in full.
+//! Rate-limits the connections that the admin port passes to its HTTP server.
 //!
-//! To serve a connection with HTTP and a task takes longer than to open it. A flood would therefore
-//! overflow the kernel's queue, in which liveness checks wait too. The quota counts connections and
-//! not time, because a saved-up budget would let the queue overflow at the start of each flood.
+//! Serving a connection takes longer than opening one, so a flood would overflow the kernel's
+//! accept queue and lock out liveness checks. The quota counts connections, not CPU time, because a
+//! time budget's burst allowance would let the queue overflow at the start of a flood.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::connections::MAX_CONNECTIONS;
 
-/// The quota of one [`QUOTA_INTERVAL`](super::QUOTA_INTERVAL).
+/// Counts the connections accepted in the current [`QUOTA_INTERVAL`](super::QUOTA_INTERVAL).
 #[derive(Default)]
 pub(super) struct Quota {
     /// Connection counts for remote (0) and loopback (1) clients. They are separate, so that pods
@@ -19,8 +19,8 @@ pub(super) struct Quota {
 }
 
 impl Quota {
-    /// Counts a connection, and returns whether to serve it. First connections of an address have a
-    /// separate quota, so that a flood from a few addresses cannot block a scrape.
+    /// Counts a connection, and returns whether to serve it. Each source address's first connection
+    /// uses a separate quota, so that a flood from a few addresses cannot block a metrics scrape.
     pub(super) fn admits(&mut self, from: IpAddr) -> bool {
         let connections = &mut self.connections[usize::from(from.is_loopback())];
         *connections += 1;

@@ -1,4 +1,4 @@
-//! The state and the answers that the handlers of all paths share.
+//! Shared state and response helpers for the admin port's HTTP handlers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) struct Server {
     pub(super) address: SocketAddr,
     pub(super) rejections: Arc<Rejections>,
     pub(super) budget: Budget,
-    /// Expensive requests wait for the budget one after another.
+    /// Held while a request waits for `budget`, so that throttled requests resume one at a time.
     pub(super) queue: Mutex<()>,
 }
 
@@ -37,14 +37,13 @@ impl Server {
         answer.unwrap_or(Err(Unavailable::HealthTimedOut))
     }
 
-    /// Waits until the budget allows an expensive answer.
+    /// Throttles an expensive request until the admin port's CPU time budget allows more work.
     pub(super) async fn wait_for_turn(&self) {
         let _first = self.queue.lock().await;
         self.budget.pause().await;
     }
 
-    /// The answer to a request whose `Host` does not name this agent; [`None`] for an acceptable
-    /// `Host`.
+    /// Returns a 421 response unless `Host` refers to this agent, to prevent DNS rebinding.
     pub(super) fn check_host(&self, request: &Request<Incoming>) -> Option<HttpResponse> {
         if host::names_this_agent(request, self.address, &*self.backend) {
             return None;

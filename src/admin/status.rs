@@ -14,7 +14,7 @@ use crate::engine::verdict::{Finding, Verdict};
 use crate::engine::{Endpoint, Explanation, Source};
 use crate::gossip::Peer;
 
-/// A node, the endpoints that it knows and the other nodes that it knows.
+/// The body of `/status`: this node's state, and the API endpoints and peers that it knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub node: String,
@@ -44,7 +44,7 @@ pub(crate) struct Status {
     /// The state of each address that is configured to be redirected to this agent.
     #[serde(default)]
     pub redirects: Vec<RedirectStatus>,
-    /// [`None`] unless the root service looks after pods.
+    /// [`None`] unless pod protection (`--pods`) is enabled.
     #[serde(default)]
     pub pods: Option<PodStatus>,
     pub verdict: Verdict,
@@ -59,8 +59,9 @@ impl Status {
         (self.redirects.iter()).filter(|one| one.state == RedirectState::Active)
     }
 
-    /// Whether the apiserver at this address is down, and neither the Service nor gossip still names
-    /// it. prismesh remembers such an address for a while, so `doctor` does not warn of it.
+    /// Whether the apiserver at `ip` may have been removed from the cluster: it is down, and
+    /// neither the Service `kubernetes` nor gossip lists it. `doctor` does not warn about such
+    /// addresses.
     pub(crate) fn may_have_left(&self, ip: IpAddr) -> bool {
         self.upstreams.iter().any(|one| {
             one.endpoint.addr().ip() == ip
@@ -87,7 +88,8 @@ pub(crate) struct RedirectStatus {
 }
 
 impl RedirectStatus {
-    /// Fails unless the redirect is active; [`None`] if by design the address is not redirected.
+    /// Checks that clients of this address are redirected to the agent. Returns [`None`] if this
+    /// node holds the address itself, in which case it is deliberately not redirected.
     pub(crate) fn path(&self) -> Option<Result<(), Finding>> {
         let remedy = match self.state {
             RedirectState::Active => return Some(Ok(())),
@@ -140,7 +142,7 @@ fn why_inactive(state: RedirectState) -> Option<&'static str> {
 pub(crate) struct PodStatus {
     pub untouched: u64,
     pub steered: u64,
-    /// Pods that the root service cannot steer, even during a fault.
+    /// Pods whose connections the root service cannot divert from a failed apiserver.
     pub uncovered: u64,
     /// The connections that were reset since the root service started.
     pub resets: u64,
@@ -165,17 +167,17 @@ pub(crate) struct PeerStatus {
     /// The address of the node's gossip.
     pub address: SocketAddr,
     pub alive: bool,
-    /// Seconds since a node that is not live was last heard.
+    /// Seconds since the last gossip from the node; [`None`] while it is alive.
     pub away_s: Option<f64>,
     /// What a live control-plane node reports of its own apiserver.
     pub apiserver: Option<ApiserverState>,
-    /// The addresses of that apiserver.
+    /// The addresses of the node's apiserver.
     pub endpoints: Vec<Endpoint>,
     pub version: String,
     /// The ids of the node's keys, the key in use first.
     pub keys: Vec<String>,
     pub signing_keyring: bool,
-    /// The connections of a live node to all endpoints.
+    /// The node's total number of upstream connections; [`None`] unless it is alive.
     pub connections: Option<u32>,
 }
 

@@ -31,7 +31,7 @@ use crate::support::panics;
 use crate::world::real::ProcessStats;
 use crate::world::{BoxFuture, World};
 
-/// Builds a driver command from the channel on which the driver replies.
+/// Builds a query for the policy engine's task, given the channel for the reply.
 type Question<T> = fn(oneshot::Sender<T>) -> Command;
 
 /// The addresses at which this agent listens, with the ports that were really bound.
@@ -43,7 +43,7 @@ pub(super) struct BoundAddresses {
 }
 
 label_values! {
-    /// A resource that is still missing. The agent serves clients while it waits.
+    /// A resource that the agent has not obtained yet. The agent keeps serving clients without it.
     pub(super) enum WaitingFor {
         Address = "address",
         AdminPort = "admin_port",
@@ -54,18 +54,19 @@ label_values! {
     }
 }
 
-/// Problems that [`process`](super::process) has found in the agent's files, and the states of
-/// the redirects.
+/// Current problems and redirect states, which the agent's tasks record here for the verdict,
+/// `/status` and the metrics.
 #[derive(Debug)]
 pub(super) struct Conditions {
     pub(super) reload_failures: u64,
     /// Why the configuration was rejected, at the start or by the last reload.
     pub(super) reload_error: Option<String>,
-    /// What the agent waits for, each with a sentence for the operator.
+    /// The resources that the agent still lacks, each with a message for the operator.
     pub(super) waiting: BTreeMap<WaitingFor, String>,
     pub(super) redirects: Vec<RedirectStatus>,
     pub(super) redirect_expiries: u64,
-    /// The open connections of the root service. Two can overlap when the service restarts.
+    /// The number of open Unix socket connections from the root service. Two can overlap when the
+    /// service restarts.
     pub(super) root_links: usize,
     /// Why the agent cannot listen for the root service.
     pub(super) socket_problem: Option<String>,
@@ -76,7 +77,6 @@ pub(super) struct Conditions {
 }
 
 impl Conditions {
-    /// The conditions before anything was reported.
     pub(super) fn new() -> Conditions {
         Conditions {
             reload_failures: 0,
@@ -92,8 +92,9 @@ impl Conditions {
         }
     }
 
-    /// The problems of the root service, a rejected configuration, and what the agent waits for.
-    /// The keyring is left out, because a cluster may have no keys.
+    /// Lists the problems to show in the node's verdict: root service errors, a rejected
+    /// configuration and missing resources. A missing gossip keyring is left out, because a cluster
+    /// may run without one.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.root.findings.clone();
         if let Some(problem) = &self.socket_problem {
@@ -143,37 +144,36 @@ impl AdminBackend {
         self.ask_in_time(Command::Explain).await
     }
 
-    /// Asks the driver, which answers between two events.
+    /// Queries the task that runs the policy engine. Fails after `HEALTH_TIMEOUT`.
     pub(super) async fn ask_in_time<T>(&self, command: Question<T>) -> Result<T, Unavailable> {
         let answer = timeout(admin::HEALTH_TIMEOUT, self.ask_driver(command)).await;
         answer.unwrap_or(Err(Unavailable::DriverStuck))
     }
 
-    /// Waits without a time limit.
+    /// Queries the task that runs the policy engine, without a timeout.
     async fn ask_driver<T>(&self, command: Question<T>) -> Result<T, Unavailable> {
         let (reply, answer) = oneshot::channel();
-        // If the driver has ended, `reply` is dropped.
+        // Ignore a failed send: it drops `reply`, so the next line returns `DriverEnded`.
         let _ = self.commands.send(command(reply)).await;
         answer.await.map_err(|_| Unavailable::DriverEnded)
     }
 
-    /// A sentence for each address that this machine does not have now.
+    /// Returns a message for each listen address that is not currently assigned to this machine.
     pub(super) fn missing_addresses(&self) -> impl Iterator<Item = String> {
         let BoundAddresses {
             proxy,
             admin,
             gossip,
         } = &self.addresses;
-        // The socket unit binds `::1` also on a machine whose IPv6 is turned off. That is a problem
-        // only if the configuration asks for the address.
+        // Skip loopback addresses unless they are configured explicitly: systemd's socket unit
+        // binds `::1` even if IPv6 is disabled, which is harmless.
         let config = self.config.load_full();
         let proxy = proxy.iter().filter(move |addr| {
             let is_asked_for = |listen: &Listen| listen.is_explicit && listen.addr == **addr;
             !addr.ip().is_loopback() || config.listen.iter().any(is_asked_for)
         });
         let all = proxy.chain([admin]).chain(gossip);
-        // The loopback interface answers at all of 127.0.0.0/8, although the source address is
-        // always 127.0.0.1.
+        // All of 127.0.0.0/8 is local, although only 127.0.0.1 is assigned to an interface.
         let has = |ip: IpAddr| {
             ip.is_unspecified()
                 || (ip.is_ipv4() && ip.is_loopback())
@@ -214,8 +214,8 @@ impl admin::Backend for AdminBackend {
 
     fn ready(&self) -> Result<(), Unavailable> {
         if self.config.load().is_managed() {
-            // Once ready, the pod stays ready. Otherwise an outage would block the rollout of a
-            // fix.
+            // Once ready, the agent's pod stays ready. Otherwise an API outage would make all pods
+            // unready, and block the rollout of a fix.
             match self.conditions.lock().not_yet_protected.clone() {
                 Some(verdict) => Err(Unavailable::NotYetProtected(verdict)),
                 None => Ok(()),
@@ -233,7 +233,8 @@ impl admin::Backend for AdminBackend {
             let config = self.config.load();
             let verdict = self.verdict(&engine);
             let pods = self.conditions.lock().root.pods;
-            // Gossip and the readiness probe should not lag behind this answer.
+            // Refresh the verdict that gossip and `/readyz` publish, so that they agree with this
+            // response.
             self.verdict_wanted.notify_one();
             let (keys, peers) = self.keys_and_peers();
             let mut upstreams = engine.endpoints;
@@ -258,7 +259,8 @@ impl admin::Backend for AdminBackend {
                     .get()
                     .and_then(Gossip::advertised)
                     .or(self.addresses.gossip)
-                    // Gossip may have started later than the agent.
+                    // If gossip started late, no bound address was recorded: use the configured
+                    // one.
                     .or(self
                         .gossip
                         .get()
@@ -310,8 +312,8 @@ impl admin::Backend for AdminBackend {
 
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {
         Box::pin(async {
-            // The panic hook is installed only if the agent has the process to itself. In a
-            // simulation many agents share a process, and its statistics would mislead.
+            // Export process metrics only from a real agent, recognised by its panic hook.
+            // Simulated agents share one process, so the figures would mislead.
             let process = if panics::survived().is_some() {
                 ProcessStats::read().await
             } else {

@@ -1,4 +1,4 @@
-//! What the driver counts for the metrics.
+//! Per-endpoint probe counters for the metrics.
 
 use std::collections::BTreeMap;
 

@@ -28,30 +28,30 @@ use crate::proxy::Proxy;
 use crate::support::mutex::Mutex;
 use crate::world::{DatagramSocket, Prober, World};
 
-/// How often the driver checks which addresses this machine has, if the proxy has a wildcard
-/// listener.
+/// How often to re-check this machine's addresses if the proxy listens on a wildcard address. An
+/// endpoint that has become local could make the proxy connect to itself.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What other tasks ask of the driver.
+/// Requests to the driver, the task that runs the policy engine.
 pub(super) enum Command {
-    /// Send the engine's current knowledge.
+    /// Reply with a snapshot of the engine's state.
     Explain(oneshot::Sender<EngineStatus>),
-    /// Reply with the ping history of each endpoint, for a handover.
+    /// Reply with each endpoint's recent ping results, to pass to the next process in a restart.
     ListHistories(oneshot::Sender<Vec<(Endpoint, History)>>),
-    /// Apply a new configuration, and the keys of gossip from the same reload.
+    /// Apply a reloaded configuration, including its gossip keys.
     Configure(Arc<Config>),
-    /// Start gossip, which could not start with the agent.
+    /// Start gossip late, because its keys, its port or the node name were missing at startup.
     StartGossip(Arc<dyn DatagramSocket>, Keyring),
-    /// Use the addresses that an earlier run has learnt.
+    /// Use the apiserver and peer addresses that an earlier run saved to disk.
     Restore(Learnt),
 }
 
-/// The engine's knowledge, for the admin port.
+/// A snapshot of the policy engine's state, for the admin port.
 #[derive(Debug)]
 pub(super) struct EngineStatus {
     pub(super) endpoints: Vec<Explanation>,
     pub(super) cluster_size: u32,
-    /// A sentence for each endpoint that was left out.
+    /// Warnings about endpoints that the engine ignores.
     pub(super) notes: Vec<String>,
 }
 
@@ -81,7 +81,7 @@ pub(super) struct Driver {
     pub(super) learnt: watch::Sender<Learnt>,
     pub(super) counters: Arc<Counters>,
     pub(super) timeline: Arc<Mutex<Timeline>>,
-    /// What this node published last.
+    /// The latest health report for peers, kept so that it can be published if gossip starts late.
     pub(super) published: LocalHealth,
 }
 
@@ -125,7 +125,7 @@ impl Driver {
             Command::Explain(reply) => {
                 let endpoints = self.engine.inner().explain();
                 self.counters.retain(&endpoints);
-                // The caller may have stopped waiting.
+                // Ignore a failed send: the caller may have timed out.
                 let _ = reply.send(EngineStatus {
                     endpoints,
                     cluster_size: self.inputs.news.borrow().cluster_size.max(1),
@@ -195,7 +195,8 @@ impl Driver {
         gossip.set_seeds((!settings.seeds.is_empty()).then_some(addresses));
     }
 
-    /// Passes on the configured seeds and endpoints, with the addresses that their names have now.
+    /// Passes the configured seeds and endpoints, as currently resolved, to gossip, the proxy and
+    /// the engine.
     fn configure_endpoints(&mut self) {
         self.configure_seeds();
         let resolved = self.inputs.resolved.borrow().clone();
@@ -217,8 +218,8 @@ impl Driver {
         })
     }
 
-    /// A sentence for each endpoint that was left out because it is one of this agent's own
-    /// listeners, and a sentence about the endpoints over capacity.
+    /// Returns warnings about endpoints that the engine ignores, either because they are this
+    /// agent's own listeners or because there are too many endpoints.
     fn ignored_endpoints(&self) -> Vec<String> {
         let resolved = self.inputs.resolved.borrow();
         let explain = |(endpoint, source): (Endpoint, Source)| match endpoints::name_of(
@@ -243,8 +244,8 @@ impl Driver {
             .collect()
     }
 
-    /// Checks again which endpoints lead to this agent: the machine may have gained or lost an
-    /// address since.
+    /// Re-checks which endpoints point back at this agent's own listeners, because the machine may
+    /// have gained or lost an address.
     fn refresh_own_listeners(&mut self) {
         let known = self.engine.inner().explain();
         let known = known.into_iter().map(|known| known.endpoint);
@@ -271,7 +272,8 @@ impl Driver {
             Event::ProbeFinished(probe) => {
                 self.counters.count_probe(probe.endpoint);
             }
-            // Count this as a probe, because real probes pause until the ping connection is open.
+            // Count a failed connect as a probe in the metrics: it stands in for the regular
+            // probes, which pause while the ping connection is being opened.
             Event::Ping(endpoint, PingEvent::ConnectFailed(_)) => {
                 self.counters.count_probe(*endpoint);
             }
@@ -317,7 +319,7 @@ impl Driver {
         let (prober, results) = (self.world.prober.clone(), self.pings.events.clone());
         tokio::spawn(async move {
             let result = prober.probe(request).await;
-            // The driver may have ended.
+            // Ignore a failed send: it means that the agent is shutting down.
             let _ = results.send(Event::ProbeFinished(result)).await;
         });
     }

@@ -1,4 +1,4 @@
-//! From the configuration and its resolved names to the endpoints of the engine.
+//! Converts the configuration and its DNS results into endpoints for the policy engine.
 
 use crate::config::{Config, ConfiguredEndpoint, Host};
 use crate::engine::event::Configured;
@@ -6,7 +6,7 @@ use crate::engine::ownership::Redirected;
 use crate::engine::{Endpoint, Event, Source};
 use crate::names::Resolved;
 
-/// All configured endpoints. A name stands for each address that it has now.
+/// All configured endpoints. A DNS name yields one endpoint for each address it resolves to.
 pub(super) fn configured(config: &Config, resolved: &Resolved) -> Vec<Configured> {
     let mut configured = Vec::new();
     if let Some(local) = config.local_apiserver {
@@ -59,8 +59,8 @@ fn add(
     }
 }
 
-/// What tells this cluster's redirected connections from others; [`None`] without the setting
-/// `redirect`.
+/// The name and addresses by which the proxy decides whether a redirected connection is meant for
+/// this cluster's API; [`None`] if no redirect is configured.
 pub(super) fn redirected(config: &Config, resolved: &Resolved) -> Option<Redirected> {
     let target = config.redirect.as_ref()?;
     let addresses = resolved.get(target).into_iter().flatten();
@@ -78,7 +78,7 @@ pub(super) fn redirected(config: &Config, resolved: &Resolved) -> Option<Redirec
     })
 }
 
-/// The host and port in the configuration that stand for this endpoint.
+/// The configured `host:port` that resolves to this endpoint.
 pub(super) fn name_of(endpoint: Endpoint, config: &Config, resolved: &Resolved) -> Option<String> {
     let stands_for = |target: &&ConfiguredEndpoint| {
         let addrs = resolved.get(&target.address);

@@ -1,4 +1,5 @@
-//! Carries a [`Handover`] across a restart, through systemd's file descriptor store.
+//! Passes open connections (a [`Handover`]) to the next agent process in a restart, through
+//! systemd's file descriptor store.
 //!
 //! The store gets a single descriptor, the *carrier*: one end of a datagram socket pair. The sockets
 //! of all connections wait in the carrier's receive queue.
@@ -10,11 +11,11 @@
 //! | the header | [`VERSION`] and the number of connections, as big-endian `u32` | a memory file: [`State`] as a line of JSON, and then the unsent bytes of all sockets |
 //! | all others | none | up to [`MAX_DESCRIPTORS`] sockets, in the order of the state |
 //!
-//! The bytes of the header are the same in all versions, so that each version can count what it
-//! cannot read.
+//! The header's layout never changes, so that an agent can report how many connections were lost
+//! even if it cannot read the rest.
 //!
-//! From the pause until its successor serves it, each socket has `SO_LINGER` 0. Whatever goes wrong
-//! meanwhile, a client then gets a reset, and never takes a cut response for a complete one.
+//! Each socket has `SO_LINGER` 0 while it is in transit. If the transfer fails, the client
+//! therefore gets a reset, and cannot mistake a truncated response for a complete one.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, IoSliceMut, Read, Seek, Write};
@@ -35,10 +36,11 @@ use crate::engine::event::History;
 use crate::proxy::handover::{Connection, DirectionEnd, Handover, Route, Side};
 use crate::world::real::{socket_of, stream_of};
 
-/// The version of the handover format. Raise it only if an older release would misread the state.
-/// New fields need no new version.
+/// The format version of the state passed to the next agent process. Raise it only if an older
+/// release would misread the state. New fields need no new version.
 const VERSION: u32 = 1;
-/// Time for systemd to close a carrier that it has refused. The agent still serves meanwhile.
+/// How long to wait before checking whether systemd has kept our socket in its file descriptor
+/// store, or closed it. The agent keeps serving meanwhile.
 const CLOSE_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Serialize, Deserialize)]
@@ -60,22 +62,25 @@ struct SideState {
     end: Option<DirectionEnd>,
 }
 
-/// Sends a handover into a socket pair whose other end is in systemd's file descriptor store.
+/// Sends open connections to the next agent process, through a socket pair whose receiving end
+/// systemd keeps during the restart.
 pub(super) struct Sender {
     socket: UnixDatagram,
     state: File,
 }
 
 impl Sender {
-    /// Stores a new carrier. Connections are not affected.
+    /// Creates the socket pair, and gives its receiving end to systemd. Client connections are not
+    /// affected yet.
     ///
     /// # Errors
-    /// No handover is possible.
+    /// The socket could not be created or stored, so connections cannot survive the restart.
     pub(super) async fn open() -> io::Result<Sender> {
         let state = File::from(memfd_create("handover", MemfdFlags::CLOEXEC)?);
         let (socket, carrier) = UnixDatagram::pair()?;
         socket.set_nonblocking(true)?;
-        // The kernel grants twice `net.core.wmem_max`. Its default is enough for 70,000 connections.
+        // Request a large buffer, because all sockets stay queued until the next agent starts. The
+        // kernel caps it at twice `net.core.wmem_max`, by default enough for 70,000 connections.
         set_socket_send_buffer_size(&socket, 1 << 24)?;
         service_manager::store(carrier).await?;
         // systemd rejects a descriptor by closing it, asynchronously since version 254. So wait,
@@ -88,7 +93,7 @@ impl Sender {
     }
 
     /// # Errors
-    /// Some or all of the connections are reset.
+    /// Sending failed. The connections that were not queued for the next agent are reset.
     pub(super) fn send(self, handover: Handover) -> io::Result<()> {
         let connections = &handover.connections;
         let sides = || connections.iter().flat_map(Connection::sides);
@@ -130,8 +135,8 @@ impl Sender {
     }
 }
 
-/// Takes up to `limit` connections out of the carrier, and removes the carrier from the store. Each
-/// other connection is reset.
+/// Receives up to `limit` of the previous agent's connections from `carrier`, the Unix socket that
+/// systemd kept during the restart. Any further connections are reset.
 pub(super) fn receive(carrier: &StoredSocket, limit: usize) -> Handover {
     let mut header = [[0; 4]; 2];
     let descriptors = receive_descriptors(carrier, header.as_flattened_mut());
@@ -162,7 +167,8 @@ fn receive_descriptors(carrier: &StoredSocket, header: &mut [u8]) -> Vec<OwnedFd
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     loop {
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        // A later version may send bytes after the header.
+        // Once the header has arrived, discard all payload, so that extra data from a newer release
+        // cannot overwrite `header`.
         let length = if descriptors.is_empty() { 8 } else { 0 };
         let bytes = &mut [IoSliceMut::new(&mut header[..length])];
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
@@ -180,7 +186,8 @@ fn receive_descriptors(carrier: &StoredSocket, header: &mut [u8]) -> Vec<OwnedFd
     }
 }
 
-/// Adds connections to `handover` up to the first error.
+/// Rebuilds connections from `descriptors`: the state file, followed by the sockets. After an
+/// error, `handover` keeps the connections rebuilt so far.
 fn read(
     mut descriptors: impl Iterator<Item = OwnedFd>,
     limit: usize,
@@ -228,8 +235,8 @@ mod tests {
 
     use super::*;
 
-    /// The state as version 1 writes it. Each later release has to read this, or its upgrade resets
-    /// all connections.
+    /// A state file in format version 1. Every later release must be able to read it; otherwise
+    /// upgrading to that release resets all connections.
     const VERSION_1: &str = concat!(
         r#"{"histories":[["10.0.0.9:6443",{"good":252,"late":3,"unanswered":2,"unreachable":0,"newest":"Unanswered"}]],"#,
         r#""connections":[{"client":{"unsent":5,"end":null},"upstream":null},"#,

@@ -40,7 +40,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
 const RUNNING_FILE: &str = "running";
 
 pub(super) struct Heartbeat {
-    /// A redirect is or was configured. Otherwise accepts and dials do not look at `state`.
+    /// Whether a redirect has ever been configured. If not, accepts and dials skip locking `state`.
     is_used: AtomicBool,
     state: Mutex<State>,
 }
@@ -65,7 +65,8 @@ impl Heartbeat {
         }
     }
 
-    /// Wraps a listener of the proxy, so that heartbeats do not count as clients.
+    /// Wraps a proxy listener to filter out heartbeats: the connections that the agent makes to
+    /// itself to keep the redirect active.
     pub(super) fn receive_at(self: &Arc<Self>, listener: Box<dyn Listener>) -> Box<dyn Listener> {
         self.state.lock().listeners.extend(listener.local_addr());
         Box::new(ClientListener(listener, self.clone()))
@@ -89,7 +90,8 @@ impl Heartbeat {
             let config = backend.config.load_full();
             self.is_used.fetch_or(config.redirect.is_some(), Relaxed);
             if let Some(file) = marker.take_if(|_| config.redirect.is_some()) {
-                // After a handover, a slow disk must not delay the first heartbeat.
+                // Write the crash marker in the background. After a restart, a slow disk could
+                // otherwise delay the first heartbeat until the redirect expires.
                 let backend = backend.clone();
                 tokio::spawn(async move { backend.store.write(&file, b"yes\n").await });
             }
@@ -119,21 +121,23 @@ impl Heartbeat {
         }
     }
 
-    /// Tells the next agent that this agent has not crashed.
+    /// Clears the crash marker file, so that the next agent process knows that this one exited
+    /// cleanly.
     pub(super) async fn note_orderly_end(&self, backend: &AdminBackend) {
         if self.is_used.load(Relaxed) {
             let file = backend.config.load().state_dir.join(RUNNING_FILE);
-            // The store reports a failed write.
+            // Ignore errors: `store` logs them itself.
             let _ = timeout(DISK_TIMEOUT, backend.store.write(&file, &[])).await;
         }
     }
 
-    /// Ends the heartbeats, and waits until the kernel sends no new client to this agent.
+    /// Stops sending heartbeats, and waits for the redirect to expire, after which the kernel sends
+    /// no new clients to this agent.
     pub(super) async fn stop(&self) {
         self.state.lock().is_stopping = true;
         let last_arrival = self.state.lock().last_arrival;
         if let Some(last) = last_arrival {
-            // One more heartbeat may be under way.
+            // Wait one extra interval, because a heartbeat in flight may still renew the redirect.
             sleep_until(last + HEARTBEAT_INTERVAL + HEARTBEAT_EXPIRY).await;
         }
     }
@@ -189,14 +193,16 @@ impl Heartbeat {
         self.state.lock().listeners.iter().any(serves)
     }
 
-    /// Succeeds when one of this agent's listeners has accepted the heartbeat.
+    /// Renews the redirect by connecting to `to`. Succeeds once the firewall rules have routed that
+    /// connection back to one of this agent's listeners.
     async fn send(&self, to: SocketAddr) -> io::Result<()> {
         let (arrived, arrival) = oneshot::channel();
         self.state.lock().expected.insert(to, arrived);
         let mut stream = real::dial_from_own_port(to).await?;
         stream.reset_on_drop();
         arrival.await.map_err(io::Error::other)?;
-        // The kernel completes a handshake without the agent, so only data activates the redirect.
+        // Send one byte. The firewall rules renew the redirect only on data, because the kernel
+        // would complete a handshake even for a hung agent.
         stream.write_all(&[0]).await
     }
 
@@ -218,9 +224,9 @@ impl Heartbeat {
     }
 }
 
-/// The agent's own connections to a redirected address bind a port first. Linux takes such ports
-/// from another half of the range than the ports of clients. A client with the same port would
-/// inherit the agent's conntrack entry, miss the redirect, and be reset.
+/// Binds a source port before dialling a redirected address, because Linux prefers different ports
+/// for `bind` than for a client's plain `connect`. A client that reused the agent's port would
+/// match the agent's conntrack entry, bypass the redirect, and be reset.
 impl Net for Heartbeat {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         RealNet.listen(addr)
@@ -247,7 +253,8 @@ impl Listener for ClientListener {
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
-        // If a reload adds a redirect during this accept, one heartbeat is taken for a client.
+        // Without a redirect, there are no heartbeat connections to filter out. If a reload adds a
+        // redirect during this accept, at most one heartbeat is mistaken for a client.
         if !self.1.is_used.load(Relaxed) {
             return self.0.accept();
         }

@@ -1,7 +1,7 @@
-//! The file in which the agent keeps what gossip has taught it, for a start during an outage.
+//! Saves the addresses learnt from gossip to a file, so that the agent can start during an outage.
 //!
-//! The file is plain JSON, because clients must be served without a keyring too. Its addresses are no
-//! secret, and an apiserver gets no client before its certificate is verified.
+//! The file is neither encrypted nor signed, so that it is usable without a keyring. That is safe:
+//! the addresses are not secret, and an apiserver's certificate is verified before use.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +24,7 @@ const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Learnt {
-    /// The setting `cluster`.
+    /// The configured cluster name, used to detect a file left over from another cluster.
     pub(super) cluster: String,
     /// The SHA-256 fingerprints of the CA's certificates. Empty if no CA was ever in force.
     pub(super) ca: BTreeSet<String>,
@@ -73,14 +73,15 @@ pub(super) async fn follow(
 
     let mut changes = learnt.subscribe();
     loop {
-        // Never overwrite the file with empty lists: it may have been ignored only by mistake.
+        // Never overwrite the file with empty lists: if a misconfigured CA or cluster name made the
+        // agent ignore the file, its addresses are needed again once that is fixed.
         let is_news =
             |now: &Learnt| *now != written && !(now.apiservers.is_empty() && now.peers.is_empty());
         let Ok(latest) = changes.wait_for(is_news).await.map(|latest| latest.clone()) else {
             return;
         };
         let json = serde_json::to_vec_pretty(&latest).expect("strings and addresses");
-        // The agent's store reports and repeats a failed write.
+        // Ignore errors: `store` logs and retries failed writes.
         let _ = store.write(&path, &json).await;
         written = latest;
         tokio::time::sleep(MIN_WRITE_INTERVAL).await;
@@ -102,7 +103,8 @@ mod tests {
     use crate::agent::state_files::LEARNT;
     use crate::world::testing::{Disk, released_samples};
 
-    /// Starts with this file and CA. Returns the apiservers that the driver gets.
+    /// Loads `file` as an agent with these CA fingerprints. Returns the number of apiservers
+    /// restored.
     async fn restored(file: &[u8], ca: &[&str]) -> usize {
         let disk = Arc::new(Disk::default());
         disk.put(LEARNT, file.to_vec());

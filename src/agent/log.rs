@@ -41,7 +41,8 @@ pub(crate) fn dropped() -> u64 {
 
 enum Message {
     Line(Vec<u8>),
-    /// The sender is dropped once all earlier lines are written.
+    /// A flush marker. The log thread drops it after writing all earlier lines, which wakes the
+    /// waiting receiver.
     Flush(#[expect(dead_code, reason = "dropping it is the answer")] SyncSender<()>),
 }
 
@@ -86,8 +87,8 @@ impl Log {
     pub(crate) fn finish(&self) {
         let (flushed, written) = sync_channel(0);
         if self.queue.try_send(Message::Flush(flushed)).is_ok() {
-            // Always an error: the time is over, or the sender was dropped because everything is
-            // written.
+            // Nothing is ever sent on this channel. The call returns at the timeout, or when the
+            // log thread has written all earlier lines and drops `flushed`.
             let _ = written.recv_timeout(FINISH_TIMEOUT);
         }
     }
@@ -120,7 +121,8 @@ fn write_all(stream: &OwnedFd, mut rest: &[u8]) -> io::Result<()> {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => rest = &rest[written..],
             Err(Errno::INTR) => {}
-            // Another process that shares the stream has made it non-blocking. This thread may wait.
+            // Another process has made the shared stream non-blocking. Wait until it is writable,
+            // which blocks only the log thread.
             Err(Errno::AGAIN) => drop(poll(&mut [PollFd::new(stream, PollFlags::OUT)], None)?),
             Err(error) => return Err(error.into()),
         }

@@ -44,7 +44,7 @@ fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
             LogFormat::Human
         },
     );
-    // Internal errors would go to standard error directly and could block the caller.
+    // Disable `log_internal_errors`, which writes directly to standard error and could block.
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .log_internal_errors(false)
@@ -109,7 +109,7 @@ impl MakeWriter<'_> for Lines {
     }
 
     fn make_writer_for(&self, event: &Metadata<'_>) -> Lines {
-        // An operator who turns on debugging wants every line.
+        // Skip rate limiting at the debug and trace levels, where the operator wants every line.
         let admitted = if LevelFilter::current() >= LevelFilter::DEBUG {
             Some(0)
         } else {
@@ -150,8 +150,8 @@ fn with_count(line: &str, format: LogFormat, suppressed: u64) -> String {
     }
 }
 
-/// Limits the libraries for gossip, HTTP/2 and DNS, which log every failed round and every frame, to
-/// errors unless the filter names them.
+/// Extends the log filter so that the noisy gossip, HTTP/2 and DNS libraries log only errors,
+/// unless the filter already mentions them.
 fn with_quiet_libraries(filter: &str) -> String {
     const LIBRARIES: [&str; 3] = ["chitchat", "h2", "hickory"];
     let unnamed = LIBRARIES

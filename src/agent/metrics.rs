@@ -29,7 +29,7 @@ const HEALTH_STATES: [HealthState; 5] = [
 ];
 
 impl AdminBackend {
-    /// All metrics; those of the process only where `process` is given.
+    /// Collects all metrics. Process-wide metrics are included only if `process` is given.
     pub(super) fn collect(&self, engine: &EngineStatus, process: Option<ProcessStats>) -> Metrics {
         let mut metrics = Metrics::default();
         let proxy = self.proxy.stats();
@@ -257,7 +257,8 @@ fn labels(upstream: &Explanation) -> [String; 2] {
     ]
 }
 
-/// For each upstream one series for each value of a third label.
+/// Builds series labelled with `endpoint`, `source` and one more label. For each upstream, `values`
+/// returns pairs of that label's value and the sample.
 fn series_of<'a, V, S: IntoIterator<Item = (&'static str, V)>>(
     upstreams: &'a [Explanation],
     values: impl Fn(&'a Explanation) -> S,
@@ -368,7 +369,7 @@ pub(super) mod tests {
         }
     }
 
-    /// The agent of a control-plane node, which can reach nothing.
+    /// Starts a control-plane agent with a stubbed network, on which nothing is reachable.
     pub(in crate::agent) async fn agent() -> Agent {
         let flags = Settings {
             cluster: Some("test".into()),
@@ -470,7 +471,8 @@ pub(super) mod tests {
                     panic!("docs/reference/METRICS.md has no section \"`{label}` of `{name}`\", with {exported:?}");
                 });
                 let section = section.split("\n#").next().unwrap_or_default();
-                // Values stand in backticks before the colon of a list item.
+                // Extract the documented label values: the words in backticks before each list
+                // item's colon.
                 let explained = section
                     .lines()
                     .filter_map(|line| line.strip_prefix("- ")?.split(':').next())

@@ -63,7 +63,8 @@ use pings::Pings;
 use policy_engine::PolicyEngine;
 use retrying_store::RetryingStore;
 
-/// Capacity of each queue to the driver. While its queue is full, the proxy drops observations.
+/// Capacity of each channel to the policy engine's task. If the proxy's channel is full, the proxy
+/// drops its events instead of waiting.
 const QUEUE_CAPACITY: usize = 1024;
 
 /// A running agent.
@@ -82,8 +83,7 @@ pub struct Agent {
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-/// The sockets that an agent serves. The sockets are already bound, so that no address can fail
-/// after the start.
+/// The sockets that an agent serves. The caller binds them, so bind errors occur before the start.
 pub struct Sockets {
     pub proxy: Vec<Box<dyn Listener>>,
     /// [`None`] while the port cannot be bound.
@@ -100,7 +100,7 @@ impl Agent {
     /// `|engine| Box::new(engine)` for none.
     ///
     /// # Errors
-    /// A socket does not know its own address. Nothing was started.
+    /// Reading a socket's local address failed. Nothing was started.
     pub fn start(
         config: Config,
         world: &World,
@@ -221,7 +221,7 @@ impl Agent {
         self.command(Command::Configure(config)).await;
     }
 
-    /// The engine's orders for the root service.
+    /// Watches which apiservers the root service should steer pods' connections away from, and to.
     pub fn pod_orders(&self) -> watch::Receiver<PodOrders> {
         self.pod_orders.clone()
     }
@@ -234,12 +234,12 @@ impl Agent {
     }
 
     async fn command(&self, command: Command) {
-        // Fails only after the driver has ended, which ends the process.
+        // Ignore a failed send: the engine's task ends only when the process is exiting.
         let _ = self.backend.commands.send(command).await;
     }
 
-    /// Counts and logs the error of a reload once, and again if the error differs or the reload
-    /// `is_requested`.
+    /// Counts and logs a failed reload. A repeat of the previous error is skipped, unless the
+    /// operator requested this reload with SIGHUP (`is_requested`).
     fn reload_failed(&self, reason: String, is_requested: bool) {
         let mut conditions = self.backend.conditions.lock();
         if is_requested || conditions.reload_error.as_ref() != Some(&reason) {
@@ -257,8 +257,8 @@ impl Agent {
         self.backend.config.load_full()
     }
 
-    /// Waits until the engine's driver and the accept loops have responded. The caller limits the
-    /// time.
+    /// Checks that the policy engine's task and the accept loops respond. The caller must apply a
+    /// timeout.
     pub async fn healthy(&self) -> Result<(), admin::Unavailable> {
         self.backend.healthy().await
     }
@@ -277,7 +277,7 @@ impl Agent {
         tokio::join!(self.backend.proxy.stop(DRAIN_TIMEOUT, force.clone()), leave);
     }
 
-    /// Stops without ending a connection. [`Agent::take_over`] of the next agent continues them.
+    /// Stops the agent, and returns its open connections for the next agent's [`Agent::take_over`].
     pub async fn hand_over(self) -> Handover {
         // Do the slow steps first, so that the connections are paused only briefly.
         if let Some(gossip) = self.backend.gossip.get() {
@@ -291,7 +291,7 @@ impl Agent {
         }
     }
 
-    /// Continues the connections of the previous agent. To be called right after the start.
+    /// Resumes the connections inherited from the previous agent process. Call right after `start`.
     pub async fn take_over(&self, handover: Handover) {
         let Handover {
             connections,
@@ -303,7 +303,7 @@ impl Agent {
             "took over from the previous agent"
         );
         self.backend.proxy.resume(connections, lost);
-        // Fails only after the driver has ended, which ends the process.
+        // Ignore a failed send: the engine's task ends only when the process is exiting.
         let _ = self.events.send(Event::Inherited(histories)).await;
     }
 }
@@ -314,7 +314,7 @@ impl Drop for Agent {
     }
 }
 
-/// Reads and writes the file of learnt addresses, unless gossip is off.
+/// Spawns the task that loads and saves the addresses learnt from gossip, unless gossip is off.
 fn start_learnt(
     config: &Config,
     world: &World,
@@ -329,7 +329,7 @@ fn start_learnt(
         return (learnt, None);
     }
     let path = config.state_dir.join(state_files::LEARNT);
-    // The send fails only after the driver has ended.
+    // Ignore a failed send: it means that the agent is shutting down.
     let restore = async move |found| _ = driver.send(Command::Restore(found)).await;
     let task = learnt::follow(world.store.clone(), path, learnt.clone(), restore);
     (learnt, Some(AbortOnDropHandle::new(tokio::spawn(task))))
@@ -369,7 +369,6 @@ fn serve_admin(listener: Box<dyn Listener>, backend: &Arc<AdminBackend>) -> Abor
     ))
 }
 
-/// The settings of this node's engine. The seed differs at each start.
 fn engine_settings(config: &Config, world: &World) -> EngineSettings {
     EngineSettings {
         advertised: config

@@ -40,8 +40,8 @@ impl BoundListener {
     }
 }
 
-/// The endpoints that lead to this agent. A listener at a specific address is always listed. For a
-/// wildcard listener, only the endpoints that were passed to [`OwnListeners::update`] are listed.
+/// Tracks the endpoints that point back at this agent, so that the proxy never dials itself. For a
+/// wildcard listener, only endpoints passed to [`OwnListeners::update`] are detected.
 #[derive(Debug)]
 pub(super) struct OwnListeners {
     bound: Vec<BoundListener>,
@@ -57,13 +57,14 @@ impl OwnListeners {
         }
     }
 
-    /// Whether the endpoints depend on the addresses that this machine has, which can change.
+    /// Whether a listener has a wildcard address, so that `update` must be repeated when the
+    /// machine's addresses change.
     pub(super) fn depend_on_machine(&self) -> bool {
         self.bound.iter().any(BoundListener::is_wildcard)
     }
 
-    /// Checks these endpoints, and again those that led to this agent before. Returns all endpoints
-    /// that lead here now, if they have changed.
+    /// Checks which of `endpoints`, and of the previous matches, point at this agent's listeners.
+    /// Returns the full set of matches, or `None` if it is unchanged.
     pub(super) fn update(
         &mut self,
         endpoints: impl IntoIterator<Item = Endpoint>,
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
     use crate::world::{BoxFuture, DatagramSocket};
 
-    /// A machine with these addresses. It sends from the first one to all other machines.
+    /// A fake machine with these IP addresses. The first is its source address for remote hosts.
     struct Machine(Mutex<Vec<IpAddr>>);
 
     impl Datagram for Machine {

@@ -1,4 +1,5 @@
-//! Carries out the engine's [`PingOrder`]s. Each endpoint has one task, which holds its connection.
+//! Sends HTTP/2 pings as the engine instructs with [`PingOrder`]s. Each endpoint has one task,
+//! which owns that endpoint's ping connection.
 
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
@@ -23,15 +24,15 @@ use crate::support::mutex::Mutex;
 use crate::world::connection_error::ConnectionError;
 use crate::world::{AckState, BoxFuture, PingConnection, PingHandshake, Stream, World};
 
-/// The retransmission counter is read only for answers slower than this. That saves a system call,
-/// because Linux retransmits after 200 ms at the earliest.
+/// The TCP retransmission counter is read only for pings slower than this, to save a system call.
+/// Faster pings were not retransmitted, because Linux waits at least 200 ms.
 const MIN_RETRANSMISSION_TIME: Duration = Duration::from_millis(100);
 
 pub(super) struct Pings {
     pub(super) world: World,
     pub(super) events: mpsc::Sender<Event>,
-    /// Each endpoint's order queue and task. The unbounded queues stay short, because the engine
-    /// sends few orders until the task responds.
+    /// Each endpoint's command channel and ping task. The unbounded channels stay short, because
+    /// the engine sends few commands until the task responds.
     pub(super) tasks: BTreeMap<Endpoint, (mpsc::UnboundedSender<PingOrder>, AbortOnDropHandle<()>)>,
 }
 
@@ -42,7 +43,7 @@ impl Pings {
             let task = run(self.world.clone(), endpoint, queue, self.events.clone());
             (orders, AbortOnDropHandle::new(tokio::spawn(task)))
         });
-        // Fails only while the agent ends.
+        // Ignore a failed send: it means that the agent is shutting down.
         let _ = orders.send(order);
     }
 
@@ -74,7 +75,8 @@ struct Task<'w> {
     world: &'w World,
     endpoint: Endpoint,
     current: Option<Connection>,
-    /// The connection that is being opened. It has a socket once its dial has connected.
+    /// The connection being opened to replace `current`: its socket, once TCP has connected, and
+    /// the pending dial or handshake.
     successor: Option<(Option<SharedStream>, BoxFuture<'w, Progress>)>,
     /// Pending TCP dials that only test whether the endpoint is reachable.
     dials: FuturesUnordered<BoxFuture<'w, Option<PingEvent>>>,
@@ -89,7 +91,7 @@ struct Connection {
     retransmissions: u32,
 }
 
-/// The end of one phase of a new connection.
+/// The result of one step in opening a ping connection: the TCP dial or the TLS handshake.
 enum Progress {
     Dial(
         ProbeRequest,
@@ -99,7 +101,8 @@ enum Progress {
 }
 
 impl Task<'_> {
-    /// Carries out orders until there is something to report; [`None`] after the last order.
+    /// Executes the engine's commands until there is an event to report. Returns [`None`] when the
+    /// channel closes.
     async fn next_event(
         &mut self,
         orders: &mut mpsc::UnboundedReceiver<PingOrder>,
@@ -115,8 +118,8 @@ impl Task<'_> {
                     None => pending().await,
                 }
             };
-            // Poll the connections before the orders, so that a ping is sent before `CheckAck`
-            // runs.
+            // Poll the connections before taking the next command, so that a queued ping is written
+            // before `CheckAck` asks whether TCP has acknowledged it.
             let event = tokio::select! {
                 biased;
                 is_answered = answer => self.handle_answer(is_answered),
@@ -157,7 +160,8 @@ impl Task<'_> {
                 let dial = timeout(DIAL_TIMEOUT, net.connect(self.endpoint.addr()));
                 self.dials.push(Box::pin(async {
                     match dial.await.ok()?.map_err(|error| (&error).into()) {
-                        // A lack of descriptors or ports is no evidence against the path.
+                        // Treat a local error, such as running out of ports, as success, so that
+                        // the endpoint is not blamed for it.
                         Ok(_) | Err(ConnectionError::Local(_)) => Some(PingEvent::PathWorks),
                         Err(ConnectionError::Refused) => Some(PingEvent::DialRefused),
                         Err(_) => None,
@@ -215,7 +219,8 @@ impl Task<'_> {
     }
 }
 
-/// Lets the task ask the kernel about a stream that the libraries of TLS and HTTP/2 own.
+/// A shared handle to a stream, so that the ping task can read TCP statistics while the TLS and
+/// HTTP/2 libraries own the stream.
 #[derive(Clone)]
 struct SharedStream(Arc<Mutex<Box<dyn Stream>>>);
 

@@ -1,5 +1,4 @@
-//! The policy engine as its driver sees it, and decorators that stand between the engine and the
-//! driver.
+//! A trait for the policy engine, so that tests and simulations can wrap it in decorators.
 //!
 //! Everything that an agent decides passes through [`PolicyEngine::handle`] as data. A decorator
 //! can observe that data, or inject faults in a simulation.
@@ -16,7 +15,7 @@ pub trait PolicyEngine: Send {
         self.inner().next_deadline()
     }
 
-    /// The engine inside all decorators, for questions that change nothing.
+    /// The underlying engine, for read-only queries.
     fn inner(&self) -> &Engine;
 }
 

@@ -1,8 +1,8 @@
 //! The agent as a process of a real machine: sockets, signals, systemd, and files that change while
 //! it runs.
 //!
-//! Signals, files and the watchdog are followed side by side, so that a file system that hangs does
-//! not look like a hung agent.
+//! Signal handling, file reloads and watchdog notifications run concurrently, so that a hung file
+//! system does not make systemd restart the agent.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -26,16 +26,16 @@ use crate::proxy::forward::PIPES;
 use crate::support::text::{list, printable};
 use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
-/// How often the process reads its configuration, repeats failed writes, and checks the driver and the
-/// accept loops.
+/// How often the process re-reads its configuration, retries failed writes, and checks that the
+/// policy engine and the accept loops respond.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The driver and the accept loops count as stuck after this time without an answer. Established
-/// connections keep working without them.
+/// If the policy engine or an accept loop does not respond for this long, the agent stops notifying
+/// systemd's watchdog. The limit is generous, because established connections still work.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// File descriptors that connections may not use: 64 for probes, gossip, cache and admin port, the
-/// others for connection attempts.
+/// File descriptors set aside when computing the connection limit: 64 for probes, gossip, state
+/// files and the admin port, and the rest for upstream dials in progress.
 const RESERVED_DESCRIPTORS: u64 = 256;
-/// Maximum number of pipes for large transfers. Each pipe needs two file descriptors.
+/// Maximum number of pipes for forwarding with `splice`. Each pipe needs two file descriptors.
 const MAX_PIPES: u64 = 128;
 /// Default for the maximum number of connections. Each connection needs two file descriptors.
 const DEFAULT_MAX_CONNECTIONS: usize = 20_000;
@@ -126,7 +126,7 @@ pub(super) async fn run(
         never = &mut heartbeats => match never {},
     };
     service_manager::stopping();
-    // Stopping can take longer than the watchdog allows.
+    // Keep notifying systemd's watchdog, because the shutdown can outlast its timeout.
     tokio::select! {
         () = end(agent, stop, signals, &heartbeat) => {}
         () = service_manager::feed_watchdog() => {}
@@ -135,8 +135,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Hands over if that is asked for and possible, and drains otherwise. A second signal ends the
-/// drain at once.
+/// Shuts the agent down as `stop` specifies. If connections cannot be passed to the next agent
+/// process, they are drained instead. A second signal ends the drain at once.
 async fn end(agent: Agent, stop: Stop, mut signals: Signals, heartbeat: &Heartbeat) {
     heartbeat.note_orderly_end(&agent.backend).await;
     if stop == Stop::Reset {
@@ -186,7 +186,7 @@ struct FileState {
     status: String,
 }
 
-/// The sockets that are not served yet.
+/// Sockets that could not be bound or put to use at startup.
 #[derive(Default)]
 struct LateSockets {
     /// The socket of gossip, while gossip waits for its keys or for this node's name.
@@ -227,9 +227,9 @@ impl Process<'_> {
 
     /// Notifies the watchdog unless the agent is stuck. Never completes.
     ///
-    /// A notification shows that the thread runs which forwards all connections. It does not wait
-    /// for a check of the other tasks: an agent that gets little CPU answers that check late, and a
-    /// restart would only break its connections.
+    /// Notifications are sent on a timer, which shows that the forwarding thread is running. They
+    /// stop only when a health check fails or exceeds `STUCK_TIMEOUT`: a CPU-starved agent responds
+    /// late, and restarting it would only break its connections.
     async fn feed_watchdog(&self) {
         while service_manager::watchdog_interval().is_some() {
             let stuck = async {
@@ -269,7 +269,8 @@ impl Process<'_> {
         }
     }
 
-    /// Starts the admin port and gossip as soon as they have what they lacked at the start.
+    /// Retries starting the admin port and gossip, if a port, the keyring or the node name was
+    /// unavailable at startup.
     async fn start_late(&self, late: &mut LateSockets) {
         let config = self.agent.config();
         let none = &mut Inherited::default();
@@ -294,7 +295,7 @@ impl Process<'_> {
         }
     }
 
-    /// Applies the whole configuration, or nothing. Returns how to stop if it needs a new agent.
+    /// Reloads the configuration atomically. Returns a shutdown mode if the change needs a restart.
     async fn reload(
         &self,
         state: &mut FileState,
@@ -351,8 +352,8 @@ impl Process<'_> {
         Ok(None)
     }
 
-    /// Reports what the agent waits for: once in the log, and in `status`, the metrics and
-    /// `systemctl status` for as long as the wait lasts.
+    /// Reports missing resources, such as a port or the keyring. Each is logged once, and shown in
+    /// `prismesh status`, the metrics and `systemctl status` until it is available.
     fn report(&self, state: &mut FileState) {
         let mut waiting = state.late.unbound.clone();
         if state.late.gossip.is_some() && self.agent.config().keyring().is_none() {
@@ -391,8 +392,8 @@ impl Process<'_> {
     }
 }
 
-/// Lets the agent use the last known addresses of its names until DNS answers, and keeps them for
-/// the next start. Completes only when the agent has ended.
+/// Loads cached DNS results from disk, for use until DNS responds, and saves new results for the
+/// next start. Completes only when the agent has ended.
 async fn follow_names(agent: &Agent) {
     let (store, path) = (
         &*agent.backend.store,
@@ -428,8 +429,8 @@ async fn follow_names(agent: &Agent) {
     }
 }
 
-/// Binds all sockets. Only those of the proxy are required: any local user can take the other
-/// ports, and clients do not need them.
+/// Binds all sockets. Failing to bind the admin or gossip port is not fatal: clients do not need
+/// them, and any local user could otherwise block the start by occupying one.
 fn bind(
     config: &Config,
     inherited: &mut Inherited,
@@ -466,8 +467,8 @@ fn bind(
     Ok((sockets, late))
 }
 
-/// Connections matter more than pipes, so pipes get only a 32nd of the file descriptors beyond the
-/// first 1,024.
+/// The number of `splice` pipes to allow, at two file descriptors each. Connections matter more, so
+/// pipes get only 1/32 of the descriptors beyond the first 1,024.
 fn max_pipes(descriptors: u64) -> u64 {
     (descriptors.saturating_sub(1024) / 64).min(MAX_PIPES)
 }

@@ -35,12 +35,12 @@ impl RetryingStore {
         }
     }
 
-    /// To be called periodically.
+    /// Retries all failed writes. Call this periodically.
     pub(super) async fn repeat_writes(&self) {
         let paths: Vec<PathBuf> = self.failed.lock().keys().cloned().collect();
         for path in paths {
             let _writing = self.writing.lock().await;
-            // A newer write may have succeeded meanwhile.
+            // Skip the file if a newer write succeeded while this task waited for the lock.
             let Some(content) = self
                 .failed
                 .lock()
@@ -58,7 +58,7 @@ impl RetryingStore {
         !self.failed.lock().is_empty()
     }
 
-    /// A sentence for each file that could not be written.
+    /// Returns a warning message for each file that could not be written.
     pub(super) fn notes(&self) -> Vec<String> {
         let note = |(path, FailedWrite { reason, .. }): (&PathBuf, &FailedWrite)| {
             format!(

@@ -1,8 +1,8 @@
-//! The agent's end of the Unix socket to root.
+//! The agent's end of the Unix socket that the root service and privileged commands connect to.
 //!
-//! A command of root asks for the status, and gets one answer. The root service stays connected, and
-//! each side sends its report at once and after each change. Both reports are states, not events, so a
-//! new connection repairs everything after a restart of either side.
+//! A command requests the status, and gets one response. The root service stays connected, and each
+//! side sends a report on connecting and after each change. Reports carry the full state, so
+//! reconnecting is enough to resynchronise after either side restarts.
 
 use std::convert::Infallible;
 use std::io;
@@ -34,18 +34,20 @@ pub(crate) enum Request {
     Report(Box<RootReport>),
 }
 
-/// What the agent tells the root service, which trusts none of it.
+/// The agent's message to the root service, which treats it as untrusted input.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct AgentReport {
-    /// The machine's [`uptime`] at sending, by which the root service recognises stale orders.
+    /// The machine's [`uptime`] when this report was sent, so that the root service can detect a
+    /// stale report.
     pub(crate) sent: Option<Duration>,
     pub(crate) orders: PodOrders,
     /// An apiserver has answered its last probe with 401 or 403.
     pub(crate) is_probe_refused: bool,
 }
 
-/// `reloads` changes with each reload of the configuration.
+/// Serves the Unix socket for the root service, if one is configured. Retries periodically, and
+/// when `reloads` signals a configuration reload.
 pub(super) async fn run(
     backend: Arc<AdminBackend>,
     orders: watch::Receiver<PodOrders>,
@@ -115,8 +117,8 @@ async fn serve(
     backend.conditions.lock().root_links += 1;
     store(&backend, *report);
     let Err(error) = exchange_reports(link, &backend, orders).await;
-    // Keep the root service's last report, because its rules still work after it disconnects. The
-    // path check in that report expires by age.
+    // Keep the root service's last report, because its firewall rules still work after it
+    // disconnects. The connectivity check in that report expires by its timestamp.
     backend.conditions.lock().root_links -= 1;
     backend.verdict_wanted.notify_one();
     Err(error)
@@ -137,7 +139,8 @@ async fn exchange_reports(
         link.send(&own).await?;
         let repetition = Instant::now() + POD_VISIT_INTERVAL;
         loop {
-            // Orders expire unless they are repeated, so that a frozen agent steers no pod.
+            // While pods must avoid an apiserver, resend the report periodically. The root service
+            // lets the instruction expire otherwise, in case the agent has frozen.
             let has_orders =
                 !own.orders.avoided.is_empty() && backend.config.load().steer_pods.is_some();
             tokio::select! {

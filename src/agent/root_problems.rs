@@ -1,7 +1,8 @@
 //! The report that the root service sends to the agent.
 //!
-//! The agent keeps the last report while the service is frozen or stopped. The report therefore says
-//! when, and for which configuration, the clients' path was checked.
+//! The agent keeps the last report while the service is frozen or stopped. So that stale results
+//! can be detected, the report records when, and for which configuration, the service last checked
+//! that clients reach the agent.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ pub(crate) struct RootReport {
     pub(crate) pods: Option<PodStatus>,
 }
 
-/// What has happened to the redirect since the service started.
+/// Counts of the connection resets and redirect repairs made since the root service started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Counts {
     pub(crate) bypass_resets: u64,
@@ -76,14 +77,14 @@ impl PodStatus {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PathCheck {
-    /// The machine's [`uptime`].
+    /// When the check was made, as the machine's [`uptime`].
     at: Duration,
     subject: String,
     pub(crate) paths: Paths,
 }
 
 impl PathCheck {
-    /// A check that has just ended; [`None`] without `/proc`.
+    /// Stamps the results in `paths` with the current uptime; [`None`] if `/proc` is unreadable.
     pub(crate) fn new(config: &Config, paths: Paths) -> Option<PathCheck> {
         Some(PathCheck {
             at: uptime()?,
@@ -94,7 +95,8 @@ impl PathCheck {
 }
 
 impl RootReport {
-    /// The last path check and its age, if the check was made for this configuration.
+    /// The result and age of the root service's last check that clients reach the agent. A check
+    /// made for a different configuration counts as missing.
     pub(super) fn check_for(&self, config: &Config) -> LastPathCheck {
         if !has_root_service(config) {
             LastPathCheck::NotNeeded
@@ -117,7 +119,8 @@ pub(super) fn has_root_service(config: &Config) -> bool {
     config.needs_root_service() || config.is_managed()
 }
 
-/// The settings that say which clients are to be protected.
+/// A key made of the settings that select which clients are protected. It is stored with a check's
+/// result, so that changing these settings invalidates the result.
 fn subject(config: &Config) -> String {
     let mut words = vec![config.cluster.clone()];
     words.extend(config.redirect.as_ref().map(ToString::to_string));

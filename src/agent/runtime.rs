@@ -4,7 +4,7 @@ use anyhow::Context as _;
 
 use crate::world::real;
 
-/// A runtime with one thread, also for the agent: one thread forwards more than a node needs, and
+/// Builds a single-threaded runtime. One thread can forward more traffic than a node needs, and
 /// waking a second thread costs CPU (docs/design/decisions/0010-data-path.md).
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let build = || {
@@ -12,8 +12,9 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
             .enable_all()
             .build()
     };
-    // Build a throwaway runtime to page in the code, so that `TICKS` is initialised right after the
-    // real runtime's timer starts.
+    // To save wakeups, `TICKS` aligns periodic timers with tokio's timer wheel, so it must be
+    // initialised right after the runtime starts. Build a throwaway runtime first, so that page
+    // faults add no delay in between.
     drop(build());
     build()
         .inspect(|_| _ = *real::TICKS)

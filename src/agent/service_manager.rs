@@ -28,7 +28,8 @@ const MAX_INHERITED_SOCKETS: usize = 64;
 /// Maximum number of file descriptors in one datagram (`SCM_MAX_FD` of Linux).
 pub(crate) const MAX_DESCRIPTORS: usize = 253;
 
-/// Messages about the one socket that the agent keeps in the file descriptor store.
+/// Notifications that add and remove a socket in systemd's file descriptor store. That socket
+/// carries open connections across a restart.
 const STORE: &str = "FDSTORE=1\nFDNAME=handover\n";
 const REMOVE_STORED: &str = "FDSTOREREMOVE=1\nFDNAME=handover\n";
 /// How long the service manager may take to store a socket.
@@ -41,13 +42,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// stall of up to 4.4 s, even one that begins just before a notification is due.
 const MAX_WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The last state and the last status text that could not be sent, for example because the service
-/// manager's queue was full.
+/// Notifications to retry, for example because systemd's queue was full: the latest service state
+/// (ready or stopping) and the latest status text.
 static UNSENT: Mutex<[Option<String>; 2]> = Mutex::new([None, None]);
 const STATE: usize = 0;
 const STATUS: usize = 1;
 
-/// Kept open, because a new socket would cost more CPU than the notification of the watchdog.
+/// The socket for systemd notifications. It is reused, because creating one costs more CPU than
+/// sending a watchdog notification.
 static SOCKET: std::sync::OnceLock<UnixDatagram> = std::sync::OnceLock::new();
 
 /// Reports that the service is ready: its listeners are bound. Services that depend on prismesh may
@@ -68,8 +70,8 @@ pub(crate) fn status(text: &str) {
     notify(STATUS, &[NotifyState::Status(&text.replace('\n', " "))]);
 }
 
-/// Whether standard error leads to the journal. The variable alone does not show that, because a
-/// process whose output is redirected inherits it too.
+/// Whether standard error is connected to the journal. `JOURNAL_STREAM` is compared with the actual
+/// stream, because a process whose output is redirected inherits the variable too.
 pub(crate) fn is_logging_to_journal() -> bool {
     let stream = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
     stream.is_ok_and(|stream| env::var("JOURNAL_STREAM") == Ok(stream))
@@ -102,7 +104,7 @@ fn notify_watchdog() {
     let _ = send(&message(&[NotifyState::Watchdog]));
 }
 
-/// [`None`] if there is no watchdog.
+/// How often to notify systemd's watchdog; [`None`] if it is disabled.
 pub(crate) fn watchdog_interval() -> Option<Duration> {
     sd_notify::watchdog_enabled()
         .map(|allowed| MAX_WATCHDOG_INTERVAL.min(allowed / 2))
@@ -143,7 +145,7 @@ pub(crate) async fn store(socket: UnixDatagram) -> io::Result<()> {
     tokio::time::timeout(STORE_TIMEOUT, storing).await?
 }
 
-/// Waits while the service manager's queue is full.
+/// Sends a notification, retrying while the service manager's queue is full.
 async fn send_patiently(message: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
     loop {
         match send_with(message, descriptors) {
@@ -154,7 +156,7 @@ async fn send_patiently(message: &str, descriptors: &[BorrowedFd<'_>]) -> io::Re
     }
 }
 
-/// Sends without waiting. `sd_notify::notify` would wait for a service manager that does not read.
+/// Sends a notification without blocking. `sd_notify::notify` would block if systemd stalled.
 fn send(message: &str) -> io::Result<()> {
     send_with(message, &[])
 }
@@ -197,8 +199,8 @@ pub(crate) fn send_descriptors(
 
 /// The socket that the previous process has left in the file descriptor store.
 ///
-/// The drop empties the socket, which closes the descriptors in it, and removes the socket from the
-/// store. Otherwise the connections in there would stay frozen while this process fails to start.
+/// Dropping it closes the client connections still queued in it, and removes it from the store.
+/// Otherwise those clients would hang for as long as this process fails to start.
 #[derive(Debug)]
 pub struct StoredSocket(pub(crate) UnixDatagram);
 
@@ -219,7 +221,7 @@ pub struct Inherited {
     pub tcp: Vec<(Option<String>, TcpListener)>,
     pub udp: Vec<(Option<String>, UdpSocket)>,
     pub stored: Option<StoredSocket>,
-    /// Descriptors that cannot be used, a sentence each. To be logged once there is a log.
+    /// A warning for each unusable descriptor, kept until logging is set up.
     pub warnings: Vec<String>,
 }
 
@@ -234,8 +236,7 @@ pub(crate) fn inherited() -> Inherited {
         .ok()
         .and_then(|count| count.parse::<usize>().ok())
         .unwrap_or(0);
-    // Without LISTEN_PID the sockets were meant for a parent process that passed its environment
-    // on.
+    // Require `LISTEN_PID`: without it, `LISTEN_FDS` may have leaked from a parent process.
     if count == 0
         || count > MAX_INHERITED_SOCKETS
         || env::var("LISTEN_PID").map_or(true, |pid| pid.is_empty())
@@ -328,7 +329,7 @@ impl Inherited {
     }
 }
 
-/// The names that this agent knows. A socket with another name is matched by its address.
+/// The recognised `FileDescriptorName=` values. Any other socket is matched by its address.
 const NAMES: [&str; 3] = ["proxy", "admin", "gossip"];
 
 fn take<S>(

@@ -1,4 +1,4 @@
-//! The sockets of a real agent: inherited from the service manager, else bound.
+//! Obtains the agent's sockets: uses those inherited from systemd, and binds the rest.
 //!
 //! Inherited sockets are matched by name, else by address. A configured address that this machine
 //! does not have yet is bound all the same, and served once the machine has the address. An
@@ -24,7 +24,7 @@ pub(crate) struct SocketError {
 }
 
 impl SocketError {
-    /// Says which program has the address, if that is the problem.
+    /// For "address in use" errors, the part of the message that names the process using the port.
     fn holder(&self) -> String {
         if self.reason.kind() != ErrorKind::AddrInUse {
             return String::new();
@@ -55,9 +55,9 @@ const PROXY: &str = "--listen (`listen:`)";
 const ADMIN: &str = "--admin (`admin:`)";
 const GOSSIP: &str = "--gossip-listen (`gossip-listen:`)";
 
-/// The proxy's listeners. Inherited sockets replace the default addresses, and the explicit
-/// addresses that they cover. With inherited sockets, an address that cannot be bound is no error:
-/// a sentence for the operator is added to `unbound`.
+/// Returns the proxy's listeners. If systemd passed in sockets, only explicitly configured
+/// addresses that those do not cover are bound. A bind failure then adds a message to `unbound`
+/// instead of returning an error.
 pub(super) fn proxy(
     config: &Config,
     inherited: &mut Inherited,
@@ -89,7 +89,7 @@ pub(super) fn proxy(
             Err(reason) if lacks_family(&reason) => {
                 tracing::info!(%addr, %reason, "default listen address skipped: this machine lacks its family");
             }
-            // Linux binds no wildcard address beside a listener that has the same port.
+            // Linux cannot bind a wildcard address while an inherited socket listens on its port.
             Err(_) if held.iter().any(|held| covers(addr, *held)) => unbound.push(format!(
                 "{addr} overlaps an inherited socket: put the address into prismesh.socket, or mask that unit"
             )),
@@ -110,7 +110,7 @@ pub(super) fn proxy(
     Ok(listeners)
 }
 
-/// Fails if the next agent could not bind a port that this agent does not have yet.
+/// Test-binds newly configured ports, so that the agent does not restart into a bind failure.
 pub(super) fn check_new_ports(config: &Config, bound: &[SocketAddr]) -> Result<(), SocketError> {
     for &Listen { addr, is_explicit } in &config.listen {
         if is_explicit && bound.iter().all(|own| own.port() != addr.port()) {
@@ -131,7 +131,7 @@ pub(super) fn admin(
     listener(bound, addr, ADMIN)
 }
 
-/// The wildcard address falls back to IPv4 on a machine without IPv6.
+/// Returns the gossip socket. A wildcard address falls back to IPv4 on a machine without IPv6.
 pub(super) fn gossip(
     listen: Listen,
     inherited: &mut Inherited,
@@ -156,8 +156,8 @@ pub(super) fn gossip(
     })?))
 }
 
-/// Binds an address, also one that this machine does not have yet. The second argument of `bind`
-/// allows such an address.
+/// Binds `addr`, even if it is not assigned to this machine yet. Passing `true` to `bind` permits
+/// such a non-local address.
 fn bind_even_if_missing<S>(
     addr: SocketAddr,
     setting: &str,

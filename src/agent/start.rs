@@ -29,7 +29,7 @@ pub(crate) fn run(sources: Sources) -> Result<(), StartError> {
     let ended = runtime().map_err(StartError::from).and_then(|runtime| {
         let agent = serve(sources, inherited, log);
         let ended = runtime.block_on(agent);
-        // Does not wait for blocking calls, which never return on a file system that hangs.
+        // Do not wait for blocking tasks, which never finish if the file system hangs.
         runtime.shutdown_background();
         ended
     });

@@ -6,13 +6,12 @@ use std::path::Path;
 use crate::config::{MAX_FILE_BYTES, access};
 use crate::world::{Store, real};
 
-/// The addresses of the configured names, as JSON.
+/// The file that caches DNS results for the configured host names, as JSON.
 pub(super) const NAMES: &str = "names";
-/// The addresses that gossip has taught, as JSON.
+/// The file that caches the apiserver and peer addresses learnt from gossip.
 pub(super) const LEARNT: &str = "learnt.json";
 
-/// Reads a file of the state directory. Fails if another user could have chosen
-/// its content.
+/// Reads a file in the state directory. Fails if another user could have written it.
 pub(super) async fn read(path: &Path) -> io::Result<Vec<u8>> {
     let (found, content) = real::Files.read_with_access(path, MAX_FILE_BYTES).await?;
     access::state_file(path, &found, real::Files.user())
@@ -23,7 +22,7 @@ pub(super) async fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// Writes a file for [`read`], unless the file has this content already.
 pub(super) async fn write(store: &dyn Store, path: &Path, bytes: &[u8]) {
     if !read(path).await.is_ok_and(|old| old == bytes) {
-        // The agent's store reports and repeats a failed write.
+        // Ignore errors: `store` logs and retries failed writes.
         let _ = store.write(path, bytes).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The last changes that this agent has seen. They are kept in memory, so a restart forgets them.
+//! Recent changes in endpoint health, for the cluster view. They are lost at a restart.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +11,7 @@ const MAX_CHANGES: usize = 32;
 pub(crate) struct Timeline {
     /// When each known endpoint got its health state.
     pub(super) since: BTreeMap<Endpoint, Moment>,
-    /// The latest change first.
+    /// Health changes as (time, endpoint, new state, reason), newest first.
     pub(super) states: VecDeque<(Moment, Endpoint, HealthState, String)>,
 }
 

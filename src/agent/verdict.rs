@@ -1,4 +1,5 @@
-//! Gathers the facts for the node's verdict, and keeps gossip and the readiness probe up to date.
+//! Computes the node's verdict (protected, degraded or unprotected), and publishes it through
+//! gossip and `/readyz`.
 
 use std::convert::Infallible;
 
@@ -30,7 +31,8 @@ impl AdminBackend {
                 let verdict = self.verdict(&engine);
                 self.update_readiness(&verdict);
                 level = verdict.level;
-                // Without a root service, the verdict would only repeat other log lines.
+                // Log verdict changes only if clients are redirected or pods are protected.
+                // Otherwise they would just repeat other log lines.
                 if level != before && config.needs_root_service() {
                     info!("this node is {}", verdict.headline());
                 }
@@ -127,8 +129,8 @@ impl AdminBackend {
                 "check the configured addresses of all nodes",
             ));
         }
-        // A DNS failure is only a warning, because the agent keeps the last addresses. The root
-        // service's path check detects whether clients are affected.
+        // A DNS failure is only a warning, because the agent keeps the last resolved addresses. The
+        // root service checks separately whether clients can still connect.
         for (name, reason) in &*self.unresolved.borrow() {
             all.push(Finding::warning(
                 format!("{name} cannot be resolved: {reason}"),

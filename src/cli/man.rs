@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-/// The sections that all commands share, and then the examples. Each line `.\" for` names the pages
-/// of the examples below it.
+/// Roff source: the sections common to all man pages, followed by blocks of examples. Each block
+/// starts with a `.\" for` line that lists the pages it belongs to.
 const COMMANDS: &str = include_str!("../../docs/deploy/man/commands.roff");
 const CONFIG: &str = include_str!("../../docs/deploy/man/config.roff");
 
@@ -16,7 +16,7 @@ pub(super) fn write(command: clap::Command, directory: &Path) -> anyhow::Result<
     for (pages, examples) in parts.filter_map(|part| part.split_once('\n')) {
         for page in pages.split(' ') {
             let path = directory.join(page);
-            // Hyphenation would break paths.
+            // Turn off hyphenation and justification, so that file paths are not split.
             let options = fs::read_to_string(&path)?
                 .replace(".SH NAME", ".nr HY 0\n.nh\n.ds AD l\n.ad l\n.SH NAME")
                 .replace(".SH EXTRA", ".SH NOTES");

@@ -110,7 +110,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             // Release the sockets inherited from systemd. Otherwise a wrong flag in the unit would
             // leave the previous agent's connections hanging.
             drop(crate::agent::service_manager::inherited());
-            // Help, version or wrong usage. A closed output is ignored.
+            // clap also returns `--help` and `--version` as errors. Ignore a failure to print.
             let _ = error.print();
             return u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from);
         }

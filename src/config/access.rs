@@ -1,5 +1,5 @@
-//! Rules about owners and permissions: no other user may read a secret, or write what the agent
-//! reads back.
+//! Ownership and permission checks. Other users must not be able to read a secret, or to modify the
+//! agent's state files.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ const ANY_BY_OTHERS: u32 = 0o007;
 const WRITE_BY_GROUP: u32 = 0o020;
 const ANY_BY_GROUP: u32 = 0o070;
 
-/// Checks a file that holds a secret. `user` runs prismesh.
+/// Checks the owner and permissions of a secret file. `user` is the UID that runs prismesh.
 ///
 /// The file and the links that lead to it must belong to root or to `user`. Only the owner may
 /// write or read the file. If root is the owner, the file's group may read too, because root has
@@ -27,7 +27,7 @@ pub(crate) fn secret(path: &Path, access: &Access, user: u32) -> Result<(), Inva
             ANY_BY_GROUP
         };
     if mode & forbidden != 0 {
-        // A service that does not own the file reads it through its group.
+        // Suggest 640 if root owns the file, because prismesh then needs group read permission.
         let wanted = if owner == user { "600" } else { "640" };
         let path = path.display();
         return Err(InvalidValue::new(
@@ -38,7 +38,8 @@ pub(crate) fn secret(path: &Path, access: &Access, user: u32) -> Result<(), Inva
     Ok(())
 }
 
-/// Checks a file of the state directory: no other user may have chosen its content.
+/// Rejects a state file that another user could have written: one that is world-writable, or that
+/// belongs to neither root nor `user`.
 pub(crate) fn state_file(path: &Path, access: &Access, user: u32) -> Result<(), InvalidValue> {
     owners(path, access, user)?;
     if access.mode & WRITE_BY_OTHERS != 0 {

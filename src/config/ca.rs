@@ -1,7 +1,7 @@
 //! Reads and writes CA bundles.
 //!
-//! Scripts often concatenate bundles, and some installers keep the CA's key in the same file. As in
-//! client-go, anything that is no usable certificate is skipped.
+//! Like client-go, the parser skips everything except usable certificates, because scripts often
+//! concatenate bundles, and some installers keep the CA's private key in the same file.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustls::RootCertStore;
@@ -45,7 +45,7 @@ fn blocks(pem: &[u8]) -> Vec<&[u8]> {
         .collect()
 }
 
-/// Encodes certificates that are given as DER.
+/// Encodes DER certificates as a PEM bundle.
 pub(crate) fn to_pem(certificates: impl IntoIterator<Item: AsRef<[u8]>>) -> String {
     let mut pem = String::new();
     for der in certificates {

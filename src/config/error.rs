@@ -33,13 +33,13 @@ impl ConfigError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Default,
-    /// The root service has found the value.
+    /// Set by code, not by the operator: the root service detected the value automatically.
     Found,
     File {
         path: PathBuf,
-        /// The line of the key, from 1.
+        /// The 1-based line number of the setting's key.
         line: u64,
-        /// The lines of a list's items, if each follows a dash.
+        /// The line number of each item, if the value is a YAML block list (`- item`).
         items: Vec<u64>,
     },
 
@@ -47,7 +47,7 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    /// The origin of one item of the list that comes from here.
+    /// The origin of item `index` of a list setting, with that item's line number if it is known.
     pub(super) fn of_item(&self, index: usize) -> Origin {
         let mut origin = self.clone();
         if let Origin::File { line, items, .. } = &mut origin
@@ -58,7 +58,7 @@ impl Origin {
         origin
     }
 
-    /// An error in a value of the setting `key` that comes from here.
+    /// Builds an error about the setting `key` that points at this origin, such as a file and line.
     pub(super) fn error(
         &self,
         key: &str,

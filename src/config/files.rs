@@ -1,4 +1,4 @@
-//! Reads the files that settings name.
+//! Reads the CA, keyring and token files that the configuration refers to.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -30,7 +30,7 @@ impl Settings {
         }
     }
 
-    /// Puts the content of the CA, keyring and token files into the settings that end in `-data`.
+    /// Loads the configured files into `ca_data`, `keyring_data` and `probe_token_data`.
     pub(crate) async fn read_files(&mut self, store: &dyn Store) -> Result<(), ConfigError> {
         if let Some(path) = &self.ca {
             self.ca_data = Some(self.read_file("ca", path, store).await?);
@@ -74,7 +74,8 @@ async fn read(key: &str, path: &Path, store: &dyn Store) -> Result<String, Inval
         });
     }
 
-    // Another user's link must not make the root service pass one of root's files to the agent.
+    // Check who owns the file and its symlinks. Otherwise another user could plant a symlink that
+    // makes the root service copy a root-only file into the agent's configuration.
     let access = store.access(path).await;
     let access = access.map_err(|error| unreadable(name, &error))?;
     if key == "keyring" {

@@ -5,8 +5,8 @@
 //! is parsed once into a [`Config`], which is valid by its types, so no other module reads those files
 //! or checks a value again. An error is one line with the place, the problem and the remedy.
 //!
-//! The root service takes the same steps, and writes the result to one file that names no other
-//! file. An agent therefore applies a configuration as a whole or not at all, and keeps no copy of it.
+//! The root service loads the configuration in the same way, and writes it for the agent as one
+//! file with the CA, keyring and token inlined. The agent therefore never sees a partial update.
 
 pub(crate) mod access;
 pub(crate) mod ca;

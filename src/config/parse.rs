@@ -63,7 +63,7 @@ pub(super) fn listen(text: &str) -> Result<SocketAddr, InvalidValue> {
     Ok(addr)
 }
 
-/// An address to dial, which has a port and belongs to one host.
+/// Parses a unicast `IP:PORT` to connect to.
 pub(super) fn destination(text: &str) -> Result<SocketAddr, InvalidValue> {
     let addr = socket_addr(
         text,
@@ -73,7 +73,8 @@ pub(super) fn destination(text: &str) -> Result<SocketAddr, InvalidValue> {
     Ok(addr)
 }
 
-/// `ip` is [`None`] for a name.
+/// Rejects port 0, and wildcard, multicast and broadcast addresses. `ip` is [`None`] for a DNS
+/// name.
 fn check_destination(ip: Option<IpAddr>, port: u16) -> Result<(), InvalidValue> {
     let problem = match ip {
         _ if port == 0 => "port 0 cannot be dialled".to_owned(),
@@ -89,7 +90,7 @@ fn check_destination(ip: Option<IpAddr>, port: u16) -> Result<(), InvalidValue> 
     ))
 }
 
-/// An address in canonical form: an IPv4 address is never mapped into IPv6.
+/// Parses `IP:PORT`, and converts an IPv4-mapped IPv6 address to plain IPv4.
 fn socket_addr(text: &str, fix: &str) -> Result<SocketAddr, InvalidValue> {
     if let Ok(SocketAddr::V6(six)) = text.parse()
         && six.ip().to_ipv4_mapped().is_none()
@@ -144,11 +145,10 @@ fn host_and_port<'a>(text: &'a str, fix: &str) -> Result<(&'a str, u16), Invalid
     Ok((host, number))
 }
 
-/// Rejects several values that were written as one.
+/// Rejects a list that was written as a single string, such as `a:6443,b:6443`.
 fn check_single(text: &str) -> Result<(), InvalidValue> {
     const FIX: &str = "for a list, repeat the flag, or write a YAML list in the file";
-    // Only parts that look like an address count. `server-name=NAME` is an option of the same
-    // value.
+    // Count only the parts that look like an address, so that `HOST:PORT,server-name=NAME` passes.
     let values = text
         .split([',', ';', ' '])
         .filter(|value| value.contains([':', '/', '.']) && !value.contains('='));
@@ -245,7 +245,7 @@ impl FromStr for ConfiguredEndpoint {
     }
 }
 
-/// A name that a certificate can cover: a DNS name or an address.
+/// Validates a TLS server name: a DNS name or an IP address.
 pub(super) fn server_name(text: &str) -> Result<String, InvalidValue> {
     match ServerName::try_from(text) {
         Ok(_) => Ok(text.to_owned()),
@@ -296,9 +296,10 @@ pub(super) fn log_format(text: &str) -> Result<LogFormat, InvalidValue> {
     }
 }
 
-/// A log filter. Only ASCII, because the filter's own parser panics on some other characters.
+/// Validates a log filter. Requires ASCII, because `EnvFilter` panics on some other characters.
 pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
-    // The filter would take a misspelt level for a module, and log nothing.
+    // Require a bare word to be a log level. `EnvFilter` would treat a typo such as `infoo` as a
+    // module name, and log nothing.
     let has_level = |part: &str| part.contains('=') || part.parse::<tracing::Level>().is_ok();
     if text.is_ascii() && text.split(',').all(has_level) && EnvFilter::builder().parse(text).is_ok()
     {
@@ -312,7 +313,7 @@ pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
     ))
 }
 
-/// The header `Authorization` for a bearer token.
+/// Builds the `Authorization` header value for a bearer token.
 pub(super) fn token(text: &str) -> Result<HeaderValue, InvalidValue> {
     let token = text.trim();
     match HeaderValue::from_str(&format!("Bearer {token}")) {

@@ -1,20 +1,23 @@
-//! Where redirected connections go. The agent and the root service must agree on this.
+//! The addresses and ports of the nftables redirect, shared by the agent and the root service.
 
 use std::net::SocketAddr;
 
 use super::types::Config;
 use crate::world::address::dialable;
 
-/// The agent sends its heartbeats to this port of each redirected address.
+/// The destination port of heartbeats: TCP connections that the agent makes to each redirected IP
+/// address. The nftables rules redirect clients only while heartbeats keep arriving.
 pub(crate) const HEARTBEAT_PORT: u16 = 7445;
-/// The heartbeat port by which the agent signals that the redirect's hold-down period is over.
+/// Replaces `HEARTBEAT_PORT` once the redirect has worked for a while without interruption. This
+/// tells the root service that it may reset connections that bypass the agent.
 pub(crate) const STABLE_PORT: u16 = 7446;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Redirect {
-    /// Where the clients connect.
+    /// The load balancer address that clients dial.
     pub(crate) address: SocketAddr,
-    /// Where their connections arrive; [`None`] if the agent has no listener in that address family.
+    /// The agent's listener that receives the redirected connections; [`None`] if the agent has no
+    /// listener in that address family.
     pub(crate) listener: Option<SocketAddr>,
 }
 
@@ -30,12 +33,13 @@ impl Redirect {
 }
 
 impl Config {
-    /// Whether the root service has to change the kernel's rules for this agent.
+    /// Whether this configuration needs nftables rules, which only the root service can load.
     pub(crate) fn needs_root_service(&self) -> bool {
         self.redirect.is_some() || self.steer_pods.is_some()
     }
 
-    /// All redirects, sorted. `resolved` are the addresses of [`Config::redirect`].
+    /// Pairs each of the load balancer's `resolved` addresses with a listener of the same IP
+    /// family. The result is sorted.
     pub(crate) fn redirects(&self, resolved: &[SocketAddr]) -> Vec<Redirect> {
         let mut redirects = Vec::new();
         for &address in resolved {

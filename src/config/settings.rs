@@ -1,9 +1,8 @@
 //! The settings as a person wrote them, before their values are parsed.
 //!
-//! [`Settings`] is the only declaration: serde derives the keys of the file from it, and clap the
-//! flags of the common settings.
-//! The values stay text, so that one validation serves all sources, and a value that a higher
-//! source overrides cannot cause an error.
+//! Each setting is declared once, in [`Settings`]: serde derives the YAML keys from it, and clap
+//! the flags. Values stay strings until flags, file and defaults are merged, so that they are
+//! validated in one place, and an overridden value cannot cause an error.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,8 +15,8 @@ use super::error::{ConfigError, Origin};
 
 const ENDPOINT: &str = "HOST:PORT[,server-name=NAME]";
 
-/// The settings of one source, or of several merged sources. The comment of a flag is its help;
-/// `docs/reference/CONFIGURATION.md` describes all settings.
+/// Unparsed settings from flags, a file, the defaults, or a merge of these. The fields' doc
+/// comments become `--help` text; `docs/reference/CONFIGURATION.md` describes all settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Settings {
@@ -35,13 +34,13 @@ pub struct Settings {
     /// Where health, metrics and status are served over plain HTTP. Default: 127.0.0.1:7446.
     #[arg(long, value_name = "IP:PORT")]
     pub admin: Option<String>,
-    /// Directory for what must survive a restart, such as the addresses that gossip has taught.
-    /// Default: /var/lib/prismesh.
+    /// Directory for persistent state, such as the addresses learnt by gossip. Default:
+    /// /var/lib/prismesh.
     #[arg(long, value_name = "DIR")]
     pub state_dir: Option<String>,
 
-    /// Where gossip is received, UDP. `off` turns gossip off: only configured endpoints are used
-    /// then. Default: `[::]:7447`.
+    /// The UDP address to listen on for gossip. With `off`, the agent uses only the configured
+    /// endpoints. Default: `[::]:7447`.
     #[arg(long, value_name = "IP:PORT|off")]
     pub gossip_listen: Option<String>,
     /// A node to join the cluster through. Repeat it for two or three control-plane nodes, the same on every
@@ -53,8 +52,8 @@ pub struct Settings {
     #[arg(long, value_name = "FILE")]
     pub keyring: Option<String>,
 
-    /// Where other nodes reach this node's kube-apiserver, at most 8. Makes the node a
-    /// control-plane node. Default: none: a worker.
+    /// Where other nodes reach this node's kube-apiserver; up to 8 addresses. Makes the node a
+    /// control-plane node. Leave it out on workers.
     #[arg(long = "apiserver", value_name = "IP:PORT")]
     pub apiservers: Option<Vec<String>>,
     /// An external load balancer in front of the apiservers. Used while no apiserver is ready
@@ -65,8 +64,8 @@ pub struct Settings {
     #[arg(long = "static-endpoint", value_name = ENDPOINT)]
     pub static_endpoints: Option<Vec<String>>,
 
-    /// The cluster's CA certificates, PEM. An endpoint with a certificate that they did not sign
-    /// gets no traffic. Default: /etc/kubernetes/pki/ca.crt if that file exists.
+    /// The cluster's CA bundle, PEM. An endpoint gets no traffic unless this CA signed its
+    /// certificate. Default: /etc/kubernetes/pki/ca.crt if that file exists.
     #[arg(long, value_name = "FILE")]
     pub ca: Option<String>,
 
@@ -103,7 +102,8 @@ pub struct Settings {
     #[arg(skip)]
     pub probe_token_file: Option<String>,
 
-    // The content of `ca`, `keyring` and `probe-token-file`. An empty text means that there is none.
+    // The contents of the files `ca`, `keyring` and `probe-token-file`. An empty string means that
+    // there is no CA, keyring or token.
     #[arg(skip)]
     pub ca_data: Option<String>,
     #[arg(skip)]
@@ -111,14 +111,15 @@ pub struct Settings {
     #[arg(skip)]
     pub probe_token_data: Option<String>,
 
-    /// By key. A setting that a program has assigned needs no entry, and counts as [`Origin::Found`].
+    /// Where each setting came from (file, flag or default), by setting name. A setting without an
+    /// entry was assigned by code, and counts as [`Origin::Found`].
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) origins: BTreeMap<String, Origin>,
 }
 
 impl Settings {
-    /// The defaults that depend on nothing else.
+    /// The defaults that depend on neither the machine nor other settings.
     pub(crate) fn fixed_defaults() -> Settings {
         Settings {
             listen: Some(vec!["127.0.0.1:7445".into(), "[::1]:7445".into()]),
@@ -134,13 +135,13 @@ impl Settings {
         }
     }
 
-    /// The addresses among the fixed defaults of the setting with this key.
+    /// The default socket addresses of a setting such as `listen` or `admin`.
     pub(crate) fn default_addresses(key: &str) -> Vec<SocketAddr> {
         let values = Settings::fixed_defaults().values(key);
         values.iter().flat_map(|value| value.parse()).collect()
     }
 
-    /// These settings with `higher` on top. A list is replaced as a whole.
+    /// Merges two sets of settings; values in `higher` win. Lists are replaced, not concatenated.
     #[must_use]
     pub fn overlay(mut self, higher: &Settings) -> Settings {
         let mut values = self.to_map();
@@ -178,7 +179,7 @@ impl Settings {
         }
     }
 
-    /// Records where these settings come from. `origin` gets a key.
+    /// Records `origin(key)` as the source of each setting that has a value.
     pub(super) fn with_origin(mut self, origin: impl Fn(&str) -> Origin) -> Settings {
         for (key, _) in self.to_map() {
             self.origins.insert(key.clone(), origin(&key));
@@ -209,7 +210,7 @@ impl Settings {
         self.origins.get(key).unwrap_or(&Origin::Found)
     }
 
-    /// An error in the value of a setting, at the place where it was set.
+    /// Builds an error about the setting `key` that names the flag, or file and line, that set it.
     pub(crate) fn error(
         &self,
         key: &str,

@@ -15,7 +15,7 @@ use crate::world::Store;
 
 /// The operator's configuration file, which prismesh never writes.
 pub(crate) const OPERATOR_FILE: &str = "/etc/prismesh/config.yaml";
-/// The validated file that the root service writes for the agent.
+/// The agent's configuration file, which the root service generates and validates.
 pub(crate) const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
 
 #[derive(Debug, Args)]
@@ -23,8 +23,8 @@ pub(crate) const AGENT_FILE: &str = "/var/lib/prismesh-root/agent.yaml";
     after_help = "Flags override the file. The file has more settings: see prismesh-config(5)."
 )]
 pub(crate) struct ConfigOptions {
-    /// A YAML file with settings [default, unless a cluster is given:
-    /// /var/lib/prismesh-root/agent.yaml, else /etc/prismesh/config.yaml]
+    /// The YAML configuration file. If neither --config nor --cluster is given, prismesh reads
+    /// /var/lib/prismesh-root/agent.yaml or, failing that, /etc/prismesh/config.yaml.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 
@@ -48,9 +48,11 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// These flags with the hostname of this machine. `file` is the value of `--config`.
+    /// Collects the flags, the configuration file's path and the hostname. `file` is the value of
+    /// `--config`.
     pub(crate) fn from_process(mut file: Option<PathBuf>, flags: Settings) -> Sources {
-        // Flags that name the cluster are a complete configuration, so no file is mixed in.
+        // Look for a default file only without `--cluster`. With that flag, the command line is
+        // taken to be the whole configuration.
         if file.is_none() && flags.cluster.is_none() {
             file = [AGENT_FILE, OPERATOR_FILE]
                 .into_iter()
@@ -73,7 +75,8 @@ impl Sources {
             .and_then(|name| name.into_string().ok());
     }
 
-    /// The flags on top of the file and the defaults. Parses no value, and reads no other file.
+    /// Merges flags, configuration file and defaults, in that order of precedence. Does not
+    /// validate values, or load the CA, keyring and token files.
     pub(crate) async fn merge(&self, store: &dyn Store) -> Result<Settings, ConfigError> {
         let mut file = Settings::default();
         if let Some(path) = &self.file {
@@ -89,7 +92,7 @@ impl Sources {
         Ok(merged.with_defaults(self.hostname.as_deref()))
     }
 
-    /// As [`Sources::merge`], with the content of the files that the settings name.
+    /// Like [`Sources::merge`], but also loads the CA, keyring and token files.
     pub(crate) async fn read(&self, store: &dyn Store) -> Result<Settings, ConfigError> {
         let mut settings = self.merge(store).await?;
         settings.add_default_ca(store).await;

@@ -11,7 +11,7 @@ use super::keyring::Keyring;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The cluster's ID, 1 to 64 bytes. The ID is authenticated with every datagram of gossip.
+    /// The cluster's ID, 1 to 64 bytes. Gossip datagrams of another cluster fail authentication.
     pub cluster: String,
     /// This node's name, 1 to 253 bytes of printable ASCII.
     pub node: String,
@@ -27,31 +27,34 @@ pub struct Config {
     pub local_apiserver: Option<SocketAddr>,
     /// External load balancers in front of the apiservers.
     pub load_balancers: Vec<ConfiguredEndpoint>,
-    /// Apiservers that are used without having been discovered.
+    /// Explicitly configured apiservers, which the agent uses without discovering them by gossip.
     pub static_endpoints: Vec<ConfiguredEndpoint>,
-    /// The addresses that the Service `kubernetes` lists. Empty: the list is unknown.
+    /// The endpoint addresses of the Service `kubernetes`; empty if they are unknown.
     pub service_endpoints: Vec<SocketAddr>,
-    /// The addresses that the Service has listed until recently.
+    /// Addresses that were recently removed from the endpoints of the Service `kubernetes`.
     pub former_service_endpoints: Vec<SocketAddr>,
-    /// If false, evictions are only logged.
+    /// Whether to reset client connections to a failed apiserver. If false, the agent only logs
+    /// what it would reset.
     pub evict: bool,
     /// The load balancer whose clients on this node are redirected to the agent.
     pub redirect: Option<HostPort>,
-    /// The ClusterIP whose clients on this node are steered to a ready apiserver during a fault.
+    /// The ClusterIP of the Service `kubernetes`. If set, pods' connections to it are routed to a
+    /// ready apiserver while another apiserver fails.
     pub steer_pods: Option<SocketAddr>,
-    /// Whether the root service may write the name of `redirect` to `/etc/hosts`.
+    /// Whether the root service may add the load balancer's hostname to `/etc/hosts` while DNS
+    /// cannot resolve it.
     pub hosts_fallback: bool,
     /// The cluster's CA, PEM. Without a CA no certificate can be verified.
     pub ca: Option<String>,
     /// The name that apiserver certificates must cover.
     pub server_name: String,
-    /// The header `Authorization` for probes.
+    /// The `Authorization` header that health probes send.
     pub probe_token: Option<HeaderValue>,
-    /// Networks that discovered and listed endpoints must be in. Empty: any.
+    /// Allowlist for apiserver addresses from gossip or the Service `kubernetes`. Empty allows all.
     pub allow_cidrs: Vec<IpNet>,
-    /// Maximum number of client connections. [`None`]: derived from the limit of descriptors.
+    /// Maximum number of client connections; [`None`] derives it from the file descriptor limit.
     pub max_connections: Option<usize>,
-    /// Directory for what must survive a restart.
+    /// Directory for state that persists across restarts.
     pub state_dir: PathBuf,
     pub log_format: LogFormat,
     /// A `tracing` filter.
@@ -60,7 +63,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Whether the root service writes this configuration. Such an agent has a supervisor.
+    /// Whether the root service generated this configuration. If so, the agent can rely on a
+    /// supervisor, such as systemd, to restart it.
     pub(crate) fn is_managed(&self) -> bool {
         let file = self.file.as_ref();
         file.is_some_and(|file| file.ends_with("prismesh-root/agent.yaml"))
@@ -70,7 +74,7 @@ impl Config {
         self.gossip.as_ref()?.keyring.as_ref()
     }
 
-    /// Whether probes have the same outcome with both configurations.
+    /// Whether both configurations use the same CA, TLS server name and token for health probes.
     pub(crate) fn has_trust_of(&self, other: &Config) -> bool {
         self.ca == other.ca
             && self.server_name == other.server_name
@@ -93,7 +97,8 @@ impl Config {
                 "local-apiserver",
                 self.local_apiserver != new.local_apiserver,
             ),
-            // A CA file that vanishes must not make a running agent trust any server.
+            // Refuse to drop the CA on a reload: a deleted CA file would otherwise turn off
+            // certificate verification.
             ("ca", self.ca.is_some() && new.ca.is_none()),
             (
                 "max-connections",
@@ -125,7 +130,7 @@ impl Config {
         warnings
     }
 
-    /// The addresses that the Service `kubernetes` lists, or has listed until recently.
+    /// The current and the recently removed endpoint addresses of the Service `kubernetes`.
     pub(crate) fn all_service_endpoints(&self) -> Vec<SocketAddr> {
         [&self.service_endpoints[..], &self.former_service_endpoints].concat()
     }
@@ -135,8 +140,8 @@ impl Config {
         !self.apiservers.is_empty()
     }
 
-    /// Whether the machine has no name yet and none is configured, so that this node cannot be told
-    /// from others.
+    /// Whether the node name is still a placeholder hostname, such as `localhost`, and so not
+    /// unique.
     pub(crate) fn is_unnamed(&self) -> bool {
         is_placeholder(&self.node)
     }
@@ -154,8 +159,8 @@ pub(super) fn is_placeholder(name: &str) -> bool {
 pub struct Listen {
     /// Port 0 takes a free port.
     pub addr: SocketAddr,
-    /// The address was configured, so the agent waits for it. A default address is skipped if the
-    /// machine lacks it.
+    /// Whether the address was configured explicitly. If the machine lacks the address, the agent
+    /// waits for an explicit one to appear, but skips a default one.
     pub is_explicit: bool,
 }
 
@@ -163,11 +168,11 @@ pub struct Listen {
 pub struct GossipConfig {
     /// Where datagrams are received.
     pub listen: Listen,
-    /// Where other nodes send their datagrams. [`None`]: determined from the routes.
+    /// The gossip address advertised to other nodes; [`None`] derives it from the routing table.
     pub advertise: Option<SocketAddr>,
     /// Nodes to join the cluster through.
     pub seeds: Vec<HostPort>,
-    /// [`None`] while the cluster has no keys.
+    /// [`None`] until the cluster's gossip keys are available.
     pub keyring: Option<Keyring>,
 }
 
@@ -203,10 +208,10 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// An endpoint that the configuration names.
+/// An entry of the `load-balancers` or `static-endpoints` setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfiguredEndpoint {
-    /// A name may resolve to several endpoints.
+    /// A DNS name here yields one endpoint for each address that it resolves to.
     pub address: HostPort,
     /// The name that the endpoint's certificate must cover, if that is not [`Config::server_name`].
     pub server_name: Option<String>,

@@ -1,4 +1,4 @@
-//! From merged text to a valid [`Config`]: parses each value, and checks what must fit together.
+//! Turns merged settings into a [`Config`]: parses each value, and rejects conflicting settings.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -73,8 +73,8 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
 }
 
 impl Settings {
-    /// The configuration that these settings and the defaults give. Reads no file, so only the
-    /// settings that end in `-data` give a CA, keys and a token.
+    /// Applies the defaults and validates the settings. Reads no files, so the CA, keyring and
+    /// token must already be in `ca_data`, `keyring_data` and `probe_token_data`.
     ///
     /// # Errors
     ///
@@ -88,7 +88,7 @@ impl Settings {
         let hostname = hostname.filter(|name| !name.is_empty());
         defaults.node = Some(hostname.unwrap_or("localhost").into());
         defaults.local_apiserver = self.apiservers.iter().flatten().next().cloned();
-        // An invalid address is reported when all settings are parsed.
+        // Ignore an invalid `redirect` address here; validation reports it later.
         if let Some(redirect) = &self.redirect
             && let Ok(address) = redirect.parse::<HostPort>()
         {
@@ -122,8 +122,8 @@ impl Settings {
         })
     }
 
-    /// Parses the setting `data`, unless it is empty. If the content came from the path in the
-    /// setting `file`, errors are attributed to that setting.
+    /// Parses the inline setting `data` (such as `ca-data`), unless it is empty. If it was loaded
+    /// from the path in the setting `file` (such as `ca`), errors name that setting instead.
     fn content<T>(
         &self,
         file: &str,
@@ -144,7 +144,7 @@ impl Settings {
             .map_err(|invalid| self.error(key, invalid.problem, invalid.fix))
     }
 
-    /// Parses each value of a setting. An error names the place of the value.
+    /// Parses each value of a setting. An error names the flag, or file and line, of the bad value.
     fn list<T>(
         &self,
         key: &str,
@@ -164,8 +164,8 @@ impl Settings {
     }
 }
 
-/// A configured name must not be a placeholder such as `localhost`. The hostname may be a
-/// placeholder; gossip then waits for a name.
+/// Parses the node name. Rejects a placeholder such as `localhost` only if it was set explicitly.
+/// If it comes from the hostname, gossip waits until the machine gets a real name.
 fn node(given: &Settings) -> Result<String, ConfigError> {
     let node = given.required("node", parse::node)?;
     if given.is_explicit("node") && is_placeholder(&node) {
@@ -252,7 +252,7 @@ fn gossip(given: &Settings) -> Result<Option<GossipConfig>, ConfigError> {
     Ok(Some(gossip))
 }
 
-/// A seed on another machine cannot answer to a loopback address.
+/// Rejects a loopback gossip address if a seed is on another machine, which could not reply to it.
 fn check_seeds_can_answer(given: &Settings, gossip: &GossipConfig) -> Result<(), ConfigError> {
     let is_remote = |host: &Host| matches!(host, Host::Ip(ip) if !ip.is_loopback());
     let Some(seed) = gossip.seeds.iter().find(|seed| is_remote(&seed.host)) else {
@@ -307,7 +307,8 @@ fn service_endpoints(given: &Settings, key: &str) -> Result<Vec<SocketAddr>, Con
     Ok(listed)
 }
 
-/// Other nodes reject loopback and link-local addresses in a record.
+/// Rejects loopback and link-local apiserver addresses, which other nodes would discard. Loopback
+/// is allowed if gossip also runs on loopback, that is, if all agents share one machine.
 fn check_can_be_announced(gossip: &GossipConfig, ip: IpAddr) -> Result<(), InvalidValue> {
     let all_on_this_machine = gossip.listen.addr.ip().is_loopback()
         || gossip.advertise.is_some_and(|addr| addr.ip().is_loopback());
@@ -343,11 +344,11 @@ fn local_apiserver(
     Ok(local)
 }
 
-/// A proxy that dials itself would forward its own connections in a circle until it runs out of
-/// descriptors.
+/// Rejects an upstream address that is one of the agent's own listeners. The proxy would connect to
+/// itself in a loop until it ran out of file descriptors.
 fn check_not_own_listener(listen: &[Listen], addr: SocketAddr) -> Result<(), InvalidValue> {
-    // Of the addresses that a wildcard listener serves, only loopback is known to belong to this
-    // machine.
+    // A wildcard listener matches only loopback addresses here, because validation does not know
+    // the machine's other addresses.
     let leads_to = |listen: &Listen| {
         covers(listen.addr, addr) && (listen.addr.ip() == addr.ip() || addr.ip().is_loopback())
     };
@@ -361,8 +362,8 @@ fn check_not_own_listener(listen: &[Listen], addr: SocketAddr) -> Result<(), Inv
     ))
 }
 
-/// Clients verify the name of the redirected address, whichever apiserver the agent chooses. Probes
-/// must verify the same name, so that an apiserver whose certificate lacks it gets no client.
+/// Parses `redirect`, and rejects a `server-name` that differs from its host. Redirected clients
+/// verify the apiserver's certificate against that host, so health probes must do the same.
 fn redirect(given: &Settings) -> Result<Option<HostPort>, ConfigError> {
     let address = given.optional("redirect", |text| {
         let address: HostPort = text.parse()?;

@@ -32,8 +32,8 @@ impl Settings {
             ));
         }
 
-        // serde's derive tells neither the line of a field nor the field of an error, so the keys
-        // are read first.
+        // Read the keys and their positions in a separate pass, because the derived deserialiser
+        // reports neither a field's line number nor which field caused an error.
         let keys = file.keys()?;
         let mut settings: Settings = file.parse().map_err(|error| {
             let place = error.location().map(|at| (at.line(), at.column()));
@@ -45,7 +45,8 @@ impl Settings {
 
         let values = settings.to_map();
         for ((line, _), setting) in keys {
-            // A key without a value is more likely a mistake than a wish for the default.
+            // Reject a key without a value: it is probably a mistake, not a request for the
+            // default.
             if !values.contains_key(&setting) {
                 return Err(file.wrong_type(line, &setting));
             }
@@ -57,7 +58,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// A configuration file with one line `key: JSON` for each setting that is set, except defaults.
+    /// Serialises the settings as YAML, one `key: <JSON value>` per line. Omits defaults.
     pub fn to_yaml(&self) -> String {
         let values = self.to_map();
         let mut text = String::new();
@@ -101,7 +102,7 @@ fn commented(line: &str, comment: &impl ToString) -> String {
     format!("{line:44} # {comment}\n")
 }
 
-/// A value in one line, without quotes where they are not needed.
+/// Formats a value as single-line YAML, with quotes only where needed.
 fn plain(value: &Value) -> String {
     if let Some(text) = value.as_str() {
         let is_plain = serde_saphyr::to_string(&text).is_ok_and(|yaml| yaml.trim_end() == text);
@@ -112,7 +113,7 @@ fn plain(value: &Value) -> String {
     json(value)
 }
 
-/// JSON that is YAML too: YAML forbids some characters that JSON does not escape.
+/// Formats a value as JSON that is also valid YAML, by escaping the characters that YAML forbids.
 fn json(value: &Value) -> String {
     let mut text = String::new();
     for character in value.to_string().chars() {
@@ -135,7 +136,7 @@ struct File<'a> {
 type Place = (u64, u64);
 
 impl File<'_> {
-    /// A file without content gives the default.
+    /// Deserialises the file. An empty file yields `T::default()`.
     fn parse<T: DeserializeOwned + Default>(&self) -> Result<T, Error> {
         let options = serde_saphyr::options! {
             with_snippet: false,
@@ -145,7 +146,7 @@ impl File<'_> {
         serde_saphyr::from_str_with_options(self.text, options).map(Option::unwrap_or_default)
     }
 
-    /// The settings that the file names, in its order.
+    /// The file's top-level keys with their positions, in file order. Fails on an unknown key.
     fn keys(&self) -> Result<Vec<(Place, String)>, ConfigError> {
         let mapping: HashMap<Spanned<String>, IgnoredAny> =
             self.parse().map_err(|error| self.invalid(&error))?;
@@ -196,9 +197,11 @@ impl File<'_> {
     fn invalid(&self, error: &Error) -> ConfigError {
         let line = line_of(error);
         let message = error.render_with_formatter(&UserMessageFormatter);
-        // The library appends the place, which is in our message already.
+        // Strip the YAML parser's "at line ..." suffix, because `ConfigError` already shows the
+        // line.
         let message = message.split(" at line ").next().unwrap_or_default();
-        // YAML reads an unquoted `[::1]:7445` as the beginning of a list.
+        // Suggest quotes for an IPv6 address: YAML reads a bare `[::1]:7445` as the start of a
+        // list.
         let mut lines = (1..).zip(self.text.lines());
         let fix = if lines.any(|(number, text)| line == number && text.contains("]:")) {
             "put quotes around an address in brackets, such as \"[::1]:7445\""

@@ -1,4 +1,4 @@
-//! The failure detector: decides when the established connections of an endpoint are evicted.
+//! The failure detector: decides when to *evict* (reset) an endpoint's established connections.
 //!
 //! Each node pings each endpoint once in each *interval* of a second ([`pinger`](super::pinger)). A
 //! hang, a power loss, starvation and packet loss all show as late pings. The healthy apiservers
@@ -12,8 +12,9 @@
 //! | degraded | 5 of the last 10 intervals were late, including the last | was good in 29 of the last 30 | connections with HTTP/2 |
 //! | cut off | neither a ping nor a dial was acknowledged in 7 intervals | is not needed | connections with HTTP/2 that have received nothing meanwhile |
 //!
-//! An apiserver's check of etcd takes 2 s to fail, so the code waits for only 2.5 s more. An eviction is
-//! repeated after each interval while its row holds. New connections avoid such an endpoint sooner.
+//! An apiserver's etcd check takes 2 s to fail, so the code waits only 2.5 s more to reach 4.5 s.
+//! An eviction repeats every second while its condition holds. New connections avoid such an
+//! endpoint sooner.
 //!
 //! A client with HTTP/2 reconnects and resumes its watches. Other clients, such as `kubectl exec`,
 //! lose their work, so they are evicted only from an endpoint that serves nothing.
@@ -31,23 +32,24 @@ use serde::{Deserialize, Serialize};
 
 use super::Moment;
 
-/// The number of bad intervals that make a fault.
+/// An endpoint counts as faulty after this many one-second ping intervals without a timely answer.
 const FAULT_INTERVALS: u32 = 5;
-/// A degraded apiserver still works, so clients leave it only for an apiserver that has been almost
-/// faultless for this number of intervals. They therefore cannot move in circles during an overload.
+/// Clients leave a slow apiserver only for one whose pings have been almost faultless for this many
+/// seconds. This keeps clients from bouncing between overloaded apiservers.
 const FAULTLESS_INTERVALS: u32 = 30;
-/// Unreachable intervals after which an endpoint is cut off. After 6.2 s, TCP's next retransmission
-/// is at 12.6 s, too late for a leader's lease. A new connection works as soon as the network does.
+/// Connections are reset once their endpoint has been unreachable for this many seconds, even
+/// without a failover target. TCP would not retransmit again until 12.6 s, too late for a leader's
+/// lease, whereas a new connection works as soon as the network recovers.
 const CUT_OFF_INTERVALS: u32 = 7;
-/// A load balancer stops using an apiserver that answers no dials within this number of intervals.
+/// A load balancer is assumed to drop an unreachable apiserver within this many seconds.
 const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
-/// An eviction from a dead or cut-off endpoint spares connections that received data within this
-/// time. It is slightly shorter than the time to detect a dead endpoint.
+/// When an endpoint stops answering, connections that received data within this time are not reset,
+/// because they still work. It is slightly shorter than the time to detect the failure.
 const QUIET_TIME: Duration = Duration::from_millis(4_500);
 /// The maximum time between two apiservers reporting the same recovery of etcd.
 pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
 
-/// What the pings of one endpoint have shown in one interval.
+/// The outcome of pinging one endpoint for one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Interval {
     /// All answers arrived in time.
@@ -56,14 +58,15 @@ pub(super) enum Interval {
     Late,
     /// A ping is overdue. The endpoint's kernel has acknowledged it, so the process is at fault.
     Unanswered,
-    /// A ping is overdue, has no ack, and no dial was answered.
+    /// A ping is overdue and has no TCP ACK, and a test connection did not succeed either.
     Unreachable,
-    /// There is no connection for pings. That says nothing about other connections: an apiserver
-    /// that shuts down closes its port first, and a full conntrack table stops only new flows.
+    /// No ping connection is open. This is not a fault, because established connections may still
+    /// work: a stopping apiserver closes its port first, and a full conntrack table blocks only new
+    /// flows.
     Unmeasured,
 }
 
-/// The recent intervals of one endpoint.
+/// An endpoint's recent ping outcomes, one per one-second interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// One bit for each interval. Bit 0 is the newest interval.
@@ -71,16 +74,16 @@ pub struct History {
     late: u32,
     /// The number of intervals for which the current ping has been overdue.
     unanswered: u32,
-    /// The number of the newest of those intervals that were [`Interval::Unreachable`].
+    /// The number of consecutive [`Interval::Unreachable`] outcomes, up to the newest.
     unreachable: u32,
-    /// [`None`] if the newest interval has shown nothing.
+    /// The newest outcome; [`None`] if that interval was inconclusive.
     newest: Option<Interval>,
 }
 
 impl History {
-    /// Adds an interval. `offline` means that all remote endpoints are unreachable. The interval is
-    /// then neither good nor late, so that an outage of this node's network does not count against
-    /// the endpoints afterwards.
+    /// Records the outcome of one ping interval. If this node is `offline` (it reaches no remote
+    /// endpoint), the interval counts as neither good nor late, so that the endpoints are not
+    /// blamed for this node's outage.
     pub(super) fn push(&mut self, interval: Option<Interval>, offline: bool) {
         self.newest = interval;
         let Some(interval) = interval else {
@@ -134,7 +137,7 @@ impl History {
 pub(super) struct Evidence {
     pub(super) history: History,
     pub(super) is_load_balancer: bool,
-    /// The endpoint is an apiserver that is ready and gets new connections.
+    /// The endpoint is a possible failover target: a ready apiserver that may get new connections.
     pub(super) is_reference: bool,
     /// The period in which the apiserver is known to have passed its check of etcd.
     pub(super) with_etcd: Option<RangeInclusive<Moment>>,
@@ -142,7 +145,7 @@ pub(super) struct Evidence {
     pub(super) without_etcd: Option<RangeInclusive<Moment>>,
 }
 
-/// The order to reset established connections. The proxy and the pods get the same order.
+/// Which of a failed endpoint's connections to reset, both in the proxy and in pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Eviction {
     pub reason: ResetReason,
@@ -159,7 +162,7 @@ pub enum ResetReason {
     WithoutEtcd,
     Degraded,
     CutOff,
-    /// Not an eviction: see [`moves`](super::moves).
+    /// The connection works, but is reset to move it to a better path: see [`moves`](super::moves).
     Moved,
 }
 
@@ -184,7 +187,7 @@ impl ResetReason {
     }
 }
 
-/// Decides whether the connections of `endpoint` are evicted now. `others` are all other endpoints.
+/// Decides whether to reset the connections to `endpoint`, by comparing it with all `others`.
 pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Eviction> {
     let history = &endpoint.history;
     let references = |intervals| {

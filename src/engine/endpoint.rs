@@ -69,13 +69,14 @@ pub enum Source {
     Static,
     /// An apiserver that the Service `kubernetes` lists.
     Service,
-    /// An apiserver in the record of a control-plane node.
+    /// An apiserver that a control-plane node announces by gossip.
     Gossip,
     /// The load balancer in the configuration.
     LoadBalancer,
-    /// An apiserver that the Service no longer lists. It stays until it has been silent for an hour.
+    /// An apiserver that the Service `kubernetes` no longer lists. It is forgotten after it has
+    /// been silent for an hour.
     Departed,
-    /// An apiserver that gossip has named earlier.
+    /// An apiserver that is remembered from earlier gossip.
     Cache,
 }
 

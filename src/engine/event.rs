@@ -11,7 +11,7 @@ pub use super::endpoint::HealthState;
 use super::selection::Score;
 use super::{Endpoint, EndpointTag, Moment, Routing, Source};
 
-/// One thing that happened. An event with a set or a map replaces the previous event of its kind.
+/// An input to the engine. An event that carries a set or a map is a full snapshot, not a delta.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// The deadline that [`Engine::next_deadline`](super::Engine::next_deadline) gave has come.
@@ -19,24 +19,25 @@ pub enum Event {
     Configured(Configuration),
     /// The CA, the server name or the token of probes has changed.
     TrustChanged,
-    /// The addresses at which this agent's own proxy listens. Must precede any event that names such
-    /// an address. For a wildcard listener, only the addresses that such events name are needed.
+    /// This agent's own listen addresses, which must never become upstreams. Send this before any
+    /// event that offers one of them as an endpoint. For a wildcard listener, it is enough to list
+    /// the addresses that are offered.
     OwnListeners(BTreeSet<Endpoint>),
-    /// The addresses that an earlier run has learnt.
+    /// The apiserver addresses that an earlier run of the agent saved.
     Cached(Vec<Endpoint>),
     /// The ping histories that the previous agent process handed over.
     Inherited(Vec<(Endpoint, History)>),
 
     /// The gossip records of the other live control-plane nodes.
     Records(Vec<MemberRecord>),
-    /// The median round trips of other nodes.
+    /// The median round trip to each endpoint, as other nodes measure it.
     PeerRtts(BTreeMap<EndpointTag, Duration>),
 
     Ping(Endpoint, PingEvent),
     ProbeFinished(ProbeResult),
 
-    /// A client's dial or ClientHello has failed at this endpoint. Any client can cause this, so it
-    /// only triggers a probe.
+    /// The proxy failed to connect a client to this endpoint. Any client can provoke such a
+    /// failure, so it only triggers a probe and does not change the endpoint's health.
     ClientFailed(Endpoint),
     /// This node's own established connections, by endpoint.
     Connections(BTreeMap<Endpoint, u32>),
@@ -44,25 +45,25 @@ pub enum Event {
     ResetFinished(ResetResult),
 }
 
-/// One thing that the driver must do.
+/// An action that the engine asks its caller to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     Ping(Endpoint, PingOrder),
     /// Send a probe and return its result as [`Event::ProbeFinished`].
     Probe(ProbeRequest),
-    /// Publish this routing to the proxy, in place of the previous routing.
+    /// Give the proxy this new ranking of upstreams.
     UpdateRouting(Routing),
-    /// Pass this order to the proxy, which answers with [`Event::ResetFinished`].
+    /// Tell the proxy to reset connections. It answers with [`Event::ResetFinished`].
     Reset(Endpoint, ResetOrder),
-    /// Pass this to the root service, in place of the previous orders.
+    /// Tell the root service which apiservers pods should now avoid and use.
     UpdatePodOrders(PodOrders),
-    /// An endpoint may answer: release the waiting clients.
+    /// An endpoint may work again: let the clients that are waiting for an upstream retry.
     ReleaseClients,
     /// Pass this to gossip, in place of what was published before.
     Publish(LocalHealth),
     /// Keep these addresses for the next start.
     SaveEndpoints(BTreeSet<Endpoint>),
-    /// The endpoint is no longer known: close its connection for pings, and drop its counters.
+    /// The endpoint was removed: close its ping connection, and drop its counters.
     ForgetEndpoint(Endpoint),
     /// Write this to the log. A notice has no other effect.
     Notice(Notice),
@@ -72,11 +73,12 @@ pub enum Effect {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Configuration {
     pub endpoints: Vec<Configured>,
-    /// The networks in which discovered and listed endpoints must be; empty allows all.
+    /// Endpoints from gossip or the Service `kubernetes` must be in these networks; empty allows
+    /// all.
     pub allowed_networks: Vec<IpNet>,
     pub has_redirect: bool,
     pub steers_pods: bool,
-    /// If false, evictions are only logged.
+    /// If false, failover only logs that it would reset connections.
     pub evicts: bool,
 }
 
@@ -89,7 +91,7 @@ pub struct Configured {
     pub server_name: Option<String>,
 }
 
-/// The parts of a control-plane node's record that the engine needs.
+/// What a control-plane node gossips about its apiserver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
     /// The state of the node's own apiserver; [`None`] before the node's first probe.
@@ -118,7 +120,7 @@ impl Role {
     }
 }
 
-/// The state of an apiserver. As the *status* in a record, it is what the apiserver's own node finds.
+/// An apiserver's state according to `/readyz`. Each control-plane node gossips that of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ApiserverState {
@@ -163,21 +165,23 @@ pub struct LocalHealth {
     pub observations: Vec<Observation>,
 }
 
-/// What to do with the connection for the pings of one endpoint.
+/// A command for an endpoint's ping connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PingOrder {
     /// Open a connection. It replaces the current connection once its handshake has succeeded.
     Connect(ProbeRequest),
     Ping,
-    /// Report [`PingEvent::Acknowledged`] if the outstanding ping or ClientHello has an ack.
+    /// Report [`PingEvent::Acknowledged`] if the outstanding ping or ClientHello has a TCP ACK.
     CheckAck,
-    /// Dial without sending anything, and report [`PingEvent::PathWorks`] or [`PingEvent::DialRefused`].
+    /// Test the network with a bare TCP connection, and report [`PingEvent::PathWorks`] or
+    /// [`PingEvent::DialRefused`].
     Dial,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PingEvent {
-    /// The dial of [`PingOrder::Connect`] has connected. One of the next two events follows.
+    /// The TCP handshake for [`PingOrder::Connect`] succeeded. `Connected` or `ConnectFailed`
+    /// follows.
     Dialled {
         rtt: Duration,
     },
@@ -256,7 +260,8 @@ pub struct ProbeResult {
     pub endpoint: Endpoint,
     pub sent: Moment,
     pub outcome: ProbeOutcome,
-    /// The most telling failed check that the answer names: `shutdown`, else etcd's, else the first.
+    /// One of the failed checks that `/readyz` lists. `shutdown` takes priority, then the etcd
+    /// checks.
     pub failed_check: Option<String>,
 }
 
@@ -269,7 +274,7 @@ impl ProbeResult {
     }
 }
 
-/// How a probe ended, or why a connection for pings could not be opened.
+/// How a probe ended, or why a ping connection could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeOutcome {
     /// An HTTP answer to `GET /readyz` from a server with a valid certificate.
@@ -306,8 +311,9 @@ pub enum ProbeOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetOrder {
     Evict(Eviction),
-    /// One connection with HTTP/2 whose client has been answered, and has sent nothing for `pause`.
-    /// With a `pause` of zero, any connection with HTTP/2.
+    /// Reset one idle HTTP/2 connection, so that its client reconnects to a better upstream. Idle
+    /// means that the client has its response and has sent nothing for `pause`. If `pause` is zero,
+    /// any HTTP/2 connection qualifies.
     Move {
         pause: Duration,
     },
@@ -319,11 +325,11 @@ pub struct ResetResult {
     pub endpoint: Endpoint,
     pub reason: ResetReason,
     pub reset: u32,
-    /// The number of connections left open. A move counts only HTTP/2 connections.
+    /// The number of connections left open. `ResetOrder::Move` counts only HTTP/2 connections.
     pub spared: u32,
 }
 
-/// Why an address that a source names is not an endpoint.
+/// Why a configured or discovered address was rejected as an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeftOut {
     OwnListener,
@@ -338,7 +344,7 @@ pub enum Notice {
         endpoint: Endpoint,
         source: Source,
     },
-    /// No source names the endpoint, and its last connection has ended.
+    /// The endpoint is no longer configured or discovered, and its last connection has ended.
     EndpointRemoved(Endpoint),
     EndpointLeftOut {
         endpoint: Endpoint,
@@ -363,7 +369,7 @@ pub enum Notice {
         reason: ResetReason,
         /// All connections of the proxy to the endpoint.
         connections: u32,
-        /// The configuration has turned evictions off.
+        /// Nothing is reset, because the configuration has turned evictions off.
         is_dry_run: bool,
     },
     ConnectionsReset(ResetResult),
@@ -373,17 +379,19 @@ pub enum Notice {
     OutageEnded(Duration),
 }
 
-/// What the root service should do now. All addresses are those of the Service `kubernetes`.
+/// How the root service should steer pods' API connections. All addresses are backends of the
+/// Service `kubernetes`.
 ///
-/// The orders are a state and not a series of commands, so a lost message or a restart loses nothing.
+/// This is a desired state rather than a command, so it survives a lost message or a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodOrders {
-    /// Keep new connections from these apiservers. Empty while all is well.
+    /// New connections must avoid these apiservers. Empty while all are healthy.
     pub avoided: BTreeSet<Endpoint>,
     /// Steer new connections to these apiservers. Empty if this node is cut off from all of them.
     pub targets: BTreeSet<Endpoint>,
-    /// Reset the connections to these avoided apiservers that have received no data for this time.
+    /// For each of these apiservers, reset the connections that have been silent for the given
+    /// time.
     pub evicted: BTreeMap<Endpoint, Duration>,
     /// Neither steer nor reset the pods with `hostNetwork`.
     pub skips_host_network: bool,

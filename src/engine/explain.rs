@@ -29,7 +29,7 @@ pub struct Explanation {
     pub connections: u32,
     /// Whether the endpoint may receive new connections.
     pub eligible: bool,
-    /// Whether the endpoint is in the best group of the routing.
+    /// Whether the endpoint is among the top-ranked ones, which new connections try first.
     pub best: bool,
     /// Whether the last probe was answered with 401 or 403.
     #[serde(default)]

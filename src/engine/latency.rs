@@ -4,29 +4,28 @@
 //! Noise only ever lengthens a round trip, and so does the apiserver's own queue. The estimate
 //! therefore follows the minimum of the last [`WINDOW`] samples. One slow answer changes nothing.
 //!
-//! A minimum near the estimate changes it slowly, as noise should. A minimum far from it means that
-//! the path has changed, and replaces it at once. With a single gain for both, the latency band
-//! changed four times in 10 minutes for an endpoint at 1.6 times the lowest round trip; without
-//! smoothing, the same happened at 1.7 times.
+//! Small changes of that minimum are smoothed, so that noise does not reorder the endpoints. A
+//! large change means that the network path has changed, and replaces the estimate at once.
 
 use std::time::Duration;
 
 const WINDOW: usize = 8;
 /// Longer samples and peer-reported RTTs are capped, because other nodes may send any value.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
-/// A minimum that differs from the estimate by more than this factor is not noise.
+/// If the lowest recent sample differs from the estimate by more than this factor, it replaces the
+/// estimate without smoothing.
 const STEP_FACTOR: f64 = 1.4;
-/// Weight of the peer-reported RTT, in samples.
+/// In the blended estimate, the peer-reported RTT weighs as much as this many local samples.
 const PEER_RTT_WEIGHT: f64 = 2.0;
 /// The peer-reported RTT is clamped between this fraction and 100% of this node's own estimate. A
 /// false report thus lowers the estimate by at most a third.
 const MIN_PEER_RTT_SHARE: f64 = 0.5;
-/// With this many own samples, the peer-reported RTT is ignored.
+/// Once this node has taken this many samples, it ignores the peer-reported RTT.
 const STABLE_SAMPLES: u32 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Latency {
-    /// The own estimate, in seconds.
+    /// The smoothed round trip from this node's samples, in seconds.
     smoothed: Option<f64>,
     /// The last samples in seconds, as a ring buffer.
     recent: [f64; WINDOW],
@@ -47,7 +46,8 @@ impl Latency {
         let lowest = self.recent.iter().copied().fold(f64::INFINITY, f64::min);
         let smoothed = self.smoothed.unwrap_or(lowest);
         let is_step = lowest.max(smoothed) > lowest.min(smoothed) * STEP_FACTOR;
-        // The mean of the first samples, then an exponential average.
+        // Adopt a large change at once. Otherwise smooth: a plain mean over the first samples, and
+        // an exponential moving average after that.
         let gain = if is_step {
             1.0
         } else {
@@ -61,12 +61,12 @@ impl Latency {
         self.peer_rtt = peer_rtt.map(|rtt| rtt.min(MAX_ROUND_TRIP));
     }
 
-    /// The round trip that peers report, also after it has lost its weight.
+    /// The round trip that peers report, even if the estimate no longer uses it.
     pub(super) fn peer_reported(&self) -> Option<Duration> {
         self.peer_rtt
     }
 
-    /// The peer-reported RTT, as long as it has any weight.
+    /// The peer-reported RTT; `None` once this node has enough samples of its own.
     fn effective_peer_rtt(&self) -> Option<Duration> {
         self.peer_rtt.filter(|_| !self.is_stable())
     }

@@ -1,11 +1,11 @@
-//! The set of endpoints: a pure function of the configuration, the Service's list, gossip, and the
-//! learnt addresses.
+//! Computes the set of endpoints from the configuration, the Service `kubernetes`, gossip, and the
+//! addresses remembered from earlier gossip.
 //!
-//! Where the Service `kubernetes` lists apiservers, all other discovered addresses are *last resorts*.
-//! An apiserver whose etcd was emptied passes every check, and so does a relay that a stolen key has
-//! announced. A lower rank would not suffice, because the proxy falls back on every upstream. A last
-//! resort is still monitored: the list cannot be read while all listed apiservers are down, and
-//! gossip may then be the only way to a new control plane.
+//! If the Service lists any apiservers, discovered addresses that it omits are *last resorts*: they
+//! get clients only while all other endpoints fail. Such an address can pass every check and still
+//! be harmful, like an apiserver with an emptied etcd or an attacker's relay. A low rank would not
+//! suffice, because the proxy falls back to every ranked upstream. Last resorts are still
+//! monitored, because they may be the only way to find a replaced control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +23,7 @@ pub(super) struct EndpointInputs {
     /// This agent's listen addresses. Using one as an upstream would create a proxy loop.
     pub(super) own_listeners: BTreeSet<Endpoint>,
     pub(super) records: Vec<MemberRecord>,
-    /// The verified addresses that gossip has named, in this run or an earlier run. They stay if gossip
-    /// fails.
+    /// Verified apiserver addresses from gossip, remembered across restarts in case gossip fails.
     pub(super) learnt: BTreeSet<Endpoint>,
 }
 
@@ -35,14 +34,14 @@ pub(super) struct EndpointSet {
     pub(super) left_out: BTreeMap<Endpoint, (Source, LeftOut)>,
 }
 
-/// What the sources say about one endpoint.
+/// What the configuration and discovery say about one endpoint.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Entry {
-    /// Sorted.
+    /// Where the endpoint was learnt from, sorted.
     pub(super) sources: Vec<Source>,
     /// The name that the certificate must cover, if it is not the cluster's usual name.
     pub(super) server_name: Option<String>,
-    /// The addresses by which the Service lists the apiserver, or did so until recently.
+    /// The apiserver's current or recent backend addresses in the Service `kubernetes`.
     pub(super) service_addresses: Vec<Endpoint>,
     pub(super) is_last_resort: bool,
     /// The apiserver's state as its own node gossips it; `None` while that node is silent.
@@ -112,7 +111,7 @@ impl EndpointInputs {
         } else if source.is_configured() || !is_new {
             None
         } else if self.advertised.contains(&endpoint) {
-            // This node reaches its own apiserver at the configured address.
+            // Skip this node's own apiserver, which is already known by its configured address.
             return None;
         } else if !is_allowed {
             Some(LeftOut::NotAllowed)

@@ -15,7 +15,8 @@
 //! | [`latency`], [`selection`] | where new connections go |
 //! | [`moves`], [`pods`], [`publishing`] | what follows for working connections, for pods, and for gossip |
 //!
-//! [`redirect`], [`sweep`], [`ownership`] and [`verdict`] stand beside [`Engine`], and have their own drivers.
+//! [`redirect`], [`sweep`], [`ownership`] and [`verdict`] are pure too, but are not part of
+//! [`Engine`]: the agent and the root service call them directly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,11 +59,11 @@ use moves::Moves;
 use pinger::PingSchedule;
 use publishing::HealthPublisher;
 
-/// After a start, clients wait this long for an apiserver before they get the load balancer. All clients
-/// of the node connect at that moment, and their connections last for days.
+/// At startup, the load balancer is withheld for up to this long while apiservers are discovered.
+/// Otherwise all the node's clients would connect through it, and could stay there for days.
 const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
-/// An endpoint that no source names is monitored for at least this long. A dial that has already begun
-/// may still become a connection, which the proxy reports within a second.
+/// A removed endpoint is still monitored for at least this long, because a dial in progress may yet
+/// become a connection that needs failover.
 const RETIREMENT_GRACE: Duration = Duration::from_secs(5);
 
 /// What the engine needs to know about its own node.
@@ -70,7 +71,7 @@ const RETIREMENT_GRACE: Duration = Duration::from_secs(5);
 pub struct EngineSettings {
     /// The addresses at which other nodes reach this node's apiserver; empty on workers.
     pub advertised: Vec<Endpoint>,
-    /// Whether gossip or the Service can name apiservers.
+    /// Whether apiservers are discovered, through gossip or the Service `kubernetes`.
     pub discovers: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
@@ -168,7 +169,7 @@ impl Engine {
         &self.left_out
     }
 
-    /// The recent intervals of all endpoints, for [`Event::Inherited`] of the next agent.
+    /// Each endpoint's ping history, which the next agent process receives as [`Event::Inherited`].
     pub(crate) fn histories(&self) -> Vec<(Endpoint, History)> {
         let all = self.monitors.values();
         all.map(|one| (one.endpoint, one.pinger.history)).collect()
@@ -256,7 +257,7 @@ impl Engine {
     /// The monitor of an endpoint, which is created if the endpoint is new.
     fn monitor(&mut self, endpoint: Endpoint, entry: &Entry) -> &mut Monitor {
         self.monitors.entry(endpoint).or_insert_with(|| {
-            // Other nodes reach this node's own apiserver at an advertised address.
+            // In gossip, identify the local apiserver by the address that other nodes use for it.
             let tag = match self.settings.advertised.first() {
                 Some(advertised) if entry.is_local() => advertised.tag(),
                 _ => endpoint.tag(),
@@ -271,8 +272,8 @@ impl Engine {
         })
     }
 
-    /// Restores the previous agent's ping histories. An endpoint that no source names yet is marked
-    /// as retired until a source names it.
+    /// Restores the previous agent process's ping histories. An endpoint that is known only from
+    /// these histories gets no clients until it is configured or discovered again.
     fn inherit(&mut self, histories: Vec<(Endpoint, History)>) {
         let entry = Entry {
             sources: vec![Source::Cache],
@@ -304,7 +305,7 @@ impl Engine {
         monitor.handle_ping_event(self.now, event);
     }
 
-    /// Runs the next step of the ping schedule if it is due. Returns whether an interval has ended.
+    /// Sends any pings and checks that are due. Returns whether the one-second ping interval ended.
     fn advance_interval(&mut self) -> bool {
         let (now, context) = (self.now, self.context());
         let awaited = self.monitors.values().map(|one| one.pinger.awaited_rtt());
@@ -404,11 +405,11 @@ impl Engine {
         }
     }
 
-    /// Ranks the endpoints that may get new connections, and publishes the routing if it has changed.
+    /// Ranks the endpoints for new connections, and sends the ranking to the proxy if it changed.
     fn update_routing(&mut self) {
         let mut eligible = Vec::from_iter(self.monitors.values());
         eligible.retain(|one| one.retired.is_none());
-        // Last-resort endpoints are eligible only if all other endpoints are down or not ready.
+        // Use apiservers that the Service `kubernetes` omits only if all other endpoints fail.
         let has_failed =
             |one: &Monitor| matches!(one.state(), HealthState::NotReady | HealthState::Down);
         if !eligible
@@ -450,7 +451,8 @@ impl Engine {
         }
     }
 
-    /// Orders an eviction when it begins or changes, and again after each interval while it lasts.
+    /// Tells the proxy to reset connections to failed endpoints: at once when the failure
+    /// detector's decision changes, and then every second while the failure lasts.
     fn evict(&mut self, has_closed_interval: bool) {
         let (now, has_loss) = (self.now, self.schedule.measures_loss());
         let evidence = Vec::from_iter(
@@ -539,12 +541,12 @@ impl Engine {
                 let best = &self.monitors[&endpoint];
                 best.state() == HealthState::Ready && !is_detour(best)
             });
-        // With a redirect, the operator has chosen to take clients off the load balancer.
+        // Move clients off the load balancer only if the operator has enabled the redirect.
         let has_redirect = self.inputs.configuration.has_redirect;
         let mut to_leave = BTreeMap::new();
         for one in self.monitors.values().filter(|_| has_target) {
-            // Move off an unlisted apiserver only if it is ready. Otherwise it may be shutting
-            // down, and will close its connections itself.
+            // Leave an apiserver that the Service `kubernetes` omits only if it is ready. Otherwise
+            // it may be shutting down, and will close its connections itself.
             if one.entry.is_last_resort && one.state() == HealthState::Ready
                 || one.entry.is_load_balancer() && has_redirect
                 || self.left_out.contains_key(&one.endpoint)
@@ -555,8 +557,8 @@ impl Engine {
         self.moves.update(self.now, &to_leave, &mut self.effects);
     }
 
-    /// Learns the verified addresses that gossip names. An address is forgotten when it has been down
-    /// for a while, and only if the control plane is known to be elsewhere.
+    /// Saves the verified apiserver addresses from gossip. A saved address is forgotten once it is
+    /// no longer gossiped and has long been down, provided that another apiserver is ready.
     fn learn_addresses(&mut self) {
         let is_named =
             |one: &Monitor| one.retired.is_none() && one.entry.sources.contains(&Source::Gossip);

@@ -1,4 +1,4 @@
-//! All that this node measures of one endpoint, and the health state that follows.
+//! Tracks one endpoint's pings and probes, and derives its health state from them.
 //!
 //! | state | if |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! A health state affects new connections only. The [detector](super::detector) decides about
 //! established connections.
 //!
-//! Probes and connections for pings each cost the apiserver a TLS handshake. One token bucket limits
-//! both, whatever asks for them: at most ten in any minute.
+//! Every probe and every new ping connection costs the apiserver a TLS handshake, so a shared token
+//! bucket limits them to ten a minute.
 
 use std::time::Duration;
 
@@ -38,10 +38,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
 /// The base delay for retries. Other short delays are multiples of it.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// A failed endpoint is tried again after half the time for which it has failed, up to this limit.
-/// That spreads the handshakes of all nodes when an apiserver returns.
+/// Caps the retry backoff for a failed endpoint. The backoff grows with the outage, so that the
+/// nodes do not all reconnect at once when an apiserver recovers.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
-/// A check of etcd can hold `/readyz` for 4 s, so probes of this node's own apiserver overlap.
+/// The maximum number of concurrent probes of this node's own apiserver. Probes overlap because a
+/// failing etcd check can block `/readyz` for 4 s.
 const MAX_OWN_PROBES: u32 = 10;
 
 /// What a monitor needs to know about the other endpoints.
@@ -49,17 +50,18 @@ const MAX_OWN_PROBES: u32 = 10;
 pub(super) struct Context {
     pub(super) has_answering_endpoint: bool,
     pub(super) has_ready_apiserver: bool,
-    /// An apiserver is ready, and is not overloaded.
+    /// At least one apiserver is ready and not overloaded.
     pub(super) has_calm_apiserver: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Monitor {
     pub(super) endpoint: Endpoint,
-    /// The tag by which other nodes know the endpoint.
+    /// The endpoint's short ID in gossip.
     pub(super) tag: EndpointTag,
     pub(super) entry: Entry,
-    /// Since when no source names the endpoint. It is still monitored while it has connections.
+    /// When the endpoint ceased to be configured or discovered. It is still monitored while it has
+    /// connections.
     pub(super) retired: Option<Moment>,
     /// The established connections of this node's proxy.
     pub(super) connections: u32,
@@ -71,16 +73,16 @@ pub(super) struct Monitor {
     /// [`None`] before the first handshake.
     pub(super) certificate: Option<Certificate>,
     pub(super) failure: Option<FailureStreak>,
-    /// The eviction that is in force.
+    /// Set while the failure detector wants this endpoint's connections reset.
     pub(super) eviction: Option<Eviction>,
     /// The health state that was logged last.
     pub(super) logged_state: HealthState,
     pub(super) state_since: Moment,
-    /// The score in the last ranking; [`None`] if the endpoint got no new connections.
+    /// The endpoint's current rank; [`None`] if it is not eligible for new connections.
     pub(super) score: Option<Score>,
     last_probe: Option<Moment>,
     next_probe: Moment,
-    /// Until then, the apiserver counts as overloaded. The time differs between nodes.
+    /// The apiserver counts as overloaded until this time, which is jittered to spread out probes.
     calm_at: Moment,
     pending_probes: u32,
     /// When the token bucket for handshakes is full again.
@@ -142,7 +144,7 @@ impl Monitor {
         }
     }
 
-    /// A slow apiserver still works. It gets new connections only if all apiservers are slow.
+    /// Whether pings are often late. A slow apiserver ranks below other ready apiservers.
     pub(super) fn is_slow(&self) -> bool {
         self.pinger.history.is_slow()
     }
@@ -189,7 +191,7 @@ impl Monitor {
         self.is_verified() || self.entry.is_configured() && !self.is_rejected()
     }
 
-    /// Whether the monitor needs the remaining steps of this interval.
+    /// Whether a ping, probe or retry is pending, so that the engine must wake again this second.
     pub(super) fn is_busy(&self, context: Context) -> bool {
         let probes_own_apiserver =
             self.entry.is_local() && (self.pending_probes > 0 || self.readiness.is_checking_etcd());
@@ -200,8 +202,9 @@ impl Monitor {
     /// The input for the failure detector. `has_loss` means that a ping was retransmitted recently.
     pub(super) fn evidence(&self, now: Moment, has_loss: bool) -> Evidence {
         let is_load_balancer = self.entry.is_load_balancer();
-        // Pings to the local apiserver cross no network. It is therefore a valid reference only if
-        // `/readyz` confirms it and there is no packet loss, which could be on this node's link.
+        // Pings to the local apiserver cross no network, so they prove little. It counts as a
+        // failover target only if `/readyz` confirms it and there is no packet loss, which could be
+        // on this node's own link.
         let is_unproven = self.entry.is_local() && (self.is_readiness_unknown() || has_loss);
         let is_ready = self.is_ready() && !is_unproven;
         Evidence {
@@ -219,8 +222,8 @@ impl Monitor {
     pub(super) fn candidate(&self) -> Candidate {
         let state = self.state();
         let is_readiness_unknown = state == HealthState::Ready && self.is_readiness_unknown();
-        // The previous score gives the latency band its hysteresis. Ignore it after a change of
-        // state, and while the estimate still depends on peer-reported RTTs.
+        // An endpoint that ranked as near last time keeps that rank more easily (hysteresis). Skip
+        // this after a change of state, and while the RTT still depends on peers' reports.
         let last = self.score.filter(|last| {
             (last.state, last.is_readiness_unknown) == (state, is_readiness_unknown)
                 && self.latency.is_stable()
@@ -262,7 +265,7 @@ impl Monitor {
         self.readiness.state()
     }
 
-    /// Brings the next probe forward, as far as the token bucket allows.
+    /// Requests an immediate probe, subject to the handshake rate limit.
     pub(super) fn trigger_probe(&mut self) {
         // Skip this while a ping is overdue, or all nodes would probe at once on recovery.
         if self.pending_probes == 0 && self.pinger.history.unanswered() == 0 {
@@ -270,7 +273,7 @@ impl Monitor {
         }
     }
 
-    /// The CA, the server name or the token has changed, so the endpoint is examined anew.
+    /// Reconnects and probes at once, after the CA, the server name or the probe token has changed.
     pub(super) fn reverify(&mut self) {
         self.pinger.expire_connection();
         (self.next_probe, self.refilled) = (Moment::START, Moment::START);
@@ -279,7 +282,7 @@ impl Monitor {
         }
     }
 
-    /// Starts the connection for pings and the probe, if they are due.
+    /// Opens a ping connection and starts a `/readyz` probe, each if it is due.
     pub(super) fn start_checks(
         &mut self,
         now: Moment,
@@ -300,8 +303,8 @@ impl Monitor {
                 return;
             }
         }
-        // A new connection through a load balancer may reach another apiserver. That helps only if
-        // another one answers in time, or if the wait is longer than an overload can explain.
+        // If pings through a load balancer go unanswered, reconnect to reach another backend. Wait
+        // longer if all apiservers may be overloaded, because reconnecting would not help.
         let patience = if context.has_calm_apiserver {
             1
         } else {
@@ -314,7 +317,7 @@ impl Monitor {
             let order = PingOrder::Connect(self.request(ProbeLimits::OF_PINGS));
             effects.push(Effect::Ping(self.endpoint, order));
         }
-        // One token is left for the pings, because a failover depends on them.
+        // Probes leave one rate-limit token for the ping connection, which failover depends on.
         if self.is_probe_due(now, context) && self.take_token(now, 1) {
             self.pending_probes += 1;
             self.last_probe = Some(now);
@@ -336,7 +339,8 @@ impl Monitor {
         if self.pending_probes > 0 || self.pinger.is_connecting || !self.is_calm(now) {
             return false;
         }
-        // If the interval has shrunk, reschedule at random, so that nodes do not probe in sync.
+        // If the probe interval has shrunk, reschedule at random, so that nodes do not probe in
+        // sync.
         let interval = self.probe_interval(context);
         if self.next_probe > now + interval {
             self.next_probe = now + interval.mul_f64(self.jitter.next());
@@ -363,8 +367,8 @@ impl Monitor {
         }
     }
 
-    /// Whether the token bucket has more than `reserve` tokens. It is stored as the moment at which it
-    /// is full again. This node's own apiserver has no limit, because it is probed for all nodes.
+    /// Whether the handshake rate limiter has more than `reserve` tokens left. The local apiserver
+    /// is never limited, because this node probes it on behalf of the whole cluster.
     pub(super) fn has_token(&self, now: Moment, reserve: u32) -> bool {
         self.refilled.since(now) <= (MAX_HANDSHAKE_BURST - reserve - 1) * TIME_PER_HANDSHAKE
     }
@@ -395,8 +399,8 @@ impl Monitor {
                 (self.certificate, self.failure) = (Some(certificate), None);
             }
             PingEvent::ConnectFailed(outcome) => {
-                // A refusal ends the silence only if no ping connection is open. An open connection
-                // is judged by its own pings, because it outlives the apiserver's listener.
+                // A refusal is a response, so clear the count of unanswered pings. Keep the count
+                // if a ping connection is still open, because that connection may really hang.
                 if outcome == ProbeOutcome::Refused && !self.pinger.is_connected() {
                     self.pinger.history.end_silence();
                 }
@@ -467,7 +471,7 @@ impl Monitor {
 
     fn record_failure(&mut self, now: Moment, sent: Moment, outcome: ProbeOutcome) {
         use ProbeOutcome::{DialTimedOut, LocalError, NotTls, Refused, Unreachable};
-        // Refund the token, because these failures cost the apiserver no TLS handshake.
+        // Refund the rate-limit token, because these failures cost the apiserver no TLS handshake.
         if matches!(
             outcome,
             Refused | DialTimedOut | Unreachable(_) | LocalError(_)
@@ -477,7 +481,8 @@ impl Monitor {
         match outcome {
             // Discard the old readiness, because a restarted apiserver is not ready at first.
             Refused => self.record_readiness(now, sent, ApiserverState::Down),
-            // A configured endpoint may be a load balancer that shows an error page for a moment.
+            // Keep trusting a configured endpoint: it may be a load balancer that briefly serves a
+            // plaintext error page.
             NotTls if self.entry.is_configured() => {}
             NotTls | ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) => {
                 self.certificate = Some(Certificate::Rejected);

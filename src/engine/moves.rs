@@ -1,14 +1,14 @@
-//! Moves working HTTP/2 connections off the load balancer, a last resort or a forbidden address, once an
-//! apiserver is ready. A client keeps such a connection for hours, so the ranking alone does not move it.
+//! Resets working HTTP/2 connections so that they reconnect directly to a ready apiserver. This
+//! applies to connections to the load balancer, to an apiserver that the Service `kubernetes`
+//! omits, or to an address that is no longer allowed. They would otherwise stay there for hours.
 //!
-//! A move is a series of orders, each of which resets at most one connection, at once or not at
-//! all. The alternative is one order that the proxy carries out over minutes. That order would
-//! have to be revoked when the apiservers fail. A series just stops.
+//! The engine asks the proxy for one reset at a time, so there is nothing to cancel if the
+//! apiservers fail midway.
 //!
-//! The proxy cannot read requests. It assumes that a client waits for no answer if the upstream was
-//! the last to send, and both have paused. An event of a watch can look like the answer to a slow
-//! request, which then fails. Connections without HTTP/2, such as `kubectl exec`, cannot resume,
-//! and are never moved.
+//! The proxy tries to reset between requests, but cannot read them. It treats a connection as idle
+//! if the upstream sent last and both sides have paused. A watch event can be mistaken for the
+//! response to a slow request, which then fails. Connections without HTTP/2, such as
+//! `kubectl exec`, cannot resume, and are never moved.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,18 +17,18 @@ use super::event::{ResetOrder, ResetResult};
 use super::jitter::Jitter;
 use super::{Effect, Endpoint, Moment};
 
-/// Moves begin after they have been possible for this long. By then the target has proved stable,
-/// and an apiserver that left the Service only to shut down is gone.
+/// How long a better apiserver must be available before connections are moved to it. By then it has
+/// proved stable, and an apiserver that left the Service only to shut down is gone.
 const DELAY: Duration = Duration::from_secs(60);
-/// The period over which the moves off one endpoint are spread.
+/// The resets of one endpoint's connections are spread over this period.
 const SPREAD: Duration = Duration::from_secs(240);
-/// The minimum time between two orders for one endpoint.
+/// The minimum time between two reset requests to the proxy for one endpoint.
 const ORDER_INTERVAL: Duration = Duration::from_millis(50);
 /// A client counts as idle if it has its response and has sent nothing for this long. That fits
 /// between a leader's lease renewals (2 s), and spares watches in their first second, whose end
 /// would make client-go relist.
 const CLIENT_PAUSE: Duration = Duration::from_secs(1);
-/// This long after its turn, a connection is moved even if its client waits for an answer.
+/// If no connection becomes idle within this time, one is reset even in the middle of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -39,14 +39,14 @@ pub(super) struct Moves {
     jitter: Jitter,
 }
 
-/// The move of the connections to one endpoint.
+/// The progress of moving connections off one endpoint.
 #[derive(Debug)]
 struct Move {
-    /// The last order has found no further connection with HTTP/2.
+    /// The proxy has reported that no HTTP/2 connections remain.
     is_complete: bool,
-    /// When the next connection is due.
+    /// When the next connection should be reset.
     turn: Moment,
-    /// The time between two turns.
+    /// The time between two resets.
     gap: Duration,
     next_order: Moment,
 }
@@ -64,8 +64,8 @@ impl Moves {
         self.running.values().map(|one| one.next_order).min()
     }
 
-    /// Gives the orders that are due. `to_leave` has the number of connections of each endpoint whose
-    /// clients would get a ready apiserver if they connected again.
+    /// Requests the resets that are due. `to_leave` maps each endpoint that clients should leave to
+    /// its number of connections.
     pub(super) fn update(
         &mut self,
         now: Moment,
@@ -74,7 +74,8 @@ impl Moves {
     ) {
         self.wanted_since
             .retain(|one, _| to_leave.contains_key(one));
-        // After a complete move and a pause, a new move looks for connections that have arrived since.
+        // Drop finished moves after a pause, so that the loop below starts over for new
+        // connections.
         self.running.retain(|endpoint, running| {
             to_leave.get(endpoint) > Some(&0) && !(running.is_complete && now >= running.next_order)
         });

@@ -1,27 +1,28 @@
 //! Decides whether a redirected connection is meant for this cluster.
 //!
 //! The kernel redirects by address and port, but a load balancer can serve several clusters there,
-//! and a monitor dials one apiserver on purpose. Such a *passthrough* connection is passed on to its
-//! original destination. A wrong guess that passes a connection on costs only its protection, while
-//! the opposite guess breaks its client.
+//! and a monitoring tool may dial one apiserver on purpose. The proxy forwards such *passthrough*
+//! connections to their original destination. In doubt it chooses passthrough, which only loses
+//! failover, whereas the wrong server would break the client.
 
 use std::collections::BTreeSet;
 
 use super::endpoint::{Endpoint, HealthState, Source};
 use super::selection::Routing;
 
-/// A ClientHello that lists this application protocol is always passed on. `doctor` and `enable` use
-/// it to check the very server that they dial.
+/// A client that offers this ALPN protocol is forwarded to its original destination. `doctor` and
+/// `enable` use it to test a specific server in spite of the redirect.
 pub(crate) const DIRECT_PROTOCOL: &[u8] = b"prismesh-direct";
 
-/// What the first bytes of a client ask for.
+/// Which server a client wants, judging by its TLS ClientHello.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Addressee {
     /// A ClientHello with this server name, in lower case and without a final dot.
     Named(String),
     /// A ClientHello without a server name, as clients of an IP address send (RFC 6066, section 3).
     Unnamed,
-    /// Anything but a readable ClientHello, or a ClientHello with [`DIRECT_PROTOCOL`].
+    /// The client wants the address that it dialled: it sent no readable ClientHello, or offered
+    /// [`DIRECT_PROTOCOL`].
     #[default]
     Destination,
 }
@@ -32,25 +33,27 @@ pub(crate) enum Owner {
     Passthrough,
 }
 
-/// What the configuration says about the setting `redirect`.
+/// The host whose traffic is redirected to the agent, from the setting `redirect`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Redirected {
-    /// In lower case; [`None`] if the setting is an IP address.
+    /// The host name in lower case; [`None`] if the setting is an IP address.
     pub(crate) name: Option<String>,
     /// Empty until the name has been resolved.
     pub(crate) addresses: BTreeSet<Endpoint>,
-    /// The configured apiservers, including those that the routing leaves out.
+    /// The configured apiservers, including those that get no new connections.
     pub(crate) apiservers: BTreeSet<Endpoint>,
 }
 
 impl Redirected {
-    /// Whether [`Redirected::owner`] could still change its answer because the agent has just started.
+    /// Whether it is too early to trust [`Redirected::owner`], because the redirected name is not
+    /// resolved yet or no apiserver answers yet.
     pub(crate) fn lacks_facts(&self, addressee: &Addressee, routing: &Routing) -> bool {
         !self.is_named_by(addressee)
             && (self.addresses.is_empty() || !routing.has_available_apiserver())
     }
 
-    /// `names_of` returns the names in the last certificate of an endpoint, if it has shown one.
+    /// Decides whether to balance a connection or forward it to its original `destination`.
+    /// `names_of` returns the names in an endpoint's last seen certificate.
     pub(crate) fn owner(
         &self,
         destination: Endpoint,
@@ -73,7 +76,8 @@ impl Redirected {
                     || dialled.is_some_and(|one| one.sources != [Source::LoadBalancer])
             }
             Addressee::Named(name) => {
-                // Any apiserver may get the connection, so the worst certificate counts.
+                // Any apiserver may get the connection, so all their certificates must cover the
+                // name.
                 let worst = upstreams
                     .iter()
                     .filter(|one| !one.is_load_balancer())
@@ -83,8 +87,8 @@ impl Redirected {
                     .min();
                 match worst {
                     Some(Coverage::Exact) => false,
-                    // A wildcard can cover another cluster's name too. The client therefore keeps
-                    // its destination as long as that works.
+                    // A wildcard may also match another cluster's name, so forward the client to
+                    // its original destination unless that is down.
                     Some(Coverage::Wildcard) => {
                         dialled.is_none_or(|one| one.state != HealthState::Down)
                     }
@@ -154,7 +158,7 @@ mod tests {
         Addressee::Named(name.to_owned())
     }
 
-    /// The apiserver 4 is not in the routing, and the address 9 is not redirected.
+    /// Host 4 is a configured apiserver that `routing()` omits. Host 9 is not redirected.
     fn redirected(name: Option<&str>) -> Redirected {
         Redirected {
             name: name.map(str::to_owned),

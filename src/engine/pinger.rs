@@ -12,8 +12,8 @@
 //! - One ping a second measures packet loss too slowly. After a retransmitted ping was answered, all
 //!   apiservers get four pings in each of the next five intervals.
 //!
-//! Time is counted in the [steps](PingSchedule) that the agent has run, and is not read from a clock. A
-//! pause of this node therefore makes no ping late.
+//! A ping's waiting time is the sum of the [scheduled delays](PingSchedule), not clock time. If
+//! this node is paused, its pings therefore do not count as late.
 
 use std::time::Duration;
 
@@ -24,23 +24,26 @@ use super::{Moment, Tick};
 
 /// A ping is late if its answer takes this much longer than the network round trip.
 const LATE_AFTER: Duration = Duration::from_millis(500);
-/// The time between two steps of an interval.
+/// The time between the engine's wake-ups (*steps*) within a one-second ping interval.
 const STEP: Duration = Duration::from_millis(128);
-/// The steps that can send a ping. One more step closes the interval.
+/// The number of wake-ups per second that can send a ping. One more evaluates the answers.
 const PING_STEPS: u32 = 4;
-/// After a retransmission, this many intervals send a ping in every step to measure packet loss.
+/// After a retransmission, the ping rate is raised for this many seconds to measure packet loss.
 const FAST_INTERVALS: u32 = 5;
-/// An apiserver closes a connection without requests after 90 s, in spite of pings. The successor is
-/// opened first, so that no interval is unmeasured.
+/// A ping connection is replaced within this time, because an apiserver closes a connection without
+/// requests after 90 s. The new connection is opened first, so that pings never pause.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(85);
-/// Without HTTP/2, only the handshakes of new connections measure the endpoint.
+/// An endpoint without HTTP/2 cannot be pinged, so it is checked by reconnecting this often.
 const HTTP1_CONNECTION_LIFETIME: Duration = Duration::from_secs(20);
-/// After more unanswered intervals than this, an apiserver counts as hung rather than overloaded.
+/// An apiserver that answers no ping for more than this many seconds counts as hung, not
+/// overloaded.
 pub(super) const OVERLOAD_INTERVALS: u32 = 10;
-/// After this wait, TCP's backoff is so long that a new connection detects a recovery sooner.
+/// Once a ping has waited this long, reconnecting detects a recovery sooner than TCP's next
+/// retransmission would.
 const MAX_BACKOFF: Duration = Duration::from_secs(7);
 
-/// The steps of the intervals, which all endpoints share.
+/// The ping timer that all endpoints share. It divides each one-second interval into *steps*:
+/// wake-ups at which pings are sent or checked.
 #[derive(Debug)]
 pub(super) struct PingSchedule {
     tick: Tick,
@@ -52,11 +55,11 @@ pub(super) struct PingSchedule {
     fast_intervals: u32,
 }
 
-/// One step of an interval.
+/// One wake-up of the ping timer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     number: u32,
-    /// The time since the previous step, without any time for which the agent was late.
+    /// The scheduled time since the previous wake-up. It excludes any stall of the agent itself.
     elapsed: Duration,
     is_fast: bool,
 }
@@ -82,7 +85,8 @@ impl PingSchedule {
         self.due
     }
 
-    /// The step that is due, if any. `path_rtt` is the longest round trip of an outstanding ping.
+    /// Advances the ping timer if it is due. `path_rtt`, the longest RTT of any endpoint that has
+    /// yet to answer, delays the final wake-up so that distant endpoints have time to answer.
     pub(super) fn take_step(&mut self, now: Moment, path_rtt: Duration) -> Option<Step> {
         if now < self.due {
             return None;
@@ -105,8 +109,8 @@ impl PingSchedule {
         Some(step)
     }
 
-    /// Skips the remaining steps, so that an idle agent wakes up once in each interval. Returns
-    /// whether that has closed an interval.
+    /// Ends the one-second ping interval without its remaining wake-ups, to save CPU when nothing
+    /// is pending. Returns whether it did so.
     pub(super) fn close_early(&mut self, now: Moment) -> bool {
         let may_close = self.step > 0 && self.fast_intervals == 0;
         if may_close {
@@ -135,10 +139,10 @@ pub(super) struct Pinger {
     /// A new connection is under way.
     pub(super) is_connecting: bool,
     outstanding: Option<Ping>,
-    /// What the answers since the last interval have shown: `Good` or `Late`.
+    /// `Good` or `Late`, for the answers in the current ping interval; `None` if there were none.
     answers: Option<Interval>,
-    /// The round trip of the last TCP handshake, or of a quicker ping since. It must not follow the
-    /// apiserver's own delay upwards, or a slow apiserver would never be late.
+    /// The network RTT: that of the last TCP handshake, or of a faster ping since. Slow pings never
+    /// raise it, or a slow apiserver would extend its own deadline.
     path_rtt: Duration,
 }
 
@@ -152,15 +156,16 @@ struct Connection {
 struct Ping {
     waited: Duration,
     is_acknowledged: bool,
-    /// A dial of this interval has connected.
+    /// The latest test connection succeeded, so the network works.
     path_works: bool,
-    /// The path works again, but the next retransmission is far off. A new connection measures sooner.
+    /// Reconnect instead of waiting: the network works again, but TCP's next retransmission is far
+    /// off.
     is_abandoned: bool,
     /// The ping was outstanding while this node had no network.
     spans_gap: bool,
-    /// The ping has already made an interval late, so its answer does not count again.
+    /// The ping has already been recorded as overdue.
     is_counted: bool,
-    /// The ping was still outstanding at the first step of this interval, and counts for it too.
+    /// The ping was sent before the current one-second interval, so it can make this one late too.
     spans_interval: bool,
 }
 
@@ -183,8 +188,8 @@ impl Pinger {
         self.outstanding.as_ref().map(|_| self.path_rtt)
     }
 
-    /// Returns the orders for one step. A load balancer gets no extra pings to measure packet loss,
-    /// because the detector would not use the result.
+    /// Returns what to send or check at this wake-up of the ping timer. A load balancer gets no
+    /// extra pings to measure packet loss, because the failure detector would ignore the result.
     pub(super) fn step(&mut self, step: Step, is_load_balancer: bool) -> Vec<PingOrder> {
         let is_fast = step.is_fast && !is_load_balancer;
         let mut orders = Vec::new();
@@ -204,13 +209,13 @@ impl Pinger {
             self.outstanding = Some(Ping::default());
             orders.push(PingOrder::Ping);
         } else if self.history.is_unreachable() && step.number == 0 {
-            // The inherited history says unreachable, so dial to detect a recovery quickly.
+            // The previous agent process found the endpoint unreachable. Dial to detect a recovery.
             orders.push(PingOrder::Dial);
         }
         orders
     }
 
-    /// Ends the interval, and returns what it has shown; [`None`] if it has shown nothing.
+    /// Ends the one-second ping interval and returns its outcome; [`None`] if it is inconclusive.
     pub(super) fn close_interval(&mut self) -> Option<Interval> {
         let answers = self.answers.take();
         match &mut self.outstanding {
@@ -229,14 +234,15 @@ impl Pinger {
             None => match self.connection {
                 Some(connection) if connection.has_http2 => answers,
                 Some(_) => answers.or(Some(Interval::Good)),
-                // The endpoint was silent before the handover, and is still not connected.
+                // The endpoint did not answer the previous agent process, and is still not
+                // connected.
                 None if self.history.unanswered() > 0 => Some(Interval::Unreachable),
                 None => Some(Interval::Unmeasured),
             },
         }
     }
 
-    /// Adds an interval to the history. This node `is_offline` if all remote endpoints are unreachable.
+    /// Adds a ping outcome to the history. `is_offline` means that no remote endpoint is reachable.
     pub(super) fn record(&mut self, interval: Option<Interval>, is_offline: bool) {
         self.history.push(interval, is_offline);
         if let Some(ping) = &mut self.outstanding {
@@ -244,8 +250,8 @@ impl Pinger {
         }
     }
 
-    /// Whether a new connection should be opened, to replace the current one if there is any.
-    /// `has_other_backend`: a new connection may reach an apiserver that answers.
+    /// Whether to open a new ping connection, replacing any current one. `has_other_backend` means
+    /// that the endpoint is a load balancer, and reconnecting may reach a healthier backend.
     pub(super) fn wants_connection(&self, now: Moment, has_other_backend: bool) -> bool {
         if self.is_connecting {
             return false;
@@ -265,14 +271,15 @@ impl Pinger {
         }
     }
 
-    /// Makes the connection due for its replacement.
+    /// Marks the ping connection for immediate replacement.
     pub(super) fn expire_connection(&mut self) {
         if let Some(connection) = &mut self.connection {
             connection.replace_at = Moment::START;
         }
     }
 
-    /// The dial of a new connection has connected, and its ClientHello is under way.
+    /// Handles a completed TCP handshake. If no connection can carry pings yet, the TLS handshake
+    /// is timed in place of a ping.
     pub(super) fn handle_dialled(&mut self, rtt: Duration) {
         self.path_rtt = rtt;
         if self.connection.is_none_or(|one| !one.has_http2) {
@@ -280,7 +287,8 @@ impl Pinger {
         }
     }
 
-    /// `random` is between 0 and 1. It spreads the handshakes of nodes that have connected together.
+    /// Adopts a new ping connection. `random` (0 to 1) jitters its lifetime, so that nodes do not
+    /// all reconnect at once.
     pub(super) fn handle_connected(&mut self, now: Moment, has_http2: bool, random: f64) {
         let lifetime = if has_http2 {
             CONNECTION_LIFETIME
@@ -313,13 +321,14 @@ impl Pinger {
         }
     }
 
-    /// Returns whether the answer was in time.
+    /// Records the answer to a ping, and returns whether it arrived in time.
     pub(super) fn handle_answer(&mut self, took: Duration, was_retransmitted: bool) -> bool {
         self.history.end_silence();
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
         if ping.is_counted {
-            // The process was slow in this interval too, unless the kernel's backoff was the cause.
+            // An overdue answer also marks the current ping interval as late, but only if the
+            // apiserver caused the delay rather than TCP retransmission.
             if ping.spans_interval && ping.is_acknowledged && !was_retransmitted {
                 self.answers = Some(Interval::Late);
             }
@@ -339,8 +348,8 @@ impl Pinger {
         }
     }
 
-    /// Called when the network recovers. Abandons a long-overdue acknowledged ping, whose answer
-    /// may be stuck in the server's TCP backoff.
+    /// Called when the network recovers. If a ping was delivered but is long unanswered, requests a
+    /// new connection, because the answer may be stuck in the server's TCP backoff.
     pub(super) fn handle_end_of_gap(&mut self) {
         if let Some(ping) = &mut self.outstanding {
             ping.is_abandoned |= ping.is_acknowledged && ping.waited >= MAX_BACKOFF;
@@ -355,7 +364,8 @@ impl Pinger {
         }
     }
 
-    /// `random` is between 0 and 1. It spreads the handshakes of all nodes after a gap.
+    /// Handles a test connection that got through. If a ping is stuck in TCP backoff, `random` (0
+    /// to 1) decides whether to reconnect now, so that nodes do not all do so at once.
     pub(super) fn handle_path_works(&mut self, random: f64) {
         if self.outstanding.is_none() && self.history.is_unreachable() {
             self.history.end_silence();

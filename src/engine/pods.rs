@@ -1,8 +1,8 @@
-//! The orders for this node's pods. Pods' traffic never reaches the agent. During a fault, the root
-//! service acts in each pod's network namespace instead.
+//! Decides which apiservers this node's pods should avoid and use. Pod traffic never reaches the
+//! agent, so the root service applies the decision in each pod's network namespace.
 //!
-//! The root service sees no ClientHello, so all connections of pods count as HTTP/2. Only an eviction
-//! resets them, because a move must not end an `exec`.
+//! The root service cannot tell a pod's HTTP/2 connections from `exec` sessions, which cannot
+//! resume. It therefore resets connections only when their apiserver fails, never to rebalance.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::Endpoint;
 use super::event::{HealthState, PodOrders, ResetReason};
 use super::monitor::Monitor;
 
-/// `evicts` is false if evictions are only logged.
+/// Computes how to steer pods. If `evicts` is false, their established connections are left alone.
 pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> PodOrders {
     let mut apiservers = Vec::from_iter(monitors.values());
     apiservers.retain(|one| !one.entry.service_addresses.is_empty());
@@ -26,7 +26,7 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
     for apiserver in apiservers {
         let addresses = &apiserver.entry.service_addresses;
         match apiserver.state() {
-            // Before its first probe, nothing speaks for or against an apiserver.
+            // Neither use nor avoid an apiserver that has not been probed yet.
             HealthState::Unverified => {}
             HealthState::Ready
                 if apiserver.eviction.is_none()
@@ -38,9 +38,9 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
             }
             _ => {
                 orders.avoided.extend(addresses);
-                // kube-vip as a DaemonSet moves the VIP off a failed apiserver only by losing its
-                // lease. This applies to every control-plane node, because the agent may not know
-                // the VIP, and because a former holder must not win the lease back.
+                // If the local apiserver fails, do not protect `hostNetwork` pods: kube-vip must
+                // lose its lease for the VIP to move. Do this even if the node does not seem to
+                // hold the VIP, so that a former holder cannot win the lease back.
                 orders.skips_host_network |= apiserver.entry.is_local();
             }
         }

@@ -8,15 +8,15 @@ use std::time::Duration;
 /// Each node pings each endpoint at this interval. Other periodic work shares its wake-up.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-// New connections: the ClientHello and its replays.
+// New connections: replays, which resend a client's ClientHello to another upstream.
 
-/// Bytes of a client's data that are kept until the upstream's first byte. A ClientHello with a
-/// post-quantum key share has less than 2 KiB.
+/// How much client data is buffered until the upstream answers, so that it can be resent to another
+/// upstream. Even a post-quantum ClientHello is under 2 KiB.
 pub(crate) const MAX_REPLAY_BYTES: usize = 16 * 1024;
-/// Capacity of the token bucket that limits replays.
+/// The burst size of the token bucket that limits resending ClientHellos to another upstream.
 pub(crate) const MAX_REPLAY_TOKENS: u32 = 10;
-/// New connections that add one token to the bucket: in the long run there is at most one replay
-/// for ten connections.
+/// The bucket gains one token per this many new connections, which caps the extra handshakes at
+/// 10%.
 pub(crate) const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 
 // New connections: dials.
@@ -26,20 +26,19 @@ pub(crate) const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Round trips before a dial counts as failed, if that is longer than [`DIAL_TIMEOUT`].
 pub(crate) const DIAL_TIMEOUT_ROUND_TRIPS: u32 = 4;
-/// Attempt delay in round trips: if a dial has not connected by then, the proxy dials the next
-/// upstream as well.
+/// If a dial has not connected after this many round trips, the proxy dials the next upstream in
+/// parallel.
 pub(crate) const ATTEMPT_DELAY_ROUND_TRIPS: u32 = 3;
-/// Minimum attempt delay. RFC 8305 allows no less than 10 ms.
+/// The minimum wait before dialling the next upstream in parallel. RFC 8305 requires 10 ms.
 pub(crate) const MIN_ATTEMPT_DELAY: Duration = Duration::from_millis(10);
-/// Maximum attempt delay, and the delay while the round trip is unknown. RFC 8305 recommends
-/// 250 ms.
+/// The maximum wait before dialling the next upstream in parallel, also used while the round trip
+/// is unknown. RFC 8305 recommends 250 ms.
 pub(crate) const MAX_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Minimum attempt delay in round trips. It outweighs [`MAX_ATTEMPT_DELAY`], because a dial cannot
-/// connect within one round trip of a distant endpoint.
+/// A dial always gets this many round trips before the next upstream is tried, even beyond
+/// [`MAX_ATTEMPT_DELAY`], so that a distant endpoint has time to connect.
 pub(crate) const MIN_ATTEMPT_DELAY_ROUND_TRIPS: f64 = 1.5;
-/// Maximum re-dials of a load balancer for one client connection, each after the previous dial was
-/// refused or closed. With one of five apiservers alive behind a round-robin balancer, four
-/// consecutive dials can fail.
+/// How often the proxy redials a load balancer that refuses or closes a client's connection. Four
+/// redials reach the last live apiserver of five behind a round-robin balancer.
 pub(crate) const MAX_LOAD_BALANCER_REDIALS: u32 = 4;
 /// First-byte timeout in round trips: if the upstream has sent nothing by then, the ClientHello is
 /// replayed to another upstream.
@@ -48,106 +47,109 @@ pub(crate) const FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 10;
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum first-byte timeout, and the timeout while the round trip is unknown.
 pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum first-byte timeout in round trips. It outweighs [`MAX_FIRST_BYTE_TIMEOUT`] for distant
-/// endpoints.
+/// An upstream always gets this many round trips to send its first byte, even beyond
+/// [`MAX_FIRST_BYTE_TIMEOUT`].
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 
-/// The percentage of `max-connections` that passthrough connections may use. They need descriptors too,
-/// but must leave enough for the cluster's clients.
+/// The percentage of `max-connections` available to redirected connections that are only forwarded
+/// to their original destination. The rest is reserved for this cluster's clients.
 pub(crate) const MAX_PASSTHROUGH_USAGE: usize = 25;
 
-// The wait queue.
+// The wait queue, which holds clients while no upstream works.
 
-/// Maximum time in the wait queue, counted from the client's first byte. client-go abandons a TLS
-/// handshake after 10 s. It repeats a read after a reset, but not after its own timeout.
+/// How long a client may wait for an upstream, from its first byte, before it is reset. This is
+/// just under client-go's 10 s handshake timeout, because client-go retries a read request after a
+/// reset but not after that timeout.
 pub const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_millis(9_500);
 /// Capacity of the wait queue. Further clients are reset.
 pub(crate) const MAX_WAITING_CLIENTS: usize = 1024;
 
 // Established connections.
 
-/// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this
-/// side, because a client may stop reading for as long as it likes. Only a keepalive tells a
-/// client that has closed its socket from a client that has half-closed it and waits.
-/// The keepalive also shows within 8 s that a firewall has cut an idle redirected connection.
+/// The idle time before a TCP keepalive is sent to a client. Keepalives distinguish a closed client
+/// from a half-closed one, and reveal within 8 s that a firewall has cut an idle connection.
+/// `TCP_USER_TIMEOUT` is not set, because a client may stop reading indefinitely.
 pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 
 // The cluster.
 
-/// A control-plane node that has been silent for this time is forgotten, and so is a learnt address
-/// that has been down for as long. A machine reboots within this time.
+/// A silent control-plane node, or a remembered apiserver address that is down, is forgotten after
+/// this time. It is long enough for a reboot.
 pub(crate) const SILENT_MEMBER_TIME: Duration = Duration::from_mins(10);
-/// Endpoints that one control-plane node's record may name.
+/// The maximum number of apiserver addresses that one control-plane node may gossip.
 pub(crate) const MAX_ENDPOINTS_PER_MEMBER: usize = 8;
-/// Addresses in `service-endpoints`. Half of [`MAX_ENDPOINTS`] remains for other sources.
+/// The maximum number of addresses in the setting `service-endpoints`. It leaves half of
+/// [`MAX_ENDPOINTS`] for other sources.
 pub(crate) const MAX_SERVICE_ENDPOINTS: usize = 32;
-/// Endpoints that are known at once. Configured endpoints are accepted beyond this number.
+/// The maximum number of known endpoints. Configured endpoints are accepted even beyond it.
 pub(crate) const MAX_ENDPOINTS: usize = 64;
 
-// Ranking. An upstream is in the latency band if its round trip exceeds the lowest by no more than
-// a slack. With L as the lowest: slack = max(clamp((FACTOR - 1) * L, MIN_SLACK, MAX_SLACK), SHARE *
-// L) The slack to enter the band is smaller than the slack to stay in it (hysteresis).
+// Ranking. Upstreams count as equally *near* (the latency band) if their RTT exceeds the lowest
+// RTT, L, by at most a slack: `max(clamp((FACTOR - 1) * L, MIN_SLACK, MAX_SLACK), SHARE * L)`. The
+// slack to become near is smaller than the slack to stay near (hysteresis).
 
-/// An endpoint enters the band at this multiple of the lowest round trip, within the limits below.
+/// An endpoint ranks as near if its RTT is at most this multiple of the lowest, within the limits
+/// below.
 pub(crate) const BAND_ENTER_FACTOR: f64 = 1.5;
-/// Minimum slack to enter the band. Differences below 1 ms do not matter to a client.
+/// An endpoint within this margin of the lowest RTT always ranks as near: clients would not notice.
 pub(crate) const MIN_BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
-/// Caps the slack from [`BAND_ENTER_FACTOR`]: if the best endpoint is at 20 ms, others enter at
-/// 25 ms, not 30 ms.
+/// Caps the margin from [`BAND_ENTER_FACTOR`]: if the lowest RTT is 20 ms, other endpoints rank as
+/// near up to 25 ms, not 30 ms.
 pub(crate) const MAX_BAND_ENTER_SLACK: Duration = Duration::from_millis(5);
-/// The slack to enter is at least this share of the lowest round trip, because jitter grows with
-/// the length of the path.
+/// An endpoint whose RTT exceeds the lowest by at most this fraction always ranks as near, because
+/// jitter grows with distance.
 pub(crate) const BAND_ENTER_SHARE: f64 = 0.1;
-/// An endpoint leaves the band above this multiple of the lowest round trip, within the limits
+/// An endpoint stops ranking as near above this multiple of the lowest RTT, within the limits
 /// below.
 pub(crate) const BAND_LEAVE_FACTOR: f64 = 2.0;
-/// Minimum slack to stay in the band.
+/// An endpoint that ranks as near keeps that rank while it is within this margin of the lowest RTT.
 pub(crate) const MIN_BAND_LEAVE_SLACK: Duration = Duration::from_millis(2);
-/// Caps the slack from [`BAND_LEAVE_FACTOR`]: if the best endpoint is at 20 ms, others leave above
-/// 29 ms, not 40 ms.
+/// Caps the margin from [`BAND_LEAVE_FACTOR`]: if the lowest RTT is 20 ms, other endpoints stop
+/// ranking as near above 29 ms, not 40 ms.
 pub(crate) const MAX_BAND_LEAVE_SLACK: Duration = Duration::from_millis(9);
-/// The slack to stay is at least this share of the lowest round trip. With 9 ms alone, two
-/// apiservers at 100 ms with 20% jitter replaced each other as the best upstream 7 times in two
-/// minutes.
+/// An endpoint keeps ranking as near while its RTT exceeds the lowest by at most this fraction.
+/// With only a fixed margin, jitter would make distant apiservers keep swapping ranks.
 pub(crate) const BAND_LEAVE_SHARE: f64 = 0.2;
 
 // What this node publishes.
 
-/// Endpoints whose observations a node publishes, the nearest first. They must fit into one report.
+/// A node gossips its measurements of at most this many endpoints, so that they fit in a datagram.
 pub(crate) const MAX_OBSERVATIONS: usize = 16;
 
 // The redirect.
 
-/// How often the agent renews each redirect.
+/// How often the agent sends the heartbeat that keeps a redirect's firewall rule active.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The kernel ends a redirect this long after its last heartbeat, so two heartbeats may be missing.
 pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
-/// Caps the time between heartbeats that fail. Rules that were removed return within this time.
+/// Caps the backoff between failing heartbeats, so that a redirect resumes within this time once
+/// its rules are restored.
 pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
-/// After an expiry of the redirect, the connections that went past the agent are left alone for this
-/// time. Most of them end meanwhile, and a fault that repeats sooner causes no reset.
+/// After the redirect was interrupted, connections that bypassed the agent are not reset for this
+/// long. Most end by themselves meanwhile, and a flapping redirect causes no resets.
 pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
-/// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer is down, because connections through it
-/// are broken anyway. The delay lets a load balancer recover just after its apiserver.
+/// While the load balancer is down, connections that bypassed the agent are broken anyway, so they
+/// are reset after this time instead of [`REDIRECT_HOLD_DOWN`]. The short wait gives the load
+/// balancer a chance to recover.
 pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
-/// The root service resets at most this many bypassing connections at once, twice a second. They
-/// still work, and each client may reconnect with many handshakes.
+/// The maximum number of connections that bypass the agent and are reset in one socket scan. It is
+/// low because they still work, and each client may reconnect with many handshakes.
 pub(crate) const MAX_BYPASS_RESETS: usize = 10;
-/// The maximum number of lost connections that are reset in one scan. Each reset needs a challenge
-/// ACK, of which Linux 5.10 may send only 500 a second.
+/// The maximum number of broken redirected connections that are reset in one socket scan. Each
+/// reset needs a TCP challenge ACK, and Linux 5.10 may send only 500 of those a second.
 pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// How often the root service tests the redirect by connecting as a client. Each check may cost a
 /// DNS query. After three missed checks, the node no longer counts as protected.
 pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The root service repeats costly work at this interval: a request that keeps failing, a trial of a
-/// pod's path, and the scan of an idle node's sockets.
+/// How often the root service repeats costly work: retrying a failing request, testing a pod's
+/// connectivity, and scanning an idle node's sockets.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 // Pods.
 
-/// During a fault, the root service renews the steering of each pod, and looks at its connections, at
-/// this interval. New orders cause a visit at once.
+/// During a fault, the root service refreshes each pod's rules and checks its connections this
+/// often. It also does so at once when the agent's instructions change.
 pub(crate) const POD_VISIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The length of the reason that gossip carries with a status.
+/// The maximum length of the gossiped text that explains why an apiserver is not ready.
 pub(crate) const MAX_REASON_BYTES: usize = 64;

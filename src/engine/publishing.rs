@@ -16,15 +16,15 @@ use super::{Endpoint, Moment};
 
 const MIN_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const NUMBERS_INTERVAL: Duration = Duration::from_secs(10);
-/// A round trip has changed considerably if it differs by more than this factor.
+/// A new round trip is worth gossiping if it differs from the last one by more than this factor.
 const CHANGE_FACTOR: f64 = 1.5;
 
 #[derive(Debug, Default)]
 pub(super) struct HealthPublisher {
     published: LocalHealth,
-    /// From when a changed status may be published.
+    /// The earliest time to publish the next change of the local apiserver's state.
     status_due: Moment,
-    /// From when changed round trips and numbers of connections may be published.
+    /// The earliest time to publish new round trips and connection counts.
     numbers_due: Moment,
 }
 
@@ -61,7 +61,7 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
     });
     let observe = |one: &&Monitor| Observation {
         endpoint: one.tag,
-        // The round trip to this node's own apiserver says nothing about the path of any other node.
+        // Omit the RTT to the local apiserver, because it would mislead other nodes.
         rtt: one.latency.own_estimate().filter(|_| !one.entry.is_local()),
         state: one.state(),
         connections: one.connections,
@@ -104,7 +104,8 @@ fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
                 .iter()
                 .find(|previous| previous.endpoint == observation.endpoint)
                 .is_none_or(|previous| {
-                    // Most nodes have only a few connections, so each one counts for the cluster view.
+                    // Publish any change of the count, because most nodes have only a few
+                    // connections.
                     observation.connections != previous.connections
                         || differs(seconds(observation), seconds(previous))
                 })

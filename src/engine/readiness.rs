@@ -1,8 +1,8 @@
 //! Whether an apiserver is ready. Pings cannot see a shutdown or lost etcd, but `/readyz` can.
 //!
-//! A control-plane node probes its own apiserver once or twice a second, and gossips the result as a
-//! signed *status*. All other nodes also probe, but rarely. The newest information applies, so gossip
-//! only makes a node know sooner, and a probe corrects a status that is stale.
+//! A control-plane node probes its own apiserver once or twice a second, and gossips the result as
+//! a signed *status*. Other nodes probe it too, but rarely. The newer result wins: gossip speeds up
+//! detection, and probes correct stale gossip.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -17,15 +17,15 @@ const STALE_ANSWER_TIME: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
-    /// [`None`] before the first probe or status.
+    /// [`None`] until a probe or gossip has given a result.
     state: Option<ApiserverState>,
     /// When this node learnt of `state`.
     since: Moment,
-    /// When a probe or a change of the status last showed `state`.
+    /// When a probe or a gossiped change last confirmed `state`.
     confirmed: Moment,
     /// The apiserver's state as its own node gossips it; `None` while that node is silent.
     status: Option<ApiserverState>,
-    /// For this node's own apiserver: when a probe first named etcd in the current fault.
+    /// When the local apiserver's etcd check began to fail. Always `None` for a remote apiserver.
     etcd_failed: Option<Moment>,
 }
 
@@ -38,7 +38,7 @@ impl Readiness {
         self.since
     }
 
-    /// Whether the apiserver's own node vouches for the state, and would report a change.
+    /// Whether the apiserver's own node gossips this same state, and so would announce a change.
     pub(super) fn is_reported(&self) -> bool {
         self.status.is_some() && self.status == self.state
     }
@@ -70,10 +70,10 @@ impl Readiness {
         }
     }
 
-    /// Applies a probe of this node's own apiserver, whose result becomes the status.
+    /// Records a probe of this node's own apiserver. The result is gossiped to all nodes.
     ///
-    /// Other nodes act on `WithoutEtcd` at once. So this node reports it only when the check has
-    /// failed for longer than a stall of 3 s can cause, and `NotReady` before that.
+    /// Other nodes reset connections as soon as they see `WithoutEtcd`. A failed etcd check is
+    /// therefore reported as `NotReady` at first, so that an etcd stall of 3 s resets nothing.
     pub(super) fn record_own_probe(&mut self, now: Moment, mut state: ApiserverState) {
         match state {
             ApiserverState::WithoutEtcd => {
@@ -82,14 +82,14 @@ impl Readiness {
                     state = ApiserverState::NotReady;
                 }
             }
-            // A timeout or a 429 does not say that etcd is back.
+            // Keep the etcd fault: a timeout or a 429 does not show that etcd has recovered.
             ApiserverState::NotReady if self.is_checking_etcd() => return,
             _ => self.etcd_failed = None,
         }
         self.set_status(now, Some(state));
     }
 
-    /// `/readyz` has listed its failed checks, and etcd is not among them.
+    /// Clears the etcd fault. Called when `/readyz` fails, but does not list etcd as a cause.
     pub(super) fn record_other_failed_check(&mut self) {
         self.etcd_failed = None;
     }

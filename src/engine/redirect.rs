@@ -1,12 +1,12 @@
-//! Decides when a redirect gets a heartbeat, and when the redirect pauses.
+//! Decides when the agent sends heartbeats. Without them, the kernel stops redirecting clients.
 //!
-//! This state machine stands beside [`Engine`](super::Engine): no other decision depends on it.
-//! `src/agent/heartbeat.rs` drives it.
+//! This state machine is separate from [`Engine`](super::Engine). `src/agent/heartbeat.rs` drives
+//! it.
 //!
-//! The agent sends no heartbeat while no apiserver answers directly, or near the connection limit,
-//! because the clients' fail-open path may still work. If that path fails too, clients first wait at the
-//! agent, which hides a short outage. The agent sends none for an address of this node, because
-//! health checks of a VIP must reach its real server.
+//! The agent stops the heartbeats while no apiserver answers directly, or at its connection limit,
+//! because the load balancer may still work. If that is down too, clients first wait at the agent,
+//! which hides a short outage. An address of this node is never redirected, because health checks
+//! of a VIP must reach the real server.
 //!
 //! A *hold-down* follows any expiry. The redirect is *stable* when the hold-down is over, and only
 //! then does the root service reset the connections that went past the agent ([`super::sweep`]).
@@ -36,7 +36,7 @@ pub(crate) enum RedirectState {
 }
 
 impl RedirectState {
-    /// Whether the redirect is active, or must not be, because this node has the address itself.
+    /// Whether the redirect is active, or is off on purpose because this node holds the address.
     pub(crate) fn is_as_intended(self) -> bool {
         matches!(self, RedirectState::Active | RedirectState::Local)
     }
@@ -45,7 +45,8 @@ impl RedirectState {
 /// What the agent observes before each heartbeat.
 pub(crate) struct Situation<'a> {
     pub(crate) is_stopping: bool,
-    /// The agent listens at the redirect's target address. Otherwise any local user could bind it.
+    /// Whether the agent listens at the redirect's target address. If not, the redirect must pause,
+    /// because any local user could bind that address.
     pub(crate) has_listener: bool,
     /// This node has the redirected address itself.
     pub(crate) is_local: bool,
@@ -59,17 +60,17 @@ pub(crate) struct HeartbeatSchedule {
     /// The redirected address.
     load_balancer: Endpoint,
     state: RedirectState,
-    /// When the first and the last of the heartbeats that have failed in a row were sent.
+    /// The send times of the first and the last heartbeat in the current run of failures.
     failures: Option<(Moment, Moment)>,
-    /// The last heartbeat that arrived.
+    /// The send time of the last successful heartbeat.
     last_arrival: Option<Moment>,
     /// The redirect was active, and has expired.
     has_expired: bool,
-    /// The last moment of the fault for which the redirect is held down.
+    /// When the redirect was last interrupted. `None` once the waiting period after that is over.
     held_since: Option<Moment>,
-    /// The state to show if this hold-down also keeps new connections from the agent.
+    /// If set, heartbeats also stop during that waiting period, and this state is reported.
     pause: Option<RedirectState>,
-    /// When the clients' fail-open path last worked.
+    /// When the load balancer last answered.
     fail_open_path_worked: Moment,
     /// When an apiserver last answered directly.
     apiserver_answered: Option<Moment>,
@@ -100,7 +101,7 @@ impl HeartbeatSchedule {
         self.has_expired
     }
 
-    /// Whether the next heartbeat allows the resets of connections that bypass the agent.
+    /// Whether the redirect has been up long enough to reset connections that bypass the agent.
     pub(crate) fn is_stable(&self) -> bool {
         self.held_since.is_none()
     }
@@ -128,7 +129,8 @@ impl HeartbeatSchedule {
             (self.last_arrival, self.has_expired) = (Some(sent), false);
             return;
         }
-        // A failed heartbeat restarts the hold-down, because clients may have bypassed the agent.
+        // Clients may have bypassed the agent, so restart the wait before their connections are
+        // reset.
         if self.last_arrival.is_some() {
             self.held_since = Some(sent);
         }
@@ -141,22 +143,23 @@ impl HeartbeatSchedule {
         }
     }
 
-    /// Begins, extends or ends the hold-down.
+    /// Updates the *hold-down*: the waiting period after an interruption of the redirect, during
+    /// which connections that bypassed the agent are not yet reset.
     fn hold_down(&mut self, now: Moment, reason: Option<RedirectState>, routing: &Routing) {
-        // Start a hold-down only if an active redirect has expired. A gap shorter than
+        // Start waiting only if an active redirect has expired. A heartbeat gap shorter than
         // `HEARTBEAT_EXPIRY` affects no client.
         if let Some(last) = self.last_arrival
             && now.since(last) >= HEARTBEAT_EXPIRY
             && (!self.has_expired || reason.is_some())
         {
             self.has_expired = true;
-            // An expiry caused by the agent's own pause does not extend the hold-down.
+            // Do not restart the wait if the wait itself stopped the heartbeats.
             if self.pause.is_none() || reason.is_some() {
                 self.held_since = Some(now);
             }
         }
-        // At the connection limit, pause for a whole hold-down. Otherwise occasional heartbeats
-        // would keep redirecting clients to an agent that is mostly full.
+        // At the connection limit, stop redirecting for `REDIRECT_HOLD_DOWN`. Otherwise occasional
+        // heartbeats would keep sending clients to an agent that is almost always full.
         if reason == Some(RedirectState::NoCapacity) {
             (self.pause, self.held_since) = (reason, Some(now));
         }
@@ -195,7 +198,8 @@ impl HeartbeatSchedule {
         {
             RedirectState::NoApiserver
         } else if situation.usage >= 100 && self.has_fail_open_path(situation.routing) {
-            // Without the fail-open path, a full agent is the better choice: it admits a client whenever another leaves.
+            // Pause only if the load balancer works. Otherwise even a full agent is better, because
+            // it admits a client whenever another leaves.
             RedirectState::NoCapacity
         } else {
             return None;

@@ -22,8 +22,8 @@ pub struct Routing {
 pub struct Upstream {
     pub endpoint: Endpoint,
     pub state: HealthState,
-    /// This node's own connections reach an apiserver of this cluster there, ready or not. Unlike
-    /// `state`, this does not depend on other nodes.
+    /// Whether this node can reach a verified apiserver at this endpoint, ready or not. Unlike
+    /// `state`, this does not depend on gossip.
     pub is_answering: bool,
     /// The number of the upstream's group, 0 for the best. Upstreams of one group are equally good.
     pub group: u32,
@@ -33,8 +33,8 @@ pub struct Upstream {
     pub attempt_delay: Duration,
     /// A dial counts as failed after this time.
     pub dial_timeout: Duration,
-    /// If the upstream sends nothing for this time after it received a complete ClientHello, the
-    /// proxy replays the ClientHello.
+    /// If the upstream does not answer a ClientHello within this time, the proxy resends the
+    /// ClientHello to another upstream.
     pub first_byte_timeout: Duration,
     pub sources: Vec<Source>,
 }
@@ -58,7 +58,7 @@ impl Routing {
         order
     }
 
-    /// The upstreams of the best group.
+    /// The top-ranked upstreams, which are all equally good.
     pub(super) fn best(&self) -> impl Iterator<Item = Endpoint> {
         let best = self.upstreams.iter().take_while(|one| one.group == 0);
         best.map(|one| one.endpoint)
@@ -68,8 +68,7 @@ impl Routing {
         self.upstreams.iter().any(|one| one.is_answering)
     }
 
-    /// Whether an upstream other than a load balancer answers this node. Otherwise a client
-    /// that is redirected to the agent gains nothing.
+    /// Whether any apiserver answers this node directly, without the load balancer.
     pub(crate) fn has_available_apiserver(&self) -> bool {
         let mut available = self.upstreams.iter().filter(|one| one.is_answering);
         available.any(|upstream| !upstream.is_load_balancer())
@@ -88,7 +87,7 @@ impl Routing {
             .map(|upstream| upstream.state)
     }
 
-    /// Whether the difference matters to the proxy. Small changes of a round trip do not.
+    /// Whether the rankings differ enough to update the proxy. Small RTT changes are ignored.
     pub(super) fn differs_from(&self, other: &Routing) -> bool {
         self.upstreams.len() != other.upstreams.len()
             || self
@@ -172,8 +171,7 @@ pub(super) fn is_load_balancer(sources: &[Source]) -> bool {
 }
 
 impl UpstreamPath {
-    /// The load balancer is the path only to an endpoint that no other source names as an
-    /// apiserver.
+    /// An address that is known both as the load balancer and as an apiserver counts as direct.
     pub(super) fn of(sources: &[Source]) -> UpstreamPath {
         let is_direct = |source: &Source| {
             matches!(
@@ -197,7 +195,7 @@ impl UpstreamPath {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Distance {
-    /// In the latency band.
+    /// The round trip is close enough to the lowest one to rank equally with it.
     Near,
     Far(Duration),
     Unmeasured,
@@ -207,7 +205,7 @@ pub(crate) enum Distance {
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) endpoint: Endpoint,
-    /// The score without the distance. Latency is compared only among endpoints of equal class.
+    /// The score with `distance` unset. RTTs are compared only among endpoints that tie on this.
     pub(super) class: Score,
     pub(super) is_answering: bool,
     pub(super) sources: Vec<Source>,
@@ -264,17 +262,17 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     }
 }
 
-/// The limits of the latency band. They differ so that noise does not move an upstream in and out
-/// (hysteresis).
+/// The RTT limits within which an upstream ranks equally with the nearest one. There are two, so
+/// that noise does not flip an upstream's rank (hysteresis).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Band {
-    /// An upstream enters the band at or below this round trip.
+    /// An upstream starts to rank as near at or below this round trip.
     pub enter: Duration,
-    /// An upstream leaves the band above this round trip.
+    /// An upstream stops ranking as near above this round trip.
     pub leave: Duration,
 }
 
-/// The latency band for this lowest round trip.
+/// The RTT limits for ranking equally with the nearest upstream, whose RTT is `lowest`.
 pub fn band(lowest: Duration) -> Band {
     let slack =
         |factor: f64, min: Duration, max: Duration| lowest.mul_f64(factor - 1.0).clamp(min, max);
@@ -294,7 +292,7 @@ pub fn band(lowest: Duration) -> Band {
     }
 }
 
-/// The first-byte timeout of an upstream with this round trip.
+/// How long to wait for an upstream with this round trip to answer a ClientHello.
 fn first_byte_timeout(rtt: Duration) -> Duration {
     let max = policy::MAX_FIRST_BYTE_TIMEOUT
         .max(rtt.saturating_mul(policy::MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS));

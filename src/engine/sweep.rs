@@ -4,8 +4,8 @@
 //! for ever. A connection *bypasses* the agent if it was never redirected: it would stay on the load
 //! balancer for hours, and fail with it.
 //!
-//! A scan of the sockets is not atomic, so only what two scans in a row show counts. A scan walks all
-//! TCP sockets of the machine, so it is rare unless the redirect has just changed.
+//! A socket scan is not atomic, so a connection is reset only if two consecutive scans agree. A
+//! scan walks all TCP sockets of the machine, so it is rare unless the redirect has just changed.
 //! `src/root/redirect/sweeper.rs` drives this state machine.
 
 use std::collections::BTreeMap;
@@ -16,8 +16,9 @@ use super::policy::{
 };
 use super::time::Moment;
 
-/// A socket is aborted only at its second reset. Linux sends no challenge ACK within 500 ms of its
-/// answer to a keepalive (`tcp_invalid_ratelimit`), so the first reset may have no effect.
+/// A socket is forcibly destroyed only after this many attempts to reset it. The first may fail,
+/// because a reset needs a challenge ACK, and Linux sends none within 500 ms of answering a
+/// keepalive (`tcp_invalid_ratelimit`).
 const RESETS_PER_ABORT: u32 = 2;
 
 /// Identifies a client's socket.
@@ -33,7 +34,7 @@ pub(crate) struct ClientSocket {
 /// Where a client's connection leads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClientPath {
-    /// Both ends of the connection exist.
+    /// The connection leads to the agent: both the client's and the agent's socket exist.
     Agent { client: End, agent: End },
     /// The connection was redirected, and the agent's end is gone.
     Nowhere,
@@ -43,7 +44,7 @@ pub(crate) enum ClientPath {
     Dialling,
     /// Another program's rule has translated the destination.
     Elsewhere,
-    /// The agent has no end of the connection, and conntrack has no entry.
+    /// The agent has no socket for the connection, and conntrack has no entry.
     Untracked,
 }
 
@@ -73,7 +74,8 @@ pub(crate) enum Phase {
     #[default]
     Inactive,
     Active,
-    /// The hold-down is over, and the root service's own connection has reached an apiserver.
+    /// The redirect has had no recent interruption, and a test connection through it has reached an
+    /// apiserver. Connections that bypass the agent may now be reset.
     Stable,
 }
 
@@ -81,7 +83,7 @@ pub(crate) enum Phase {
 #[derive(Clone, Default)]
 pub(crate) struct Scan {
     pub(crate) phase: Phase,
-    /// The sockets of all users but the agent's.
+    /// The client sockets, except those owned by the agent's user.
     pub(crate) clients: BTreeMap<Inode, ClientSocket>,
     /// The sockets whose SYN was redirected, and has no answer yet.
     pub(crate) dials: Vec<Inode>,
@@ -91,7 +93,8 @@ pub(crate) struct Scan {
 pub(crate) struct Orders {
     pub(crate) reset_lost: Vec<Inode>,
     pub(crate) reset_bypassing: Vec<Inode>,
-    /// Connection attempts whose NAT entry is removed, so that their next SYN fails open.
+    /// Pending connections whose NAT entry is to be removed, so that their next SYN goes to the
+    /// original destination.
     pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
@@ -115,8 +118,8 @@ struct Connection {
     attempts: u32,
 }
 
-/// Limits the resets of connections that have missed a working redirect. If their successors miss
-/// the redirect too, the resets are useless, and must become rare.
+/// Exponential backoff for resetting connections that bypassed a working redirect. Resets are
+/// useless if the clients bypass it again when they reconnect.
 #[derive(Default)]
 struct Retries {
     last: Moment,
@@ -124,7 +127,7 @@ struct Retries {
 }
 
 impl Retries {
-    /// All connections of one scan count as one retry.
+    /// Whether the backoff allows a reset now. Calls with the same `now` count as one retry.
     fn allow(&mut self, now: Moment) -> bool {
         let pause = now.since(self.last);
         if now == self.last {
@@ -153,7 +156,7 @@ pub(crate) struct Sweep {
     phase: Phase,
     /// When a scan last found a new phase, repaired rules, or a connection with a new problem.
     changed_at: Moment,
-    /// For how long the redirect has been active since it was last stable.
+    /// The total time in `Phase::Active` since the redirect was last in `Phase::Stable`.
     unstable: Duration,
     retries: Retries,
     /// The rules were missing or wrong at some time since the last scan.
@@ -161,8 +164,8 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
-    /// Whether a reconcile that has found the redirect in this phase should scan the sockets. What cuts
-    /// clients off from the agent almost always stops its heartbeats too, and so changes the phase.
+    /// Whether to scan the sockets now. Scans can be rare while `phase` is unchanged, because a
+    /// fault that cuts clients off from the agent almost always makes the redirect expire too.
     pub(crate) fn needs_scan(&self, now: Moment, phase: Phase) -> bool {
         phase != self.phase
             || self.was_repaired
@@ -171,7 +174,7 @@ impl Sweep {
             || now.since(self.scanned_at) >= RETRY_INTERVAL
     }
 
-    /// Whether the next scan will probably order a reset that can succeed.
+    /// Whether a connection is due for a reset, and has not already survived repeated resets.
     pub(crate) fn is_urgent(&self) -> bool {
         self.connections.values().any(|known| {
             let is_due = known.state == State::Lost
@@ -180,7 +183,8 @@ impl Sweep {
         })
     }
 
-    /// Whether the redirect has been active for two hold-downs, and is still not stable.
+    /// Whether the redirect has been active for twice the usual wait without reaching
+    /// `Phase::Stable`.
     pub(crate) fn is_overdue(&self) -> bool {
         self.unstable >= 2 * REDIRECT_HOLD_DOWN
     }
@@ -194,8 +198,8 @@ impl Sweep {
         if scan.phase != self.phase || self.was_repaired {
             self.changed_at = now;
         }
-        // conntrack keeps redirecting retransmitted SYNs after the redirect has expired, possibly
-        // into a firewall, so pending connection attempts are released.
+        // Remove the NAT entries of pending connections once the redirect has expired. Otherwise
+        // conntrack would keep redirecting their retransmitted SYNs, possibly into a firewall.
         if scan.phase == Phase::Inactive {
             orders.release.clone_from(&scan.dials);
         }
@@ -205,8 +209,8 @@ impl Sweep {
             let known = self.connections.get(&inode);
             let before = known.map(|known| known.state);
             let mut state = self.state_of(scan, path, before);
-            // No other rule explains the bypass. The connection probably began while the redirect
-            // had expired between two scans, so a reset may help.
+            // This connection bypassed the agent, and no foreign NAT rule explains it. The redirect
+            // probably lapsed briefly between two scans, so try a reset.
             if scan.phase == Phase::Stable
                 && state == State::Unredirectable
                 && matches!(path, ClientPath::Direct)
@@ -216,8 +220,8 @@ impl Sweep {
             }
             let attempts = known.map_or(0, |known| known.attempts);
             connections.insert(inode, Connection { state, attempts });
-            // A socket that is still connecting is not reset yet. Its state is kept for when it
-            // connects, which may be after the hold-down.
+            // Do not reset a socket that is still connecting. Its state was saved above, so that it
+            // can be reset once it has connected.
             if matches!(path, ClientPath::Dialling) {
                 continue;
             }
@@ -249,7 +253,7 @@ impl Sweep {
         orders
     }
 
-    /// Whether the socket is aborted if it outlasts the reset that the last scan has ordered.
+    /// Whether enough resets have been tried to destroy the socket forcibly if it is still open.
     pub(crate) fn may_abort(&self, inode: Inode) -> bool {
         let known = self.connections.get(&inode);
         known.is_some_and(|known| known.attempts >= RESETS_PER_ABORT)
@@ -285,8 +289,8 @@ impl Sweep {
             (ClientPath::Nowhere, _) | (_, Some(State::Served | State::Lost)) => State::Lost,
             (ClientPath::Elsewhere, _) => State::Unredirectable,
             (_, Some(state)) => state,
-            // After a flush of both the rules and conntrack, a redirected connection looks
-            // untracked, so it counts as lost. A direct connection is merely reset early.
+            // After a flush of the rules and conntrack, a broken redirected connection looks
+            // untracked, so reset it. At worst, this resets a direct connection early.
             (ClientPath::Untracked, None) if self.was_repaired && self.phase != Phase::Inactive => {
                 State::Lost
             }
@@ -300,7 +304,7 @@ impl Sweep {
 mod tests {
     use super::*;
 
-    /// A node whose redirect is stable.
+    /// A test node that starts with a working redirect.
     struct Node {
         sweep: Sweep,
         now: Moment,
@@ -346,7 +350,7 @@ mod tests {
 
     #[test]
     fn an_idle_node_scans_twice_a_minute_and_at_once_after_an_expiry() {
-        // The holder of a VIP has no active redirect.
+        // The inactive case is a node that holds the VIP, and so is never redirected.
         for (phase, path) in [
             (Phase::Stable, served()),
             (Phase::Inactive, ClientPath::Direct),
@@ -510,7 +514,7 @@ mod tests {
         let mut node = Node::new();
         let mut resets = Vec::new();
         while node.now < Moment::START + Duration::from_secs(3_600) {
-            // Each successor misses the redirect too.
+            // After each reset, the client reconnects and bypasses the redirect again.
             if !node.sees(&[ClientPath::Direct]).reset_bypassing.is_empty() {
                 resets.push(node.now.since(Moment::START).as_secs());
                 node.sees(&[]);
@@ -531,7 +535,7 @@ mod tests {
         let paths = [ClientPath::Untracked, ClientPath::Elsewhere];
         assert_eq!(Node::new().sees_twice(&paths).unredirectable, [0, 1]);
 
-        // A slow reconcile is no reason to reset them.
+        // The connections are not reset after a long gap between scans either.
         let mut node = Node::new();
         node.now += Duration::from_secs(60);
         assert!(node.sees_twice(&paths).reset_bypassing.is_empty());

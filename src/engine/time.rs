@@ -6,8 +6,8 @@ use std::time::Duration;
 
 /// A point in time: nanoseconds since the agent's start.
 ///
-/// Unlike [`std::time::Instant`], it can be created by a test. It lasts for
-/// 584 years. Arithmetic saturates.
+/// Unlike [`std::time::Instant`], a test can construct any value. Arithmetic saturates, at 584
+/// years.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(u64);
 
@@ -53,7 +53,7 @@ impl AddAssign<Duration> for Moment {
     }
 }
 
-/// The common rhythm of a node's periodic work: the moment of one of its ticks.
+/// The phase to which all of a node's periodic timers are aligned, given as the time of one tick.
 ///
 /// Waking up costs more CPU than most of the work, so all periodic work waits for a tick, and shares
 /// the wake-up. Each node has a random phase. Timeouts never wait for a tick.
@@ -61,13 +61,13 @@ impl AddAssign<Duration> for Moment {
 pub(crate) struct Tick(pub(crate) Moment);
 
 impl Tick {
-    /// The time between two ticks for work with this interval: 256 ms for 250 ms, 1,024 ms for 1 s.
-    /// tokio wakes up twice for a timer, unless the timer is due at a multiple of 64 ms.
+    /// Stretches `interval` by 2.4%, so that 250 ms becomes 256 ms and 1 s becomes 1,024 ms. This
+    /// saves CPU: tokio wakes up twice for a timer that is not due at a multiple of 64 ms.
     pub(crate) fn period(interval: Duration) -> Duration {
         interval * 128 / 125
     }
 
-    /// The first tick after `after` for work with this interval, which must not be zero.
+    /// The first time later than `after` at which a timer with this non-zero `interval` fires.
     pub(crate) fn next(self, after: Moment, interval: Duration) -> Moment {
         let period = nanos(Tick::period(interval));
         let passed = (after.0 % period + period - self.0.0 % period) % period;

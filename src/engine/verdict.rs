@@ -3,8 +3,9 @@
 //! `enable`, `status`, `doctor`, the cluster view, the metric and the readiness probe all show the
 //! result of [`judge`], so that they cannot disagree. No routing depends on it.
 //!
-//! A heartbeat shows only that the agent's own user reaches the agent. So a node with a redirect is
-//! protected only while the root service has recently taken the path of a client.
+//! The agent's heartbeats prove only that the redirect works for the agent's own user. A node with
+//! a redirect therefore counts as protected only if the root service has recently tested it by
+//! connecting like an ordinary client.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -21,7 +22,7 @@ use super::selection::is_load_balancer;
 /// A command fails only if the node stays unprotected for this long, so brief stalls are ignored.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 
-/// In ascending order of severity.
+/// How well a node is protected, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
@@ -45,7 +46,7 @@ impl Level {
     }
 }
 
-/// One thing that is wrong. The node's level is at best that of the finding.
+/// A problem and its remedy. The worst finding determines the node's protection level.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{reason}; {remedy}")]
 pub(crate) struct Finding {
@@ -87,7 +88,7 @@ impl Finding {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Verdict {
     pub level: Level,
-    /// The reason of the worst finding. Without findings, what is protected.
+    /// The worst finding's reason, or the list of protected clients if there are no findings.
     pub reason: String,
     /// The groups of clients that fail over.
     pub covered: Vec<String>,
@@ -96,7 +97,7 @@ pub(crate) struct Verdict {
     pub not_covered: Vec<String>,
     /// The worst first.
     pub findings: Vec<Finding>,
-    /// Seconds since the root service checked the clients' path; [`None`] without a valid check.
+    /// Seconds since the root service last tested the redirect; [`None`] without a recent test.
     pub checked_s_ago: Option<f64>,
     /// Seconds since the node became unprotected; [`None`] at the other levels.
     pub unprotected_s: Option<f64>,
@@ -110,13 +111,14 @@ impl Default for Verdict {
 }
 
 impl Verdict {
-    /// Whether the node has only just become unprotected, so that a command should ask again.
+    /// Whether the node became unprotected so recently that the CLI should check again before
+    /// failing.
     pub(crate) fn needs_confirmation(&self) -> bool {
         self.unprotected_s
             .is_some_and(|age| age < CONFIRMATION_TIME.as_secs_f64())
     }
 
-    /// The level, with the worst problem or else with what is protected.
+    /// A one-line summary: the level, followed by the worst problem or the protected clients.
     pub(crate) fn headline(&self) -> String {
         let level = self.level.as_str();
         match self.findings.first() {
@@ -125,7 +127,7 @@ impl Verdict {
         }
     }
 
-    /// What the headline leaves out, as lines with a label.
+    /// The findings and notes that `headline` omits, as pairs of label and text.
     pub(crate) fn details(&self) -> Vec<(&'static str, String)> {
         let mut lines = Vec::new();
         let in_headline = usize::from(self.level != Level::Protected);
@@ -168,26 +170,26 @@ pub(crate) struct Facts<'a> {
     pub(crate) endpoints: &'a [Explanation],
     pub(crate) paths: Paths,
     pub(crate) check: LastPathCheck,
-    /// An address of the cluster's endpoint that this node has itself, such as a VIP.
+    /// The load balancer's address if this node holds it itself, as with a VIP.
     pub(crate) held_address: Option<SocketAddr>,
     /// Why gossip does not work although it is configured. [`judge`] decides the level.
     pub(crate) without_gossip: Option<Finding>,
 }
 
-/// For each redirected address, whether its clients reach the agent. An address that this node has
-/// itself is left out, because by design it is not redirected. For pods, whether they can be steered.
+/// Whether failover works for each redirected address (`host`) and for pods (`pods`). An address
+/// that this node holds itself is omitted, because it is never redirected.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Paths {
     pub(crate) host: Vec<Result<(), Finding>>,
     pub(crate) pods: Vec<Result<(), Finding>>,
-    /// Whether kubelet, the scheduler and the controller manager reach the agent, or what they use
-    /// instead; [`None`] unless the root service sees the files of a control-plane node.
+    /// Whether kubelet, the scheduler and the controller manager use the agent. `Err` says what
+    /// they use instead. [`None`] if the root service finds no control-plane configuration files.
     pub(crate) control_plane: Option<Result<(), String>>,
 }
 
 impl Paths {
-    /// One finding for each broken path: degraded if a host path still works, and unprotected
-    /// otherwise. Pod paths decide the level only if there are no host paths.
+    /// One finding for each failed entry. The level is degraded if any `host` entry still works,
+    /// and unprotected otherwise. If `host` is empty, `pods` decides the level instead.
     fn findings(&self) -> Vec<Finding> {
         let main = if self.host.is_empty() {
             &self.pods
@@ -206,10 +208,10 @@ impl Paths {
     }
 }
 
-/// The root service's last check of the clients' path.
+/// The root service's latest test of the redirect, in which it connects like an ordinary client.
 #[derive(Default)]
 pub(crate) enum LastPathCheck {
-    /// The agent runs without a root service, and its clients use the listener.
+    /// There is no root service, and so no redirect to test: clients dial the agent directly.
     #[default]
     NotNeeded,
     /// No check has been reported for the current configuration.
@@ -249,7 +251,7 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
             )],
         ),
     };
-    // Omit the path check's findings if another finding already explains the lack of protection.
+    // Report failed test connections only if nothing else explains why the node is unprotected.
     if findings.iter().all(|one| one.level != Level::Unprotected) {
         findings.extend(of_check);
     }
@@ -283,7 +285,8 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     }
 }
 
-/// For each group of clients, whether it fails over. Empty unless the root service has checked.
+/// For each group of clients, whether it fails over. Empty until the root service has tested the
+/// redirect.
 fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
     let LastPathCheck::Made { paths: checked, .. } = &facts.check else {
         return Vec::new();
@@ -328,7 +331,8 @@ fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
 
 fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
     let Finding { reason, remedy, .. } = facts.without_gossip.as_ref()?;
-    // Without the Service's list, only gossip would tell this node of a new apiserver.
+    // Broken gossip degrades the node only if it cannot learn of new apiservers from the Service
+    // `kubernetes` either.
     let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
     let (level, effect) = if facts.endpoints.iter().any(is_listed) {
         (Level::Protected, "lost etcd is noticed later")
@@ -426,7 +430,7 @@ mod tests {
         )
     }
 
-    /// `+` is a path that works, and `-` a broken path.
+    /// Builds check results from strings, with `+` for each success and `-` for each failure.
     fn paths(host: &str, pods: &str) -> Paths {
         let path = |sign| match sign {
             '+' => Ok(()),

@@ -1,4 +1,4 @@
-//! The addresses to which this node reports, and the signed records that have come from there.
+//! The peers to which this node sends its periodic gossip *reports*, and their signed answers.
 //!
 //! A *contact* is a seed, an address from an earlier run, or an address that another node has named.
 //! In each *round*, the node reports to the contacts that have answered as control-plane nodes. It
@@ -15,17 +15,18 @@ use super::peers::Sighting;
 use crate::engine::policy::SILENT_MEMBER_TIME;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
-/// Some NATs forget a flow after 30 s of silence, and would then drop pushes.
+/// The longest time between reports. It keeps NAT mappings alive, some of which expire after 30 s,
+/// so that control-plane nodes can still push updates to this node.
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
 /// The target rate of reports at each control-plane node. The report interval grows with the
 /// cluster to keep this rate, from `MIN_INTERVAL` to `MAX_INTERVAL`.
 const REPORTS_PER_SECOND: u32 = 250;
-/// An unanswered report is repeated at each tick, up to this number of times in all.
+/// How often a report is sent, once a second, before this node gives up on an answer.
 const ATTEMPTS: u8 = 5;
-/// Limits the number of contacts. A seed is added even if there is no capacity.
+/// The maximum number of peer addresses to track. Seeds are added even beyond it.
 const MAX_CONTACTS: usize = 64;
 
-/// The time between two rounds of a worker.
+/// The time between a worker's periodic reports, which grows with the cluster.
 pub(super) fn interval_for(cluster_size: u32) -> Duration {
     Duration::from_secs((cluster_size / REPORTS_PER_SECOND).into())
         .clamp(MIN_INTERVAL, MAX_INTERVAL)
@@ -35,7 +36,7 @@ pub(super) struct Contacts {
     all: BTreeMap<SocketAddr, Contact>,
     /// [`None`] if no seed is configured.
     pub(super) seeds: Option<BTreeSet<SocketAddr>>,
-    /// The address by which other nodes name this control-plane node.
+    /// The gossip address that this node advertises, if it is a control-plane node.
     pub(super) own_address: Option<SocketAddr>,
     pub(super) interval: Duration,
     /// The number of live control-plane nodes at the last tick.
@@ -53,7 +54,7 @@ struct Contact {
     last_useful: Instant,
 }
 
-/// What the last answer from an address has shown.
+/// What kind of node is at an address, according to its last answer.
 pub(super) enum Identity {
     Unknown,
     Worker,
@@ -73,7 +74,7 @@ pub(super) struct Member {
 struct Question {
     nonce: Nonce,
     attempts_left: u8,
-    /// The next attempt is sent at once, and not at the next tick.
+    /// Whether the report should be sent now. Set again every second, for retransmission.
     is_due: bool,
 }
 
@@ -90,7 +91,7 @@ impl Contact {
     }
 
     fn ask(&mut self, now: Instant, attempts: u8) {
-        // The previous report was never answered.
+        // The previous report was never answered, so forget what kind of node this was.
         if self.question.is_some() && self.member().is_none() {
             self.identity = Identity::Unknown;
         }
@@ -135,7 +136,7 @@ impl Contacts {
         self.add(now, &addresses);
     }
 
-    /// Adds the unknown addresses as contacts, and schedules a report to each.
+    /// Starts tracking each new peer address, and schedules a report to it.
     pub(super) fn add<'a>(&mut self, now: Instant, new: impl IntoIterator<Item = &'a SocketAddr>) {
         for &address in new {
             if self.all.contains_key(&address) || Some(address) == self.own_address {
@@ -156,7 +157,8 @@ impl Contacts {
         }
     }
 
-    /// Removes the least useful contact. Seeds and live control-plane nodes stay.
+    /// Makes room by forgetting the least useful peer address, but never a seed or a live
+    /// control-plane node. Returns whether one was removed.
     fn free_capacity(&mut self, now: Instant) -> bool {
         let spare = (self.all.iter())
             .filter(|(address, one)| !self.is_seed(**address) && !one.is_live(now));
@@ -172,22 +174,22 @@ impl Contacts {
         (self.seeds.as_ref()).is_some_and(|seeds| seeds.contains(&address))
     }
 
-    /// Brings the next round forward. In a large cluster the nodes spread out, because they all
-    /// notice a fault at the same moment.
+    /// Sends the next periodic reports early. Large clusters add jitter, because all nodes notice a
+    /// fault at the same moment.
     pub(super) fn report_soon(&mut self, now: Instant) {
         let earliest = now.max(self.last_round + self.interval / 5);
         let spread = (self.interval.saturating_sub(MIN_INTERVAL) / 5).mul_f64(rand::random());
         self.next_round = self.next_round.min(earliest + spread);
     }
 
-    /// Repeats unanswered reports, and starts a round if it is due. `interval` is the time until the
-    /// round after that.
+    /// Schedules the retransmission of unanswered reports, and the periodic reports if they are
+    /// due. `interval` is the time between periodic reports from then on.
     pub(super) fn tick(&mut self, now: Instant, interval: Duration) {
         for question in self.all.values_mut().flat_map(|one| &mut one.question) {
             question.is_due = true;
         }
-        // When a member goes silent, retry the aliases. The member may have been known by a VIP
-        // that has moved, and still answer at its own address.
+        // When a control-plane node goes silent, retry the addresses that were set aside as
+        // duplicates. The node may have lost a VIP, and still answer at its own address.
         let live_count = self.live(now).count();
         for contact in self.all.values_mut() {
             if live_count < self.live_count && matches!(contact.identity, Identity::Alias) {
@@ -210,7 +212,8 @@ impl Contacts {
             if contact.member().is_some() {
                 contact.identity = Identity::Unknown;
             }
-            // A node that is cut off keeps all addresses, however long that lasts.
+            // Keep stale addresses while no control-plane node answers, so that this node can
+            // rejoin after a partition of any length. Always keep seeds.
             is_searching || seeds.contains(address)
         });
         for contact in self.all.values_mut() {
@@ -241,8 +244,8 @@ impl Contacts {
         due
     }
 
-    /// The contact whose pending report has this nonce. Answers are matched by nonce, because
-    /// source addresses can be spoofed.
+    /// The address to which the pending report with this nonce was sent. Answers are matched by
+    /// nonce, because source addresses can be spoofed.
     pub(super) fn asked_with(&self, nonce: Nonce) -> Option<SocketAddr> {
         let mut all = self.all.iter();
         let (address, _) =
@@ -250,8 +253,8 @@ impl Contacts {
         Some(*address)
     }
 
-    /// The live contact whose record is older than this push. A push has no nonce and could be a
-    /// replay, so it never extends a record's lifetime.
+    /// The address of the live node that sent this unsolicited update, if the update is new. Such
+    /// an update has no nonce and could be a replay, so it cannot revive a silent node.
     pub(super) fn updated_by(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
         let member = self.live(now).find(|one| {
             one.sighting.record.instance == push.record.instance && one.serial < push.serial
@@ -262,13 +265,13 @@ impl Contacts {
     pub(super) fn handle_referral(&mut self, now: Instant, from: SocketAddr, referral: &Referral) {
         if let Some(contact) = self.all.get_mut(&from) {
             contact.identity = Identity::Worker;
-            // Keep retrying after an empty referral: the worker may soon find the control plane.
+            // If the worker knows no control-plane node yet, keep asking: it may soon find one.
             if !referral.members.is_empty() {
                 contact.question = None;
             }
         }
-        // Follow referrals only from seeds. Otherwise an attacker with a worker's key could chain
-        // referrals, and keep this node sending forever.
+        // Accept suggested addresses only from seeds. Otherwise an attacker with a worker's key
+        // could send this node from one address to the next forever.
         if self.is_seed(from) {
             self.add(now, referral.members.iter().take(MAX_MEMBERS));
         }
@@ -280,7 +283,7 @@ impl Contacts {
         }
     }
 
-    /// Applies an answer whose signature is valid.
+    /// Stores a control-plane node's answer to a report. The caller has verified the signature.
     pub(super) fn handle_answer(&mut self, now: Instant, from: SocketAddr, answer: Update) {
         let is_known = self.live(now).any(|Member { sighting, .. }| {
             sighting.record.instance == answer.record.instance && sighting.address != from
@@ -304,13 +307,14 @@ impl Contacts {
         (contact.question, contact.last_useful) = (None, now);
     }
 
-    /// Applies a push whose signature is valid.
+    /// Stores a control-plane node's unsolicited update. The caller has verified the signature.
     pub(super) fn handle_push(&mut self, now: Instant, from: SocketAddr, push: Update) {
         self.follow_members(now, from, &push);
         let Some(contact) = self.all.get_mut(&from) else {
             return;
         };
-        // An answer that is under way may be older than the push, so its nonce is replaced.
+        // Report again with a new nonce if the sender is stopping, or if an older answer may be in
+        // flight and would overwrite this update.
         if push.is_last || contact.question.is_some() {
             contact.question = Some(Question {
                 nonce: rand::random(),
@@ -323,14 +327,15 @@ impl Contacts {
         }
     }
 
-    /// Reports at once to the control-plane nodes that have joined or returned.
+    /// Contacts the control-plane nodes that `update` lists and the sender's previous update did
+    /// not.
     fn follow_members(&mut self, now: Instant, from: SocketAddr, update: &Update) {
         let known = self.all.get(&from).and_then(Contact::member);
         let before = known.map(|one| one.sighting.record.members.clone());
         self.handle_members(now, &before.unwrap_or_default(), &update.record.members);
     }
 
-    /// A list of live control-plane nodes has changed from `before` to `members`.
+    /// Schedules a report to each control-plane node that is in `members` but was not in `before`.
     pub(super) fn handle_members(
         &mut self,
         now: Instant,

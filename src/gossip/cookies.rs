@@ -1,4 +1,4 @@
-//! Cookies, which make a recorded request worthless. Reports and chitchat's messages are *requests*.
+//! Protects gossip *requests* (reports and chitchat messages) against replay and address spoofing.
 //!
 //! ```text
 //! request:  cookie 16 | sequence number 8 | body
@@ -25,7 +25,7 @@ use super::stats::DropReason;
 const COOKIE_LIFETIME: Duration = Duration::from_mins(10);
 const MAX_RECEIVERS: usize = 256;
 
-/// The front of a request, and the whole of a retry.
+/// The anti-replay prefix of a request. A retry, the reply that issues a new cookie, is only this.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Header {
     cookie: Cookie,
@@ -60,14 +60,14 @@ impl Header {
     }
 }
 
-/// The receiver's side: issues cookies, and admits each request once.
+/// The receiver's side: issues address-validation tokens (cookies), and rejects replayed requests.
 pub(super) struct Issuer {
     /// The HMAC for cookies. Its key is random, so a restart invalidates all cookies.
     hash: Hmac<Sha256>,
     started: Instant,
     last_issued: u64,
-    /// The cookie's time and the sequence number of the last request from each address. A sender that
-    /// restarts has other sequence numbers, but gets a later cookie.
+    /// For each address, the cookie issue time and sequence number of its last accepted request.
+    /// The issue time is compared first, so a restarted sender may use a lower sequence number.
     admitted: BTreeMap<SocketAddr, (u64, u64)>,
 }
 
@@ -85,12 +85,14 @@ impl Issuer {
     pub(super) fn has_cookie(&self, now: Instant, from: SocketAddr, request: Header) -> bool {
         let Cookie { issued, tag } = request.cookie;
         let hash = self.hash_of(issued, from);
-        // A sender has two cookies if it reaches this node at two addresses. Only the newer one counts.
+        // Reject a cookie that is older than the last one accepted from this sender. A sender can
+        // hold two if it reaches this node at two addresses.
         let newest = self.admitted.get(&from).map_or(0, |(issued, _)| *issued);
         issued >= self.oldest(now).max(newest) && hash.verify_truncated_left(&tag).is_ok()
     }
 
-    /// Admits a request with a valid cookie, unless it is older than the last one.
+    /// Rejects a request as a replay unless it is newer than the sender's last. Call `has_cookie`
+    /// first.
     pub(super) fn admit(&mut self, from: SocketAddr, request: Header) -> Result<(), DropReason> {
         let Header { cookie, sequence } = request;
         match self.admitted.get(&from) {
@@ -102,7 +104,7 @@ impl Issuer {
         Ok(())
     }
 
-    /// The retry for a request without a valid cookie.
+    /// Builds the reply that gives the sender a new cookie, with which it must resend its request.
     pub(super) fn retry(&mut self, now: Instant, to: SocketAddr, request: Header) -> Header {
         let issued = micros(now - self.started).max(self.last_issued + 1);
         self.last_issued = issued;
@@ -133,9 +135,10 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The sender's side: keeps the cookie of each receiver.
+/// The sender's side: stores the address-validation token (cookie) that each peer has issued.
 pub(super) struct Jar {
-    /// Begins at random, so that a retry from an earlier run matches no request.
+    /// The last request's number. It starts at random, so that replies to an earlier process do not
+    /// match.
     sequence: u64,
     receivers: BTreeMap<SocketAddr, Receiver>,
 }
@@ -154,7 +157,7 @@ impl Jar {
         }
     }
 
-    /// The plaintext of a new request.
+    /// Returns `body`, prefixed with the peer's cookie and the next sequence number.
     pub(super) fn request(&mut self, to: SocketAddr, kind: Kind, body: Vec<u8>) -> Vec<u8> {
         // Clearing the table is safe: each forgotten cookie costs only one extra round trip.
         if self.receivers.len() >= MAX_RECEIVERS {
@@ -175,8 +178,8 @@ impl Jar {
         plaintext
     }
 
-    /// Keeps the new cookie, and returns the request to repeat; [`None`] unless the retry answers the
-    /// last request.
+    /// Stores the cookie that a peer has just issued, and returns the request to resend with it;
+    /// [`None`] if `retry` does not match the last request to that peer.
     pub(super) fn handle_retry(
         &mut self,
         from: SocketAddr,

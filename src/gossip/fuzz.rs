@@ -9,8 +9,8 @@ use super::crypto::{Cipher, Keyring, Kind};
 use super::protocol::GossipProtocol;
 use super::{GossipSettings, membership};
 
-/// Sends `body` to a control-plane node in each kind of datagram, as a holder of the signing keyring can.
-/// Requests have a valid cookie, and answers the nonce of an open report.
+/// Sends `body` to a control-plane node in each kind of datagram. The encryption, signatures and
+/// anti-replay fields are valid, so that the fuzzed bytes reach the parsers.
 pub fn receive(keyring: &Keyring, body: &[u8]) {
     let settings = GossipSettings {
         cluster: "fuzz".to_owned(),

@@ -1,5 +1,5 @@
-//! Notices that this node has no live peer, and says what this node has observed. Only the log
-//! and the verdict depend on that.
+//! Detects that this node has no live gossip peer, and describes the symptoms for the log and the
+//! node's verdict.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ const MAX_NAMED_ADDRESSES: usize = 3;
 pub(super) struct IsolationWatch {
     last_connected: Instant,
     current: Option<Finding>,
-    /// A recent datagram that could not be read or sent.
+    /// The time and text of a recent failure to decrypt or send a datagram.
     error: Option<(Instant, String)>,
 }
 
@@ -42,7 +42,8 @@ impl IsolationWatch {
     }
 
     pub(super) fn handle_unreadable(&mut self, now: Instant, from: SocketAddr, error: OpenError) {
-        // A datagram that names no key is probably from another program.
+        // Ignore a datagram without a key ID, which is probably from another program. Also stay
+        // quiet if an error was recorded recently.
         let (Some(key), None) = (error.key, self.recent_error(now)) else {
             return;
         };

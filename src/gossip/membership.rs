@@ -1,7 +1,8 @@
-//! Control-plane nodes find each other with chitchat, which spreads their addresses and heartbeats.
+//! Control-plane nodes find each other with the gossip library chitchat, which spreads their
+//! addresses and heartbeats.
 //!
-//! They publish no values in chitchat, so each message fits into one datagram. A failure of chitchat
-//! only delays the news of a new control-plane node.
+//! They do not use chitchat's key-value store, so each message fits into one datagram. If chitchat
+//! fails, new control-plane nodes are only discovered later.
 
 use std::future::ready;
 use std::net::SocketAddr;
@@ -23,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// chitchat forgets a dead member after this time. The time is short, because each restart of an agent
 /// leaves a dead member behind, which makes all messages longer.
 const DEAD_MEMBER_TIME: Duration = Duration::from_secs(30);
-/// chitchat keeps each member that it is told of, so it is restarted beyond this number.
+/// chitchat is restarted if it tracks more members than this, because it has no limit of its own.
 const MAX_KNOWN_MEMBERS: usize = 256;
 /// The capacity of the queues to and from chitchat. A full queue drops messages.
 const QUEUE_CAPACITY: usize = 64;
@@ -31,7 +32,7 @@ const QUEUE_CAPACITY: usize = 64;
 /// A message, with its sender or its receiver.
 type Addressed = (SocketAddr, ChitchatMessage);
 
-/// One run of chitchat, which ends when this is dropped.
+/// A running instance of the membership library chitchat. Dropping it stops the instance.
 pub(super) struct Membership {
     /// The address of this node.
     pub(super) address: SocketAddr,
@@ -43,15 +44,15 @@ pub(super) struct Membership {
 impl Membership {
     pub(super) async fn start(address: SocketAddr) -> anyhow::Result<Membership> {
         let config = ChitchatConfig {
-            // The address names the member, and the keys are bound to the cluster. chitchat needs a
-            // new generation for each start, but does not compare generations.
+            // The node and cluster IDs are empty: the address identifies the node, and encryption
+            // separates clusters. The generation is random, as it only has to differ on each start.
             chitchat_id: ChitchatId::new("", rand::random(), address),
             cluster_id: String::new(),
             gossip_interval: Tick::period(INTERVAL),
             listen_addr: address,
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig {
-                // A member is dead after about ten intervals without a heartbeat.
+                // A member counts as dead after about ten missed heartbeats.
                 phi_threshold: 12.0,
                 sampling_window_size: 100,
                 initial_interval: INTERVAL,
@@ -92,7 +93,7 @@ impl Membership {
         let _ = self.handle.gossip(address);
     }
 
-    /// Returns false if the message is malformed.
+    /// Passes a received message to chitchat. Returns false if it is malformed.
     pub(super) fn receive(&self, from: SocketAddr, message: &[u8]) -> bool {
         let Some(message) = decode(message) else {
             return false;
@@ -119,7 +120,7 @@ impl Drop for Membership {
     }
 }
 
-/// Rejects messages with key-value data, because 20 bytes of it can decompress to 64 KiB.
+/// Decodes a chitchat message. Rejects key-value data, because 20 bytes can decompress to 64 KiB.
 ///
 /// ```text
 /// SYN:      magic 2 | version 1 | 0 | digest | cluster

@@ -6,7 +6,8 @@
 //!   build ignores the field. A newer build reads a missing field as zero, `false`, `None` or empty.
 //! - Append a variant to the list of a [`Code`]. An older build reads it as `None`.
 //!
-//! Limit a new text or list in [`Record::is_valid`]. The existing limits cannot be raised, because an older build would drop the record.
+//! Give each new string or list a length limit in [`Record::is_valid`]. Never raise an existing
+//! limit, because older builds would drop the record.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,16 +21,16 @@ use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REAS
 use crate::engine::verdict::Level;
 use crate::engine::{Endpoint, EndpointTag};
 
-/// The control-plane nodes that one message can name.
+/// The maximum number of control-plane node addresses in one message.
 pub(super) const MAX_MEMBERS: usize = 12;
-/// The round trips in one update.
+/// The maximum number of RTT measurements in one `Update`.
 pub(super) const MAX_ROUND_TRIPS: usize = 8;
 /// The maximum length of a node name, which is that of a DNS name.
 const MAX_NAME_BYTES: usize = 253;
 const MAX_VERSION_BYTES: usize = 64;
 /// Limits the allocation that a forged length prefix can cause.
 const MAX_DECODED_BYTES: usize = 16 << 10;
-/// Zeros that stand for the fields that an older build does not send.
+/// Padding appended before decoding, so that fields that an older build omits decode as zero.
 const MISSING_FIELDS: [u8; 64] = [0; 64];
 
 /// Random bytes that tie an answer to one report.
@@ -45,7 +46,7 @@ pub struct Record {
     #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
     pub role: Option<Role>,
     pub version: String,
-    /// The primary key comes first.
+    /// The IDs of the node's gossip keys, with the primary key first.
     pub keys: Vec<KeyId>,
     pub has_signing_keyring: bool,
     #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
@@ -56,13 +57,13 @@ pub struct Record {
     )]
     pub observations: Vec<Observation>,
 
-    // Only a control-plane node fills the next four fields, and they count only in a signed update.
+    // Only control-plane nodes fill the next four fields. They are trusted only if signed.
     /// Where other nodes reach the node's apiserver.
     pub endpoints: Vec<Endpoint>,
     /// [`None`] before the node's first probe of its apiserver.
     #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
     pub status: Option<ApiserverState>,
-    /// The gossip addresses of the other control-plane nodes that are live in chitchat.
+    /// The gossip addresses of the other control-plane nodes that this node considers alive.
     pub members: Vec<SocketAddr>,
     /// How the last probe failed, while the status is "not ready".
     pub reason: String,
@@ -77,24 +78,27 @@ pub struct Report {
     pub record: Record,
 }
 
-/// A control-plane node's answer to a report, or its push. It is always signed.
+/// A control-plane node's signed state. It is sent in answer to a `Report`, or *pushed* unsolicited
+/// when the state changes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Update {
-    /// The nonce of the report; [`None`] in a push.
+    /// The nonce of the report being answered; [`None`] if the update is unsolicited.
     pub nonce: Option<Nonce>,
-    /// Counts the changes that this instance has pushed.
+    /// Increases with each change that the sender pushes, so that receivers can ignore stale
+    /// pushes.
     pub serial: u64,
-    /// The sender is stopping. Receivers must report again, so that the next agent can push to
-    /// them.
+    /// The sender is stopping. Receivers must report again, so that the agent process that replaces
+    /// it learns their addresses.
     pub is_last: bool,
     /// The number of live nodes.
     pub cluster_size: u32,
-    /// The median RTT to each endpoint, as nodes near the receiver measure it. Empty in a push.
+    /// The median RTT to each endpoint, as nodes near the receiver measure it. Empty if the update
+    /// is unsolicited.
     pub round_trips: Vec<RoundTrip>,
     pub record: Record,
 }
 
-/// A worker's answer to a report. It is not signed, so it only says where to ask next.
+/// A worker's unsigned answer to a report: the addresses of control-plane nodes to ask instead.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Referral {
     pub(super) nonce: Nonce,
@@ -105,7 +109,7 @@ pub(super) struct Referral {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RoundTrip {
     endpoint: [u8; 4],
-    /// On a logarithmic scale; [`u8::MAX`] if there is no measurement.
+    /// The RTT on a logarithmic scale; [`u8::MAX`] if there is no measurement.
     steps: u8,
 }
 
@@ -130,7 +134,7 @@ impl Record {
 }
 
 impl RoundTrip {
-    /// The scale begins at 10 µs, and 254 steps of 6% reach 27 s.
+    /// RTTs are encoded in steps of 6% from 10 µs, so that one byte covers up to 27 s.
     const FIRST_STEP_S: f64 = 10e-6;
     const STEP_FACTOR: f64 = 1.06;
 
@@ -173,7 +177,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     Some(message)
 }
 
-/// An enum that travels as one byte: its place in [`Code::ALL`], counted from 1.
+/// An enum that is encoded as one byte: its 1-based index in [`Code::ALL`].
 trait Code: Copy + PartialEq + 'static {
     const ALL: &[Self];
 
@@ -224,7 +228,7 @@ fn read_code<'de, T: Code, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D
     u8::deserialize(from).map(T::from_code)
 }
 
-/// An observation is its round trip, its health state, and its number of connections.
+/// Encodes each observation as a tuple of round trip, health state and connection count.
 fn write_observations<S: Serializer>(all: &[Observation], to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(all.iter().map(|one| {
         let state = HealthState::to_code(Some(one.state));

@@ -21,8 +21,8 @@
 //! | [`cookies`], [`crypto`] | the protection against replays, amplification and forgery |
 //! | [`task`] | the socket and the clock |
 //!
-//! No rule depends on the time of day or on a stored counter. If gossip fails, a node loses news, and
-//! never an endpoint that works.
+//! The protocol needs neither synchronised clocks nor persistent counters. If gossip fails, a node
+//! stops getting updates, but keeps the working endpoints that it knows.
 
 mod contacts;
 mod cookies;
@@ -60,7 +60,7 @@ use crate::engine::event::LocalHealth;
 use crate::engine::verdict::{Finding, Level};
 use crate::world::{DatagramSocket, World};
 
-/// The handle of gossip, which ends when the handle is dropped.
+/// A handle to the gossip task. Dropping it stops the task.
 pub(crate) struct Gossip {
     task: Arc<Task>,
     running: AbortOnDropHandle<()>,
@@ -78,7 +78,7 @@ impl Gossip {
         Gossip { task, running }
     }
 
-    /// Replaces the seeds. [`None`] if none is configured, and empty if none has an address now.
+    /// Replaces the seeds. Pass [`None`] if none is configured, and an empty set if none resolves.
     pub(crate) fn set_seeds(&self, seeds: Option<BTreeSet<SocketAddr>>) {
         self.change(|protocol, now| protocol.contacts.set_seeds(now, seeds));
     }
@@ -113,17 +113,17 @@ impl Gossip {
         self.task.send_all().await;
     }
 
-    /// Lends the records of all known nodes. `read` must not call this handle.
+    /// Calls `read` with all known nodes. A lock is held meanwhile, so `read` must not use `self`.
     pub(crate) fn survey<T>(&self, read: impl FnOnce(Survey<'_>) -> T) -> T {
         read(self.task.protocol.lock().survey(Instant::now()))
     }
 
-    /// [`None`] unless this node has had no live peer for a while.
+    /// A warning if this node has had no live peer for a while, and [`None`] otherwise.
     pub(crate) fn isolation(&self) -> Option<Finding> {
         self.task.protocol.lock().isolation.current().cloned()
     }
 
-    /// The address that this control-plane node gives to the others.
+    /// The gossip address that this node advertises, if it is a control-plane node.
     pub(crate) fn advertised(&self) -> Option<SocketAddr> {
         self.task.protocol.lock().contacts.own_address
     }

@@ -9,25 +9,25 @@ use tokio::time::Instant;
 use super::Record;
 use crate::engine::verdict::Finding;
 
-/// A record stays live for this long after the next one was due. That covers all repetitions of an
-/// unanswered report.
+/// A peer still counts as live for this long after its next message was due, which leaves time for
+/// all retransmissions.
 pub(super) const GRACE: Duration = Duration::from_secs(7);
 
-/// The last record that has come from one address.
+/// The latest state that a peer has gossiped from one address, and when it was heard.
 pub(super) struct Sighting {
     pub(super) record: Record,
     pub(super) address: SocketAddr,
-    /// The local address to which the peer reports. Pushes use it as their source, so that they
-    /// pass stateful firewalls.
+    /// The local address at which the peer's reports arrive. Updates to the peer are sent from it,
+    /// so that they pass stateful firewalls.
     pub(super) local_address: Option<IpAddr>,
-    /// When this instance was first heard at the address.
+    /// When the peer's current agent process was first heard at this address.
     first: Instant,
     pub(super) last: Instant,
     expires: Instant,
 }
 
 impl Sighting {
-    /// `next` is when the record after this one is due.
+    /// `next` is when the peer's next message is expected.
     pub(super) fn new(
         now: Instant,
         next: Instant,
@@ -53,7 +53,7 @@ impl Sighting {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Peer<'a> {
-    /// Signed if it is the record of a control-plane node.
+    /// What the peer says about itself. Only control-plane nodes sign this.
     pub(crate) record: &'a Record,
     pub(crate) address: SocketAddr,
     /// The time since the node was last heard; [`None`] while it is live.
@@ -62,17 +62,18 @@ pub(crate) struct Peer<'a> {
     pub(crate) has_duplicate_name: bool,
 }
 
-/// All nodes that one node knows: a control-plane node knows all, and a worker the control plane.
+/// The nodes that this node knows. Control-plane nodes know every node; workers know only the
+/// control-plane nodes.
 pub(crate) struct Survey<'a> {
     pub(crate) own: &'a Record,
-    /// In no order.
+    /// The other nodes, unsorted.
     pub(crate) peers: Vec<Peer<'a>>,
     /// This agent has just started, so some nodes may not have reported yet.
     pub(crate) is_starting: bool,
     pub(crate) isolation: Option<&'a Finding>,
 }
 
-/// Lists each node once, although a node has a sighting for each address that it has used.
+/// Lists each node once, even if it has been heard from several addresses.
 pub(super) fn distinct<'a>(
     now: Instant,
     own: &Record,
@@ -89,8 +90,8 @@ pub(super) fn distinct<'a>(
     let mut peers = Vec::new();
     for one in all {
         let latest = latest[&*one.record.name];
-        // Two instances are duplicates only if they ran at the same time. Otherwise the node has
-        // just restarted at another address.
+        // Two agent processes with one name conflict only if they ran at the same time. Otherwise
+        // the node has just restarted at another address.
         let is_duplicate = one.record.instance != latest.record.instance
             && one.is_live(now)
             && one.last > latest.first;

@@ -19,16 +19,16 @@ use crate::engine::event::{MemberRecord, Role};
 use crate::engine::{Endpoint, EndpointTag};
 use crate::support::text::list;
 
-/// A push is not acknowledged. It is sent at once, and again at each of the next two ticks.
+/// How often an unsolicited update is resent, once a second, because receivers do not acknowledge
+/// it.
 const PUSH_REPEATS: u8 = 2;
 
-/// What gossip is started with.
 pub(crate) struct GossipSettings {
     pub(crate) cluster: String,
     pub(crate) name: String,
     /// Where other nodes reach this node's apiserver. Empty on a worker.
     pub(crate) apiservers: Vec<SocketAddr>,
-    /// Where other nodes reach a control-plane node's gossip; [`None`] to take it from the routes.
+    /// The gossip address that a control-plane node advertises; [`None`] to detect it.
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) keyring: Keyring,
 }
@@ -48,7 +48,7 @@ pub(crate) struct News {
 
 /// A datagram to send.
 pub(super) struct Transmit {
-    /// [`None`] lets the kernel choose.
+    /// The source address; [`None`] lets the kernel choose.
     pub(super) source: Option<IpAddr>,
     pub(super) to: SocketAddr,
     pub(super) datagram: Vec<u8>,
@@ -61,7 +61,7 @@ pub(super) struct GossipProtocol {
     started: Instant,
     /// Whether records may name loopback addresses, as in a cluster on one machine.
     allows_loopback: bool,
-    /// Counts the changes of `own` that were pushed.
+    /// A version number of `own`, incremented for each change that is pushed to other nodes.
     serial: u64,
     push_repeats_left: u8,
     /// The number of live nodes, including this one, at the last tick.
@@ -69,12 +69,12 @@ pub(super) struct GossipProtocol {
     issuer: Issuer,
     jar: Jar,
     pub(super) contacts: Contacts,
-    /// Empty on a worker.
+    /// The nodes that send their state to this node. Empty on a worker.
     reporters: Reporters,
     pub(super) isolation: IsolationWatch,
     pub(super) stats: GossipStats,
     outbox: Vec<Transmit>,
-    /// The messages that have arrived for chitchat, with their senders.
+    /// Received messages for the membership library chitchat, with their senders.
     pub(super) for_chitchat: Vec<(SocketAddr, Vec<u8>)>,
 }
 
@@ -117,7 +117,7 @@ impl GossipProtocol {
         }
     }
 
-    /// Handles one datagram that has arrived `at` this address, and returns the answer to it.
+    /// Handles a datagram that arrived at the local address `at`, and returns the reply, if any.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -145,7 +145,8 @@ impl GossipProtocol {
         })
     }
 
-    /// To be called about once a second.
+    /// Expires old state, and schedules periodic messages and retransmissions. Call it once a
+    /// second.
     pub(super) fn tick(&mut self, now: Instant) {
         self.issuer.expire(now);
         self.reporters.expire(now);
@@ -154,7 +155,8 @@ impl GossipProtocol {
         self.live_nodes = u32::try_from(live_peers + 1).unwrap_or(u32::MAX);
         (self.isolation).check(now, &self.own, &self.contacts, live_peers > 0);
 
-        // Control-plane nodes are few, so they keep the interval of a small cluster.
+        // Workers report less often as the cluster grows. Control-plane nodes are few, so they
+        // always report at the highest rate.
         let reporting_nodes = match self.own.is_control_plane() {
             true => 1,
             false => self.cluster_size(now),
@@ -166,7 +168,7 @@ impl GossipProtocol {
         }
     }
 
-    /// Changes this node's record. Important changes do not wait for the next round.
+    /// Changes the state that this node gossips. Important changes are sent ahead of schedule.
     pub(super) fn change_record(&mut self, now: Instant, change: impl FnOnce(&mut Record)) {
         let before = self.own.clone();
         change(&mut self.own);
@@ -197,7 +199,7 @@ impl GossipProtocol {
         });
     }
 
-    /// Takes the other control-plane nodes that are live in chitchat.
+    /// Updates the list of other live control-plane nodes, and contacts the new ones.
     pub(super) fn set_members(&mut self, now: Instant, mut members: Vec<SocketAddr>) {
         let count = members.len() + 1;
         members.truncate(MAX_MEMBERS);
@@ -216,7 +218,7 @@ impl GossipProtocol {
         self.push(now, true);
     }
 
-    /// Queues a report, or a message of chitchat.
+    /// Adds the anti-replay header to a report or a chitchat message, and queues it for sending.
     pub(super) fn request(&mut self, to: SocketAddr, kind: Kind, body: Vec<u8>) {
         let plaintext = self.jar.request(to, kind, body);
         self.queue(to, kind, &plaintext);
@@ -301,7 +303,7 @@ impl GossipProtocol {
         let report = message::decode::<Report>(body).filter(|report| report.record.is_valid());
         let report = report.ok_or(DropReason::Malformed)?;
         let nonce = report.nonce;
-        // A seed may be this node itself.
+        // This node has received its own report, as when it is its own seed. Mark that address.
         if report.record.instance == self.own.instance {
             let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
             self.contacts.mark_alias(contact);
@@ -343,7 +345,8 @@ impl GossipProtocol {
         Ok(())
     }
 
-    /// The signature is verified last, because that takes the most time.
+    /// Applies a control-plane node's signed update. The signature is checked last, as it is
+    /// costly.
     fn handle_update(&mut self, now: Instant, opened: &Opened) -> Result<(), DropReason> {
         let update = message::decode::<Update>(&opened.plaintext)
             .filter(|update| update.record.is_valid())
@@ -368,7 +371,7 @@ impl GossipProtocol {
         }
     }
 
-    /// Sends the same datagram to all nodes that report to this node.
+    /// Sends this node's signed state, unsolicited, to all nodes that report to it.
     fn push(&mut self, now: Instant, is_last: bool) {
         let update = Update {
             is_last,
@@ -386,8 +389,8 @@ impl GossipProtocol {
         }
     }
 
-    /// An answer uses the key of its request, so that nodes at different steps of a rotation
-    /// understand each other.
+    /// Encrypts a reply with the request's key, so that the requester can read it during a key
+    /// rotation.
     fn answer(&self, key: KeyId, kind: Kind, body: &[u8]) -> Result<Option<Vec<u8>>, DropReason> {
         self.cipher.seal(Some(key), kind, body).map(Some)
     }
@@ -409,7 +412,7 @@ impl GossipProtocol {
 fn is_addressable(endpoint: Endpoint, allows_loopback: bool) -> bool {
     let (ip, port) = (endpoint.addr().ip(), endpoint.addr().port());
     let is_special = match ip {
-        // 0.0.0.0/8 is "this network" (RFC 1122). Linux takes its first address for the machine itself.
+        // Reject 0.0.0.0/8 (RFC 1122): on Linux, 0.0.0.0 connects to the local machine.
         IpAddr::V4(v4) => v4.octets()[0] == 0 || v4.is_link_local() || v4.is_broadcast(),
         IpAddr::V6(v6) => v6.is_unspecified() || v6.is_unicast_link_local(),
     };

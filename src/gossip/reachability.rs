@@ -1,4 +1,4 @@
-//! Asks a node whether it answers, for `doctor`.
+//! Tests whether another node's gossip port answers, for `prismesh doctor`.
 
 use std::net::SocketAddr;
 
@@ -11,8 +11,8 @@ use crate::world::{ANSWER_TIMEOUT, Datagram};
 
 const ATTEMPTS: u32 = 3;
 
-/// Sends a request without a cookie, which changes nothing at the receiver. A retry shows that UDP
-/// passes, and that the receiver has the same key and cluster.
+/// Whether the agent at `to` answers an empty request, which has no side effects. An answer proves
+/// that UDP passes, and that both nodes have the same key and cluster name.
 pub(crate) async fn answers(
     network: &dyn Datagram,
     keyring: &Keyring,

@@ -1,7 +1,7 @@
 //! The nodes that report to this control-plane node.
 //!
-//! All workers share one key, so a report can be a lie. Reports decide only where pushes go, what the
-//! cluster view shows, and which round trips other nodes start with.
+//! All workers share one key, so any worker can forge a report. Reports therefore affect only who
+//! is sent updates, what `status --cluster` shows, and the initial RTT estimates of other nodes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,9 +18,9 @@ use crate::engine::event::HealthState;
 
 /// Limits the nodes that are tracked. It is well above the 5,000 that Kubernetes supports.
 pub(super) const MAX_NODES: usize = 16_384;
-/// A silent worker stays in the cluster view for this time.
+/// How long `status --cluster` still lists a worker that has gone silent.
 const AWAY_TIME: Duration = Duration::from_hours(1);
-/// The number of nodes whose round trips make a median.
+/// The number of nodes that are sampled for a median RTT.
 const SAMPLE_SIZE: usize = 5;
 
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl Reporters {
         (self.0).retain(|_, one| one.is_live(now) || !is_full && now < one.last + AWAY_TIME);
     }
 
-    /// The source and the destination for a push to each live node.
+    /// The source and destination addresses for sending an update to each live node.
     pub(super) fn flows(&self, now: Instant) -> impl Iterator<Item = (Option<IpAddr>, SocketAddr)> {
         let live = self.0.values().filter(move |one| one.is_live(now));
         live.map(|one| (one.local_address, one.address))
@@ -68,7 +68,8 @@ impl Reporters {
         self.0.values().filter(|one| !one.record.is_control_plane())
     }
 
-    /// The median round trips of a few other nodes: of those in the same /24 or /64, if there are any.
+    /// The median RTT to each endpoint, sampled from a few other nodes. Nodes in the same /24 or
+    /// /64 as `address` are preferred.
     pub(super) fn round_trips_near(&self, now: Instant, address: SocketAddr) -> Vec<RoundTrip> {
         let is_other = |one: &&Sighting| one.address != address && one.is_live(now);
         let prefix = match address.ip() {

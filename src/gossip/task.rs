@@ -1,7 +1,7 @@
 //! The task that connects the [`GossipProtocol`] to the socket, the clock and chitchat.
 //!
-//! The task gets a limited [share of the thread](crate::support::budget), so a flood cannot stop the
-//! proxy. After a panic it restarts, and what was known stays known.
+//! The task gets a limited [share of the thread](crate::support::budget), so a flood cannot stop
+//! the proxy. After a panic, it restarts and keeps the protocol's state.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -26,8 +26,8 @@ use crate::world::{DatagramSocket, Received, World};
 const TICK: Duration = Duration::from_secs(1);
 /// Keeps the task from spinning on a socket that fails.
 const RECEIVE_ERROR_PAUSE: Duration = Duration::from_millis(10);
-/// Waking up costs more than answering a report. In a cluster of this size, a control-plane node that
-/// had nothing to do therefore lets reports gather for [`BATCH_TIME`].
+/// From this cluster size on, a control-plane node sleeps for [`BATCH_TIME`] between batches of
+/// reports, because waking up for each report costs more CPU than answering it.
 const BATCH_FROM_NODES: u32 = 1_000;
 const BATCH_TIME: Duration = Duration::from_millis(50);
 
@@ -167,7 +167,8 @@ impl Task {
         }
     }
 
-    /// Keeps chitchat running at this node's current address, and passes its members to the protocol.
+    /// Keeps the membership library chitchat running at this node's current address, and passes the
+    /// control-plane nodes that it finds to the protocol.
     async fn follow_membership(
         &self,
         settings: &GossipSettings,
@@ -191,8 +192,8 @@ impl Task {
         };
 
         let (now, mut protocol) = (Instant::now(), self.protocol.lock());
-        // chitchat has no seeds. It learns of each control-plane node that answers reports, which
-        // also heals a long partition.
+        // Introduce chitchat to each live control-plane node that it does not know. This replaces
+        // chitchat's own seeds, and reconnects the nodes after a long partition.
         for member in protocol.contacts.live(now) {
             if !members.contains(&member.sighting.address) {
                 chitchat.contact(member.sighting.address);
@@ -201,8 +202,8 @@ impl Task {
         protocol.set_members(now, members);
     }
 
-    /// The configured address, or the socket's address, or else the source address towards this node's
-    /// own apiserver.
+    /// The gossip address to advertise. In order of preference: the configured address, the
+    /// socket's bound address, or the source address of the route to this node's apiserver.
     fn own_address(&self, settings: &GossipSettings) -> Option<SocketAddr> {
         let bound = self.socket.local_addr().ok()?;
         let (ip, port) = match settings.advertise {

@@ -1,8 +1,8 @@
 //! The known addresses of one name, and when to look the name up again.
 //!
-//! Name servers answer with rotating subsets, and the question for one family can fail alone. If
-//! addresses came and went with each answer, their endpoints would lose their history. So an address
-//! stays for three TTLs, and at least for [`MAX_TTL`]. Only an answer ever removes an address.
+//! A DNS answer can be partial: servers rotate through subsets, and an A or AAAA query can fail
+//! alone. Dropping a missing address at once would lose its health history, so it is kept for three
+//! TTLs, and at least for [`MAX_TTL`]. A failed look-up never removes an address.
 
 use std::cmp::Reverse;
 use std::io;
@@ -24,7 +24,7 @@ const MAX_ADDRESSES: usize = 48;
 pub(super) struct Addresses {
     /// Each address with its expiry.
     known: Vec<(IpAddr, Instant)>,
-    /// Why the last look-up failed, and how many had failed directly before it.
+    /// The last look-up's error, if it failed, and the number of consecutive failures before it.
     failure: Option<(String, u32)>,
 }
 
@@ -40,7 +40,7 @@ impl Addresses {
         self.failure.as_ref().map(|(error, _)| error.as_str())
     }
 
-    /// Takes the result of a look-up. Returns the time until the next look-up.
+    /// Records the result of a DNS look-up. Returns the delay until the next look-up.
     pub(super) fn update(&mut self, name: &str, answer: io::Result<Lookup>) -> Duration {
         let lookup = match answer {
             Ok(lookup) => lookup,

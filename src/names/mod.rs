@@ -1,4 +1,5 @@
-//! Keeps the configured names resolved, so that no connection and no start waits for DNS.
+//! Resolves the configured hostnames in the background, so that neither client connections nor
+//! startup wait for DNS.
 //!
 //! One task looks up each name again when its TTL ends, and publishes all addresses after any change.
 //! When DNS fails, the last known addresses stay in use for as long as the failure lasts.
@@ -33,10 +34,10 @@ pub(crate) type Resolved = BTreeMap<HostPort, Vec<SocketAddr>>;
 /// The names whose last look-up failed, and why.
 pub(crate) type Unresolved = BTreeMap<String, String>;
 
-/// The addresses that each `NAME:PORT` had in an earlier run.
+/// The addresses that each `NAME:PORT` resolved to before this process restarted.
 type Earlier = Arc<OnceLock<BTreeMap<String, Vec<SocketAddr>>>>;
 
-/// Keeps hosts resolved until this value is dropped.
+/// A handle to the background task that resolves hostnames. Dropping it stops the task.
 #[derive(Debug)]
 pub(crate) struct Names {
     pub resolved: watch::Receiver<Resolved>,
@@ -47,7 +48,8 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Starts to resolve `targets`, and follows their changes. IP addresses are available at once.
+    /// Spawns the task that keeps the current `targets` resolved. IP literals are published at
+    /// once.
     pub(crate) fn start(
         resolver: Arc<dyn Resolver>,
         targets: watch::Receiver<Vec<HostPort>>,
@@ -141,7 +143,7 @@ impl Refresher {
     }
 }
 
-/// Resolves a name. The resolver parses untrusted input, so a panic is treated as a failed look-up.
+/// Resolves `name` after `delay`. Returns the name too, to tell concurrent look-ups apart.
 async fn look_up(
     resolver: &dyn Resolver,
     name: String,

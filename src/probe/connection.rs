@@ -19,13 +19,13 @@ use crate::world::{Net, Stream};
 /// Maximum number of dials per connection, so that one lost SYN does not fail a probe.
 const MAX_DIALS: u32 = 3;
 
-/// A stream, and the round trip of its dial.
+/// A connected stream, and the round-trip time of its TCP handshake.
 type Dialled = (Box<dyn Stream>, Duration);
 
 /// Connects to the endpoint within the request's dial timeout.
 ///
 /// # Errors
-/// How the last dial has failed.
+/// `DialTimedOut`, or the outcome of the last dial to fail.
 pub async fn dial(net: &dyn Net, request: &ProbeRequest) -> Result<Dialled, ProbeOutcome> {
     let limit = request.limits.dial;
     // Start all dials in the first half of the timeout, instead of waiting a second for the kernel
@@ -64,7 +64,7 @@ async fn timed_connect(net: &dyn Net, to: Endpoint) -> io::Result<Dialled> {
     Ok((stream, rtt))
 }
 
-/// Completes the TLS handshake within the request's limit, and offers these protocols by ALPN.
+/// Performs the TLS handshake within the request's handshake timeout, offering `protocols` by ALPN.
 pub(super) async fn handshake(
     stream: Box<dyn Stream>,
     request: &ProbeRequest,

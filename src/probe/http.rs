@@ -1,4 +1,4 @@
-//! What is sent over a verified stream: `GET /readyz` with HTTP/1.1, or PING frames with HTTP/2.
+//! The HTTP side of health checks: `GET /readyz` over HTTP/1.1, and HTTP/2 PING frames.
 
 use std::pin::pin;
 use std::task::{Context, Poll};
@@ -26,9 +26,9 @@ pub(super) const HTTP2: &[u8] = b"h2";
 
 /// Identifies probes in the audit log of an apiserver.
 const AGENT: &str = concat!("prismesh/", env!("CARGO_PKG_VERSION"));
-/// Maximum size of a response's head. The head of an apiserver's response has about 300 bytes.
+/// Size limit for a response's status line and headers, far above an apiserver's 300 or so bytes.
 const MAX_HEAD_BYTES: usize = 16 << 10;
-/// Longer bodies are ignored. A failing `/readyz` lists its checks in 2 to 4 KiB.
+/// Bodies above this size are ignored. That is ample: a failing `/readyz` returns 2 to 4 KiB.
 const MAX_BODY_BYTES: usize = 64 << 10;
 /// Timeout for the response body, long enough for one retransmission. If it expires, the probe
 /// still reports the status code.
@@ -66,7 +66,7 @@ pub(super) async fn get_readyz(
             .ok_or(ProbeOutcome::AnswerTimedOut)?
             .map_err(|error| outcome::of_http1(&error))?;
         let (status, mut failed_check) = (response.status(), None);
-        // Only this status comes with a list of the checks.
+        // Read the body only for a 500, the only status with which `/readyz` lists failed checks.
         if status == StatusCode::INTERNAL_SERVER_ERROR {
             let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect();
             if let Ok(Ok(body)) = timeout(BODY_TIMEOUT, body).await {
@@ -83,7 +83,7 @@ pub(super) async fn get_readyz(
         ended = connection => ended,
         answer = &mut answer => return answer,
     };
-    // The error of the connection is more precise than that of the request.
+    // If the request fails, prefer the connection's error, which is more specific.
     let precise = ended.err().map(|error| outcome::of_http1(&error));
     answer.await.map_err(|error| precise.unwrap_or(error))
 }
@@ -113,7 +113,7 @@ fn main_failed_check(body: &[u8]) -> Option<String> {
 pub(super) struct Http2Pings<S> {
     connection: h2::client::Connection<S>,
     pings: h2::PingPong,
-    /// The connection ends when this is dropped.
+    /// Held only to keep the connection open: `h2` closes it when the last sender is dropped.
     _sender: h2::client::SendRequest<Bytes>,
 }
 

@@ -1,5 +1,6 @@
-//! A single look at a server for `doctor` and `enable`. Unlike a probe, an inspection completes
-//! the handshake with any certificate, so that it can describe a rejected certificate too.
+//! A one-off check of a server's certificate and clock, for `prismesh doctor` and
+//! `prismesh enable`. Unlike a probe, it completes the handshake with any certificate, so that it
+//! can also describe an untrusted one.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -36,8 +37,9 @@ pub(crate) struct Inspection {
 }
 
 impl Trust {
-    /// Sends `GET /version`, without a token. `name` replaces the configured server name.
-    /// The request reaches `addr` even if that address is redirected.
+    /// Checks the server's certificate and clock with an anonymous `GET /version`. `name` overrides
+    /// the configured server name. If the firewall redirects `addr` to the agent, the ALPN value
+    /// `DIRECT_PROTOCOL` makes the agent forward the request to `addr` anyway.
     ///
     /// # Errors
     /// The server did not answer.
@@ -51,7 +53,8 @@ impl Trust {
             .await
     }
 
-    /// As [`Trust::inspect`], but a redirect applies as it does to any client.
+    /// Like [`Trust::inspect`], but takes an ordinary client's path: if `addr` is redirected, the
+    /// agent chooses the apiserver.
     pub(crate) async fn inspect_as_client(
         &self,
         net: &dyn Net,

@@ -1,15 +1,16 @@
-//! The real [`Prober`]: `GET /readyz`, and connections for pings, over TLS.
+//! The production [`Prober`]: sends `GET /readyz` and opens HTTP/2 ping connections, over TLS.
 //!
-//! - Each phase (dial, TLS handshake, answer) ends within its limit, plus the time for which this
-//!   agent was late. The outcome tells which phase timed out.
+//! - Each phase (dial, TLS handshake, response) has its own timeout, which is extended while this
+//!   agent is starved of CPU. The outcome tells which phase timed out.
 //! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed
 //!   TLS handshake suffices.
 //! - The token goes only to a verified server that has refused an anonymous probe ([`refusals`]).
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
 //!   which says nothing about the endpoint.
 //!
-//! Each probe uses a new connection. Its ClientHello is as large as that of client-go, so a path that
-//! fails clients also fails probes. The engine decides when to probe, and what an outcome means.
+//! Each probe uses a new connection. Its ClientHello is as large as client-go's, so that a network
+//! that drops large packets fails probes as well as clients. The `engine` module schedules probes
+//! and interprets their outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,7 +42,8 @@ pub use trust::Trust;
 pub(crate) use trust::with_identity;
 use verify::{Chain, ObservedCertificate};
 
-/// After this time, one more anonymous probe finds out whether the token is still needed.
+/// How long to remember that an endpoint rejects anonymous probes. The prober then tries without
+/// the bearer token again, in case it is no longer needed.
 const REFUSAL_LIFETIME: Duration = Duration::from_hours(1);
 
 pub struct TlsProber {
@@ -52,12 +54,13 @@ pub struct TlsProber {
 
 struct State {
     trust: Arc<Trust>,
-    /// The chain that each endpoint presented last. The TLS library limits a chain to 64 KiB.
+    /// Each endpoint's most recent certificate chain. Memory is bounded, because rustls limits a
+    /// chain to 64 KiB.
     certificates: BTreeMap<Endpoint, Chain>,
     refusals: Refusals,
 }
 
-/// What one `GET /readyz` has shown.
+/// The result of one `GET /readyz`.
 struct Exchange {
     outcome: ProbeOutcome,
     failed_check: Option<String>,

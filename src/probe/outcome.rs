@@ -37,8 +37,8 @@ pub(super) fn of_tls(error: &rustls::Error) -> ProbeOutcome {
         // The server speaks TLS, but no HTTP.
         rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)
         | rustls::Error::NoApplicationProtocol => ProbeOutcome::NotHttp,
-        // The server speaks TLS and rejects the handshake. The server may still be an apiserver of
-        // this cluster.
+        // Treat other TLS errors as a refusal, not as an untrusted server: a server that rejects
+        // the handshake may still be one of this cluster's apiservers.
         _ => ProbeOutcome::Refused,
     }
 }
@@ -52,7 +52,7 @@ fn of_certificate(error: &CertificateError) -> ProbeOutcome {
         CertificateError::UnknownIssuer => {
             ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned())
         }
-        // A cluster that was set up anew has a new CA with the same name.
+        // Name the likely cause: a rebuilt cluster has a new CA with the old CA's name.
         CertificateError::BadSignature => ProbeOutcome::Untrusted(format!(
             "{error}, as if another CA with the same name had signed it"
         )),
@@ -60,10 +60,10 @@ fn of_certificate(error: &CertificateError) -> ProbeOutcome {
     }
 }
 
-/// Limits the length: a certificate may contain hundreds of names.
+/// Formats the error and truncates it, because it may list hundreds of certificate names.
 fn bounded(error: &CertificateError) -> String {
     const MAX_LENGTH: usize = 300;
-    // The library prints the certificate's names as Rust values.
+    // Strip the `Debug` syntax that rustls prints around the certificate's names.
     let text = ["DnsName(", "IpAddress(", ")", "\""]
         .iter()
         .fold(error.to_string(), |text, syntax| text.replace(syntax, ""));

@@ -1,9 +1,9 @@
-//! Decides which probes carry the token: only those to an endpoint that has refused an anonymous
-//! probe.
+//! Decides which probes carry the bearer token: only those to an endpoint that has answered an
+//! anonymous probe with 401 or 403.
 //!
-//! The first refused probe is repeated at once with the token, and later probes carry the token from
-//! the start. While an endpoint refuses both, probes alternate. So a revoked token neither doubles
-//! the probes nor hides that anonymous requests are allowed again.
+//! The first refused probe is repeated at once with the token, and later probes carry the token
+//! from the start. If the endpoint refuses the token too, probes alternate between anonymous and
+//! authenticated. That detects when either works again, without doubling the requests.
 //!
 //! An apiserver looks a service account's token up in its informers, so the token also works while
 //! etcd is lost. Only the first use on each day (UTC) waits for etcd, to label the token's Secret.
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::engine::Endpoint;
 
-/// The last refusal of an anonymous probe by each endpoint.
+/// Each endpoint's most recent 401 or 403 response to an anonymous probe.
 #[derive(Default)]
 pub(super) struct Refusals(BTreeMap<Endpoint, Refusal>);
 

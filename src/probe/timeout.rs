@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-/// The number of steps in a timeout, and so the minimum number of polls before it expires. Most
-/// probes finish within the first step, and cause no extra wake-up.
+/// A timeout is split into this many steps, so that even a CPU-starved agent polls the future this
+/// often before giving up. Most probes finish within the first step.
 const STEPS: u32 = 8;
 
-/// Returns the result of the work; [`None`] after `limit`.
+/// Awaits `work`. Returns [`None`] after `limit`, extended by this process's scheduling delays.
 pub(super) async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     let (mut work, mut begun) = (pin!(work), Instant::now());
     for step in 1..=STEPS {

@@ -26,7 +26,7 @@ use crate::engine::event::ProbeOutcome;
 use crate::support::mutex::Mutex;
 use crate::world::WallClock;
 
-/// Which servers a probe trusts (CA and server name), and its own token.
+/// The TLS settings of probes: the CA and server name to verify, and the bearer token to send.
 #[derive(Clone)]
 pub struct Trust {
     client_config: ClientConfig,
@@ -77,7 +77,7 @@ impl Trust {
             }
             None => builder.with_no_client_auth(),
         };
-        // The server presents no certificate when a session is resumed.
+        // Disable session resumption, so that the server presents its certificate every time.
         client_config.resumption = Resumption::disabled();
         Ok(Trust {
             client_config,
@@ -134,8 +134,8 @@ impl Trust {
         status.map_err(|error| outcome::of_tls(&error))
     }
 
-    /// The TLS connector for one connection, which offers these protocols. The second value
-    /// receives what the handshake finds out.
+    /// Builds a TLS connector for one connection, offering `protocols` by ALPN. The handshake
+    /// stores the server's certificate chain in the returned mutex.
     pub(super) fn connector(
         &self,
         protocols: &[&[u8]],
@@ -166,8 +166,8 @@ impl Trust {
         lenient.connector(protocols)
     }
 
-    /// Describes the first certificate of the chain that is outside its validity period. If there
-    /// is none, describes such a certificate of the CA, provided that the chain depends on it.
+    /// Describes the first expired or not yet valid certificate in `chain`. If all are valid,
+    /// checks the CA certificates too, unless the chain verifies with a currently valid one.
     pub(super) fn validity_problem(&self, chain: &Chain) -> Option<String> {
         let now = time_of_day(&*self.wall);
         let first = |certificates: &Chain| {
@@ -252,8 +252,8 @@ fn parse_ca(pem: &[u8], provider: &Arc<CryptoProvider>) -> Result<Arc<CaBundle>>
     }))
 }
 
-/// As rustls's `with_client_auth_cert`, but also for a certificate of version 1, which rustls cannot
-/// parse and apiservers accept.
+/// Like rustls's `with_client_auth_cert`, but also allows X.509 v1 client certificates, which
+/// apiservers accept but rustls cannot parse.
 pub(crate) fn with_identity(
     builder: rustls::ConfigBuilder<ClientConfig, WantsClientCert>,
     chain: Vec<CertificateDer<'static>>,
@@ -283,7 +283,8 @@ impl TimeProvider for WallTime {
     }
 }
 
-/// Times before 1970 become 1970, which is outside the validity of every certificate as well.
+/// The current Unix time. A clock before 1970 is clamped to 1970, where certificates are equally
+/// not yet valid.
 fn time_of_day(wall: &dyn WallClock) -> UnixTime {
     UnixTime::since_unix_epoch(wall.now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }

@@ -1,11 +1,10 @@
 //! Verification of an apiserver's certificate, which distinguishes a wrong clock from a wrong
 //! certificate.
 //!
-//! For a node with a wrong clock, every certificate may be outside its validity. Rejecting them all
-//! would disconnect the node from the cluster, and skipping verification would admit any server. If
-//! only the validity of a chain is wrong, the chain is therefore verified again for a time within
-//! its validity period. Signatures, purposes and names remain mandatory, and the engine learns that
-//! the certificate has expired.
+//! To a node with a wrong clock, every certificate may look expired or not yet valid. Rejecting
+//! them all would disconnect the node, and skipping verification would admit any server. A chain
+//! that fails on its dates is therefore verified again as of a time when it is valid. Signatures,
+//! key usages and names are still checked, and the probe reports the certificate as expired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +19,8 @@ use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
 use crate::support::mutex::Mutex;
 
-/// Maximum number of intermediate certificates whose validity is considered. Cluster PKIs have none
-/// or one.
+/// Limits how many intermediates' expiry dates are tried when re-verifying an expired chain.
+/// Cluster PKIs normally have at most one intermediate.
 const MAX_INTERMEDIATES: usize = 4;
 
 /// The certificates of a CA file.
@@ -33,8 +32,8 @@ pub(super) struct CaBundle {
 }
 
 impl CaBundle {
-    /// Whether the chain can be verified now with those CA certificates that are valid now. The TLS
-    /// library does not check the validity period of a trust anchor.
+    /// Whether an already verified chain still verifies without the expired or not yet valid CA
+    /// certificates. Needed because rustls does not check a trust anchor's validity period.
     fn verifies_with_valid_certificates(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -66,7 +65,7 @@ impl CaBundle {
 /// The certificates that a server presented, the leaf first.
 pub(super) type Chain = Vec<CertificateDer<'static>>;
 
-/// What the verification of one connection found out.
+/// The certificate chain that a server presented in one TLS handshake.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ObservedCertificate {
     pub(super) chain: Chain,
@@ -79,7 +78,7 @@ pub(super) fn not_after(chain: &Chain) -> Option<i64> {
     Some(validity(chain.first()?)?.not_after)
 }
 
-/// The verifier of one connection.
+/// Verifies the server certificate of one connection, and records it in `observed`.
 #[derive(Debug)]
 pub(super) struct Verifier {
     pub(super) ca: Option<Arc<CaBundle>>,
@@ -171,8 +170,8 @@ pub(super) fn verify_chain(
     )
 }
 
-/// Verifies a server certificate that is itself in the CA file, such as a self-signed one. The TLS
-/// library rejects server certificates that may sign others.
+/// Verifies a server certificate that is itself in the CA file, such as a self-signed one. This
+/// bypasses rustls's verifier, which rejects server certificates with `CA:TRUE`.
 fn verify_bundled(
     certificate: &CertificateDer<'_>,
     server_name: &ServerName<'_>,
@@ -188,8 +187,8 @@ fn verify_bundled(
     }
 }
 
-/// Verifies with `verify_at`, first for now. If only the validity period is wrong, tries other
-/// times. Returns true if the chain is valid only at another time.
+/// Calls `verify_at(now)`. If that fails on a certificate's dates, retries with other times.
+/// Returns true if the chain is valid only at another time.
 ///
 /// If the validities of a chain's certificates overlap, the overlap ends when the first certificate
 /// expires. It is therefore enough to try each certificate's `notAfter`.
@@ -216,8 +215,8 @@ fn verify_ignoring_validity(
         };
         match verify_at(UnixTime::since_unix_epoch(Duration::from_secs(end))) {
             Ok(()) => return Ok(true),
-            // An error other than the validity, such as a wrong name, is the better explanation.
-            // The first such error is kept.
+            // Report the first error that is not about dates, such as a wrong name, because that is
+            // why the chain is rejected.
             Err(error) if is_about_validity(&wrong) => wrong = error,
             Err(_) => {}
         }
@@ -237,7 +236,8 @@ fn is_about_validity(error: &Error) -> bool {
     )
 }
 
-/// Says how a certificate is outside its validity period, with both times; [`None`] if it is not.
+/// Describes an expired or not yet valid certificate, with the relevant date and this node's time.
+/// Returns [`None`] if the certificate is within its validity period.
 pub(super) fn describe_invalidity(
     certificate: &CertificateDer<'_>,
     now: UnixTime,

@@ -1,5 +1,5 @@
-//! The accept loops. Neither a client nor a lack of resources on this node ends a loop; only the
-//! stop of the proxy does.
+//! One accept loop per listener. A loop survives all accept errors, such as running out of file
+//! descriptors, and ends only when the proxy stops.
 
 use std::io;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ const MAX_BACKLOG: usize = 4096;
 /// Sent to an accept loop, which replies to show that the loop is not stuck.
 pub(super) type HealthPing = oneshot::Sender<()>;
 
-/// Accepts clients until `closing` is cancelled. The listener is only closed, never shut down: an
-/// inherited socket continues to listen for its owner.
+/// Accepts clients until `closing` is cancelled. Then drops the listener without calling
+/// `shutdown(2)`, because another process, such as systemd, may share the socket.
 pub(super) async fn run(
     shared: Arc<ProxyState>,
     listener: Box<dyn Listener>,
@@ -57,8 +57,9 @@ impl AcceptLoop {
             if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if self.shared.clients.is_full() {
-                // Yield before evicting another client, so that new sessions can read their
-                // ClientHello and evicted sessions can close their sockets.
+                // At the connection limit, the next accept evicts a client that has sent no
+                // ClientHello. Yield first, so that new connections' tasks can read theirs, and
+                // evicted ones can close their sockets.
                 tokio::task::yield_now().await;
             }
         }
@@ -68,9 +69,8 @@ impl AcceptLoop {
     /// Accepts the connections that the kernel has completed already: closing the listener would
     /// reset them.
     ///
-    /// [`Listener::accept`] cannot tell whether the backlog is empty, because that method is also
-    /// pending when this task's budget is used up, or when the runtime has not yet received the
-    /// readiness event.
+    /// Uses `try_accept`, because a pending [`Listener::accept`] does not prove that the backlog is
+    /// empty: tokio may be making the task yield, or may not have seen the readiness event yet.
     async fn drain_backlog(&mut self) {
         for _ in 0..MAX_BACKLOG {
             let Some(accepted) = self.listener.try_accept().transpose() else {
@@ -93,8 +93,8 @@ impl AcceptLoop {
             }
             Err(error) => {
                 self.shared.stats.count(|counts| counts.accept_errors += 1);
-                // The client may close its connection while it is still queued. That is no failure
-                // of this node.
+                // These two errors only mean that a client disconnected while in the backlog, so
+                // they need neither a warning nor a backoff.
                 let is_local = !matches!(
                     error.kind(),
                     io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
@@ -134,8 +134,7 @@ mod tests {
     use super::super::testing::{Fixture, pair};
     use super::*;
 
-    /// Memory of an idle connection, beside its sockets, its statistics and its entry in the table
-    /// of clients.
+    /// Size limit for a connection's task, which stays in memory even while the connection is idle.
     const MAX_TASK_BYTES: usize = 768;
 
     #[tokio::test]

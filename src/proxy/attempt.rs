@@ -1,4 +1,4 @@
-//! An upstream that has connected and has not yet won its race.
+//! An upstream connection that is open, but has not yet been chosen to serve the client.
 
 use std::mem::MaybeUninit;
 use std::pin::Pin;
@@ -16,11 +16,11 @@ use crate::world::Stream;
 pub(super) struct Attempt {
     pub(super) candidate: DialTarget,
     pub(super) stream: Box<dyn Stream>,
-    /// The number of the client's bytes that the upstream was sent.
+    /// How many of the client's bytes have been written to this upstream.
     pub(super) forwarded: usize,
-    /// When the upstream had been sent a complete ClientHello.
+    /// When the last byte of the ClientHello was written to this upstream.
     hello_sent_at: Option<Instant>,
-    /// The first-byte timeout has passed.
+    /// The upstream has not answered the ClientHello within `first_byte_timeout`.
     pub(super) is_late: bool,
     /// The upstream's first bytes, if they are not a TLS handshake. The client receives these bytes
     /// unless another upstream answers with a handshake.
@@ -57,8 +57,8 @@ impl Attempt {
         self.answer.is_none()
     }
 
-    /// When the first-byte timeout expires. [`None`] before the whole ClientHello was sent, after
-    /// an answer, and once the attempt is late.
+    /// When the upstream must have begun to answer. [`None`] if the ClientHello is not fully sent,
+    /// the upstream has answered, or the timeout has already fired.
     pub(super) fn first_byte_deadline(&self) -> Option<Instant> {
         self.hello_sent_at
             .filter(|_| self.is_pending() && !self.is_late)
@@ -82,8 +82,8 @@ impl Attempt {
         Poll::Ready(
             match ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)) {
                 Err(_) => AttemptEvent::Reset,
-                // The kernel reports a reset only once. If the write received that error, the read
-                // sees an end of stream.
+                // Treat EOF after a failed write as a reset. The kernel reports a reset only once,
+                // and the write has consumed that error.
                 Ok(()) if chunk.filled().is_empty() && self.write_failed => AttemptEvent::Reset,
                 Ok(()) if chunk.filled().is_empty() => AttemptEvent::Closed,
                 Ok(()) => AttemptEvent::FirstBytes(chunk.filled().to_vec()),

@@ -1,9 +1,8 @@
 //! Recognises a TLS ClientHello in the first bytes of a client.
 //!
-//! Only a ClientHello may be sent to more than one upstream, because a ClientHello has no effect
-//! until it is answered. Anything doubtful is therefore [`HelloState::Other`], which is forwarded
-//! but never replayed. The same holds for a ClientHello that announces early data: that is
-//! application data, which follows without waiting for an answer.
+//! Only a ClientHello may be sent to more than one upstream, because it has no effect until it is
+//! answered. Anything doubtful is classified as [`HelloState::Other`], and goes to a single
+//! upstream. So does a ClientHello that announces 0-RTT early data, which could carry a request.
 //!
 //! The parser examines each byte once, however the bytes are split into segments and records. Only
 //! a complete ClientHello is assembled, to search its extensions.
@@ -44,7 +43,7 @@ const ALPN: u16 = 16;
 #[derive(Clone, Debug, Default)]
 pub struct HelloParser {
     state: HelloState,
-    /// The header of the current record, of which `in_header` bytes are known.
+    /// The current TLS record's header. Its first `in_header` bytes have arrived.
     header: [u8; RECORD_HEADER],
     in_header: usize,
     /// Bytes of the current record that have not been read.
@@ -85,8 +84,7 @@ impl HelloParser {
         &self.extensions.addressee
     }
 
-    /// Parses more bytes. `all` are the client's bytes from the beginning, of which the last `new`
-    /// are new.
+    /// Parses the last `new` bytes of `all`, which holds everything that the client has sent.
     pub fn feed(&mut self, all: &[u8], new: usize) {
         let mut rest = all.get(all.len().saturating_sub(new)..).unwrap_or_default();
         while !rest.is_empty() {
@@ -119,8 +117,8 @@ impl HelloParser {
         }
     }
 
-    /// Consumes bytes up to the end of a header, a record or the message, and returns the rest.
-    /// Consumes at least one byte, unless the state is decided.
+    /// Consumes bytes up to the end of the current header, record or message, and returns the rest.
+    /// Always consumes a byte or leaves the `Partial` state, so the caller's loop terminates.
     fn advance<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         if self.in_header < RECORD_HEADER {
             let rest = fill(&mut self.header, &mut self.in_header, bytes);
@@ -159,7 +157,7 @@ impl HelloParser {
         bytes.split_at(bytes.len() - after.len() - left.len()).1
     }
 
-    /// Checks the header of the current record, as far as it is known.
+    /// Validates as much of the TLS record header as has arrived.
     fn check_record(&mut self) {
         let [kind, major, _, high, low] = self.header;
         let wrong = kind != HANDSHAKE || (self.in_header > 1 && major != 3);
@@ -171,7 +169,7 @@ impl HelloParser {
         self.record_left = length;
     }
 
-    /// Checks the header of the message, as far as it is known.
+    /// Validates as much of the handshake message header as has arrived.
     fn check_message(&mut self) {
         let [kind, high, middle, low] = self.message_header;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
@@ -182,7 +180,7 @@ impl HelloParser {
     }
 }
 
-/// Completes `header`, of which `have` bytes are known. Returns the bytes that are left.
+/// Copies `bytes` into `header` from offset `have`, and advances `have`. Returns what did not fit.
 fn fill<'b, const N: usize>(header: &mut [u8; N], have: &mut usize, bytes: &'b [u8]) -> &'b [u8] {
     let (now, rest) = bytes.split_at(bytes.len().min(N - *have));
     for (place, byte) in header.iter_mut().skip(*have).zip(now) {
@@ -253,7 +251,8 @@ fn server_name(mut content: &[u8]) -> Option<Addressee> {
     if name.len() > MAX_NAME_BYTES {
         return None;
     }
-    // The RFC forbids an address and a final dot, but some clients send them.
+    // Tolerate an IP address or a trailing dot in SNI. RFC 6066 forbids both, but some clients send
+    // them.
     if name.parse::<IpAddr>().is_ok() {
         return Some(Addressee::Unnamed);
     }
@@ -384,7 +383,7 @@ mod tests {
 
     #[test]
     fn the_server_name_is_found_in_any_records_and_spelling() {
-        // Each name has the length of the name that it replaces.
+        // Overwrite "kubernetes" with another 10-byte name, so that the length fields stay valid.
         let naming = |name: &[u8; 10]| {
             let mut hello = real_hello();
             let place = hello.windows(10).position(|bytes| bytes == b"kubernetes");

@@ -27,10 +27,10 @@ pub(super) struct Clients {
     /// The number of established connections to each upstream. Upstreams without connections are
     /// left out.
     connections: watch::Sender<BTreeMap<Endpoint, u32>>,
-    /// The drain is over. Each connection is reset at the age of
-    /// [`DRAIN_MIN_CONNECTION_AGE`].
+    /// Cancelled at shutdown, after the drain period. Each connection is then reset as soon as it
+    /// is [`DRAIN_MIN_CONNECTION_AGE`] old.
     pub(super) closing: CancellationToken,
-    /// After `closing`: resets all connections, whatever their age.
+    /// Cancelled after `closing`, to reset all remaining connections regardless of age.
     pub(super) reset_all: CancellationToken,
     /// Tells each connection to pause, so that it can be handed over to the new agent process.
     pub(super) handover: CancellationToken,
@@ -39,10 +39,11 @@ pub(super) struct Clients {
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    /// Clients that may be evicted, oldest first: they have neither sent a complete ClientHello nor
-    /// been answered.
+    /// Clients that have neither sent a complete ClientHello nor been answered, oldest first. At
+    /// the connection limit, they are disconnected to make room for new clients.
     silent: BTreeMap<u64, CancellationToken>,
-    /// Clients that are passed on to their original destination.
+    /// Redirected connections that are not meant for this cluster, and are forwarded to the address
+    /// that the client dialled.
     passthrough: BTreeSet<u64>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
 }
@@ -51,11 +52,11 @@ struct Table {
 #[derive(Debug, Default)]
 struct EndpointTraffic {
     open: BTreeMap<u64, Arc<ConnectionStats>>,
-    /// Bytes of connections that have closed.
+    /// Byte totals of the connections that have already closed.
     closed: Totals,
 }
 
-/// Connections and bytes of one upstream.
+/// One upstream's open connection count and bytes transferred.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Totals {
     pub(super) open: u32,
@@ -63,7 +64,7 @@ pub(super) struct Totals {
     pub(super) to_client: u64,
 }
 
-/// One client's share of the connection limit. Dropping the permit makes room for another client.
+/// One slot under the connection limit. Dropping the permit frees the slot.
 #[derive(Debug)]
 pub(super) struct ConnectionPermit {
     clients: Arc<Clients>,
@@ -85,7 +86,8 @@ impl Clients {
         })
     }
 
-    /// Issues a permit. At the limit, the oldest silent client is evicted; [`None`] if there is none.
+    /// Admits a new client. At the connection limit, makes room by evicting the oldest client that
+    /// still owes a ClientHello, or returns [`None`] if there is no such client.
     pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
         let mut table = self.table.lock();
         if self.is_full() {
@@ -97,7 +99,8 @@ impl Clients {
         Some(self.issue_permit(&mut table))
     }
 
-    /// Issues a permit for a connection of the previous agent, even beyond the limit.
+    /// Admits a connection inherited from the previous agent process, ignoring the connection
+    /// limit.
     pub(super) fn admit_inherited(self: &Arc<Clients>) -> ConnectionPermit {
         let mut table = self.table.lock();
         self.open.send_modify(|open| *open += 1);
@@ -117,22 +120,21 @@ impl Clients {
         }
     }
 
-    /// The number of connected clients, whatever their phase.
+    /// The number of connected clients, including those that have no upstream yet.
     pub(super) fn open(&self) -> usize {
         *self.open.borrow()
     }
 
-    /// The number of passthrough connections.
+    /// The number of connections forwarded to their original destination instead of this cluster.
     pub(super) fn passthrough(&self) -> usize {
         self.table.lock().passthrough.len()
     }
 
-    /// Whether the limit of connections is reached.
     pub(super) fn is_full(&self) -> bool {
         self.open() >= self.max_connections
     }
 
-    /// How much of the limit is in use, in percent.
+    /// Open client connections, as a percentage of `max_connections`.
     pub(super) fn usage(&self) -> usize {
         self.open() * 100 / self.max_connections.max(1)
     }
@@ -160,7 +162,8 @@ impl Clients {
         });
     }
 
-    /// Connections and bytes by upstream. Bytes include those of closed connections.
+    /// Each upstream's open connection count and bytes transferred, including by closed
+    /// connections.
     pub(super) fn totals(&self) -> BTreeMap<Endpoint, Totals> {
         self.table
             .lock()
@@ -219,7 +222,8 @@ impl ConnectionPermit {
         self.clients.table.lock().silent.remove(&self.id);
     }
 
-    /// Counts the connection as a passthrough. Returns false if that exceeds the limit of such connections.
+    /// Records that the connection goes to its original destination instead of this cluster.
+    /// Returns false if such connections now exceed their share of `max_connections`.
     pub(super) fn mark_passthrough(&self) -> bool {
         let limit = self
             .clients
@@ -231,7 +235,8 @@ impl ConnectionPermit {
         table.passthrough.len() <= limit
     }
 
-    /// Lists the connection under its upstream until the guard is dropped.
+    /// Registers the connection under `endpoint`, for statistics and failover, until the guard is
+    /// dropped.
     pub(super) fn forwarding(
         &self,
         endpoint: Endpoint,
@@ -270,14 +275,14 @@ impl Drop for ConnectionPermit {
         let mut table = self.clients.table.lock();
         table.silent.remove(&self.id);
         table.passthrough.remove(&self.id);
-        // An evicted client has already passed its share of the limit to the new client.
+        // Do not decrement the count for an evicted client: `admit` gave its slot to a new client.
         if !self.evicted.is_cancelled() {
             self.clients.open.send_modify(|open| *open -= 1);
         }
     }
 }
 
-/// Keeps an established connection in the table.
+/// Unregisters a connection from its upstream when dropped, and adds its bytes to the totals.
 #[derive(Debug)]
 pub(super) struct ForwardingGuard<'p> {
     permit: &'p ConnectionPermit,

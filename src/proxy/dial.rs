@@ -1,8 +1,8 @@
-//! The dials of one client that are in flight.
+//! The pending upstream dials of one client.
 //!
-//! A dial that passes its timeout is *late*. The race no longer waits for a late dial, but the dial
-//! continues until another dial connects or the client is gone. If the round trip has grown beyond
-//! the timeout, no other dial could connect either.
+//! A dial that exceeds its timeout is *late*. It counts as failed, but keeps running until another
+//! dial connects or the client disconnects. Otherwise no client could connect while the round-trip
+//! time exceeds the timeout.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,18 +15,19 @@ use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, Upstream};
 use crate::world::{BoxFuture, Net, Stream};
 
-/// An upstream that a race may dial.
+/// An upstream to dial, with its timeouts and retry limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DialTarget {
     pub(super) endpoint: Endpoint,
-    /// The health state at the time when the race ranked the upstreams.
+    /// The upstream's health state when it was queued for dialling.
     pub(super) state: HealthState,
     is_load_balancer: bool,
     head_start: Option<Duration>,
     pub(super) attempt_delay: Duration,
     pub(super) dial_timeout: Duration,
     pub(super) first_byte_timeout: Duration,
-    /// How often one race may dial this upstream again after a refusal or an early close.
+    /// How many times to redial after a refusal or an early close. Zero except for a load balancer,
+    /// which may pick another backend.
     pub(super) max_redials: u32,
 }
 
@@ -97,9 +98,9 @@ impl<'n> Dials<'n> {
             .any(|dial| dial.candidate.endpoint == endpoint)
     }
 
-    /// When the dial to `next` may start: after the attempt delay of the newest dial, or at once if
-    /// the newest dial has failed or no dial is in flight. A load balancer also waits for the oldest
-    /// dial that has a [head start](Upstream::head_start).
+    /// When to dial `next`: `attempt_delay` after the newest dial began, or at once if that dial
+    /// has failed or none is pending. A load balancer is delayed further, to give the oldest
+    /// pending dial to a ready apiserver a [head start](Upstream::head_start).
     pub(super) fn next_start(&self, next: &DialTarget) -> Instant {
         if self.is_empty() {
             return Instant::now();
@@ -110,7 +111,7 @@ impl<'n> Dials<'n> {
             .map_or(self.next_start, |end| end.max(self.next_start))
     }
 
-    /// When the first dial timeout passes.
+    /// The earliest time at which a pending dial times out.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.in_flight.iter().map(Dial::deadline).min()
     }
@@ -135,9 +136,9 @@ impl<'n> Dials<'n> {
         .await
     }
 
-    /// Ready when a late dial has connected. That dial is then in flight again, and
-    /// [`Dials::finished`] returns it. A late dial that fails was already reported as timed out, and
-    /// is dropped.
+    /// Polls the dials that have timed out. If one has connected after all, moves it back to
+    /// `in_flight` for [`Dials::finished`] to return. Failures are dropped, because the timeout was
+    /// already reported.
     pub(super) fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for index in (0..self.late.len()).rev() {
             let Poll::Ready(connected) = self.late[index].connecting.as_mut().poll(cx) else {
@@ -154,7 +155,7 @@ impl<'n> Dials<'n> {
         Poll::Pending
     }
 
-    /// Marks the dials whose timeout has passed as late, and returns their endpoints.
+    /// Moves timed-out dials to `late`, where they may still connect, and returns their endpoints.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<Endpoint> {
         let mut expired = Vec::new();
         for dial in self.in_flight.extract_if(.., |dial| dial.deadline() <= now) {
@@ -171,7 +172,7 @@ impl<'n> Dials<'n> {
         expired
     }
 
-    /// Removes the dials for which `keep` is false, and returns those that were not late.
+    /// Removes the dials for which `keep` is false. Returns them, except those that had timed out.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Dial<'n>) -> bool) -> Vec<Dial<'n>> {
         self.late.retain(&mut keep);
         self.in_flight.extract_if(.., |dial| !keep(dial)).collect()

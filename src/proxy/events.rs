@@ -1,4 +1,5 @@
-//! What the proxy tells the engine, over one bounded channel. No client waits for the engine.
+//! Reports upstream failures and connection counts to the engine, which tracks endpoint health. The
+//! channel is bounded, but a full channel never blocks a client.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,13 +9,13 @@ use tokio::time::sleep;
 use super::ProxyState;
 use crate::engine::{Endpoint, Event};
 
-/// Debounce for the numbers of connections. A connection that opens and closes within this time
-/// causes no event.
+/// Debounce delay for reporting connection counts. A connection that opens and closes within this
+/// time causes no event.
 const CONNECTIONS_DELAY: Duration = Duration::from_secs(1);
 
 impl ProxyState {
-    /// Reports that a dial or a ClientHello has failed. While the channel is full, the report is
-    /// dropped, because later clients observe the same.
+    /// Reports that an endpoint failed a dial or did not answer a ClientHello. If the channel is
+    /// full, the report is dropped: the next client will report a persistent failure again.
     pub(super) fn report_failure(&self, endpoint: Endpoint) {
         let _ = self.events.try_send(Event::ClientFailed(endpoint));
     }
@@ -28,7 +29,8 @@ impl ProxyState {
             let mut reported = BTreeMap::new();
             while numbers.wait_for(|newest| *newest != reported).await.is_ok() {
                 sleep(CONNECTIONS_DELAY).await;
-                // Reserve first, so that the numbers cannot go stale while the channel is full.
+                // Wait for channel capacity before reading the counts, so that they are current
+                // when sent.
                 let Ok(permit) = events.reserve().await else {
                     return;
                 };

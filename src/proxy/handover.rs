@@ -1,7 +1,7 @@
-//! Connections that pass from one agent to its successor.
+//! Open connections that a restarting agent passes to the new agent process.
 //!
-//! The proxy keeps no state of TLS, so a connection is its sockets and the few bytes that were read
-//! but not written yet. The kernel holds the rest, and neither remote end notices more than a pause.
+//! The proxy keeps no TLS state, so it passes only the sockets and the bytes that it has read but
+//! not yet written. The client and the apiserver notice only a pause.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,17 +13,17 @@ use crate::world::Stream;
 #[derive(Default)]
 pub struct Handover {
     pub(crate) connections: Vec<Connection>,
-    /// The recent health history of each endpoint, so that a restart does not delay an eviction.
+    /// Each endpoint's recent health history, so that a restart does not delay a failover.
     pub(crate) histories: Vec<(Endpoint, History)>,
     /// The number of connections that could not be transferred, and were therefore reset.
     pub(crate) lost: u32,
 }
 
-/// A client connection that no task is serving, such as one paused for a handover.
+/// A client connection that no task is serving: just accepted, or paused for an agent restart.
 pub(crate) struct Connection {
     pub(crate) client: Side,
-    /// [`None`] if the client still needs an upstream. The client's `unsent` bytes are then all that
-    /// it has sent.
+    /// [`None`] if no upstream has been chosen yet. In that case, `client.unsent` holds everything
+    /// that the client has sent.
     pub(crate) upstream: Option<(Side, Route)>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Side {
 /// How one direction of a connection has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DirectionEnd {
-    /// The source's end of stream was forwarded.
+    /// The sender closed its side, and the proxy forwarded the EOF.
     Complete,
     ReadFailed,
     WriteFailed {
@@ -51,7 +51,8 @@ pub(crate) enum DirectionEnd {
 pub(crate) struct Route {
     pub(crate) endpoint: Endpoint,
     pub(crate) is_http2: bool,
-    /// This is a passthrough connection, and `endpoint` is its original destination.
+    /// The connection was redirected to the proxy but is not meant for this cluster. `endpoint` is
+    /// then the address that the client dialled.
     #[serde(rename = "is_foreign")]
     pub(crate) is_passthrough: bool,
 }

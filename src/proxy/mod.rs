@@ -5,23 +5,24 @@
 //! upstream answers. This hides failures that no health check has noticed yet. Once an upstream has
 //! answered, the proxy only forwards bytes.
 //!
-//! The steps of one client, and their modules:
+//! Each client connection goes through these steps and modules:
 //!
-//! 1. `accept` accepts the connection, and `clients` issues its permit.
+//! 1. `accept` accepts the connection, and `clients` counts it against the connection limit.
 //! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
-//!    If a redirected client is not this cluster's, `passthrough` takes the place of steps 3 and 4.
+//!    If a redirected connection is meant for another server, `passthrough` replaces steps 3 and 4.
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
 //!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
-//!    races again.
-//! 5. `forward` copies bytes in both directions. `reset` carries out the engine's orders to reset
-//!    connections.
+//!    repeats step 3.
+//! 5. `forward` copies bytes in both directions. When the engine requests a failover, `reset` ends
+//!    the affected connections.
 //!
-//! At a restart, each connection pauses in whichever step it is, and the next agent continues it
-//! (`handover`).
+//! When the agent restarts, each connection pauses at its current step, and the new agent process
+//! resumes it (`handover`).
 //!
-//! The proxy never waits for the engine. Each new connection reads the newest [`Routing`], and
-//! `events` tells the engine what the proxy observes.
+//! The proxy never waits for the engine, which tracks endpoint health. Each new connection reads
+//! the engine's latest ranking of upstreams ([`Routing`]), and `events` reports failures and
+//! connection counts back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +68,7 @@ mod testing;
 mod tests;
 mod wait_queue;
 
-/// Time for which a stopping agent continues to serve.
+/// How long the agent keeps serving clients after it is asked to stop.
 ///
 /// The agent also accepts new clients meanwhile. A kubelet's connections never end by themselves,
 /// so rejecting new clients would be an outage of this length.
@@ -86,7 +87,7 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Starts to accept clients. While the routing is empty, clients wait in the queue.
+    /// Starts accepting clients. Until `routing` lists an upstream, clients wait in a queue.
     ///
     /// Must be called within a tokio runtime.
     pub(crate) fn start(
@@ -127,23 +128,25 @@ impl Proxy {
         }
     }
 
-    /// How much of the limit of connections is in use, in percent.
+    /// Open client connections, as a percentage of the connection limit.
     pub(crate) fn usage(&self) -> usize {
         self.shared.clients.usage()
     }
 
-    /// Updates the proxy's view of the redirect. Affects new connections only.
+    /// Sets the name and addresses by which the proxy decides whether a redirected connection is
+    /// meant for this cluster. Affects new connections only.
     pub(crate) fn set_redirected(&self, redirected: Option<Redirected>) {
         self.shared.redirected.send_replace(redirected);
     }
 
-    /// Releases all waiting clients, in batches. Called periodically, so it must be cheap when the
-    /// queue is empty.
+    /// Wakes the clients that are queued because no upstream answered, so that they retry in
+    /// batches. Called periodically, so it must be cheap when the queue is empty.
     pub(crate) fn release_clients(&self) {
         self.shared.wait_queue.release();
     }
 
-    /// Carries out an order of the engine, and reports the result as [`Event::ResetFinished`].
+    /// Resets the connections to `endpoint` that `order` selects, in a background task. Reports the
+    /// result as [`Event::ResetFinished`].
     pub(crate) fn reset(&self, endpoint: Endpoint, order: ResetOrder) {
         reset::start(&self.shared, endpoint, order);
     }
@@ -177,7 +180,8 @@ impl Proxy {
         let _ = timeout(CLOSE_TIMEOUT, clients.all_closed()).await;
     }
 
-    /// Closes the listeners, and returns all connections as they are, without ending them.
+    /// Closes the listeners, stops forwarding, and returns all connections still open, so that they
+    /// can be passed to the new agent process on a restart.
     pub(crate) async fn pause(&self) -> Vec<Connection> {
         self.closing.cancel();
         self.accept_loops.wait().await;
@@ -187,8 +191,8 @@ impl Proxy {
         std::mem::take(&mut self.shared.paused.lock())
     }
 
-    /// Resumes the connections that the previous proxy has paused. `lost` is the number of
-    /// connections that could not be transferred, for the statistics.
+    /// Resumes the connections inherited from the previous agent process. `lost` is the number of
+    /// connections that could not be transferred; they are counted as rejections.
     pub(crate) fn resume(&self, connections: Vec<Connection>, lost: u32) {
         for connection in connections {
             let permit = self.shared.clients.admit_inherited();
@@ -225,7 +229,7 @@ impl Proxy {
         true
     }
 
-    /// Drops the counts of an endpoint that the engine no longer knows.
+    /// Drops the statistics of an endpoint that has been removed.
     pub(crate) fn forget(&self, endpoint: Endpoint) {
         self.shared
             .clients

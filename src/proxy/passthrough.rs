@@ -1,7 +1,7 @@
 //! Finds and dials the original destination of a connection that is not meant for this cluster.
 //!
-//! [`ownership`](crate::engine::ownership) decides which connections these are. The engine never
-//! sees them, so they do not affect endpoint health and are never moved or evicted.
+//! [`ownership`](crate::engine::ownership) decides which connections these are. They do not affect
+//! endpoint health, and are never reset for failover or rebalancing.
 
 use tokio::time::{sleep_until, timeout};
 
@@ -13,14 +13,15 @@ use crate::engine::policy::{CLIENT_WAIT_TIMEOUT, HEARTBEAT_EXPIRY};
 use crate::engine::{Endpoint, Moment};
 use crate::world::Stream;
 
-/// The address that a client has dialled, if the kernel may have redirected the client.
+/// The address that the client dialled before NAT; [`None`] if it is unknown or no redirect is
+/// configured.
 pub(super) fn destination(shared: &ProxyState, client: &dyn Stream) -> Option<Endpoint> {
     shared.redirected.borrow().as_ref()?;
     client.original_destination().map(Endpoint::from)
 }
 
-/// Dials the destination of a passthrough connection; [`None`] for a connection of this cluster. Sends
-/// nothing, and is therefore cancel-safe.
+/// Dials the client's original destination, unless the connection is meant for this cluster
+/// ([`None`]). Sends nothing, and is therefore cancel-safe.
 pub(super) async fn dial(
     shared: &ProxyState,
     client: &dyn Stream,
@@ -46,8 +47,9 @@ pub(super) async fn dial(
 
 async fn owner(shared: &ProxyState, destination: Endpoint, addressee: &Addressee) -> Owner {
     let (mut redirected, mut routing) = (shared.redirected.subscribe(), shared.routing.clone());
-    // After a restart, the previous agent's redirect stays active until its heartbeat expires. Wait
-    // up to that long for the information that is needed to classify the connection.
+    // After a restart, the firewall keeps redirecting clients for up to `HEARTBEAT_EXPIRY`, perhaps
+    // before this process knows the cluster's addresses. Wait up to that long for the addresses, so
+    // that the connection is not misclassified.
     let started = Moment::START + HEARTBEAT_EXPIRY;
     loop {
         {

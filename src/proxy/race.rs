@@ -1,29 +1,27 @@
-//! The race of one client's connection attempts, in the manner of Happy Eyeballs (RFC 8305).
+//! Finds an upstream for one client by racing connection attempts, like Happy Eyeballs (RFC 8305).
 //!
-//! Each upstream passes two stages. The race waits for a *dial* until it connects, fails or is late.
-//! The first dial to connect ends the others. The connected upstream becomes an [`Attempt`]: the
-//! proxy sends it the client's bytes, and the attempt wins when the upstream answers with a TLS
-//! handshake record. A connection alone proves nothing, because the kernel of a hung apiserver
-//! still accepts.
+//! There are two stages. First, the proxy starts staggered TCP dials, and the first to connect
+//! cancels the others. That connection becomes an [`Attempt`]: the proxy sends it the client's
+//! bytes, and it wins if the upstream answers with a TLS handshake record. Connecting is not
+//! enough, because the kernel of a hung apiserver still accepts connections.
 //!
-//! When does the race move on to one more upstream?
+//! The proxy tries another upstream in these cases:
 //!
-//! | the upstream | then |
+//! | the current upstream | the next is tried |
 //! |---|---|
-//! | refuses, closes, resets, or answers with something else than a TLS handshake | at once: it no longer works on the ClientHello |
-//! | is or becomes `down` | at once, if there is an untried upstream that is not `down`. The attempt continues beside the new attempt: the upstream may be recovering, or farther away than probes wait |
-//! | is silent for the first-byte timeout | if the replay budget allows: one more TLS handshake is load for the control plane |
+//! | refuses, closes, resets, or sends anything but a TLS handshake | at once |
+//! | is or becomes `down` | at once, if an untried upstream is not `down`. The first attempt stays open, because its upstream may be recovering, or merely too slow for probes |
+//! | does not answer within `first_byte_timeout` | if the rate limit in `replay_budget` allows, because each extra TLS handshake loads the control plane |
 //!
 //! A load balancer that refused or closed is dialled again after all others
 //! ([`DialTarget::max_redials`]), because its next connection may lead to another apiserver.
 //!
-//! If no upstream is left, the client waits, even if an upstream closed the connection or did not
-//! answer with TLS: a load balancer without backends and an apiserver that is just stopping do
-//! that, and something usually answers within seconds. A TLS alert is an answer, and reaches the
-//! client if no upstream answers better.
+//! If all upstreams fail, the client is queued instead of disconnected, because such failures often
+//! last only seconds, as when an apiserver restarts. The exception is a TLS alert, which is
+//! forwarded to the client if no other upstream answers with a handshake.
 //!
-//! Only a ClientHello is ever replayed. Once the client has sent anything else, one upstream
-//! remains, and the client receives that upstream's answer, close or reset.
+//! Only a ClientHello is ever sent to a second upstream (*replayed*). Once the client has sent
+//! anything else, the proxy keeps a single upstream, and forwards its answer, close or reset.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -47,14 +45,15 @@ use crate::engine::{Endpoint, Routing};
 use crate::world::Stream;
 use crate::world::connection_error::ConnectionError;
 
-/// If the bucket has no replay token, a connection tries again after this time.
+/// Resending a ClientHello to another upstream is rate-limited. A connection that hits the limit
+/// retries after this delay.
 pub(super) const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How many times one connection's ClientHello may be replayed to another upstream.
 pub(super) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
 
 pub(super) enum RaceOutcome {
     Won(Attempt),
-    /// The client has to wait in the queue.
+    /// No upstream answered, so the client must wait in the queue.
     NoUpstreamLeft,
     ClientClosed,
     /// The upstream closed the connection, and the client's bytes cannot be retried elsewhere.
@@ -65,12 +64,12 @@ pub(super) enum RaceOutcome {
     Handover,
 }
 
-/// Per-client state that persists across the client's races.
+/// Per-client state that is kept across retries of the search for an upstream.
 pub(super) struct ClientContext<'a> {
     pub(super) client: &'a mut Box<dyn Stream>,
     pub(super) buffer: &'a mut ReplayBuffer,
     pub(super) replays: u32,
-    /// The client does not wait in the queue any longer than this.
+    /// When a client that is queued for lack of a working upstream is disconnected.
     pub(super) wait_deadline: Instant,
 }
 
@@ -80,16 +79,16 @@ pub(super) struct Race<'a, 'c, 'n> {
     context: &'a mut ClientContext<'c>,
     /// Upstreams that are still to be dialled, in order.
     candidates: VecDeque<DialTarget>,
-    /// Upstreams that this race does not dial again unless they recover, with their worst health
-    /// state since they were dialled.
+    /// Upstreams already dialled for this client, each with its worst health state since then. The
+    /// state is used to detect a recovery, which allows another dial.
     tried: Vec<(Endpoint, HealthState)>,
     redials: u32,
     dials: &'a mut Dials<'n>,
-    /// In the order in which they connected.
+    /// The open upstream connections, oldest first.
     attempts: Vec<Attempt>,
-    /// The race dials further candidates until a dial connects.
+    /// Another upstream connection is needed, so candidates are dialled until one connects.
     wants_connection: bool,
-    /// The replay budget was empty; the race asks again at this time.
+    /// When to retry after the rate limit prevented resending the ClientHello to another upstream.
     next_budget_check: Option<Instant>,
 }
 
@@ -105,8 +104,8 @@ enum RaceEvent<'n> {
 }
 
 impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
-    /// Creates a race over the upstreams of the current routing. `dials` holds the dials of the
-    /// client's earlier races that have timed out but may still connect.
+    /// Prepares to try the current upstreams for one client. If this is a retry, `dials` holds the
+    /// earlier dials that have timed out but may still connect.
     pub(super) fn new(
         shared: &'a ProxyState,
         context: &'a mut ClientContext<'c>,
@@ -142,7 +141,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         }
     }
 
-    /// Lists the upstreams that were not tried, in the order of the routing.
+    /// Rebuilds `candidates` from the untried upstreams, most preferred first.
     fn rank_candidates(&mut self, routing: &Routing) {
         let order = routing.order(|below| rand::random_range(0..below.max(1)));
         let mut candidates: Vec<DialTarget> = order.into_iter().map(DialTarget::from).collect();
@@ -150,7 +149,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.candidates = candidates.into();
     }
 
-    /// Lets the race dial an upstream again, after all others.
+    /// Puts a tried upstream at the back of the candidate queue, so that it can be dialled again.
     fn requeue(&mut self, candidate: DialTarget) {
         self.tried.retain(|(tried, _)| *tried != candidate.endpoint);
         self.candidates.push_back(candidate);
@@ -183,8 +182,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         Some(self.dials.next_start(next))
     }
 
-    /// Ends the race when neither a dial nor an attempt is pending. The first upstream that
-    /// answered at all, if only with an alert, wins.
+    /// Returns the final outcome once there is no dial or answer left to wait for. Any remaining
+    /// connection has answered without a handshake, typically with a TLS alert; the oldest is used.
     fn outcome_if_nothing_is_pending(&mut self) -> Option<RaceOutcome> {
         if !self.dials.is_empty() || self.attempts.iter().any(Attempt::is_pending) {
             return None;
@@ -195,8 +194,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         Some(RaceOutcome::Won(self.attempts.remove(0)))
     }
 
-    /// Handles finished dials first and deadlines last: after a pause of the whole process, answers
-    /// that have arrived meanwhile count before timeouts.
+    /// Waits for the next event. Polls sockets before timers, so that an answer that arrived while
+    /// this process was stalled is not mistaken for a timeout.
     async fn next_event(&mut self) -> RaceEvent<'n> {
         let deadline = self.next_deadline();
         let Race {
@@ -257,8 +256,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
                 return Some(RaceOutcome::ClientClosed);
             }
             RaceEvent::Client(Ok(_)) => self.keep_one_if_not_replayable(),
-            // On a restart, the new agent repeats the race. If an upstream has already received
-            // bytes that cannot be replayed, that upstream wins instead.
+            // On a restart, leave the choice of upstream to the new agent process. But if the
+            // client's bytes are unsafe to send twice, keep the upstream that is already connected.
             RaceEvent::Handover => {
                 let bound = self.attempts.iter().position(Attempt::is_pending);
                 return Some(
@@ -274,12 +273,13 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         None
     }
 
-    /// Ends the other dials. Their upstreams are dialled again if this attempt fails.
+    /// Keeps the connection that has just opened, and cancels the other dials. Their upstreams are
+    /// queued again in case this one does not answer.
     fn handle_connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
         (self.shared).dial_finished(dial.candidate.endpoint, DialOutcome::Connected);
         for loser in self.dials.retain(|_| false) {
-            // Only a dial that started before the winner is evidence against its upstream. A later
-            // dial merely had less time.
+            // Count a cancelled dial as a failure only if it started before the successful one. A
+            // later dial merely had less time.
             let outcome = if loser.started < dial.started {
                 DialOutcome::Overtaken
             } else {
@@ -319,8 +319,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let buffer = &mut self.context.buffer;
         match event {
             AttemptEvent::Forwarded => {
-                // Bytes that cannot be replayed need not be kept. Discarding them makes room to
-                // read more from the client.
+                // If the client's bytes may not be resent to another upstream, discard those
+                // already written, to make room for more.
                 if let Some(attempt) = self.attempts.get(index).filter(|_| !buffer.is_replayable())
                 {
                     buffer.discard_before(attempt.forwarded);
@@ -350,8 +350,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             self.shared.report_failure(attempt.candidate.endpoint);
             self.attempt_failed(attempt.candidate);
         }
-        // An attempt with an alert stays in the race, and wins only if no other upstream answers
-        // with a handshake.
+        // Try another upstream unless one is still pending. If this answer was a TLS alert, it is
+        // kept, and reaches the client only if no upstream answers with a handshake.
         self.wants_connection |= !self.attempts.iter().any(Attempt::is_pending);
         None
     }
@@ -362,7 +362,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let is_newest = index + 1 == self.attempts.len();
         let attempt = self.attempts.remove(index);
         let (buffer, shared) = (&self.context.buffer, self.shared);
-        // Without a complete ClientHello, the close is no evidence against the upstream.
+        // Blame the upstream only if the client sent exactly one complete ClientHello. A healthy
+        // server may close on any other input.
         if buffer.is_exactly_one_hello() {
             shared.report_failure(attempt.candidate.endpoint);
         }
@@ -379,8 +380,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         None
     }
 
-    /// Once the client's bytes may not be sent to one more upstream, only the newest attempt
-    /// continues.
+    /// If the client's bytes are unsafe to send twice, keeps only the newest unanswered upstream
+    /// connection, and cancels all dials.
     fn keep_one_if_not_replayable(&mut self) {
         if self.context.buffer.is_replayable() {
             return;
@@ -409,7 +410,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.replay_if_late();
     }
 
-    /// Moves on to one more upstream if all attempts are late and the replay budget allows it.
+    /// Tries another upstream if no connected one has answered the ClientHello in time, subject to
+    /// the rate limit on such retries.
     fn replay_if_late(&mut self) {
         if self.wants_replay()
             && self
@@ -433,7 +435,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         all_are_late && may_replay && !self.wants_connection
     }
 
-    /// Returns false if the budget is empty. The race then asks again later.
+    /// Takes a rate-limit token for resending the ClientHello. If none is left, schedules a retry
+    /// and returns false.
     fn take_from_budget(&mut self) -> bool {
         let is_granted = self.shared.replay_budget.try_take();
         self.context.replays += u32::from(is_granted);
@@ -453,8 +456,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.replay_if_late();
     }
 
-    /// Makes a tried upstream a candidate again if its health was worse than `not-ready` and has
-    /// since recovered.
+    /// Allows another dial to a tried upstream that was unverified, suspect or down, and now
+    /// answers health checks.
     fn allow_recovered(&mut self, routing: &Routing) {
         let Race {
             tried,
@@ -474,9 +477,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         });
     }
 
-    /// Dials another upstream if all pending attempts go to `down` upstreams and a healthier one is
-    /// untried. Drops a pending attempt only if its upstream has left the routing, or is `down`
-    /// while another upstream's TLS alert waits to be delivered.
+    /// Dials another upstream if the client is waiting only for `down` upstreams and a healthier
+    /// one is untried. An unanswered connection stays open, unless its upstream was removed, or is
+    /// `down` and would hold up another upstream's TLS alert.
     fn pass_down_upstreams(&mut self, routing: &Routing) {
         let mut others = routing
             .upstreams
@@ -500,7 +503,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             .attempts
             .iter()
             .all(|attempt| !attempt.is_pending() || is_down(attempt));
-        // If there was no attempt (`before == 0`), the race is already dialling.
+        // With no upstream connection yet (`before == 0`), dialling is already under way.
         self.wants_connection |= all_are_down && before > 0;
     }
 

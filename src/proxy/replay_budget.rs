@@ -1,14 +1,15 @@
-//! The token bucket that limits replays.
+//! A token bucket that limits replays: resending an unanswered ClientHello to another upstream.
 //!
-//! An overloaded control plane answers late, and each replay adds load. In the long run at most one
-//! in ten new connections may therefore cause a replay. The bucket starts full, so that a single
-//! hung upstream is left quickly.
+//! An overloaded control plane answers late, and each replay adds load. The long-run limit is
+//! therefore one replay per ten new connections. The bucket starts full, so that clients fail over
+//! quickly from a single hung upstream.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::engine::policy::{CONNECTIONS_PER_REPLAY_TOKEN, MAX_REPLAY_TOKENS};
 
-/// Counts in fractions of a token. Each new connection adds one fraction.
+/// The token bucket's level. Each new connection adds 1, and resending a ClientHello costs
+/// `CONNECTIONS_PER_REPLAY_TOKEN`.
 #[derive(Debug)]
 pub(super) struct ReplayBudget(AtomicU32);
 

@@ -1,4 +1,4 @@
-//! What a client has sent before an upstream answered.
+//! Buffers a client's first bytes until an upstream answers, so that they can be resent to another.
 
 use std::future::poll_fn;
 use std::io;
@@ -13,11 +13,12 @@ use crate::engine::ownership::Addressee;
 use crate::engine::policy::MAX_REPLAY_BYTES;
 use crate::world::Stream;
 
-/// Bytes read at once before a connection is established: room for a ClientHello, or for the
-/// beginning of its answer.
+/// Read size while an upstream is being chosen. Large enough for a typical ClientHello, or the
+/// start of the server's reply.
 pub(super) const READ_CHUNK: usize = 4 * 1024;
 
-/// The client's bytes. Positions count from the first byte that the client sent.
+/// The bytes received from the client. Methods take positions as offsets from the start of the
+/// stream, so discarding bytes does not shift them.
 #[derive(Debug, Default)]
 pub(super) struct ReplayBuffer {
     bytes: Vec<u8>,
@@ -68,12 +69,13 @@ impl ReplayBuffer {
         Poll::Ready(Ok(count > 0))
     }
 
-    /// Whether the bytes are, or may become, a ClientHello.
+    /// Whether the client's bytes so far are consistent with a TLS ClientHello.
     pub(super) fn is_tls(&self) -> bool {
         self.hello.state() != HelloState::Other
     }
 
-    /// Whether all bytes may be sent to one more upstream.
+    /// Whether the bytes are safe to resend to another upstream: only a ClientHello without 0-RTT
+    /// early data is.
     pub(super) fn is_replayable(&self) -> bool {
         match self.hello.state() {
             HelloState::Partial => self.is_partial_hello(),
@@ -82,14 +84,15 @@ impl ReplayBuffer {
         }
     }
 
-    /// Whether the bytes may become a ClientHello and are not complete.
+    /// Whether the ClientHello is still incomplete, and the buffer has room for more of it.
     pub(super) fn is_partial_hello(&self) -> bool {
         self.hello.state() == HelloState::Partial
             && self.discarded == 0
             && self.bytes.len() < MAX_REPLAY_BYTES
     }
 
-    /// Whether the bytes are exactly one complete ClientHello, so that the upstream has to answer.
+    /// Whether the client has sent one complete ClientHello and nothing else. A healthy upstream
+    /// always answers such input.
     pub(super) fn is_exactly_one_hello(&self) -> bool {
         matches!(self.hello.state(), HelloState::Complete { .. })
     }
@@ -111,7 +114,7 @@ impl ReplayBuffer {
         self.hello.addressee()
     }
 
-    /// The bytes from this position on, as far as they have arrived.
+    /// The buffered bytes from stream offset `position` onwards.
     pub(super) fn bytes_from(&self, position: usize) -> &[u8] {
         self.bytes
             .get(position.saturating_sub(self.discarded)..)

@@ -1,4 +1,4 @@
-//! Carries out the engine's orders to reset established connections.
+//! Resets established connections for failover or rebalancing, so that their clients reconnect.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -11,11 +11,12 @@ use super::forward::ConnectionStats;
 use crate::engine::event::{Eviction, ResetOrder, ResetReason, ResetResult};
 use crate::engine::{Endpoint, Event, Moment};
 
-/// The resets of one eviction are spread over this time, so that their clients do not all reconnect
-/// at the same moment.
+/// A failover spreads its connection resets over this time, so that the clients do not all
+/// reconnect at once.
 const SPREAD: Duration = Duration::from_millis(200);
 
-/// Selects the connections that exist now, and starts a task that resets them.
+/// Spawns a task that resets the connections to `endpoint` that `order` selects. Connections opened
+/// after this call are not affected.
 pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOrder) {
     let mut connections = shared.clients.connections_to(endpoint);
     // Skip connections that are already being reset, and those that the upstream has closed: their
@@ -48,8 +49,8 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
 /// Resets the connections whose upstream has been silent for long enough. Returns their number.
 async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Moment) -> u32 {
     let mut evicted = Vec::from_iter(connections.iter().filter(|one| {
-        // A handover resets the statistics. A connection that has received nothing since then
-        // counts as quiet, so that a restart does not delay its eviction.
+        // An agent restart clears the statistics. Treat a connection that has received nothing
+        // since then as quiet, so that the restart does not delay failover.
         let is_quiet = |time| one.to_client() == 0 || now.since(one.last_from_upstream()) >= time;
         if one.is_http2 {
             is_quiet(eviction.quiet_time_of_http2)

@@ -1,4 +1,4 @@
-//! One client, from its accepted connection to its end.
+//! Serves one client connection from accept to close.
 //!
 //! The session reads the ClientHello before it dials anything, so port scans never reach an
 //! apiserver. A client that does not speak TLS is forwarded too.
@@ -31,29 +31,30 @@ pub(super) const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 type Found = Result<Server, Hangup>;
 
 enum Server {
-    /// The upstream that has won the race.
+    /// The apiserver or load balancer that was chosen for the client.
     Upstream(Attempt),
-    /// The original destination of a passthrough connection, which has received nothing yet.
+    /// The address that the client dialled, for a connection not meant for this cluster. Nothing
+    /// has been written to the stream yet.
     Passthrough(Endpoint, Box<dyn Stream>),
 }
 
-/// How the connection of a client without an upstream ends.
+/// What to do with a client connection for which no upstream was found.
 enum Hangup {
-    /// With a FIN.
+    /// Close gracefully, with a FIN.
     Close,
     Reset,
-    /// The connection passes to the next agent.
+    /// Pass the connection to the new agent process, because this one is restarting.
     Handover,
 }
 
-/// A connection whose bytes are only forwarded from now on.
+/// A client connection that has its upstream, so that only forwarding remains.
 struct Established {
     route: Route,
     stats: Arc<ConnectionStats>,
     pair: Pair,
 }
 
-/// Serves a new client, or a connection of the previous agent, until it ends or is handed over.
+/// Serves a connection until it ends, or until a restart passes it to the new agent process.
 pub(super) async fn serve(
     shared: &Arc<ProxyState>,
     connection: Box<Connection>,
@@ -92,12 +93,13 @@ impl Established {
 
     async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
         let (endpoint, stats) = (self.route.endpoint, &self.stats);
-        // Register the connection, so that the engine can evict or move it. Passthrough connections
-        // are exempt.
+        // Register the connection, so that it can be reset for failover or rebalancing. Skip
+        // connections that are not meant for this cluster.
         let _listed =
             (!self.route.is_passthrough).then(|| permit.forwarding(endpoint, stats.clone()));
         let result = tokio::select! {
-            // Poll `forward` first, so that a pending reset takes priority over a handover.
+            // Poll `forward` first, so that a pending reset is carried out before an agent restart
+            // pauses the connection.
             biased;
             result = self.pair.forward(&PIPES, stats) => Some(result),
             () = shared.clients.handover.cancelled() => None,
@@ -121,8 +123,8 @@ impl Established {
     }
 }
 
-/// Finds an upstream, unless the previous agent has found one. [`None`] if the client's connection
-/// has ended, or was handed over, before an upstream answered.
+/// Finds an upstream, unless the connection was inherited with one from the previous agent process.
+/// Returns [`None`] if the connection ends, or the agent restarts, before an upstream answers.
 async fn establish(
     shared: &Arc<ProxyState>,
     Connection { client, upstream }: Connection,
@@ -131,7 +133,8 @@ async fn establish(
 ) -> Option<Established> {
     if let Some((upstream, route)) = upstream {
         if route.is_passthrough {
-            // Ignore the passthrough limit for a connection inherited from the previous agent.
+            // Ignore the result: a connection inherited across a restart is kept even above the
+            // limit.
             permit.mark_passthrough();
         }
         return Some(Established::new(shared, Pair::new(client, upstream), route));
@@ -180,7 +183,8 @@ async fn establish(
     Some(established)
 }
 
-/// Reads the ClientHello and races until an upstream answers, unless the connection is a passthrough.
+/// Reads the ClientHello, and tries upstreams until one answers. If the connection is not meant for
+/// this cluster, dials its original destination instead.
 async fn find_upstream(
     shared: &Arc<ProxyState>,
     client: &mut Box<dyn Stream>,
@@ -224,18 +228,19 @@ async fn find_upstream(
         permit.protect();
         return race.await;
     }
-    // A single stray byte looks like a protocol other than TLS. Such a client therefore counts as
-    // silent, and can be evicted, until an upstream answers.
+    // Without a ClientHello, keep the timeout and leave the client evictable until an upstream
+    // answers. Otherwise one stray byte would be enough to hold a connection slot.
     timeout_at(hello_deadline, race)
         .await
         .unwrap_or_else(|_| reject(shared, RejectReason::Silent))
 }
 
-/// Races until an upstream answers. After each failed race the client waits in the queue.
+/// Tries upstreams until one answers. Whenever all have failed, queues the client for a retry.
 async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> Found {
     let (mut slot, mut dials) = (None, Dials::new(&*shared.net));
     loop {
-        // Read before the race, so that a release during the race is not missed.
+        // Read the queue's wake-up counter before dialling, so that `slot.wait` can detect a
+        // wake-up that happens in the meantime.
         let releases = shared.wait_queue.releases();
         match Race::new(shared, &mut context, &mut dials).run().await {
             RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner)),
@@ -244,8 +249,8 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
             RaceOutcome::Handover => return Err(Hangup::Handover),
             RaceOutcome::NoUpstreamLeft => {}
         }
-        // The client keeps its slot over all races, so that a full queue never rejects a client
-        // that has already waited.
+        // Keep the queue slot across retries, so that a full queue never rejects a client that has
+        // already waited.
         if slot.is_none() {
             slot = shared.wait_queue.reserve();
         }

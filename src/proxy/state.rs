@@ -14,25 +14,27 @@ use crate::engine::{Endpoint, Event, Routing};
 use crate::support::mutex::Mutex;
 use crate::world::{Clock, Net, Prober};
 
-/// What the tasks of all connections share.
+/// State shared by all connection tasks.
 pub(super) struct ProxyState {
     pub(super) net: Arc<dyn Net>,
     pub(super) prober: Arc<dyn Prober>,
     pub(super) clock: Clock,
     pub(super) routing: watch::Receiver<Arc<Routing>>,
-    /// [`None`] without the setting `redirect`.
+    /// The name and addresses that the firewall redirects to this proxy; [`None`] if `redirect` is
+    /// not configured.
     pub(super) redirected: watch::Sender<Option<Redirected>>,
     pub(super) events: mpsc::Sender<Event>,
     pub(super) stats: Stats,
     pub(super) wait_queue: Arc<WaitQueue>,
     pub(super) replay_budget: ReplayBudget,
     pub(super) clients: Arc<Clients>,
-    /// Filled by [`Proxy::pause`](super::Proxy::pause).
+    /// On a restart, each task leaves its connection here for [`Proxy::pause`](super::Proxy::pause)
+    /// to collect.
     pub(super) paused: Mutex<Vec<Connection>>,
 }
 
 impl ProxyState {
-    /// Counts a finished dial, and tells the engine if the upstream may be at fault.
+    /// Counts a finished dial. Reports it as a failure unless it connected or was no longer needed.
     pub(super) fn dial_finished(&self, endpoint: Endpoint, outcome: DialOutcome) {
         self.count_upstream(endpoint, |counts| {
             *counts.dials.entry(outcome).or_default() += 1;

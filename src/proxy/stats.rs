@@ -16,7 +16,7 @@ label_values! {
         Refused = "refused",
         /// The kernel has no route to the address, or a rule forbids the connection.
         Unreachable = "unreachable",
-        /// A dial that started later connected first.
+        /// The dial was cancelled because another dial, which started later, connected first.
         Overtaken = "overtaken",
         /// The dial did not connect within its timeout.
         TimedOut = "timed_out",
@@ -44,38 +44,38 @@ label_values! {
         QueueFull = "queue_full",
         /// No endpoint answered while the client waited. Its connection was reset.
         QueueTimeout = "queue_timeout",
-        /// The client had gone, and the upstream did not accept its last bytes in time. The
-        /// upstream's connection was reset.
+        /// The client disconnected, and the upstream did not read the client's remaining bytes in
+        /// time. The upstream connection was reset.
         Abandoned = "abandoned",
         /// The agent stopped. The connection was reset.
         Shutdown = "shutdown",
         /// This agent could not take the connection over from the previous agent. The connection
         /// was reset.
         Handover = "handover",
-        /// The limit of passthrough connections was reached. The new connection was reset.
+        /// The connection was not meant for this cluster, and too many such connections were
+        /// already open. It was reset.
         PassthroughLimit = "passthrough_limit",
-        /// The original destination of a passthrough connection refused the dial, or did not answer. The
-        /// connection was reset.
+        /// The connection was not meant for this cluster, and its original destination could not be
+        /// reached. It was reset.
         PassthroughUnreachable = "passthrough_unreachable",
     }
 }
 
-/// The counts at one moment. Fields whose comment says "now" are gauges, and the others are
-/// counters.
+/// A snapshot of the proxy's gauges and cumulative counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProxyStats {
     pub upstreams: BTreeMap<Endpoint, UpstreamCounts>,
-    /// Client connections now, whatever their phase.
+    /// Open client connections, including those that have no upstream yet.
     pub clients: usize,
-    /// How often a client entered the wait queue. One client may do so several times.
+    /// How often a client was queued because no upstream answered. One client can count repeatedly.
     pub client_waits: u64,
-    /// Clients in the wait queue now.
+    /// Clients currently queued because no upstream answers.
     pub clients_waiting: u32,
-    /// ClientHellos that were replayed because an upstream was silent.
+    /// ClientHellos resent to another upstream because the previous one did not answer in time.
     pub replays: u64,
-    /// Passthrough connections whose original destination was dialled.
+    /// Dials to the original destination of a redirected connection not meant for this cluster.
     pub passthrough_dials: u64,
-    /// Passthrough connections now.
+    /// Open connections that are forwarded to their original destination instead of this cluster.
     pub passthrough_open: usize,
     pub rejections: BTreeMap<RejectReason, u64>,
     pub accept_errors: u64,
@@ -133,11 +133,10 @@ impl ProxyStats {
     }
 }
 
-/// The counts of one upstream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UpstreamCounts {
     pub dials: BTreeMap<DialOutcome, u64>,
-    /// Established connections now.
+    /// Currently established connections.
     pub open: u32,
     /// Bytes from clients, including those of open connections.
     pub to_upstream: u64,
@@ -170,8 +169,8 @@ impl Stats {
     pub(super) fn count_passthrough(&self, destination: Endpoint, addressee: &Addressee) {
         let mut counts = self.counts.lock();
         counts.passthrough_dials += 1;
-        // Passthrough is normal if other services share the address, so log only the 1st, 2nd, 4th,
-        // 8th connection, and so on.
+        // Connections for other services are normal if those share the load balancer's address, so
+        // log only the 1st, 2nd, 4th, 8th, and so on.
         if counts.passthrough_dials.is_power_of_two() {
             let server_name = match addressee {
                 Addressee::Named(name) => Some(name.as_str()),

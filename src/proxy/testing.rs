@@ -98,7 +98,7 @@ pub(super) fn endpoint(port: u16) -> Endpoint {
     SocketAddr::from(([10, 0, 0, 1], port)).into()
 }
 
-/// A routing of ready upstreams, best first.
+/// Builds an upstream list in which all are ready. `ports` is in order of preference.
 pub(super) fn ready(ports: &[u16]) -> Arc<Routing> {
     ranked(
         &ports
@@ -108,7 +108,7 @@ pub(super) fn ready(ports: &[u16]) -> Arc<Routing> {
     )
 }
 
-/// A routing of upstreams in these health states, best first.
+/// Builds an upstream list from (port, health state) pairs, in order of preference.
 pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
     let upstream = |(group, (port, state)): (u32, &(u16, HealthState))| Upstream {
         endpoint: endpoint(*port),
@@ -126,7 +126,7 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
     })
 }
 
-/// A routing of ready upstreams, one of which is the load balancer.
+/// Builds a list of ready upstreams, and marks the one on port `load_balancer` as a load balancer.
 pub(super) fn with_load_balancer(load_balancer: u16, ports: &[u16]) -> Arc<Routing> {
     let mut routing = Arc::unwrap_or_clone(ready(ports));
     for upstream in routing
@@ -140,7 +140,7 @@ pub(super) fn with_load_balancer(load_balancer: u16, ports: &[u16]) -> Arc<Routi
 }
 
 impl Fixture {
-    /// All upstreams are ready, the first one is the best.
+    /// Starts a proxy with these upstreams, all marked ready, in order of preference.
     pub(super) fn new(behaviours: &[(u16, Behaviour)]) -> Fixture {
         Fixture::with_limits(behaviours, 100, 1000)
     }
@@ -220,7 +220,7 @@ impl Fixture {
         }
     }
 
-    /// The number of established connections to each upstream that has some.
+    /// Established connections per upstream, omitting upstreams with none.
     pub(super) fn connections(&self) -> BTreeMap<Endpoint, u32> {
         self.proxy
             .shared
@@ -230,12 +230,12 @@ impl Fixture {
             .clone()
     }
 
-    /// The events that the engine has received since the last call.
+    /// The events that the proxy has emitted since the last call.
     pub(super) fn all_events(&mut self) -> Vec<Event> {
         std::iter::from_fn(|| self.events.try_recv().ok()).collect()
     }
 
-    /// The ports of the upstreams at which clients have failed since the last call.
+    /// The ports of the upstreams that the proxy has reported as failing since the last call.
     pub(super) fn failures(&mut self) -> Vec<u16> {
         let observation = |event| match event {
             Event::ClientFailed(endpoint) => Some(endpoint.addr().port()),

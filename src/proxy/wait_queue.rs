@@ -1,13 +1,12 @@
 //! The queue of clients that wait because no endpoint answers.
 //!
-//! A waiting client does not dial. A thousand clients that retry by themselves can prevent an
-//! apiserver from recovering. [`WaitQueue::release`] releases the clients in the order of their
-//! arrival, in batches.
+//! A waiting client does not dial, because a thousand independent retries can keep an apiserver
+//! from recovering. Once an endpoint answers, [`WaitQueue::release`] wakes the clients in batches,
+//! in order of arrival.
 //!
-//! Releases are numbered. If a release happened while a client was still racing, and its race then
-//! fails, the client may not have tried the endpoint that caused the release. The client therefore
-//! joins the next batch, and does not wait for another release. Other waiting clients stay in the
-//! queue, because they have tried that endpoint.
+//! Calls to `release` are counted to avoid lost wake-ups. A client that was still dialling during a
+//! call may have missed the recovered endpoint. If its dials fail, it joins the next batch instead
+//! of waiting for another call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +17,8 @@ use tokio::sync::oneshot;
 use crate::engine::policy::MAX_WAITING_CLIENTS;
 use crate::support::mutex::Mutex;
 
-/// Clients released from the wait queue at once, so that a returning apiserver does not receive all
-/// of them together.
+/// How many queued clients are woken at a time, so that they do not overwhelm a recovering
+/// apiserver.
 pub(super) const RELEASE_BATCH: usize = 32;
 /// Time between two batches of released clients.
 pub(super) const RELEASE_BATCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -31,20 +30,20 @@ pub(super) struct WaitQueue {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Slots in use, including those of released clients that race again.
+    /// Queue slots in use. A woken client keeps its slot while it retries.
     slots: usize,
     next_id: u64,
-    /// Clients that wait for a release, in the order of their arrival.
+    /// Clients waiting for the next call to `release`, in order of arrival.
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
-    /// Released clients that leave with one of the next batches.
+    /// Clients that may retry, and will be woken in one of the next batches.
     released: BTreeMap<u64, oneshot::Sender<()>>,
-    /// The number of releases so far.
+    /// How many times `release` has been called.
     releases: u64,
-    /// A task is sending out batches, or sleeps between two batches.
+    /// Whether the `send_batches` task is running.
     is_releasing: bool,
 }
 
-/// A client's slot, from its first wait until the client is served or gone.
+/// A reserved place in the wait queue. A client keeps it until it gets an upstream or disconnects.
 #[derive(Debug)]
 pub(super) struct QueueSlot(Arc<WaitQueue>);
 
@@ -55,13 +54,13 @@ impl WaitQueue {
         })
     }
 
-    /// The number of clients that wait now.
     pub(super) fn len(&self) -> u32 {
         let state = self.state.lock();
         u32::try_from(state.waiting.len() + state.released.len()).unwrap_or(u32::MAX)
     }
 
-    /// The number of releases so far.
+    /// How many times `release` has been called. Pass this to `QueueSlot::wait`, which uses it to
+    /// detect a missed wake-up.
     pub(super) fn releases(&self) -> u64 {
         self.state.lock().releases
     }
@@ -75,7 +74,7 @@ impl WaitQueue {
         })
     }
 
-    /// Releases the clients that wait now.
+    /// Wakes all currently queued clients in batches, so that they try the upstreams again.
     pub(super) fn release(self: &Arc<WaitQueue>) {
         let mut state = self.state.lock();
         state.releases += 1;
@@ -95,13 +94,13 @@ impl WaitQueue {
 
     async fn send_batches(self: Arc<WaitQueue>) {
         while self.send_batch() {
-            // The task also sleeps after the last batch, so that a client that joins now still
-            // respects the interval.
+            // Sleep after the last batch too, so that a batch of newly arrived clients cannot
+            // follow it immediately.
             tokio::time::sleep(RELEASE_BATCH_INTERVAL).await;
         }
     }
 
-    /// Returns false if there was no client to release.
+    /// Wakes up to `RELEASE_BATCH` clients. Returns false if there were none to wake.
     fn send_batch(&self) -> bool {
         let mut state = self.state.lock();
         state.is_releasing = !state.released.is_empty();
@@ -109,7 +108,7 @@ impl WaitQueue {
             let Some((_, client)) = state.released.pop_first() else {
                 break;
             };
-            // Fails if the client is gone.
+            // Ignore the error, which only means that the client has stopped waiting.
             let _ = client.send(());
         }
         state.is_releasing
@@ -117,8 +116,9 @@ impl WaitQueue {
 }
 
 impl QueueSlot {
-    /// Waits for a release. `releases` is the number of releases when the client's failed race
-    /// began. Cancel-safe.
+    /// Waits until the client may retry. `releases` is the value of `WaitQueue::releases` from
+    /// before the client's last try. If it has changed, the client missed a wake-up, and joins the
+    /// next batch. Cancel-safe.
     pub(super) async fn wait(&self, releases: u64) {
         let queue = &self.0;
         let (sender, released) = oneshot::channel();

@@ -1,6 +1,7 @@
 //! Client of a running agent's admin port.
 //!
-//! Any user can bind that port while the agent restarts, so its answers are only printed.
+//! Responses are untrusted and only displayed, because any local user can bind that port while the
+//! agent restarts.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,9 +25,9 @@ use crate::report::output::{Failure, print_error};
 use crate::world::address::dialable;
 use crate::world::{ANSWER_TIMEOUT, real};
 
-/// Maximum size of an answer: a few hundred bytes a node for a very large cluster.
+/// Maximum response size. It allows for very large clusters, at a few hundred bytes per node.
 pub(crate) const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
-/// The chart's volume on the node.
+/// The Helm chart's host directory. If it exists, prismesh has been installed on this node.
 const CHART_VOLUME: &str = "/var/lib/prismesh-chart";
 
 /// Options of the commands that print a status.
@@ -78,7 +79,7 @@ pub(crate) async fn admin_address(sources: &Sources) -> Result<SocketAddr, Failu
     Ok(dialable(admin?))
 }
 
-/// Fetches a page of JSON.
+/// Fetches `path` from the admin port, and parses it as JSON.
 pub(crate) async fn ask<T: DeserializeOwned>(admin: SocketAddr, path: &str) -> Result<T, Failure> {
     let parsed = serde_json::from_str(&fetch(admin, path).await?);
     Ok(parsed.with_context(|| {

@@ -16,11 +16,11 @@ use crate::report::table::{seconds, state};
 
 /// Maximum height of the report: a 24-line terminal, minus one line for the shell prompt.
 const MAX_LINES: usize = 23;
-/// The verdict, two empty lines, and the line that counts what does not fit.
+/// The report's fixed lines: the verdict, two blank lines and the "more entries" footer.
 const FRAME_LINES: usize = 4;
 /// The lines reserved for the table of apiservers, however many findings there are.
 const MIN_TABLE_LINES: usize = 10;
-/// The longest host name of Linux.
+/// The maximum length of a Linux host name.
 const MAX_NAME: usize = 64;
 /// Names longer than `MAX_NAME` are shortened to this length, so that a table row fits one line.
 const CUT_NAME: usize = 40;
@@ -66,7 +66,7 @@ impl ClusterOptions {
                     .find_map(|finding| finding.is_problem().then(|| finding.text.clone())),
                 Err(Failure::Config(_)) => None,
                 Err(_) if options.status().is_ok_and(|status| has_no_view(&status)) => None,
-                // The agent may be restarting.
+                // Keep waiting after other errors, because the agent may be restarting.
                 Err(error) => Some(error.to_string()),
             };
             let Some(reason) = reason else { break answer? };
@@ -170,7 +170,7 @@ fn finding(finding: &ClusterFinding) -> Text {
     text
 }
 
-/// As many names as fit into one line, and at least one name.
+/// Lists as many node names as fit on one line (at least one), and counts the rest.
 fn names(nodes: &Nodes) -> String {
     let names: Vec<_> = nodes.names.iter().map(|name| cut(name)).collect();
     let prefix = if nodes.reported { "reported by " } else { "" };
@@ -182,7 +182,7 @@ fn names(nodes: &Nodes) -> String {
     (1..=names.len()).rfind(fits).map(line).unwrap_or_default()
 }
 
-/// Leaves out the middle of a name that is longer than any host name.
+/// Shortens a name longer than `MAX_NAME` by replacing its middle with `..`.
 fn cut(name: &str) -> String {
     let characters: Vec<char> = name.chars().collect();
     if characters.len() <= MAX_NAME {

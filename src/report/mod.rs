@@ -1,4 +1,4 @@
-//! What any user may run: commands that ask an agent's admin port, and print the answer.
+//! Unprivileged commands, which query the agent's admin port and print the response.
 
 pub(crate) mod admin;
 pub(crate) mod cluster;

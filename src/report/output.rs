@@ -13,10 +13,10 @@ use crate::support::log_limit;
 pub(crate) use crate::support::text::printable;
 use crate::support::text::{is_control, takes_colour};
 
-/// The columns that a line may fill.
+/// The maximum line width, in characters.
 pub(crate) const WIDTH: usize = 80;
 
-/// The colour of a state. The discriminant is the colour's code in ECMA-48.
+/// The colour in which a status is printed. The discriminant is the ANSI colour code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tone {
     Good = 32,
@@ -30,7 +30,7 @@ impl Tone {
     }
 }
 
-/// A part of a line. It has no control characters, whoever has supplied the text.
+/// A piece of text with an optional colour. Control characters are replaced on construction.
 #[derive(Clone, Debug)]
 pub(crate) struct Span(String, Option<Tone>);
 
@@ -66,7 +66,7 @@ impl Text {
         self.item("", 0, prose);
     }
 
-    /// Adds a label, and beside it prose whose lines all begin after `indent` columns.
+    /// Adds a label, followed by wrapped text with a hanging indent of `indent` columns.
     ///
     /// Lines break only at spaces outside backticks. A path, an address or a `command` therefore
     /// stays whole, even if it is longer than a line.
@@ -120,7 +120,7 @@ impl Text {
     }
 }
 
-/// One paragraph for each line of the prose.
+/// Wraps each input line as a separate paragraph.
 impl<T: AsRef<str>> From<T> for Text {
     fn from(prose: T) -> Text {
         let mut text = Text::default();
@@ -176,7 +176,6 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
     ))
 }
 
-/// What `--json` prints.
 pub(crate) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
     print(&(to_json(value)? + "\n"))
 }
@@ -196,14 +195,15 @@ pub(crate) fn print_raw(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Prints a line to standard error, which may be closed. The line is not wrapped, because a journal
-/// takes each line for one message.
+/// Prints a line to standard error, ignoring write errors. The line is not wrapped, because the
+/// systemd journal treats each line as a separate message.
 #[track_caller]
 pub(crate) fn print_error(line: &str) {
     print_with_priority("", line);
 }
 
-/// As [`print_error`], after a prefix for the journal. Each caller has its own [`log_limit`].
+/// Like [`print_error`], with a journal priority prefix such as `<3>`. [`log_limit`] rate-limits
+/// each call site separately.
 #[track_caller]
 pub(crate) fn print_with_priority(priority: &str, line: &str) {
     let caller = std::panic::Location::caller();

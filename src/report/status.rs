@@ -55,7 +55,7 @@ impl StatusCommand {
         }
     }
 
-    /// Continues while the agent does not answer, so that a restart can be watched.
+    /// Prints the status every second. Keeps going if the agent is unreachable, as in a restart.
     fn watch(&self) -> Result<(), Failure> {
         const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
         let separator = if takes_escapes(&std::io::stdout()) {
@@ -178,7 +178,7 @@ fn node_of(status: &admin::Status, addr: SocketAddr) -> Option<&String> {
     owners.max_by_key(|peer| peer.alive).map(|peer| &peer.name)
 }
 
-/// An endpoint for prose: its address, and its node if the agent knows that.
+/// Formats an endpoint as `address (node)`, or as just the address if its node is unknown.
 pub(crate) fn named(status: Option<&admin::Status>, addr: SocketAddr) -> String {
     let node = status.and_then(|status| node_of(status, addr));
     node.map_or(addr.to_string(), |node| format!("{addr} ({node})"))

@@ -11,9 +11,9 @@ const INDENT: usize = 4;
 
 /// Rows under a heading, with columns aligned to the left. Columns without any value are omitted.
 ///
-/// Cells are never truncated. While the table is too wide, its widest column moves to separate
-/// lines: the first column above each row, any other column below it with a label. The column STATE
-/// moves last, because readers scan it.
+/// Cells are never truncated. If the table is too wide, columns are taken out, widest first, and
+/// their cells printed on separate lines: above the row for the first column, and below it with a
+/// label for the others. STATE is taken out last, because it matters most.
 pub(crate) fn table<const COLUMNS: usize>(
     heading: [&str; COLUMNS],
     rows: &[[impl Into<Span> + Clone; COLUMNS]],

@@ -14,7 +14,7 @@ const ACCOUNT: &str = "prismesh";
 /// The UID of the container image, which many other images use too.
 const IMAGE_USER: u32 = 65_532;
 
-/// The user and the group of the packages' account.
+/// The UID and GID of the `prismesh` account.
 pub(crate) fn service_account() -> anyhow::Result<(u32, u32)> {
     let mut accounts = entries("/etc/passwd").into_iter();
     let account = accounts.find(|(name, ..)| name == ACCOUNT);
@@ -22,8 +22,8 @@ pub(crate) fn service_account() -> anyhow::Result<(u32, u32)> {
     ids.with_context(|| format!("/etc/passwd has no user {ACCOUNT}; run `systemd-sysusers`"))
 }
 
-/// Fails unless `user` can be the agent's alone. The redirect exempts this user's connections, and
-/// takes this user's heartbeats as proof of a working agent.
+/// Fails if other programs probably share this UID. The firewall rules identify the agent by its
+/// UID, so such programs would bypass the redirect, and could keep it active for a dead agent.
 pub(crate) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
     const NOBODY: u32 = 65_534;
     let accounts = entries("/etc/passwd");
@@ -39,8 +39,8 @@ pub(crate) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
 /// Returns a warning if containers are likely to share the agent's UID, which exempts them from the
 /// redirect. The redirect stays on, because it still protects all other clients.
 pub(crate) fn check_is_uncommon(user: u32) -> anyhow::Result<()> {
-    // `useradd` hands out the lower numbers, also in images. The higher numbers are those of
-    // distroless images and of user namespaces.
+    // Containers rarely use this range: `useradd` assigns lower UIDs, and distroless images and
+    // user namespaces use higher ones.
     if (60_001..=65_519).contains(&user) {
         return Ok(());
     }
@@ -52,7 +52,8 @@ pub(crate) fn check_is_uncommon(user: u32) -> anyhow::Result<()> {
     .into())
 }
 
-/// The name, the id and the fourth field of each line: a user's group, or a group's members.
+/// Parses `/etc/passwd` or `/etc/group` into (name, ID, fourth field). The fourth field is a user's
+/// primary GID, or a group's member list.
 pub(crate) fn entries(path: &str) -> Vec<(String, u32, String)> {
     let entry = |line: &str| match line.split(':').collect::<Vec<_>>()[..] {
         [name, _, id, fourth, ..] => Some((name.to_owned(), id.parse().ok()?, fourth.to_owned())),

@@ -61,7 +61,8 @@ async fn collect(sources: Sources) -> String {
             "version",
             Ok(format!("prismesh {}\n{machine}", env!("CARGO_PKG_VERSION"))),
         ),
-        // JSON has each message on one line, so that `redacted` removes all of a secret.
+        // Use JSON, which keeps each message on one line: `redacted` removes a secret only up to
+        // the end of its line.
         ("doctor", to_json(&doctor::examine(&sources).await)),
         (
             "configuration",

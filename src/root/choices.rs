@@ -1,4 +1,4 @@
-//! The flags of `enable` that a node records, and that the root service follows.
+//! The flags of `enable` that are saved on the node and configure the root service.
 
 use std::path::{self, PathBuf};
 
@@ -28,7 +28,7 @@ pub(crate) struct Choices {
     /// keyring [default: the installer's, such as /etc/kubernetes/pki/sa.key]
     #[arg(long, value_name = "FILE", value_parser = absolute, help_heading = KEPT)]
     pub(crate) service_account_key: Option<PathBuf>,
-    /// The name of the Node object. Only a pod of the chart is told that name.
+    /// The name of the Node object. Set only when prismesh runs in a pod of the Helm chart.
     #[arg(skip)]
     pub(crate) node: Option<String>,
 }

@@ -66,7 +66,8 @@ impl ClientFile {
             .ok()
     }
 
-    /// The first address of the server that belongs to one of these listeners.
+    /// Resolves the kubeconfig's server, and returns its first address that reaches one of
+    /// `listeners`.
     pub(crate) async fn find_server(&self, listeners: &[SocketAddr]) -> Option<SocketAddr> {
         let servers = resolve(&self.address()?).await;
         servers
@@ -79,7 +80,8 @@ impl ClientFile {
     pub(crate) fn set_server(self, server: &str) -> Result<()> {
         let mut expected = self.content.clone();
         expected["clusters"][self.cluster]["cluster"]["server"] = server.into();
-        // A comment or another cluster may contain the same URL.
+        // The URL may also occur in a comment or another cluster entry. Try each occurrence until
+        // the parsed result differs only in the intended field.
         for (start, old) in self.text.match_indices(self.server()) {
             let text = [&self.text[..start], server, &self.text[start + old.len()..]].concat();
             if parse(&text).is_ok_and(|content| content == expected) {

@@ -44,10 +44,11 @@ impl Process {
         Process::all("kube-proxy").find(|process| process.read("mountinfo").contains(&pod))
     }
 
-    /// The processes of a program whose container has this file of the node mounted.
+    /// Finds the processes of the static pod `name` that have the host's `file` mounted.
     ///
-    /// A pod in the host's network that imitates the name and the mounts only adds its own process.
-    /// It cannot hide the real process, and none of its files is opened.
+    /// A malicious `hostNetwork` pod can imitate the name and the mounts. That only adds its
+    /// process to the result: the real process is still found, and none of the pod's files is
+    /// opened.
     pub(crate) fn in_static_pod(name: &str, file: &str) -> Vec<Process> {
         let pods = system_pods(name);
         let processes = Process::all(name).filter(|process| {
@@ -63,7 +64,7 @@ impl Process {
             .filter(move |process| process.runs(name))
     }
 
-    /// Whether this is a process of root in this machine's network whose executable has this name.
+    /// Whether the process runs the executable `name` as root, in the host's network namespace.
     fn runs(&self, name: &str) -> bool {
         let program = fs::read_link(self.0.join("exe")).unwrap_or_default();
         let program = program.to_string_lossy();
@@ -76,7 +77,7 @@ impl Process {
         String::from_utf8_lossy(&fs::read(self.0.join(file)).unwrap_or_default()).into_owned()
     }
 
-    /// The path in the last `FLAG=PATH` or `FLAG PATH`.
+    /// The path given by the last `FLAG=PATH` or `FLAG PATH` on the process's command line.
     pub(crate) fn path(&self, flag: &str) -> Option<PathBuf> {
         let line = self
             .read("cmdline")
@@ -100,7 +101,7 @@ impl Process {
         self.pid().is_ok_and(|pid| is_client_of(pid, is_agent))
     }
 
-    /// Sends SIGTERM. A process that has ended is no error.
+    /// Sends SIGTERM. Succeeds if the process has already exited.
     pub(crate) fn terminate(&self) -> Result<()> {
         let pid = Pid::from_raw(self.pid()?).context("not a process")?;
         match kill_process(pid, Signal::TERM) {
@@ -120,7 +121,8 @@ impl Process {
         Ok(())
     }
 
-    /// As Go does for proxies, prefers the name in upper case. Empty if the variable is not set.
+    /// Reads an environment variable of the process; empty if it is not set. The upper-case name
+    /// takes priority, as in Go's proxy settings.
     fn variable(&self, name: &str) -> String {
         let variables = self.read("environ");
         for wanted in [name.to_uppercase().as_str(), name] {
@@ -141,7 +143,7 @@ fn kubelet_path(flag: &str, default: &str) -> PathBuf {
         .unwrap_or(default.into())
 }
 
-/// kubelet's kubeconfig; a usual path if kubelet does not run.
+/// The path of the running kubelet's kubeconfig, or else an installer's default path.
 pub(crate) fn kubelet_file() -> PathBuf {
     let usual = first_existing(KUBELET_KUBECONFIGS).and_then(Path::to_str);
     kubelet_path("--kubeconfig", usual.unwrap_or(KUBELET_KUBECONFIGS[0]))
@@ -153,7 +155,7 @@ pub(crate) fn kube_proxy_file() -> Option<PathBuf> {
     Some(kube_proxy_pod()?.1)
 }
 
-/// The UID and the kubeconfig of the newest pod.
+/// The UID and the kubeconfig path of this node's newest kube-proxy pod.
 fn kube_proxy_pod() -> Option<(String, PathBuf)> {
     let directory = kubelet_path("--root-dir", "/var/lib/kubelet").join("pods");
     let pods = system_pods("kube-proxy").into_iter().filter_map(|uid| {

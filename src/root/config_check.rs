@@ -30,7 +30,8 @@ async fn read(sources: &Sources) -> Result<Settings> {
     };
     let node = reconcile::node().await?;
     let (operator, node) = if file == AGENT_FILE || file == OPERATOR_FILE {
-        // The agent's file is always valid, so the file from which it is made is checked.
+        // Check the operator's config file in both cases: the agent's config is generated from that
+        // file, and is always valid.
         let observed = reconcile::observe(node).await;
         (observed.operator?.0, observed.node)
     } else {

@@ -1,8 +1,8 @@
 //! `prismesh drill`: briefly blocks this node's traffic to the load balancer (the *cut*), and
 //! checks that its clients can still reach the API.
 //!
-//! What is cut comes from root's own configuration and rules. The agent's verdict can only make the
-//! command refuse.
+//! The blocked addresses come from root-owned configuration and nftables rules. The agent is less
+//! trusted: its status can prevent a drill, but cannot choose what is blocked.
 
 use std::io::{self, IsTerminal as _};
 use std::net::SocketAddr;
@@ -34,7 +34,8 @@ use crate::world::{WallClock as _, real};
 /// How long the load balancer is blocked: longer than kubelet's lease renewal interval (10 s), and
 /// shorter than the time until the node is marked as not ready (40 s or more).
 const DURATION: Duration = Duration::from_secs(20);
-/// The last check begins this long before the end, so that no check can succeed after the cut.
+/// The timeout of one API request. No request starts within this time of the drill's end, so none
+/// can succeed merely because the load balancer is reachable again.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Args)]
@@ -54,7 +55,7 @@ struct Report {
     passed: bool,
     /// The first check that failed.
     failure: Option<String>,
-    /// The addresses from which the node was cut.
+    /// The load balancer addresses that the drill blocked.
     addresses: Vec<SocketAddr>,
     /// Findings from before the drill that limit the node's protection, or what the drill can
     /// verify.
@@ -111,7 +112,8 @@ impl Drill {
         }
     }
 
-    /// The cut ends when this function returns or is cancelled.
+    /// Blocks the load balancer, and checks that the API stays reachable. The block ends when this
+    /// function returns or is cancelled.
     async fn cut_and_check(&self, reader: &LeaseReader, report: &mut Report) -> Result<()> {
         let began = Instant::now();
         let cut = Cut::begin(&report.addresses, DURATION)?;
@@ -167,7 +169,8 @@ fn is_apiserver(address: SocketAddr, status: &Status) -> bool {
     sources.any(|source| !matches!(source, Source::LoadBalancer | Source::Cache))
 }
 
-/// Fails if kubelet could reach a load balancer in spite of the cut. Its lease would then prove nothing.
+/// Fails if kubelet could reach a load balancer while `addresses` are blocked, because a lease
+/// renewal would then prove nothing.
 async fn check_kubelet_is_cut(addresses: &[SocketAddr], status: &Status) -> Result<()> {
     let kubeconfig = Kubeconfig::read(&kubelet_file())?;
     let server = &kubeconfig.server;
@@ -205,7 +208,8 @@ impl LeaseReader {
             None => Kubeconfig::read(&kubelet_file())?,
         };
         kubeconfig.server = host.clone();
-        // kubelet may have another name than the machine. The chart gives the agent kubelet's name.
+        // Ask the API for the Node's name, which may differ from the hostname. In a pod that gives
+        // no name, but the Helm chart has set `config.node` correctly.
         let node = Client::new(&kubeconfig, &[])?.node_name().await;
         Ok(LeaseReader {
             kubeconfig,

@@ -24,8 +24,9 @@ pub(super) const ADMIN_KUBECONFIGS: &[&str] = &[
     "/var/snap/microk8s/current/credentials/client.config",
 ];
 
-/// The CA file of a node whose kubeconfig embeds the CA. While this file exists, a node without its
-/// kubeconfig has not left the cluster. k0s, for example, loses its kubeconfig in `/run` at each reboot.
+/// Where installers keep the cluster's CA. If the kubeconfig embeds the CA, a node counts as having
+/// left the cluster only when this file is gone too. A missing kubeconfig is not enough: k0s, for
+/// example, loses its kubeconfig in `/run` at each reboot.
 pub(super) const CA_FILES: &[&str] = &[
     "/etc/kubernetes/pki/ca.crt",
     // kOps.
@@ -45,8 +46,8 @@ pub(super) const SERVICE_ACCOUNT_KEYS: &[&str] = &[
     "/var/snap/microk8s/current/certs/serviceaccount.key",
 ];
 
-/// Only hosted control planes have endpoints in these domains. A version such as `-eks-` or `-gke` is
-/// no such sign, because the providers' self-managed distributions have it too.
+/// DNS suffixes that identify a hosted control plane. A Kubernetes version with `-eks-` or `-gke`
+/// would not, because the providers' self-managed distributions have such versions too.
 pub(super) const HOSTED_DOMAINS: &[&str] = &[".eks.amazonaws.com", ".azmk8s.io", ".gke.goog"];
 
 pub(super) fn first_existing(paths: &[&'static str]) -> Option<&'static Path> {

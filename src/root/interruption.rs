@@ -3,7 +3,8 @@
 use anyhow::{Result, bail};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Fails at Ctrl-C, at SIGTERM, and when the terminal is lost. Later signals are ignored.
+/// Runs `work`, and cancels it with an error on SIGINT, SIGTERM or SIGHUP. Later signals are
+/// ignored, so that the caller can clean up.
 pub(super) async fn unless_interrupted(work: impl Future<Output = Result<()>>) -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -27,12 +27,13 @@ mod state;
 mod status;
 mod user;
 
-/// A command that waits for a result looks again after this time.
+/// How often a CLI command polls while it waits for a result.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// While all is well, the root service checks certificates and visits pods at about this interval.
+/// Roughly how often the root service rechecks the apiserver certificate and each pod's network
+/// namespace while nothing is failing.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
-/// The kernel ends the steering of a pod this long after its last renewal. The root service drops
-/// orders that the agent has not repeated for as long.
+/// The rules that steer a pod away from a failing apiserver expire after this time, unless the root
+/// service renews them. The agent's steering requests expire after the same time.
 const STEERING_EXPIRY: Duration = Duration::from_secs(3);
 
 /// Runs blocking work on a new thread, which ends with the work. Unlike a thread of tokio's pool, it

@@ -28,7 +28,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum File {
-    /// An [`Enrolment`]. The node is enabled if this file exists.
+    /// The saved options of `prismesh enable` ([`Enrolment`]). The node is enabled if this file
+    /// exists.
     Enrolment,
     /// The last valid content of the cluster's Secret.
     Secret,
@@ -40,11 +41,12 @@ pub(crate) enum File {
     ProbeToken,
     /// Exists while an apiserver refuses anonymous probes.
     NeedsToken,
-    /// The last addresses of the redirected name: see `root::service::hosts`.
+    /// The last DNS answer for the load balancer's name: see `root::service::hosts`.
     LastAnswer,
-    /// In the chart's pods on control-plane nodes: the key that opens the signing keyring.
+    /// The key that decrypts the signing keyring. Only the Helm chart's control-plane pods have
+    /// this file.
     SealingKey,
-    /// The last valid content of the operator's file.
+    /// The last valid content of the operator's config file.
     Accepted,
     /// The validated configuration from which the agent runs, with CA, keys and token.
     Agent,
@@ -53,8 +55,8 @@ pub(crate) enum File {
 }
 
 impl File {
-    /// What a node forgets when it leaves its cluster. [`File::Joined`] is last, so that the next
-    /// reconcile completes a removal that was interrupted.
+    /// The files to delete when the node leaves its cluster. [`File::Joined`] is last, so that the
+    /// next reconcile completes an interrupted removal.
     pub(super) const LEARNED: [File; 7] = [
         File::Cluster,
         File::Secret,
@@ -119,7 +121,7 @@ impl File {
     }
 }
 
-/// The exclusive right to write in the directory, until this value is dropped.
+/// Holds the write lock on the root service's state directory until it is dropped.
 pub(crate) struct Writer {
     _lock: fs::File,
     group: u32,
@@ -151,8 +153,8 @@ impl Writer {
     }
 }
 
-/// The operator's choices, as `enable` has recorded them. They outlast the node's membership in a
-/// cluster. In a pod of the chart, the service records its own arguments.
+/// The saved options of `prismesh enable`. They are kept when the node leaves its cluster. In a pod
+/// of the Helm chart, the root service saves its own flags instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Enrolment {
@@ -161,14 +163,15 @@ pub(crate) struct Enrolment {
     pub(super) choices: Choices,
 }
 
-/// How a node gets to the API.
+/// How the root service authenticates to the Kubernetes API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
 pub(crate) enum ApiAccess {
     /// With kubelet's kubeconfig, which does not exist before the node has joined.
     Machine { kubeconfig: PathBuf },
-    /// With the pod's service account. The Secret is in the pod's namespace. Only the accounts of
-    /// control-plane pods may write the Secret, and read the sealing key.
+    /// With the pod's service account. `secret` names the Secret with the gossip keys, in the pod's
+    /// namespace. `manages_keys` is true for control-plane pods, which may write that Secret and
+    /// decrypt its signing keyring.
     Pod { secret: String, manages_keys: bool },
 }
 
@@ -193,8 +196,9 @@ impl Enrolment {
         }
     }
 
-    /// Whether the node had joined, and its kubeconfig and CA were deleted since, as by `kubeadm
-    /// reset`. Operators delete the kubeconfig alone to renew an expired certificate.
+    /// Whether the node has left its cluster: both its kubeconfig and its CA file are deleted, as
+    /// by `kubeadm reset`. A missing kubeconfig is not enough, because operators delete it to renew
+    /// an expired certificate.
     pub(super) fn has_left(&self) -> bool {
         let Ok(Some(ca_file)) = File::Joined.read() else {
             return false;
@@ -214,7 +218,7 @@ pub(super) async fn agent_config() -> Result<Config> {
     Ok(sources.load(&Files).await?)
 }
 
-/// Asks the agent that runs from [`File::Agent`].
+/// Fetches the local agent's status over its Unix socket.
 pub(super) async fn agent_status() -> Result<Status> {
     super::status::ask(&agent_config().await?).await
 }
@@ -234,8 +238,8 @@ pub(super) fn read(path: &str) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Replaces a file in a directory of root's. The new file appears with its content, mode and group
-/// at once, so that neither a reader nor a crash finds it half done. The caller must hold a lock.
+/// Atomically replaces a file in a root-owned directory, including its mode and group. The caller
+/// must hold a lock, because the temporary file has a fixed name.
 pub(super) fn replace(path: &Path, content: &[u8], mode: u32, group: u32) -> io::Result<()> {
     let draft = path.with_added_extension("new");
     // Remove the temporary file that a crash may have left.

@@ -1,7 +1,7 @@
 //! How root's commands read the agent's status.
 //!
-//! The agent is less trusted than root: an answer may make a command refuse, but is never written
-//! unchecked.
+//! The agent is less trusted than root. Its status may make a command abort, but is never written
+//! to a file without validation.
 
 use std::os::unix::fs::MetadataExt as _;
 
@@ -15,7 +15,7 @@ use crate::report::admin::MAX_ANSWER_BYTES;
 use crate::world::ANSWER_TIMEOUT;
 use crate::world::real::Link;
 
-/// Asks over the Unix socket of the agent with this configuration.
+/// Requests the agent's status over the Unix socket in its state directory.
 pub(super) async fn ask(config: &Config) -> Result<Status> {
     let directory = &config.state_dir;
     let answer = async {

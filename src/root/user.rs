@@ -1,4 +1,4 @@
-//! Root and the agent's account.
+//! The agent's Unix account, and checks for root privileges and root-only files.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

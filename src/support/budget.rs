@@ -1,4 +1,4 @@
-//! A share of the thread, for work that others can cause at will: gossip and the admin port.
+//! Limits the CPU time spent on work that remote parties can trigger: gossip and admin requests.
 //!
 //! A limit on requests would not do, because one request can cost a thousand times as much as
 //! another. The budget measures time instead, with tokio's clock. That clock stands still while a
@@ -15,12 +15,13 @@ use crate::support::mutex::Mutex;
 
 /// Work is charged at this multiple of its duration, which limits it to a fifth of the thread.
 const PRICE: u32 = 5;
-/// The burst allowance, in charged time. It permits 0.2 s of work without a pause, enough for a
-/// control-plane node to push to 5,000 workers.
+/// The burst allowance. Divided by `PRICE`, it permits 0.2 s of work without throttling, enough for
+/// a control-plane node to send a gossip update to 5,000 workers.
 const CREDIT: Duration = Duration::from_secs(1);
-/// Caps a pause, because time in which the process was suspended is also measured as work.
+/// The longest throttling delay. Without a cap, a suspension of the process would count as work and
+/// cause a long delay.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
-/// After this much work, the other tasks and their sockets get a turn.
+/// After this much uninterrupted work, `pause` yields to other tasks.
 const TURN: Duration = Duration::from_micros(200);
 
 #[derive(Default)]
@@ -30,12 +31,13 @@ pub(crate) struct Budget(Mutex<Account>);
 struct Account {
     working_since: Option<Instant>,
     paid_at: Option<Instant>,
-    /// The work since the last pause.
+    /// The time spent working since the last sleep or yield.
     turn: Duration,
 }
 
 impl Budget {
-    /// Runs `work`, and charges the time of each poll. Only [`Budget::pause`] slows the work down.
+    /// Runs `work`, and charges the time spent polling it to the budget. This does not throttle:
+    /// `work` must call [`Budget::pause`] for that.
     pub(crate) async fn measure<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         poll_fn(|cx| {
@@ -47,8 +49,8 @@ impl Budget {
         .await
     }
 
-    /// Call this between two pieces of work. Waits if the budget is spent, and yields if the turn
-    /// is over. Cancel-safe.
+    /// Call this between two pieces of work. Sleeps if the time budget is used up, and otherwise
+    /// yields to other tasks after each `TURN` of work. Cancel-safe.
     pub(crate) async fn pause(&self) {
         let debt = self.charge();
         if !debt.is_zero() {

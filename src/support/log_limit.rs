@@ -22,8 +22,8 @@ struct Statement {
     suppressed: u64,
 }
 
-/// [`None`] if the statement at this place must not log now. Otherwise the number of its lines that
-/// were suppressed since its last line.
+/// Applies the rate limit to the log statement at `file:line`. Returns [`None`] to drop the
+/// message, and otherwise the number of messages dropped since the statement last logged.
 pub(crate) fn admit(file: &str, line: u32) -> Option<u64> {
     let mut statements = STATEMENTS.lock();
     let statement = statements

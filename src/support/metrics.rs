@@ -13,8 +13,8 @@ use prometheus_client::registry::Registry;
 
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Declares an enum whose variants are the values of one label. `ALL` lists them, so that each has
-/// a series from the start.
+/// Declares an enum of a metric label's values. `ALL` lists the variants, so that every series can
+/// be exported even while it is zero.
 macro_rules! label_values {
     ($(#[$doc:meta])* $visibility:vis enum $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $label:literal,)+ }) => {
         $(#[$doc])*
@@ -137,7 +137,7 @@ impl Metrics {
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for family in &self.families {
-            // The library appends this suffix to each series of a counter.
+            // Strip `_total`, because `prometheus-client` appends it to counters itself.
             let name = family.name.trim_end_matches("_total");
             let mut encoder = encoder.encode_descriptor(name, family.help, None, family.kind)?;
             for (values, value) in &family.series {

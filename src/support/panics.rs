@@ -1,7 +1,8 @@
 //! A panic ends the agent, except in gossip.
 //!
-//! The redirect fails open, and the supervisor starts a new agent, so an exit costs clients one new
-//! connection. Gossip only restarts, because one crafted datagram must not end the agents of all nodes.
+//! Exiting is cheap: the redirect fails open and the supervisor restarts the agent, so clients just
+//! reconnect. A panic in gossip restarts only gossip, so that one crafted datagram cannot kill the
+//! agents of all nodes.
 
 use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
@@ -19,12 +20,12 @@ thread_local! {
 }
 
 tokio::task_local! {
-    /// Is set while [`survive`] polls its future.
+    /// Set while [`survive`] polls its future, to tell the panic hook not to exit.
     static IS_SURVIVABLE: ();
 }
 
-/// Calls `exit` with the message of each panic that the process cannot survive. Other panics are
-/// logged. None is written to standard error directly, where a stalled reader would block the thread.
+/// Installs a panic hook that logs panics in gossip, and calls `exit` for all others. The hook
+/// never writes to standard error directly, because a stalled reader would block the thread.
 pub(crate) fn set_hook(exit: impl Fn(&str) + Send + Sync + 'static) {
     let survived = SURVIVED.get_or_init(AtomicU64::default);
     std::panic::set_hook(Box::new(move |panic| {
@@ -52,7 +53,8 @@ pub(crate) async fn survive(work: impl Future<Output = ()>) {
         .await;
 }
 
-/// Lets the process survive a panic of the calling task. Used for the task that chitchat spawns.
+/// Makes a panic in the calling task non-fatal. Used for the task that the gossip library chitchat
+/// spawns, which cannot be wrapped in `survive`.
 pub(crate) fn survive_in_library_task() {
     LIBRARY_TASK.set(tokio::task::try_id());
 }
@@ -61,7 +63,8 @@ pub(crate) fn survive_in_library_task() {
 mod tests {
     use super::*;
 
-    /// A test in virtual time has a process of its own, so the hook affects no other test.
+    /// `lab::virtual_time` runs this test in its own process, so the global panic hook affects no
+    /// other test.
     #[tokio::test(crate = "lab::virtual_time")]
     async fn only_a_panic_outside_gossip_ends_the_process() {
         let (exit, exits) = std::sync::mpsc::channel();

@@ -22,7 +22,7 @@ impl TokenBucket {
         }
     }
 
-    /// Returns false if the bucket is empty.
+    /// Takes one token. Returns false if the bucket is empty.
     pub(crate) fn take(&mut self) -> bool {
         let now = Instant::now();
         let refilled = self.refilled.max(now) + self.time_per_token;

@@ -1,12 +1,11 @@
 //! The classification of connection errors, for dials, probes and simulations alike: is the other
 //! side, the path or this node at fault?
 //!
-//! A wrong answer is expensive. If a lack of file descriptors on this node counted against an
-//! apiserver, the node would consider all apiservers `down`. If a firewall rule against a single
-//! apiserver counted as a fault of this node, that apiserver would never become `down`. Some errors
-//! do not tell the two apart: a single destination may be unreachable, or all destinations. Such
-//! errors are [`ConnectionError::Unreachable`], and the engine decides by comparison with other
-//! endpoints.
+//! Misclassification breaks health checking. If a lack of file descriptors on this node counted
+//! against an apiserver, the node would consider all apiservers `down`. If a firewall rule against
+//! a single apiserver counted as a fault of this node, that apiserver would never become `down`.
+//! Errors that could have either cause are [`ConnectionError::Unreachable`]; the agent assigns the
+//! blame by checking whether other endpoints still work.
 
 use std::io;
 
@@ -49,9 +48,9 @@ fn of_errno(errno: Errno, error: &io::Error) -> ConnectionError {
         | Errno::NOBUFS
         | Errno::NOMEM
         | Errno::AGAIN => ConnectionError::Local(described(errno, error)),
-        // EPERM and EACCES (a firewall, a prohibit route), ENETUNREACH, EHOSTUNREACH, EINVAL (a
-        // blackhole route), ENETDOWN, EAFNOSUPPORT, EADDRNOTAVAIL (no address of this family), and
-        // others that may concern one destination.
+        // Any other error may be specific to one destination: EPERM and EACCES (a firewall, a
+        // prohibit route), ENETUNREACH, EHOSTUNREACH, EINVAL (a blackhole route), ENETDOWN,
+        // EAFNOSUPPORT, EADDRNOTAVAIL (no address of this family), and so on.
         _ => ConnectionError::Unreachable(described(errno, error)),
     }
 }
@@ -76,7 +75,7 @@ fn of_kind(error: &io::Error) -> ConnectionError {
     }
 }
 
-/// For example `EPERM: Operation not permitted (os error 1)`.
+/// Prefixes an error with its errno name: `EPERM: Operation not permitted (os error 1)`.
 fn described(errno: Errno, error: &io::Error) -> String {
     format!(
         "{:?}: {error}",

@@ -1,4 +1,4 @@
-//! The six seams between the agent and the outside world: [`Datagram`], [`Net`], [`Prober`],
+//! The six traits through which the agent does I/O: [`Datagram`], [`Net`], [`Prober`],
 //! [`Resolver`], [`Store`], [`WallClock`].
 //!
 //! The agent reaches sockets, files, names and the time of day only through these traits. A test or
@@ -11,11 +11,11 @@
 //!   that is documented as "cancel-safe" loses no data, and can be called again.
 //! - *Errors* are returned, never panics. Connection errors keep their errno or kind, because
 //!   [`connection_error`] classifies them.
-//! - *Time limits*: [`Prober`], [`Resolver`] and [`Store`] end by themselves. [`Datagram`] and
+//! - *Time limits*: [`Prober`], [`Resolver`] and [`Store`] have timeouts. [`Datagram`] and
 //!   [`Net`] may wait without limit.
 //!
-//! [`real`] implements the seams for sockets, files and the time of day. The real prober is in
-//! `probe`, and the real resolver in `names`.
+//! [`real`] has the production implementations for sockets, files and the wall clock. The
+//! production prober is in `probe`, and the resolver in `names`.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -74,15 +74,16 @@ impl Clock {
         }
     }
 
-    /// Aligns this clock so that a [`Tick`] falls on `at`, which must not precede the clock's
-    /// start.
+    /// Sets the phase of periodic timers, so that one of their shared wake-ups ([`Tick`]) falls on
+    /// `at`. `at` must not precede the clock's start.
     #[must_use]
     pub fn with_tick(mut self, at: Instant) -> Clock {
         self.tick = Tick(self.moment(at));
         self
     }
 
-    /// When periodic work with this interval is due next.
+    /// The next deadline for a task that runs every `interval`. Deadlines are aligned, so that
+    /// periodic tasks share wake-ups.
     pub(crate) fn next_tick(&self, interval: Duration) -> Instant {
         self.tick_after(Instant::now(), interval)
     }
@@ -95,7 +96,7 @@ impl Clock {
         self.moment(Instant::now())
     }
 
-    /// Converts tokio's time to the engine's. Times before the start become [`Moment::START`].
+    /// Converts an `Instant` to time since this clock's start, saturating at [`Moment::START`].
     pub fn moment(&self, at: Instant) -> Moment {
         Moment::START + at.saturating_duration_since(self.start)
     }
@@ -117,8 +118,8 @@ pub trait Datagram: Send + Sync {
     /// There is no route.
     fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr>;
 
-    /// Whether packets to `ip` stay on this machine. The default suits only simulated machines, which
-    /// have no secondary addresses.
+    /// Whether `ip` is a local address. The default implementation misses secondary addresses, so
+    /// it suits only simulated machines.
     fn is_own_address(&self, ip: IpAddr) -> bool {
         let source = self.source_address_for(SocketAddr::new(ip, 9));
         ip.is_loopback() || source.is_ok_and(|source| source == ip)
@@ -145,8 +146,8 @@ pub trait DatagramSocket: Send + Sync {
     /// Receives one datagram, truncated to `buffer`. Cancel-safe.
     ///
     /// # Errors
-    /// Only errors of this socket. What happened to a datagram that was sent before (a closed port,
-    /// for example) is not reported.
+    /// Fails only if the socket itself fails. ICMP errors for datagrams sent earlier, such as "port
+    /// unreachable", are not reported.
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>>;
 }
 
@@ -163,7 +164,7 @@ pub struct Received {
 }
 
 impl Received {
-    /// For sockets that know neither the destination address nor the number of drops.
+    /// A result without a destination address or drop count, for sockets that cannot report them.
     pub fn new(length: usize, from: SocketAddr) -> Received {
         Received {
             length,
@@ -179,8 +180,8 @@ pub trait Net: Send + Sync {
     /// Listens for connections. Port 0 selects a free port.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 
-    /// Dials. The caller limits the time; the kernel's own limit is about two minutes. The stream
-    /// has `TCP_NODELAY` and the keepalive of upstream connections.
+    /// Opens a connection with `TCP_NODELAY` and TCP keepalive. The caller must apply a timeout;
+    /// the kernel's own is about two minutes.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 }
 
@@ -195,15 +196,14 @@ pub trait Listener: Send + Sync {
     }
 
     /// Waits for the next connection, and returns it with the client's address. The stream has
-    /// `TCP_NODELAY` and the keepalive of client connections. Cancel-safe.
+    /// `TCP_NODELAY` and TCP keepalive enabled. Cancel-safe.
     ///
     /// # Errors
     /// The listener stays usable, and the caller may try again.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>>;
 
-    /// Returns a connection that the kernel has already completed, or [`None`] if there is none.
-    /// Asks the kernel itself, so that the result does not depend on the runtime's readiness
-    /// events.
+    /// Accepts a queued connection without waiting; [`None`] if there is none. Calls `accept`
+    /// directly, because tokio's cached readiness may be out of date.
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>>;
 }
 
@@ -218,8 +218,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
         false
     }
 
-    /// The address that the client of this accepted connection has dialled, if this machine has
-    /// translated that address.
+    /// The address that the client originally dialled (`SO_ORIGINAL_DST`), if local DNAT redirected
+    /// this accepted connection.
     fn original_destination(&self) -> Option<SocketAddr> {
         None
     }
@@ -232,7 +232,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
 }
 
 impl dyn Stream {
-    /// The kernel's measurement of the round trip, which leaves out this agent's own lag.
+    /// The kernel's RTT estimate. Unlike timing in user space, it excludes the agent's scheduling
+    /// delays.
     pub(crate) fn round_trip(&self) -> Option<Duration> {
         Some(self.ack_state()?.round_trip).filter(|rtt| !rtt.is_zero())
     }
@@ -258,8 +259,8 @@ impl AckState {
     }
 }
 
-/// Whether the remote end has ended the connection. The kernel knows this before the bytes that
-/// precede the end are read.
+/// Whether the peer has closed the connection, according to the kernel's TCP state. This shows a
+/// close even while unread data is still buffered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemoteEnd {
     Open,
@@ -274,8 +275,8 @@ pub trait PingConnection: Send {
     /// Queues a ping, which the next poll sends. The previous ping must have been answered.
     fn send_ping(&mut self);
 
-    /// Reads and writes the connection. Ready with true when the ping is answered, and with false
-    /// when the connection has ended.
+    /// Drives the connection's I/O. Resolves to true when the ping is acknowledged, and to false
+    /// when the connection has closed.
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<bool>;
 }
 
@@ -284,22 +285,22 @@ pub type PingHandshake = Result<(Certificate, Option<Box<dyn PingConnection>>), 
 
 /// Abstracts the parts of health checks that need TLS.
 pub trait Prober: Send + Sync {
-    /// Completes the TLS handshake on a new connection, within the limit that the request sets.
+    /// Sets up `stream` for HTTP/2 pings: completes the TLS handshake within the request's timeout.
     fn open_for_pings(
         &self,
         stream: Box<dyn Stream>,
         request: ProbeRequest,
     ) -> BoxFuture<'_, PingHandshake>;
 
-    /// Makes one probe. Each of its phases (dial, TLS handshake, answer) ends within the limit that
-    /// the request sets. Failures are outcomes of the result, not errors.
+    /// Runs one health probe. `request` sets the timeouts for the dial, the TLS handshake and the
+    /// response. A failure is reported inside the `ProbeResult`.
     fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, ProbeResult>;
 
-    /// Drops the certificate of an endpoint that will not be probed again.
+    /// Drops the cached certificate of an endpoint that will not be probed again.
     fn forget(&self, _endpoint: Endpoint) {}
 
-    /// A sentence for the operator if the endpoint's last certificate has expired or is not valid
-    /// yet. The sentence gives the certificate's date and this node's time.
+    /// An error message if the certificate that the endpoint last presented has expired or is not
+    /// valid yet. The message gives the certificate's date and this node's time.
     fn validity_problem(&self, _endpoint: Endpoint) -> Option<String> {
         None
     }
@@ -309,7 +310,7 @@ pub trait Prober: Send + Sync {
         BTreeSet::new()
     }
 
-    /// The SHA-256 fingerprints of the CA's certificates; empty if no CA is in force.
+    /// The SHA-256 fingerprints of the trusted CA certificates; empty if no CA is configured.
     fn ca_fingerprints(&self) -> BTreeSet<String> {
         BTreeSet::new()
     }
@@ -317,7 +318,7 @@ pub trait Prober: Send + Sync {
 
 /// Abstracts name resolution.
 pub trait Resolver: Send + Sync {
-    /// Resolves a name in both address families. Ends by itself, even if no name server answers.
+    /// Resolves a name to IPv4 and IPv6 addresses. Times out if no name server answers.
     fn lookup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Lookup>>;
 }
 
@@ -349,8 +350,8 @@ pub trait Store: Send + Sync {
     /// Creates missing parent directories with mode 0700.
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Who may access a file or directory. In a store without users, each file that can be read is
-    /// private to this process.
+    /// The owner and permissions of a file or directory. The default implementation, for simulated
+    /// file systems, reports each readable file as owned by this process, with mode 0600.
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
         let private = Access {
             owner: self.user(),
@@ -360,14 +361,13 @@ pub trait Store: Send + Sync {
         Box::pin(async move { self.read(path, usize::MAX).await.map(|_| private) })
     }
 
-    /// The UID of this process. The default, for stores without users, is a non-root UID that owns
-    /// all files.
+    /// The UID of this process. Simulated file systems default to an arbitrary non-root UID.
     fn user(&self) -> u32 {
         1
     }
 }
 
-/// Who may access a file. Users are given by their id; root is 0.
+/// A file's ownership, as UIDs, and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
     /// The owner. Symbolic links are followed.

@@ -1,5 +1,4 @@
-//! Implementations of the seams for tests that need a whole [`World`](super::World) but use only a
-//! part of it.
+//! Test doubles for the I/O traits in [`World`](super::World).
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -79,7 +78,7 @@ impl WallClock for Unused {
     }
 }
 
-/// Makes a [`Stream`] of any byte stream. It cannot be reset.
+/// Wraps any byte stream as a [`Stream`] whose `reset_on_drop` does nothing.
 pub(crate) struct Plain<S>(pub(crate) S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Plain<S> {
@@ -114,7 +113,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any> Stream for Plain<S> 
     fn reset_on_drop(&mut self) {}
 }
 
-/// Files in memory, on a disk that can be full.
+/// An in-memory file system that can simulate a full disk and slow reads.
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) files: Mutex<BTreeMap<PathBuf, Vec<u8>>>,
@@ -195,6 +194,6 @@ pub(crate) fn released_samples() -> Vec<PathBuf> {
 
 /// Simulates CPU-bound work: advances the paused clock without letting other tasks run.
 pub(crate) fn compute_for(span: Duration) {
-    // `advance` moves the clock first, and then yields.
+    // Poll `advance` only once: it moves the clock before it yields to other tasks.
     let _ = futures_util::FutureExt::now_or_never(tokio::time::advance(span));
 }

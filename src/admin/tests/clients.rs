@@ -1,4 +1,4 @@
-//! Clients that are idle, slow or too many delay no other client.
+//! Tests that idle, slow or flooding clients of the admin port do not delay other clients.
 
 use socket2::{Domain, Socket, Type};
 use tokio::task::JoinSet;
@@ -153,14 +153,15 @@ async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
         assert!(healthz(&clients).await.ends_with("ok\n"));
         assert!(asked.elapsed() <= 2 * cost, "{:?}", asked.elapsed());
         flood.join_all().await;
-        // 4 s of work, of which the first 0.2 s were saved up.
+        // 200 requests of 20 ms are 4 s of work. At a fifth of the thread's time, they take 20 s,
+        // less 1 s for the initial burst allowance.
         let took = begun.elapsed().as_secs();
         assert!((18..=20).contains(&took), "{took} s for {request}");
     }
 }
 
-/// Queues a connection from each of these addresses, with its request, before the port accepts any.
-/// Returns the answers, of which that to a reset connection is empty.
+/// Sends each request from its source address before the admin port starts accepting. Returns the
+/// responses, with an empty string for each connection that was reset.
 #[expect(
     clippy::disallowed_methods,
     reason = "the paused clock has to stand still during the reads"

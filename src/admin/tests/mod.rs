@@ -1,4 +1,4 @@
-//! The admin port over streams in memory, in virtual time.
+//! Tests of the admin port, using in-memory streams and virtual time.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -46,10 +46,10 @@ impl Listener for Queue {
 
 /// A backend with fixed answers.
 struct FakeBackend {
-    /// [`None`]: no answer.
+    /// The result of the health check; [`None`] makes the check hang.
     healthy: Option<Result<(), Unavailable>>,
     ready: Result<(), Unavailable>,
-    /// The time that a status or the metrics take.
+    /// The simulated CPU time of each request for the status, cluster view or metrics.
     cost: Duration,
 }
 
@@ -178,12 +178,12 @@ fn count(rejections: &Rejections, reason: &str) -> u64 {
         .1
 }
 
-/// Serves a backend. Returns where to send its clients.
+/// Starts an admin server. Returns a channel that feeds connections to its listener.
 fn served(backend: FakeBackend) -> mpsc::Sender<Option<DuplexStream>> {
     served_at(address(), backend).0
 }
 
-/// The same for a listener at an address. Returns the counted rejections too.
+/// Like `served`, with a given listen address. Also returns the rejection counters.
 fn served_at(
     listener: SocketAddr,
     backend: FakeBackend,
@@ -226,7 +226,7 @@ async fn get(backend: FakeBackend, path: &str) -> (u16, String) {
     )
 }
 
-/// Sends a liveness check to a shared server.
+/// Requests `/healthz` on a new connection, and returns the raw response.
 async fn healthz(clients: &mpsc::Sender<Option<DuplexStream>>) -> String {
     let mut client = connect(clients).await;
     client

@@ -7,9 +7,9 @@ use crate::engine::{Endpoint, Explanation};
 pub(super) struct Column<'a> {
     pub(super) name: String,
     pub(super) kind: ColumnKind,
-    /// Not empty.
+    /// The server's addresses. There is always at least one.
     pub(super) endpoints: Vec<Endpoint>,
-    /// The address with the best state; [`None`] if this node uses none of the addresses.
+    /// The status of the healthiest address; [`None`] if this node uses none of the addresses.
     pub(super) best: Option<&'a Explanation>,
 }
 

@@ -1,5 +1,5 @@
-//! Decides what is wrong with the cluster, and words it. A finding says what was observed: a
-//! silent node may lack power, a network or its agent, and no other node can tell which.
+//! Builds the list of problems for `prismesh status --cluster`. Messages state symptoms, not
+//! causes, because peers cannot tell whether a silent node lost power, its network or its agent.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use crate::engine::policy::MAX_OBSERVATIONS;
 use crate::engine::verdict::Level;
 use crate::gossip::{Peer, Survey};
 
-/// The property by which nodes are grouped into a finding. Findings are listed in this order.
+/// Nodes that share one of these properties are reported in one message, in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Trait {
     Unprotected,
     Degraded,
     NoVerdict,
     NoApiserver,
-    /// Whether the nodes find the apiserver in this column ready.
+    /// An apiserver's index in `columns`, and whether the nodes consider that apiserver ready.
     Finds(usize, bool),
     ControlPlaneAway,
     WorkerAway,
@@ -42,7 +42,8 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// Adds a node to its groups. `states` is the node's view of each column's health.
+    /// Adds a node to the group of each `Trait` that it has. `states` is the health of each
+    /// apiserver as that node reports it.
     pub(super) fn add(&mut self, node: &Peer<'_>, states: &[Option<HealthState>]) {
         let (record, is_worker) = (node.record, !node.record.is_control_plane());
         let mut add = |reason| {
@@ -63,7 +64,8 @@ impl<'a> Findings<'a> {
             match (self.columns[place].kind, state) {
                 (ColumnKind::LoadBalancer, _) => None,
                 (_, Some(state)) => Some((place, *state == HealthState::Ready)),
-                // The node does not use this apiserver, for example because of `allow-cidrs`.
+                // The node's report is complete but omits this apiserver, for example because of
+                // `allow-cidrs`. Count that as not ready.
                 (ColumnKind::Announced, None) if names_all => Some((place, false)),
                 (_, None) => None,
             }
@@ -135,7 +137,8 @@ impl<'a> Findings<'a> {
                 )))
             }
             HealthState::Ready => None,
-            // The node may have failed or been deleted: both remove it from the Service.
+            // Report only a possible problem, because the Service `kubernetes` drops a deliberately
+            // deleted apiserver just as it drops a failed one.
             HealthState::Down if is_unannounced && best.sources == [Source::Departed] => {
                 Some(ClusterFinding::absence(format!(
                     "{text}. The Service no longer lists it. If deleted, give --nodes N"
@@ -148,7 +151,7 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// The sentence about a group of this size; [`None`] if the group is no finding.
+    /// The message for `size` nodes that share `reason`; [`None`] if there is nothing to report.
     fn describe(&self, reason: Trait, size: usize) -> Option<String> {
         let nodes = count(size);
         let text = match reason {
@@ -159,7 +162,8 @@ impl<'a> Findings<'a> {
             Trait::Finds(place, is_ready) => {
                 let others = self.groups.get(&Trait::Finds(place, !is_ready))?.count;
                 let column = &self.columns[place];
-                // Report only the minority. In a tie, report the group that contradicts this node.
+                // When nodes disagree about an apiserver's readiness, report only the minority. In
+                // a tie, report the group that contradicts this node.
                 let agrees = is_ready == (column.state() == HealthState::Ready);
                 if (size, agrees) > (others, !agrees) {
                     return None;

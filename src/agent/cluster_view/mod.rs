@@ -1,7 +1,8 @@
-//! Makes the [`ClusterView`] from gossip and this node's own probes, without input or output.
+//! Builds the [`ClusterView`] from gossip and this node's own probes. Does no I/O.
 //!
-//! The state of an apiserver comes from the probes alone, so no worker can change it. What other
-//! nodes find appears beside it, and [`findings`] judges both. The time is linear in the number of nodes.
+//! An apiserver's state comes only from this node's probes, so a worker cannot falsify it. Other
+//! nodes' reports are shown separately, and [`findings`] derives problems from both. The running
+//! time is linear in the number of nodes.
 
 mod column;
 mod findings;
@@ -20,8 +21,8 @@ use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, EndpointTag, Explanation, Moment, Source};
 use crate::gossip::{Peer, Survey};
 
-/// The maximum number of rows. A small cluster gets a row for each node. In a larger cluster, nodes
-/// that see the same states share a row, and the largest groups are kept.
+/// The maximum number of rows in the table of how each node sees the apiservers. If there are more
+/// nodes, those with the same view share a row, and the largest groups are kept.
 const MAX_OPINIONS: usize = 12;
 
 pub(super) fn build(
@@ -94,8 +95,9 @@ pub(super) fn build(
     view.judged()
 }
 
-/// Removes the silent control-plane nodes that are neither listed nor recently departed. Without a list, they
-/// stay until gossip forgets them.
+/// Hides control-plane nodes that appear to be deleted: they no longer gossip, and their apiserver
+/// neither responds nor was recently an endpoint of the Service `kubernetes`. Does nothing if the
+/// Service's endpoints are unknown.
 fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     let is_listed = |one: &Explanation| {
         one.sources.contains(&Source::Service) || one.sources.contains(&Source::Departed)
@@ -103,7 +105,7 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     if !known.iter().any(is_listed) {
         return;
     }
-    // An address that a live node has taken over does not keep its former owner in the view.
+    // Ignore addresses that a live node now uses, so that the node it replaced is hidden.
     let live = nodes.iter().filter(|node| node.away.is_none());
     let taken: Vec<Endpoint> = live
         .flat_map(|node| node.record.endpoints.clone())
@@ -170,7 +172,7 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
         ColumnKind::LoadBalancer,
         from(Source::LoadBalancer).collect(),
     );
-    // An address that only the cache names matters only while it is in use.
+    // Show an address that is known only from the on-disk cache only if it gets new connections.
     let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
     for endpoint in from(Source::Static)
         .chain(from(Source::Service))

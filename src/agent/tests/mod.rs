@@ -1,4 +1,4 @@
-//! The dashboard and the alert rules fit the metrics that an agent exports.
+//! Tests that the dashboard and the alert rules use only metrics that the agent exports.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -34,7 +34,8 @@ async fn alert_rules_name_only_existing_metrics_labels_and_values() {
     }
 }
 
-/// Checks that each word of a query belongs to Prometheus or to one metric.
+/// Asserts that a query names one exported metric, and otherwise only that metric's labels, their
+/// values and a few known keywords.
 fn check_query(query: &str, families: &[Family]) {
     let mut words: BTreeSet<&str> = query
         .split(|character: char| !character.is_alphanumeric() && character != '_')

@@ -1,5 +1,5 @@
-//! Signing and verify-only keyrings: text files with one key a line. The first key seals and signs, any key
-//! opens and verifies.
+//! Gossip keyrings: text files with one key per line. The first key encrypts and signs outgoing
+//! messages; any key can decrypt and verify incoming ones.
 //!
 //! A *signing* key is one 32-byte secret. HKDF-SHA256 derives everything else from the secret, so that
 //! rotating a line rotates every key that depends on it:
@@ -10,14 +10,15 @@
 //!          └── group secret          all other datagrams ─────────┴── verify-only part (64 bytes)
 //! ```
 //!
-//! A *verify-only* key is the verify-only part alone. Its holder can exchange datagrams with the cluster and
-//! verify signatures, but can neither sign nor read control-plane traffic. The key id is a hash of the
-//! verify-only part, so a key has the same id in both files. One file holds keys of one kind: a signing
-//! keyring with a verify-only line could not sign with every key that it promotes.
+//! A *verify-only* key is the verify-only part alone. Its holder can exchange datagrams with the
+//! cluster and verify signatures, but can neither sign nor read control-plane traffic. The key id
+//! is a hash of the verify-only part, so both forms of a key have the same id. A file cannot mix
+//! the two kinds, because a key rotation may make any key the first, which must then be able to
+//! sign.
 //!
-//! Nothing is sealed with a secret itself. [`Key::derive`] and [`Key::derive_control_plane`] bind each
-//! cipher's key to a purpose and a cluster. Secrets are zeroised when the last clone of their key
-//! is dropped; the text of a keyring file is not.
+//! Secrets are never used directly as cipher keys. [`Key::derive`] and
+//! [`Key::derive_control_plane`] derive a separate key for each purpose and cluster. Secrets are
+//! zeroised when the last clone of their key is dropped; the text of a keyring file is not.
 
 use std::fmt;
 use std::sync::Arc;
@@ -38,11 +39,11 @@ const SECRET_BYTES: usize = 32;
 const SIGNING_SALT: &[u8] = b"prismesh-full-1";
 /// The HKDF salt of all derivations from a group or control-plane secret.
 const PURPOSE_SALT: &[u8] = b"prismesh";
-/// The first input of the hash that is a key's id.
+/// The domain separator for the hash from which a key's id is taken.
 const KEY_ID_DOMAIN: &[u8] = b"prismesh-reader-1 key id\0";
 
-/// The public name of a key: a hash of its verify-only part. Everything that a key seals or signs names
-/// it by this id.
+/// A key's public identifier: a truncated hash. Encrypted and signed messages carry the id, so that
+/// the receiver knows which key to use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyId(pub [u8; 4]);
 
@@ -61,16 +62,17 @@ impl fmt::Debug for KeyId {
 /// What the keys of a keyring can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {
-    /// Seals, opens, verifies, signs, and reads control-plane traffic.
+    /// For control-plane nodes: can do all that `VerifyOnly` can, and also sign records and decrypt
+    /// the gossip between control-plane nodes.
     Signing,
-    /// Seals, opens and verifies.
+    /// For workers: can encrypt and decrypt gossip and verify signatures, but cannot sign.
     VerifyOnly,
 }
 
 impl KeyKind {
     const ALL: [KeyKind; 2] = [KeyKind::Signing, KeyKind::VerifyOnly];
 
-    /// The start of each key line.
+    /// The prefix that marks a key of this kind in a keyring file.
     const fn prefix(self) -> &'static str {
         match self {
             KeyKind::Signing => "prismesh-full-1:",
@@ -78,7 +80,7 @@ impl KeyKind {
         }
     }
 
-    /// Bytes of a key line once decoded.
+    /// The length of a key of this kind, after base64 decoding.
     const fn bytes(self) -> usize {
         match self {
             KeyKind::Signing => SECRET_BYTES,
@@ -86,7 +88,7 @@ impl KeyKind {
         }
     }
 
-    /// The command that writes such lines.
+    /// The command that produces keys of this kind, for error messages.
     const fn command(self) -> &'static str {
         match self {
             KeyKind::Signing => "prismesh key generate",
@@ -132,7 +134,7 @@ struct Secrets {
     signing: Option<SigningSecrets>,
 }
 
-/// What a signing key has beyond its verify-only part.
+/// The secrets that a signing key has and a verify-only key lacks.
 #[derive(PartialEq, Eq)]
 struct SigningSecrets {
     secret: Zeroizing<[u8; SECRET_BYTES]>,
@@ -179,7 +181,7 @@ impl Key {
         }))
     }
 
-    /// The key's public name, the same for a signing key and its verify-only part.
+    /// The key's public identifier. A signing key and its verify-only form have the same id.
     pub fn id(&self) -> KeyId {
         self.0.id
     }
@@ -193,14 +195,14 @@ impl Key {
         }
     }
 
-    /// The key for one purpose in one cluster, derived from the group secret: equal for a signing key
-    /// and its verify-only part. `purpose` is a constant of the caller without a NUL byte.
+    /// Derives a key for one purpose and cluster from the secret that all nodes share, including
+    /// workers. `purpose` must be a constant without a NUL byte.
     pub fn derive(&self, purpose: &str, cluster: &str) -> Zeroizing<[u8; 32]> {
         derive(&self.0.group, purpose, cluster)
     }
 
-    /// The key for one purpose in one cluster, derived from the control-plane secret. [`None`] for a verify-only
-    /// key. `purpose` is a constant of the caller without a NUL byte.
+    /// Derives a key for one purpose and cluster from the secret that only control-plane nodes
+    /// have. [`None`] for a verify-only key. `purpose` must be a constant without a NUL byte.
     pub(crate) fn derive_control_plane(
         &self,
         purpose: &str,
@@ -222,7 +224,7 @@ impl Key {
         self.0.signing.as_ref().map(|signing| &signing.key_pair)
     }
 
-    /// The key's line in a keyring of its own kind, without a line break.
+    /// Encodes the key as a line of a keyring file, without a line break.
     fn line(&self) -> String {
         match &self.0.signing {
             Some(signing) => {
@@ -232,7 +234,7 @@ impl Key {
         }
     }
 
-    /// The line of the key's verify-only part, without a line break.
+    /// Encodes the key as a line of a verify-only keyring, which omits the signing secrets.
     fn verify_only_line(&self) -> String {
         let mut part = Zeroizing::new([0; KeyKind::VerifyOnly.bytes()]);
         part[..SECRET_BYTES].copy_from_slice(&*self.0.group);
@@ -309,8 +311,8 @@ impl fmt::Debug for Key {
     }
 }
 
-/// At least one key, all of one kind and with different ids. The first key seals and signs. A clone
-/// shares the keys.
+/// A non-empty list of distinct gossip keys, either all signing or all verify-only. Outgoing
+/// messages use the first key. Cloning does not copy the secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring {
     keys: Vec<Key>,
@@ -353,8 +355,8 @@ impl Keyring {
         }
     }
 
-    /// The keyrings of the three steps that replace all keys of a signing keyring by a new key: it is
-    /// accepted, it is used, and it is the only key.
+    /// The keyrings for the three steps of a key rotation: add a new key, make it the primary key,
+    /// and remove the old key.
     pub(crate) fn rotation(&self) -> [Keyring; 3] {
         let (old, new) = (self.primary().clone(), Key::random());
         [
@@ -370,7 +372,7 @@ impl Keyring {
         self.primary().kind() == KeyKind::Signing
     }
 
-    /// The key that seals and, in a signing keyring, signs.
+    /// The key that encrypts outgoing messages and, in a signing keyring, signs them.
     pub fn primary(&self) -> &Key {
         self.keys.first().expect("a keyring has at least one key")
     }
@@ -393,7 +395,7 @@ impl Keyring {
         )
     }
 
-    /// The text of a file with exactly these keys.
+    /// Serialises the keyring in its file format.
     pub fn to_text(&self) -> String {
         file_text(self.primary().kind(), self.keys.iter().map(Key::line))
     }
@@ -409,7 +411,7 @@ fn file_text(kind: KeyKind, lines: impl Iterator<Item = String>) -> String {
 pub struct KeyringError {
     /// The line in the file, from 1.
     pub line: usize,
-    /// What is wrong there, and what would be right.
+    /// What is wrong with the line, and how to fix it.
     pub problem: KeyringProblem,
 }
 
@@ -427,7 +429,7 @@ pub enum KeyringProblem {
         KeyKind::VerifyOnly.prefix()
     )]
     NotAKey,
-    /// Base64 of another length.
+    /// The decoded key has the wrong length.
     #[error("a {kind} key of {bytes} bytes; expected {} bytes in base64, as `{}` writes them", .kind.bytes(), .kind.command())]
     Length {
         /// The kind of key that the prefix names.
@@ -438,18 +440,18 @@ pub enum KeyringProblem {
     /// The secret is one byte repeated.
     #[error("a key that anyone can guess; make a new keyring with `prismesh key generate`")]
     Weak,
-    /// The second half of a verify-only key is no point of the curve, or one for which signatures can be
-    /// forged.
+    /// The Ed25519 public key is not a valid curve point, or is a weak (small-order) point that
+    /// allows forged signatures.
     #[error(
         "a verify-only key whose last 32 bytes are not a safe Ed25519 verifying key; copy what `prismesh key verify-only` printed"
     )]
     VerifyingKey,
-    /// A key of another kind than the keys before it.
+    /// The file mixes signing and verify-only keys.
     #[error(
         "a {found} key, but line {first} holds a key of the other kind; keep signing and verify-only keys in separate files"
     )]
     Mixed {
-        /// The kind of this line.
+        /// The kind of the key on the rejected line.
         found: KeyKind,
         /// The line of the first key, which is of the other kind.
         first: usize,
@@ -508,7 +510,7 @@ impl Lines {
         Ok(lines)
     }
 
-    /// Reads one more key and compares it with those before it.
+    /// Parses a key line. Rejects duplicates, mixed key kinds and more than `MAX_KEYS` keys.
     fn parse_next(&self, line: &str) -> Result<Key, KeyringProblem> {
         let key = Key::parse(line)?;
         if let Some((first, _)) = self

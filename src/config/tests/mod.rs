@@ -11,7 +11,7 @@ use super::keyring::Keyring;
 use super::*;
 use crate::world::{Access, BoxFuture, Store};
 
-/// Files in memory: content and mode; one without content cannot be read.
+/// An in-memory file system that maps paths to content and mode. `None` makes a file unreadable.
 #[derive(Default)]
 struct Files(BTreeMap<PathBuf, (Option<Vec<u8>>, u32)>);
 
@@ -68,7 +68,8 @@ fn files() -> Files {
         .with("/token", 0o600, "abc.def\n")
 }
 
-/// Parses `--a b --c d`, as if every setting had a flag. The last value of a single setting wins.
+/// Parses `--a b --c d`, as if every setting had a flag. Repeating a flag appends to a list
+/// setting, and overwrites any other setting.
 fn flags(line: &str) -> Settings {
     let mut values = json!({});
     for pair in Vec::from_iter(line.split_whitespace()).chunks(2) {
@@ -197,7 +198,7 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
             "/c.yaml:1: listen: no address to listen on; ",
         ),
     ] {
-        // The flags provide what is required, so that each text has only one fault.
+        // Pass the required settings as flags, so that the only error is the one under test.
         let sources = Sources {
             file: Some("/c.yaml".into()),
             ..sources("--keyring /k --ca /ca")

@@ -3,7 +3,7 @@
 use super::*;
 
 impl Harness {
-    /// Gossip brings the record of a live control-plane node.
+    /// Simulates a control-plane node that gossips its apiserver's address and status.
     fn announce(&mut self, number: u8, status: ApiserverState) {
         let mut records = self.engine.inputs.records.clone();
         records.push(MemberRecord {

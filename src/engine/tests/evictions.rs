@@ -1,4 +1,4 @@
-//! When connections are evicted, and what the checks cost.
+//! Tests when failover resets connections, and how many TLS handshakes the health checks cost.
 
 use super::*;
 
@@ -62,7 +62,8 @@ fn with_evictions_off_they_are_logged_and_new_connections_still_move() {
 fn a_pause_of_this_node_makes_no_ping_late() {
     let mut node = Harness::new(&[1, 2]);
     for _ in 0..10 {
-        // The node stops right after it has sent its pings, and sees its timer before the answers.
+        // Freeze the node just after it sends its pings. On resuming, its timer fires before it
+        // reads the answers.
         node.run_for(node.engine.next_deadline().since(node.now));
         node.now += secs(7);
         node.handle(Event::Wake);
@@ -161,7 +162,7 @@ fn without_http2_a_hang_is_still_found() {
     assert!(node.first_eviction().is_some());
 }
 
-/// Any local user can make ClientHellos fail.
+/// Any local user can provoke handshake failures, so they must not cause load or a failover.
 #[test]
 fn failures_of_clients_cause_few_handshakes_and_no_eviction() {
     let mut node = Harness::new(&[1, 2]);

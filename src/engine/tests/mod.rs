@@ -1,5 +1,4 @@
-//! The engine against scripted endpoints. The simulator tests the promises with whole agents; these
-//! tests cover what it does not model.
+//! Tests the engine against scripted endpoints, for cases that the simulator does not model.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,7 +35,7 @@ enum Server {
     /// Loses all packets.
     Silent,
     Refusing,
-    /// Refuses dials, while its established connections get no ack.
+    /// Refuses new connections, and drops the packets of established ones.
     Rejecting,
 }
 
@@ -47,7 +46,7 @@ struct Harness {
     /// An endpoint that is missing here is healthy.
     servers: BTreeMap<Endpoint, Server>,
     is_cut_off: bool,
-    /// Events that are under way.
+    /// Future events, with their delivery times.
     queue: Vec<(Moment, Event)>,
     /// The answers that an endpoint sends when it works again.
     postponed: Vec<(Endpoint, PingEvent)>,
@@ -55,7 +54,8 @@ struct Harness {
 }
 
 impl Harness {
-    /// A worker that has run for a minute. The Service lists these apiservers.
+    /// A worker that has run for a minute, with `listed` as the backends of the Service
+    /// `kubernetes`.
     fn new(listed: &[u8]) -> Harness {
         let mut harness = Harness::unstarted(listed);
         harness.run_for(secs(60));

@@ -1,4 +1,4 @@
-//! When a redirect gets heartbeats. The routing comes from the engine.
+//! Tests when the agent keeps a redirect active, using a real engine for the endpoints' health.
 
 use super::*;
 use crate::engine::Routing;
@@ -8,7 +8,7 @@ use crate::engine::redirect::{HeartbeatSchedule, RedirectState, Situation};
 struct Node {
     harness: Harness,
     schedule: HeartbeatSchedule,
-    /// The time of the harness that is [`Moment::START`] for the schedule.
+    /// The harness time at which `schedule` was created, which it sees as [`Moment::START`].
     started: Moment,
     usage: usize,
     is_local: bool,

@@ -4,11 +4,11 @@
 //! format 1 | kind 1 | key id 4 | nonce 24 | encrypted: message, signature 64 of an update | tag 16
 //! ```
 //!
-//! chitchat's messages are encrypted with a key that only signing keyrings contain, and all others with a
-//! key that all nodes have. Keys and signatures are bound to the setting `cluster`.
+//! Messages of the membership library chitchat use a key that only control-plane nodes have. All
+//! others use a key that every node has. Keys and signatures are bound to the setting `cluster`.
 //!
-//! The nonce is a keyed hash of random bytes and the message. A machine that resumes a snapshot draws
-//! the same random bytes again, and still repeats a nonce only for an equal message.
+//! The nonce is a keyed hash of random bytes and the message. Different messages thus get different
+//! nonces even if a VM resumes from a snapshot and draws the same random bytes again.
 
 use chacha20poly1305::aead::{Aead as _, Payload};
 use chacha20poly1305::{KeyInit as _, XChaCha20Poly1305, XNonce};
@@ -53,14 +53,14 @@ pub struct Opened {
     pub kind: Kind,
     pub key: KeyId,
     pub plaintext: Vec<u8>,
-    /// Empty unless this is an update.
+    /// Empty unless `kind` is `Kind::Update`, the only signed kind.
     pub signature: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenError {
     pub reason: DropReason,
-    /// The key that the datagram names, if it has this build's format.
+    /// The key ID in the datagram's header, where it helps to diagnose the error.
     pub key: Option<KeyId>,
 }
 
@@ -74,7 +74,7 @@ pub struct Cipher {
 struct DerivedKey {
     key: Key,
     for_all: XChaCha20Poly1305,
-    /// [`None`] with a verify-only keyring.
+    /// The cipher for control-plane membership messages; [`None`] with a worker's keyring.
     for_chitchat: Option<XChaCha20Poly1305>,
     for_nonces: Zeroizing<[u8; 32]>,
 }
@@ -103,7 +103,8 @@ impl Cipher {
         }
     }
 
-    /// Seals with the given key, or else with the primary key. An update is signed first.
+    /// Encrypts a message with `key`, which defaults to the primary key. A `Kind::Update` is signed
+    /// first.
     ///
     /// # Errors
     /// The datagram would be too long, or the keyring lacks the key for it.
@@ -169,7 +170,8 @@ impl Cipher {
         let key = KeyId(key);
         let known = self.find(Some(key));
         let known = known.map_err(|reason| error(reason, Some(key)))?;
-        // Workers lack chitchat's key, but a former control-plane node still gets such messages.
+        // A worker that used to be a control-plane node may still get messages that it cannot
+        // decrypt. Omit the key ID from the error, so that no key mismatch is logged.
         let cipher = (known.cipher(kind)).ok_or(error(DropReason::UnknownKey, None))?;
         let payload = Payload {
             msg: encrypted,

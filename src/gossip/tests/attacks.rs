@@ -36,7 +36,7 @@ async fn a_recording_neither_replaces_news_nor_keeps_a_node_alive() {
     }
     assert_eq!(worker.apiservers(), [1, 2]);
 
-    // A node that has just started knows nothing newer than the recording.
+    // A restarted node has no state to compare with, and must still reject the replayed packets.
     worker = lan.worker(9, &[1, 3]);
     replay(&lan, &recording).await;
     assert_eq!(worker.apiservers(), [1, 2]);
@@ -126,7 +126,7 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
     let answer = recording.iter().find(|one| one.to == at(9)).unwrap();
     let genuine = thief.open(&answer.bytes).unwrap();
 
-    // The thief reads an open report, and answers it with the signature of another update.
+    // The attacker intercepts an unanswered report, and forges a reply with a copied signature.
     lan.cut_off(&[9]);
     let reports = lan.record(sleep(secs(6))).await;
     let report = reports.iter().rfind(|one| one.from == at(9)).unwrap();
@@ -143,7 +143,7 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
             ..answer.clone()
         });
     }
-    // It also claims to be a control-plane node in its reports.
+    // The attacker also claims to be a control-plane node in its own reports.
     let impostor = lan.worker(66, &[1, 9]);
     (impostor.gossip).change(|protocol, now| protocol.change_record(now, forge));
     sleep(secs(30)).await;

@@ -42,7 +42,8 @@ async fn a_seed_may_be_a_vip_that_moves() {
     let worker = lan.worker(10, &[50]);
     sleep(secs(6)).await;
 
-    // A stateful firewall admits a push only from the address that the worker reports to.
+    // Updates must come from the VIP that the worker sends to, or a stateful firewall would drop
+    // them.
     let pushes = lan.record(async {
         control_plane[0].set_status(NotReady);
         sleep(MOMENT).await;
@@ -291,8 +292,8 @@ async fn an_isolated_node_says_what_it_has_observed() {
     within(secs(15), || cases[1].0.gossip.isolation().is_none()).await;
 }
 
-/// No node finds a listed address among its own, so all are workers. Host 3 is a public address that
-/// the NAT does not loop back.
+/// Behind one-to-one NAT, no node has an apiserver's public address on an interface, so all run as
+/// workers. Host 3 stands for node 1's own public address, which it cannot reach.
 #[tokio::test(crate = "lab::virtual_time")]
 async fn behind_one_to_one_nat_each_node_names_the_setting_apiservers() {
     let lan = Lan::new();

@@ -1,4 +1,4 @@
-//! Builds of different versions understand each other. `tests/samples` has what each release wrote.
+//! Tests wire compatibility between versions, using each release's samples in `tests/samples`.
 
 use std::fs;
 use std::path::Path;
@@ -35,8 +35,8 @@ fn datagrams(release: &Path) -> Vec<Opened> {
     all
 }
 
-/// Decodes a stored message. This build must also write the same bytes, followed at most by new
-/// fields, or the release could not read this build.
+/// Decodes a message from an earlier release, and checks that re-encoding it at most appends bytes.
+/// Otherwise that release could not read this build's messages.
 fn decode_both_ways<T: serde::Serialize + serde::de::DeserializeOwned>(stored: &[u8]) -> T {
     let message = decode(stored).unwrap();
     assert!(encode(&message).starts_with(stored));

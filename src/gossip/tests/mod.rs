@@ -91,7 +91,7 @@ impl Lan {
         self.wires.lock().island = hosts.iter().map(|host| at(*host).ip()).collect();
     }
 
-    /// All that is sent while `work` runs.
+    /// Captures all packets that are sent while `work` runs.
     async fn record(&self, work: impl Future<Output = ()>) -> Vec<Packet> {
         self.wires.lock().recording = Some(Vec::new());
         work.await;
@@ -236,7 +236,7 @@ impl Node {
         self.statuses().into_keys().collect()
     }
 
-    /// The names of the peers, with `?` after those that are away, and `!` after duplicates.
+    /// The peers' names, with `?` appended for a silent peer and `!` for a duplicate name.
     fn peers(&self) -> Vec<String> {
         self.gossip.survey(|survey| {
             let mut names = Vec::new();

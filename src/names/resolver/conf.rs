@@ -9,7 +9,7 @@ use nix::net::if_::if_nametoindex;
 const DNS_PORT: u16 = 53;
 const MAX_FILE_BYTES: u64 = 64 << 10;
 const MAX_SEARCH_DOMAINS: usize = 32;
-// The limits of Go and glibc.
+// The same limits on `nameserver` lines and `ndots` as in Go's and glibc's resolvers.
 const MAX_SERVERS: usize = 3;
 const MAX_NDOTS: usize = 15;
 
@@ -54,7 +54,7 @@ impl Conf {
         conf.servers.truncate(MAX_SERVERS);
         let domains =
             domains.unwrap_or_else(|| own_domain.map(str::to_owned).into_iter().collect());
-        // Network managers write `--` for "none".
+        // Skip `--`, which some network managers write when there is no search domain.
         let domains = domains.iter().filter(|domain| *domain != "--");
         conf.domains = domains
             .filter_map(|domain| absolute(domain).ok())
@@ -77,7 +77,7 @@ impl Conf {
         }
     }
 
-    /// The names to ask for, in the order of preference.
+    /// Expands `name` with the search domains into the fully qualified names to query, in order.
     pub(super) fn candidates(&self, name: &str) -> io::Result<Vec<Name>> {
         let as_it_is = absolute(name)?;
         if name.ends_with('.') {
@@ -108,7 +108,7 @@ pub(super) fn read(file: impl Read) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// The domain in this machine's name.
+/// The part of this machine's hostname after the first dot.
 pub(super) fn own_domain() -> Option<String> {
     let name = hostname::get().ok()?.into_string().ok()?;
     name.split_once('.').map(|(_, domain)| domain.to_owned())

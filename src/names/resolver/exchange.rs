@@ -1,4 +1,5 @@
-//! One question to the name servers. hickory encodes and decodes the messages, and speaks TCP.
+//! Sends one DNS query to the name servers. The hickory crate provides the message encoding and the
+//! TCP transport.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,8 +18,8 @@ use tokio::time::timeout;
 use super::conf::Conf;
 use crate::world::address::wildcard_for;
 
-/// The records of the first server that answers within `limit`; none if that server denies the name.
-/// The order matters with split-horizon DNS, where only the first server may know the name.
+/// Queries the name servers in order, each with the timeout `limit`, and returns the first answer
+/// (empty for NXDOMAIN). With split-horizon DNS, only the first server may know the name.
 pub(super) async fn ask(conf: &Conf, query: Query, limit: Duration) -> io::Result<Vec<Record>> {
     let mut request = Message::query();
     request.metadata.recursion_desired = true;
@@ -58,7 +59,7 @@ async fn over_udp(
     request: &Message,
     limit: Duration,
 ) -> Result<Message, NetError> {
-    // A connected socket receives only from this server, and fails if the port is closed.
+    // Connect the socket, so that it ignores other senders and fails at once if the port is closed.
     let socket = UdpSocket::bind(wildcard_for(server)).await?;
     socket.connect(server).await?;
     socket.send(&request.to_vec()?).await?;
@@ -102,8 +103,8 @@ async fn over_tcp(
         .map_err(|_| NetError::Timeout)?
 }
 
-/// Like Go, tolerates damage after the answer section. [`None`] if the datagram does not belong to
-/// the request.
+/// Parses a DNS response; [`None`] if it does not match the request. Like Go's resolver, ignores
+/// malformed data after the answer section.
 fn parse_answer(request: &Message, datagram: &[u8]) -> Option<Message> {
     let mut decoder = BinDecoder::new(datagram);
     let Header { metadata, counts } = Header::read(&mut decoder).ok()?;

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead as _, Read as _};
 use std::net::IpAddr;
 
-/// The file may be a block list of many megabytes, so it is read line by line.
+/// The size limit is high because some hosts files hold blocklists of many megabytes.
 const MAX_HOSTS_BYTES: u64 = 256 << 20;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 

@@ -1,8 +1,9 @@
 //! Resolves a name as Go's resolver does, because kubelet and most other clients use that.
 //!
-//! `/etc/hosts` comes first. Then each candidate of the search list goes to one name server after
-//! another, in both families at once. Both files are read for each look-up, and `nsswitch.conf` is
-//! ignored. `docs/design/decisions/0007-dns-resolver.md` has the alternatives.
+//! `/etc/hosts` is checked first. Then the name is expanded with the search domains, and the name
+//! servers are queried in order, for A and AAAA records in parallel. Each look-up rereads
+//! `/etc/hosts` and `resolv.conf`; `nsswitch.conf` is ignored. See
+//! `docs/design/decisions/0007-dns-resolver.md` for the alternatives.
 
 use std::fs::File;
 use std::io::{self, BufReader};
@@ -24,15 +25,16 @@ use conf::Conf;
 pub(crate) use hosts::address_for;
 
 pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// Some load balancers answer with a TTL of 0. This limits the number of look-ups.
+/// Lower bound for TTLs. Some load balancers' records have a TTL of 0, which would cause constant
+/// look-ups.
 const MIN_TTL: Duration = Duration::from_secs(5);
-/// Limits how long a changed address can go unnoticed.
+/// Upper bound for TTLs, which limits how long a changed address can go unnoticed.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(300);
-/// The time for one server's answer in the first attempt.
+/// The timeout per name server when a query is first sent.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for one server's answer in the second attempt. This is Go's default for both.
+/// The timeout per name server when a query is retried. This is Go's default DNS timeout.
 const SECOND_TIMEOUT: Duration = Duration::from_secs(5);
-/// client-go gives up a dial, including its look-up, after this time.
+/// The timeout for a whole look-up. It matches client-go's dial timeout, which includes DNS.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits how many addresses a DNS answer can make the agent ping and the root service redirect.
 const MAX_ADDRESSES_PER_FAMILY: usize = 16;
@@ -44,7 +46,7 @@ impl Resolver for SystemResolver {
     fn lookup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Lookup>> {
         Box::pin(async move {
             let key = name.trim_end_matches('.').to_ascii_lowercase();
-            // These names always mean this machine (RFC 6761).
+            // `localhost` and `*.localhost` mean loopback, and are never sent to DNS (RFC 6761).
             let is_localhost = key.rsplit('.').next() == Some("localhost");
             let find = move |file| hosts::find_addresses(key.as_bytes(), BufReader::new(file));
             let mut addrs = read("/etc/hosts", find).await?;
@@ -94,8 +96,8 @@ async fn ask_both_families(conf: &Conf, name: &Name) -> io::Result<Vec<Record>> 
         ask_twice(RecordType::A),
         ask(RecordType::AAAA, FIRST_TIMEOUT)
     );
-    // Some firewalls drop all questions for IPv6, so that family gets a second attempt only if the
-    // name has no IPv4 address.
+    // Retry the AAAA query only if the name has no IPv4 address. Some firewalls drop all AAAA
+    // queries, and a retry would then slow down every look-up.
     if v6.is_err() && v4.as_ref().is_ok_and(|records| lookup(records).is_none()) {
         v6 = ask(RecordType::AAAA, SECOND_TIMEOUT).await;
     }
@@ -110,7 +112,8 @@ async fn ask_both_families(conf: &Conf, name: &Name) -> io::Result<Vec<Record>> 
 /// CNAMEs.
 fn lookup(records: &[Record]) -> Option<Lookup> {
     let mut addrs = Vec::from_iter(records.iter().filter_map(|record| record.data.ip_addr()));
-    // Some name servers block a name by returning an address that cannot be dialled.
+    // Drop unusable addresses such as 0.0.0.0, which filtering name servers return for blocked
+    // names.
     addrs.retain(|ip| !ip.is_unspecified() && !ip.is_multicast());
     if addrs.is_empty() {
         return None;
@@ -123,7 +126,8 @@ fn lookup(records: &[Record]) -> Option<Lookup> {
     })
 }
 
-/// Keeps the lowest addresses of each family, so that the choice is stable.
+/// Sorts and deduplicates addresses, and caps their number per IP family. Keeping the lowest ones
+/// makes the result independent of the order in the answer.
 fn normalise(addrs: Vec<IpAddr>) -> Vec<IpAddr> {
     let mut addrs = Vec::from_iter(addrs.into_iter().map(|ip| ip.to_canonical()));
     addrs.sort();
@@ -135,8 +139,8 @@ fn normalise(addrs: Vec<IpAddr>) -> Vec<IpAddr> {
         .collect()
 }
 
-/// As in Go, a file that cannot be opened counts as empty. There is no timeout, so that a
-/// file system that hangs blocks only one thread for each name.
+/// Reads and parses a file on a blocking thread. As in Go, a file that cannot be opened counts as
+/// empty. There is no timeout, because each retry on a hung file system would block another thread.
 #[expect(
     clippy::disallowed_methods,
     reason = "the real seam: blocking work belongs on a thread of its own"

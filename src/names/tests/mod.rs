@@ -14,9 +14,9 @@ struct Script {
 }
 
 enum Answer {
-    /// These addresses with this TTL in seconds.
+    /// A DNS answer: addresses, and their TTL in seconds.
     Addresses(&'static [&'static str], u64),
-    /// These addresses as a complete answer.
+    /// An answer from `/etc/hosts`, which replaces all previously known addresses.
     File(&'static [&'static str]),
     Fails,
     Hangs,

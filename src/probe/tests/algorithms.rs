@@ -94,7 +94,7 @@ async fn an_unsupported_algorithm_is_rejected_with_the_librarys_error() {
     );
 }
 
-/// Sends arbitrary bytes as a signature of this scheme.
+/// A fake signing key that produces invalid signatures for the given scheme.
 #[derive(Debug)]
 struct Keyless(SignatureScheme);
 
@@ -120,7 +120,8 @@ impl Signer for Keyless {
     }
 }
 
-/// The certificate is genuine, and anyone can copy it from an apiserver.
+/// Anyone can copy an apiserver's genuine certificate, so `inspect` must also verify that the
+/// server holds the private key.
 #[tokio::test]
 async fn a_server_without_the_certificates_key_does_not_pass_roots_check() {
     for (name, scheme) in [

@@ -1,4 +1,4 @@
-//! The credentials of a probe.
+//! Tests of when a probe sends its bearer token, and which CAs it trusts.
 
 use super::fixture::*;
 use crate::engine::event::ProbeOutcome;

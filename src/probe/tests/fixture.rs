@@ -1,4 +1,4 @@
-//! A CA of the test's own, and scripted servers on loopback sockets.
+//! Test fixtures: a throwaway CA, and scripted servers on loopback sockets.
 
 use std::collections::VecDeque;
 use std::io;
@@ -54,7 +54,6 @@ fn params(names: &[&str], Years(from, to): Years) -> CertificateParams {
     params
 }
 
-/// A certificate authority.
 pub(super) struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
 impl TestCa {
@@ -65,7 +64,6 @@ impl TestCa {
         params
     }
 
-    /// An authority with this name.
     pub(super) fn named(name: &str) -> TestCa {
         TestCa::of_years(name, Years(2020, 2040))
     }
@@ -79,7 +77,7 @@ impl TestCa {
         TestCa(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    /// An authority with the name of a cluster's CA.
+    /// A CA with the common name "kubernetes", as in a kubeadm cluster.
     pub(super) fn new() -> TestCa {
         TestCa::named("kubernetes")
     }
@@ -127,7 +125,7 @@ pub(super) struct TestIdentity {
 }
 
 impl TestIdentity {
-    /// A self-signed certificate that may sign others.
+    /// A self-signed server certificate with `CA:TRUE`.
     pub(super) fn self_signed(names: &[&str], years: Years) -> TestIdentity {
         let mut params = params(names, years);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -195,7 +193,6 @@ pub(super) fn status(code: u16) -> String {
 }
 
 impl Server {
-    /// A server that speaks TLS.
     pub(super) async fn tls(config: ServerConfig, behaviour: Behaviour) -> Server {
         Server::start(Some(TlsAcceptor::from(Arc::new(config))), behaviour).await
     }
@@ -320,22 +317,20 @@ async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Strin
     Ok(read)
 }
 
-/// Dials real sockets, except for the scripted dials.
+/// A network of real sockets, in which `script` can delay, hang or fail the next dials.
 #[derive(Default)]
 pub(super) struct Loopback {
     pub(super) script: Mutex<VecDeque<ScriptedDial>>,
-    /// The test has paused the clock for the script. The dial that connects resumes the clock.
+    /// Set by a test that has paused tokio's clock. The first successful dial resumes the clock.
     pub(super) is_paused: AtomicBool,
 }
 
 /// How a dial ends.
 pub(super) enum ScriptedDial {
     Connects,
-    /// It connects after a delay.
     ConnectsAfter(Duration),
-    /// It never ends.
     Hangs,
-    /// It fails after a delay.
+    /// Fails with this errno after the delay.
     Fails(Duration, rustix::io::Errno),
 }
 
@@ -361,7 +356,8 @@ impl Net for Loopback {
                     return Err(errno.into());
                 }
             }
-            // A blocking call, because a paused clock advances while a task waits.
+            // Connect synchronously: during an `await`, tokio's paused clock would jump ahead and
+            // fire timeouts.
             let stream = std::net::TcpStream::connect(to)?;
             stream.set_nonblocking(true)?;
             let stream = TcpStream::from_std(stream)?;
@@ -374,7 +370,7 @@ impl Net for Loopback {
     }
 }
 
-/// A prober, and the directory its files are in.
+/// The configuration and network from which a test builds its probers.
 pub(super) struct Fixture {
     pub(super) config: Config,
     pub(super) net: Arc<Loopback>,
@@ -420,7 +416,7 @@ impl Fixture {
     }
 }
 
-/// The limit of the phase that a test lets time out.
+/// Timeout for a probe phase that the test expects to time out.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub(super) fn request(endpoint: Endpoint) -> ProbeRequest {
@@ -431,14 +427,14 @@ pub(super) fn request(endpoint: Endpoint) -> ProbeRequest {
     }
 }
 
-/// A request whose answer times out. The dial and the handshake may be slow.
+/// A probe request with a short response timeout. The dial and handshake timeouts stay generous.
 pub(super) fn short_request(endpoint: Endpoint) -> ProbeRequest {
     let mut request = request(endpoint);
     request.limits.answer = SHORT_TIMEOUT;
     request
 }
 
-/// A request whose handshake times out too.
+/// A probe request with short timeouts for both the TLS handshake and the response.
 pub(super) fn short_handshake_request(endpoint: Endpoint) -> ProbeRequest {
     let mut request = short_request(endpoint);
     request.limits.handshake = SHORT_TIMEOUT;

@@ -1,4 +1,4 @@
-//! Connections for pings, and what the prober remembers of certificates.
+//! Tests of HTTP/2 ping connections, and of detecting a changed CA or token.
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -182,7 +182,7 @@ async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_ca_file() {
     ));
 }
 
-/// The TLS library does not check the validity of the CA's certificates. Other clients do.
+/// rustls ignores a CA certificate's expiry, but other clients do not, so the prober must check it.
 #[tokio::test]
 async fn a_certificate_of_an_expired_ca_counts_as_expired() {
     let (old, new) = (
@@ -454,8 +454,8 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
         let mut bytes: Vec<u8> = (0..random.random_range(1..400))
             .map(|_| random.random())
             .collect();
-        // Most inputs start with a TLS record header, to pass the first check. Half are sent inside
-        // a TLS session.
+        // Start most inputs with a TLS record header, so that the parser does not reject them at
+        // once. Half of all inputs are sent inside a TLS session.
         if seed % 4 != 0 {
             let length = u8::try_from(bytes.len() % 200).unwrap();
             bytes.splice(
@@ -505,7 +505,8 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
 /// The delay after which a second dial starts in parallel with a pending one.
 const REDIAL_DELAY: Duration = Duration::from_millis(250);
 
-/// The round trip of the dial that has connected, and the time for all dials.
+/// Runs `dial` against the script. Returns the successful dial's round-trip time or the failure,
+/// and the total time taken.
 async fn dialled(
     script: impl IntoIterator<Item = ScriptedDial>,
 ) -> (Result<Duration, ProbeOutcome>, Duration) {

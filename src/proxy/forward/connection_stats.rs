@@ -1,5 +1,4 @@
-//! The statistics of one established connection, and the proxy's requests to the task that forwards
-//! the connection.
+//! The traffic statistics of one established connection, and the signal to reset it.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,13 +9,13 @@ use crate::engine::Moment;
 use crate::engine::event::ResetReason;
 use crate::world::Clock;
 
-/// Shared between [`forward`](super::forward), which updates the counts and handles the requests,
-/// and the proxy, which reads the counts and makes the requests.
+/// Shared between a connection's [`forward`](super::forward) task, which updates the statistics,
+/// and the rest of the proxy, which reads them and can request a reset.
 #[derive(Debug)]
 pub struct ConnectionStats {
     clock: Clock,
-    /// The client's ClientHello offered `h2`, which every kube-apiserver accepts. `kubectl exec`
-    /// and `port-forward` do not offer it.
+    /// The client offered `h2` by ALPN. That implies HTTP/2, because every kube-apiserver accepts
+    /// it. False for `kubectl exec` and `port-forward`.
     pub is_http2: bool,
     to_upstream: AtomicU64,
     to_client: AtomicU64,
@@ -86,8 +85,8 @@ impl ConnectionStats {
         Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed))
     }
 
-    /// Whether the upstream has closed or reset the connection, detected up to a second late. Such
-    /// a connection stays open only for the client to read the remaining bytes, and is not evicted.
+    /// Whether the upstream has closed or reset the connection, detected up to a second late.
+    /// Failover skips such a connection, so that the client can read the remaining bytes.
     pub(crate) fn has_upstream_closed(&self) -> bool {
         self.has_upstream_closed.load(Ordering::Relaxed)
     }
@@ -96,8 +95,8 @@ impl ConnectionStats {
         self.has_upstream_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Requests a reset of both ends. [`None`] means that the upstream is not the reason. Only the
-    /// first request counts.
+    /// Asks the forwarding task to reset both sockets. `reason` is [`None`] if the cause is local,
+    /// such as the agent's shutdown. Only the first call has an effect.
     pub fn request_reset(&self, reason: Option<ResetReason>) {
         let _ = self.reset.set(reason);
         self.requests.notify_one();
@@ -109,7 +108,7 @@ impl ConnectionStats {
         self.reset.get().copied()
     }
 
-    /// For [`forward`](super::forward): completes when a reset was requested.
+    /// Completes once `request_reset` has been called.
     pub(crate) async fn reset_requested(&self) {
         if self.reset.get().is_none() {
             self.requests.notified().await;

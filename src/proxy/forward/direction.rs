@@ -13,11 +13,11 @@ use crate::proxy::handover::DirectionEnd;
 use crate::world::Stream;
 use crate::world::real::socket_of;
 
-/// Maximum number of bytes that one copy reads, and so the most that it has to buffer.
+/// Read size when copying without `splice`. It also bounds the data buffered for a slow receiver.
 pub(super) const CHUNK: usize = 16 * 1024;
-/// A direction uses `splice` while its [`Direction::bulk_bytes`] reach this value.
+/// Forwarding uses `splice` instead of copying while [`Direction::bulk_bytes`] is at least this.
 const SPLICE_THRESHOLD: usize = 256 * 1024;
-/// A read of fewer bytes is cheaper to copy than to splice.
+/// Reads below this size count against using `splice`, because copying them is cheaper.
 const SMALL_READ: usize = 4 * 1024;
 
 /// The two streams of a direction, and the callbacks that count its bytes.
@@ -34,9 +34,9 @@ pub(super) struct Ends<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Direction {
     pub(super) state: State,
-    /// A score that detects bulk transfers. A large read raises it, up to twice `SPLICE_THRESHOLD`,
-    /// and a small read lowers it by a [`CHUNK`]. A watch that follows a large list therefore
-    /// returns from `splice` to copying after at most 17 events.
+    /// A score that detects bulk transfers, for which `splice` is used. A large read adds its size,
+    /// and a small read subtracts [`CHUNK`]. The score is capped, so that a connection soon returns
+    /// to copying when small watch events follow a large list response.
     bulk_bytes: usize,
 }
 
@@ -54,7 +54,8 @@ pub(super) enum State {
 }
 
 impl Direction {
-    /// A direction that first writes `unsent`, unless it has ended.
+    /// Starts or resumes forwarding by writing `unsent`. If `end` is set, nothing more is
+    /// forwarded.
     pub(super) fn new(unsent: Vec<u8>, end: Option<DirectionEnd>) -> Direction {
         Direction {
             state: end.map_or(State::Writing(unsent), State::Ended),
@@ -65,7 +66,7 @@ impl Direction {
     /// Stops forwarding, and returns the state from which [`Direction::new`] can resume.
     pub(super) fn pause(self) -> (Vec<u8>, Option<DirectionEnd>) {
         match self.state {
-            // The next read finds the end of stream again.
+            // `Closing` need not be saved: after resuming, the next read returns EOF again.
             State::Reading | State::Closing => (Vec::new(), None),
             State::Writing(bytes) => (bytes, None),
             State::Splicing(pipe) => match pipe.into_bytes() {
@@ -97,12 +98,12 @@ impl Direction {
         }
     }
 
-    /// Whether the direction waits for its source.
+    /// Whether everything read so far has been written, and forwarding is waiting for more input.
     pub(super) fn is_reading(&self) -> bool {
         matches!(self.state, State::Reading)
     }
 
-    /// Whether the direction waits for its sink.
+    /// Whether bytes are waiting for the destination socket to become writable.
     pub(super) fn is_blocked(&self) -> bool {
         matches!(self.state, State::Writing(_) | State::Splicing(_))
     }
@@ -141,8 +142,8 @@ impl Direction {
             State::Splicing(pipe) => {
                 while let Some(sink) = socket_of(ends.sink).filter(|_| !pipe.is_empty()) {
                     let count = ends.count_written(ready!(pipe.poll_drain(cx, sink)))?;
-                    // tokio's budget counts calls. Charging the budget for bytes lets other
-                    // connections run after about 2 MiB.
+                    // Charge tokio's cooperative scheduling budget per chunk instead of per call,
+                    // so that a bulk transfer yields to other connections after about 2 MiB.
                     for _ in 0..count / CHUNK {
                         ready!(poll_proceed(cx)).made_progress();
                     }
@@ -150,15 +151,14 @@ impl Direction {
                 State::Reading
             }
             State::Closing => State::Ended(match reverse {
-                // The kernel reports an error only once. If a write received the error, reads see
-                // an end of stream that was never sent. After a real end of stream, the error is a
-                // broken pipe.
+                // Treat this EOF as a reset if a write to the same socket has failed: the kernel
+                // reports a reset only once, and later reads return EOF. `EPIPE` is the exception,
+                // because it follows a real FIN.
                 Some(DirectionEnd::WriteFailed {
                     is_broken_pipe: false,
                 }) => DirectionEnd::ReadFailed,
                 _ => {
-                    // An error means that the sink is gone. For this direction that is as good as
-                    // closed.
+                    // Ignore a shutdown error: the receiver is gone, and needs no FIN.
                     let _ = ready!(Pin::new(&mut *ends.sink).poll_shutdown(cx));
                     DirectionEnd::Complete
                 }
@@ -196,8 +196,8 @@ impl Direction {
             .map_err(|_| DirectionEnd::ReadFailed)?;
         let bytes = chunk.filled();
         if bytes.is_empty() {
-            // Counts the FIN as a write: after a half-close, the client waits for the upstream as
-            // it does after a request.
+            // Record the FIN as a zero-byte write, so that a half-closed client counts as waiting
+            // for a response instead of idle.
             (ends.written)(0);
             return Poll::Ready(Ok(State::Closing));
         }

@@ -1,17 +1,17 @@
 //! Decides when a forwarded connection can be closed: when all bytes that can still be delivered
 //! have been delivered.
 //!
-//! A byte that a socket has accepted is not delivered yet. A reset discards the socket's send
-//! queue. So does a close, if the remote end sends another byte or pauses for some minutes. Both
-//! sockets therefore stay open until the remote ends have acknowledged everything.
+//! A successful write only queues bytes in the kernel. A reset discards that queue. So does a
+//! close, if the peer then sends more data or stops reading for some minutes. Both sockets
+//! therefore stay open until the peers have acknowledged everything.
 //!
-//! The kernel wakes no task for an acknowledgement, and a socket that is not read does not report
-//! its end. This module asks the kernel for both (`TCP_INFO`), but only while a direction is blocked
-//! or has ended. An idle connection has no timer.
+//! No task is woken by an ACK, or by a peer's close on a socket that is not being read. This module
+//! therefore polls `TCP_INFO` for both, but only while a direction is blocked or has ended. An idle
+//! connection has no timer.
 //!
-//! A client may pause without a time limit, also after the upstream has closed: `kubectl logs |
-//! less` is a correct client. A reset that the engine orders waits for no bytes, because the client
-//! has to move to another apiserver.
+//! A client may stop reading indefinitely, even after the upstream has closed, as
+//! `kubectl logs | less` does. A reset for failover does not wait for delivery, because the client
+//! must reconnect to another apiserver quickly.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -24,14 +24,14 @@ use super::direction::Direction;
 use crate::proxy::handover::DirectionEnd::{self, Complete, ReadFailed, WriteFailed};
 use crate::world::{AckState, RemoteEnd, Stream};
 
-/// A connection whose client has gone is reset if the upstream has accepted none of the client's
-/// last bytes for this long. No client is left that could give up on a stuck upstream.
+/// After the client disconnects, the proxy resets the connection if the upstream acknowledges no
+/// more bytes for this long. Otherwise a stuck upstream would keep it open forever.
 pub(super) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until the proxy checks again whether the last bytes of a connection are acknowledged. The
 /// time doubles with each check.
 pub(super) const MIN_END_CHECK_INTERVAL: Duration = Duration::from_millis(4);
-/// Maximum interval between checks of a closing or blocked connection. It is well below the time to
-/// declare an endpoint dead, so that the proxy notices an upstream's close before an eviction.
+/// Maximum interval between checks of a closing or blocked connection. Well below the failover
+/// time, so that the proxy sees an upstream's close first, and lets the client finish reading.
 pub(super) const MAX_END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How [`forward`](super::forward) ended.
@@ -43,14 +43,14 @@ pub enum ForwardResult {
     ClientFailed,
     /// The upstream reset its connection or vanished.
     UpstreamFailed,
-    /// The client had gone, and the upstream did not accept the client's last bytes for
+    /// The client disconnected, and the upstream accepted none of the remaining bytes for
     /// [`GONE_CLIENT_TIMEOUT`].
     Abandoned,
     /// [`ConnectionStats::request_reset`] was called. Both ends were reset.
     Reset,
 }
 
-/// How the directions to the upstream and to the client have ended, if they have.
+/// How each direction has ended, as (to upstream, to client); [`None`] while it is still open.
 type DirectionEnds = (Option<DirectionEnd>, Option<DirectionEnd>);
 
 #[derive(Default)]
@@ -60,8 +60,8 @@ struct Checks {
     timer: Pin<Box<Sleep>>,
     interval: Duration,
     ends: DirectionEnds,
-    /// Once the client has ended: the bytes that the upstream has acknowledged, and when that number
-    /// was first seen.
+    /// The upstream's acknowledged byte count, and when it last changed. Tracked after the client
+    /// closes, to detect a stuck upstream.
     progress: Option<(Option<u64>, Instant)>,
 }
 
@@ -145,8 +145,8 @@ impl Checks {
         let has_upstream_failed = has_failed(to_client, to_upstream);
         let is_client_gone = has_failed(to_upstream, to_client)
             || client.is_some_and(|acks| acks.remote_end == RemoteEnd::Gone);
-        // Start the timeout at the client's FIN, because a full close looks like a half-close until
-        // the next keepalive.
+        // Start `GONE_CLIENT_TIMEOUT` as early as the client's FIN. The client may already be gone
+        // then, but that looks like a half-close until the next TCP keepalive.
         let has_client_ended =
             is_client_gone || client.is_some_and(|acks| acks.remote_end != RemoteEnd::Open);
         let acknowledged = upstream.map(|acks| acks.acknowledged_bytes);

@@ -1,8 +1,8 @@
 //! Forwards bytes between two streams.
 //!
-//! Each direction chooses between two paths, and can switch between the paths at any time:
+//! Each direction can switch between two methods at any time:
 //!
-//! | path | used for | while the receiver does not read, it keeps |
+//! | method | used for | held while the receiver is not reading |
 //! |---|---|---|
 //! | copy: reads to the stack and writes from there | small messages, and whenever no pipe is free | at most 16 KiB |
 //! | `splice`: moves pages through a pipe in the kernel | large transfers between sockets | a pipe of the [`PipePool`] |
@@ -40,8 +40,7 @@ mod pipes;
 mod tests;
 
 /// Copies bytes in both directions until both ends have closed, one has failed, or
-/// [`ConnectionStats::request_reset`] was called. Counts the bytes in `stats`, and carries out the
-/// requests that arrive there.
+/// [`ConnectionStats::request_reset`] was called. Counts the bytes in `stats`.
 pub fn forward(
     client: Box<dyn Stream>,
     upstream: Box<dyn Stream>,
@@ -94,7 +93,8 @@ impl Pair {
         })
     }
 
-    /// As [`forward`]. Cancel-safe. The connection ends when the pair is dropped.
+    /// Copies bytes in both directions, like [`forward`], but keeps the sockets open until the
+    /// `Pair` is dropped. Cancel-safe.
     pub(super) async fn forward(
         &mut self,
         pipes: &'static PipePool,
@@ -110,7 +110,8 @@ impl Pair {
         let mut request = pin!(stats.reset_requested());
         let forwarding = std::future::poll_fn(|cx| {
             if request.as_mut().poll(cx).is_ready() {
-                // If both ends have closed, the kernel can deliver the rest without this task.
+                // Skip the requested reset if both peers have already closed: the kernel can
+                // deliver the remaining bytes without this task.
                 let ends = [to_upstream.end(), to_client.end()];
                 return Poll::Ready(if ends == [Some(DirectionEnd::Complete); 2] {
                     ForwardResult::Closed

@@ -14,13 +14,13 @@ use tokio::net::TcpStream;
 
 use crate::support::mutex::Mutex;
 
-/// The capacity that is requested for each pipe. The kernel grants 64 MiB to each user by default
-/// (`fs.pipe-user-pages-soft`).
+/// The capacity requested for each pipe. It counts against the kernel's per-user limit
+/// (`fs.pipe-user-pages-soft`, 64 MiB by default).
 const PIPE_SIZE: usize = 256 * 1024;
 /// Maximum number of bytes for one `splice` into a pipe. A pipe can hold more than [`PIPE_SIZE`],
 /// because the kernel counts each buffer as one page, whatever its length.
 const MAX_PIPE_BYTES: usize = 1024 * 1024;
-/// Empty pipes that stay open for the next transfer.
+/// Maximum number of empty pipes kept open for reuse.
 const MAX_IDLE: usize = 4;
 
 /// The pool is global, because the file descriptor limit applies to the whole process. It provides
@@ -37,14 +37,13 @@ struct Pool {
     stats: PipeStats,
 }
 
-/// The counts of a [`PipePool`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PipeStats {
     /// Maximum number of pipes. The limit drops to 0 if the kernel refuses `splice`.
     pub limit: u64,
     /// Pipes that connections hold now.
     pub in_use: u64,
-    /// Bytes that have entered a pipe.
+    /// Total bytes forwarded with `splice`.
     pub spliced_bytes: u64,
 }
 
@@ -58,7 +57,7 @@ struct Descriptors {
 #[derive(Debug)]
 pub(super) struct Pipe {
     pool: &'static PipePool,
-    /// [`None`] only during the drop.
+    /// An `Option` so that `drop` and `into_bytes` can move the descriptors out.
     descriptors: Option<Descriptors>,
     len: usize,
 }
@@ -86,8 +85,9 @@ impl PipePool {
         self.0.lock().stats
     }
 
-    /// Waits for bytes from `source`, and returns them in a pipe. [`None`] if there is no pipe, or
-    /// `splice` moved nothing: a read then finds out whether the stream has ended.
+    /// Waits for bytes from `source`, and returns them in a pipe. Returns [`None`] if no pipe is
+    /// free or `splice` moved nothing. The caller then falls back to a normal read, which detects
+    /// EOF.
     pub(super) fn poll_fill(
         &'static self,
         cx: &mut Context<'_>,
@@ -127,7 +127,7 @@ impl PipePool {
         }
         let descriptors = pool.idle.pop().or_else(|| {
             let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
-            // A smaller pipe works too.
+            // Ignore a failure to resize: a smaller pipe works too.
             let _ = fcntl_setpipe_size(&writer, PIPE_SIZE);
             Some(Descriptors { reader, writer })
         })?;

@@ -1,4 +1,4 @@
-//! What the engine learns from the proxy, and how often.
+//! Tests of when the proxy reports its connection counts.
 
 use tokio::time::sleep;
 
@@ -14,7 +14,7 @@ fn connections(all: &[(u16, u32)]) -> Event {
     )
 }
 
-/// The connection counts that the engine has received since the last call.
+/// The connection counts that the proxy has reported since the last call.
 fn numbers(fixture: &mut Fixture) -> Vec<Event> {
     fixture
         .all_events()

@@ -1,4 +1,4 @@
-//! One proxy pauses its connections, and another proxy continues them.
+//! Tests of an agent restart: the old proxy pauses its connections, and the new proxy resumes them.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};

@@ -1,4 +1,4 @@
-//! Limits and failures: too many clients, failed accepts, a busy engine.
+//! Tests of the connection limit, accept errors and a full event channel.
 
 use std::io;
 
@@ -126,7 +126,7 @@ async fn accept_errors_are_counted_and_the_loop_continues() {
     assert_eq!(fixture.served_client().await.1, 1);
     assert!(fixture.proxy.is_responsive().await);
     assert_eq!(fixture.proxy.stats().accept_errors, 3);
-    // The watchdog must not end an agent that only lacks descriptors.
+    // The proxy must stay responsive while out of file descriptors, or the watchdog would kill it.
     for _ in 0..10_000 {
         let error = rustix::io::Errno::MFILE.into();
         fixture

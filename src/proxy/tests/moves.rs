@@ -1,4 +1,5 @@
-//! Tests of the engine's orders to reset one HTTP/2 connection, so that its client reconnects.
+//! Tests of rebalancing: the proxy resets one idle HTTP/2 connection, so that its client
+//! reconnects.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
@@ -19,8 +20,8 @@ pub(super) async fn http2_client(fixture: &Fixture) -> MemStream {
     client
 }
 
-/// Sends a reset order to the proxy. Returns how many connections were reset and how many were
-/// kept.
+/// Asks the proxy to reset one HTTP/2 connection that has been idle for `pause` milliseconds.
+/// Returns how many HTTP/2 connections were reset and how many were kept.
 async fn order(fixture: &mut Fixture, pause: u64) -> (u32, u32) {
     fixture
         .proxy
@@ -78,7 +79,8 @@ async fn a_client_that_waits_for_an_answer_is_passed_over() {
 async fn a_client_that_has_not_read_its_answer_is_passed_over() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let mut slow = http2_client(&fixture).await;
-    // The upstream echoes these bytes, and the client's own buffer takes only half of them.
+    // Block forwarding to the client: the upstream echoes twice as much as the client's buffer
+    // holds.
     slow.write_all(&[7; 128 * 1024]).await.expect("written");
     sleep(ms(3_000)).await;
     assert_eq!(order(&mut fixture, 1_000).await, (0, 1));

@@ -1,4 +1,4 @@
-//! Which upstream is dialled when, which one wins, and what the engine learns.
+//! Tests of upstream selection: dial order and timing, and which failures are reported.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};

@@ -21,7 +21,7 @@ fn evict_quiet(fixture: &Fixture, port: u16) {
         .reset(endpoint(port), ResetOrder::Evict(eviction));
 }
 
-/// The results of orders that the engine has received since the last call.
+/// The (reset, kept) connection counts of each reset request completed since the last call.
 fn results(fixture: &mut Fixture) -> Vec<(u32, u32)> {
     let counts = |event| match event {
         Event::ResetFinished(ResetResult { reset, spared, .. }) => Some((reset, spared)),

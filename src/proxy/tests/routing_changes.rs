@@ -1,4 +1,4 @@
-//! What a change of the routing means for a client that still waits for its answer.
+//! Tests in which the upstream list or an upstream's health changes while a client is connecting.
 
 use tokio::time::{Instant, sleep};
 

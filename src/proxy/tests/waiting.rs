@@ -1,4 +1,4 @@
-//! Which clients wait, for how long, and how they are released.
+//! Tests of the queue in which clients wait while no upstream answers.
 
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
@@ -103,7 +103,7 @@ async fn a_client_does_not_miss_a_release_during_its_race() {
     let fixture = Fixture::new(&[(1, Refuses), (2, ConnectsAfter(ms(10_000)))]);
     let mut client = fixture.client_with_hello().await;
     sleep(ms(1_000)).await;
-    // The client has tried the first upstream already, and dials the second.
+    // Upstream 1 recovers after it has refused the client, while the dial to upstream 2 is pending.
     fixture.net.set_behaviour(1, Answers);
     fixture.proxy.release_clients();
     let begun = Instant::now();

@@ -13,7 +13,7 @@ use crate::root::resolve::resolve;
 use crate::support::text::list;
 use crate::world::real::{RealNet, SystemClock};
 
-/// A reason, and what the operator can do.
+/// Why an endpoint must not be redirected, and the remedy to show to the operator.
 pub(super) type Refusal = (String, &'static str);
 
 /// The remedy if the Service `kubernetes` does not list the apiservers.
@@ -70,7 +70,7 @@ pub(super) async fn setting_covers_kubelet(
     setting: &str,
     kubelet: &HostPort,
 ) -> Result<(), Refusal> {
-    // The validation of the settings reports an invalid value.
+    // Skip an invalid value here, because config validation reports it.
     let Ok(setting) = setting.parse::<HostPort>() else {
         return Ok(());
     };
@@ -117,7 +117,7 @@ pub(super) async fn apiservers(
         ));
     }
     for (address, has_answered) in addresses.iter().zip(answers) {
-        // A server that is down, or belongs to another cluster, gets no clients anyway.
+        // Skip servers that are down or belong to another cluster: the agent sends them no clients.
         if has_answered
             && let Some(as_client) = inspect(ca, *address, name).await
             && let Some(problem) = as_client.rejection

@@ -11,11 +11,13 @@ pub(crate) enum ClusterEndpoint {
     #[default]
     Unknown,
     Redirected(String),
-    /// Redirected, but the Service lists no other apiserver.
+    /// Redirected, but the Service `kubernetes` lists only this endpoint, so failover is
+    /// impossible.
     OnlyApiserver(String),
     /// The clients are pointed at the agent's listener.
     Listener,
-    /// The clients use this node's apiserver, whose address no other certificate covers.
+    /// The clients use this node's apiserver. That address cannot be redirected, because the other
+    /// apiservers' certificates do not cover it.
     OwnApiserver,
     LocalProxy(String),
     /// `--no-redirect` is given.
@@ -39,8 +41,9 @@ pub(super) enum Location {
 
 pub(super) type LocatedServer = (HostPort, Location);
 
-/// The server to redirect, or why there is none. `kubelet` is unknown in a pod, and `published` is the
-/// server of kube-proxy or `cluster-info`.
+/// Chooses the server address to redirect, or returns why there is none. `kubelet` is kubelet's
+/// server, which is unknown when prismesh runs in a pod. `published` is the server in kube-proxy's
+/// ConfigMap or in `cluster-info`.
 pub(super) fn choose(
     kubelet: Option<LocatedServer>,
     published: Option<LocatedServer>,
@@ -79,7 +82,8 @@ impl ClusterEndpoint {
         self.redirect()?.parse().ok()
     }
 
-    /// What this endpoint means for the verdict of a node with or without `--pods`.
+    /// The problem to report in the node's verdict for this kind of endpoint, if any. `has_pods`
+    /// says whether `--pods` is on.
     pub(crate) fn finding(&self, has_pods: bool) -> Option<Finding> {
         use ClusterEndpoint::{
             Declined, Listener, LocalProxy, OnlyApiserver, OwnApiserver, Redirected, Refused,

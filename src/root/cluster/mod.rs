@@ -27,22 +27,25 @@ use crate::world::real::is_own_address;
 mod checks;
 mod endpoint;
 
-/// An apiserver leaves the Service's list seconds after it stops or loses etcd, and may be the first to
-/// return after an outage. So its address is kept until it has been silent for this long.
+/// How long to remember an unresponsive apiserver that the Service `kubernetes` no longer lists.
+/// The Service drops an apiserver seconds after it fails, but that apiserver may be the first to
+/// recover from an outage.
 const MAX_SILENT_MINUTES: u32 = 60;
-/// How often a node checks an apiserver that has left the Service. With 5,000 nodes, that apiserver
-/// gets about eight connections a second.
+/// How often a node checks an apiserver that the Service no longer lists. The interval is long to
+/// limit the load: even 5,000 nodes make only about eight connections a second.
 const MINUTES_BETWEEN_CHECKS: u32 = 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct Cluster {
     pub(crate) listed: BTreeSet<SocketAddr>,
-    /// What the Service really lists, if the setting `service-endpoints` has replaced that in `listed`.
+    /// The actual endpoints of the Service `kubernetes`. Set only if `listed` comes from the
+    /// setting `service-endpoints` instead.
     pub(crate) overridden_list: Option<BTreeSet<SocketAddr>>,
-    /// The addresses that have left the list, with the minutes for which they have been silent.
+    /// Apiservers that the Service no longer lists, each with the minutes since it was last listed
+    /// or answered.
     pub(crate) departed: BTreeMap<SocketAddr, u32>,
-    /// [`None`] on a worker. A node keeps its role while its apiserver is down.
+    /// This node's apiserver; [`None`] on a worker. Stays set while the apiserver is down.
     pub(crate) own_apiserver: Option<SocketAddr>,
     pub(crate) cluster_ip: Option<SocketAddr>,
     pub(crate) endpoint: ClusterEndpoint,
@@ -50,7 +53,7 @@ pub(crate) struct Cluster {
     pub(crate) tls_server_name: Option<String>,
 }
 
-/// What a [`Cluster`] is worked out from.
+/// The inputs from which a [`Cluster`] is computed.
 pub(crate) struct ClusterInputs<'a> {
     pub(crate) enrolment: &'a Enrolment,
     pub(crate) kubeconfig: &'a Kubeconfig,
@@ -59,7 +62,7 @@ pub(crate) struct ClusterInputs<'a> {
 }
 
 impl Cluster {
-    /// Empty if the file is missing or damaged.
+    /// Loads the cluster state saved on disk; empty if the file is missing or damaged.
     pub(crate) fn last_known() -> Cluster {
         File::Cluster.read_json().ok().flatten().unwrap_or_default()
     }
@@ -68,7 +71,8 @@ impl Cluster {
         Ok(serde_json::to_vec_pretty(self)?)
     }
 
-    /// Sorted, so that the agent's seeds stay the same when an apiserver leaves the list.
+    /// All apiservers that the Service lists or has recently listed. They are sorted, so that the
+    /// gossip seeds derived from them do not change when the Service drops an apiserver.
     pub(crate) fn apiservers(&self) -> Vec<SocketAddr> {
         let all = self.listed.iter().chain(self.departed.keys());
         Vec::from_iter(BTreeSet::from_iter(all.copied()))
@@ -88,8 +92,9 @@ impl Cluster {
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
     }
 
-    /// Finds this node's apiserver in the list. A new address replaces the known one only if an
-    /// apiserver answers there, so that a forged list cannot restart the agent.
+    /// Finds this node's apiserver among the Service's endpoints. A change of that address restarts
+    /// the agent, so a new address, which may be forged, replaces the old one only if an apiserver
+    /// answers there.
     async fn find_own_apiserver(&mut self, ca: &[u8]) {
         let known = self.own_apiserver.filter(|own| is_own_address(*own));
         let listed = self.listed.iter().copied().find(|one| is_own_address(*one));
@@ -141,8 +146,9 @@ impl Cluster {
         }
     }
 
-    /// To be called once a minute while the API answers. Minutes are counted, and not read from a
-    /// clock, so that neither an outage nor a wrong time of day removes an address.
+    /// Ages the apiservers that the Service no longer lists, and forgets those that stay
+    /// unresponsive. Call it once a minute while the API answers. Counting calls instead of reading
+    /// a clock keeps an outage or a clock jump from expiring an address.
     pub(crate) async fn count_minute(&mut self, ca: &[u8]) {
         self.age(async |address| checks::is_apiserver(ca, address).await)
             .await;
@@ -169,7 +175,8 @@ impl Cluster {
             operator,
             objects,
         } = inputs;
-        // Keep an existing redirect: OpenShift's API group can also be installed in other clusters.
+        // Refuse OpenShift, unless a redirect is already configured: the API group by which we
+        // detect OpenShift can also be installed in other clusters.
         if objects.is_openshift && self.endpoint.redirect().is_none() && operator.redirect.is_none()
         {
             let reason = "this is OpenShift, whose apiservers have another certificate and CA for each name, and whose \
@@ -208,7 +215,8 @@ impl Cluster {
         }
     }
 
-    /// The server that the API names for all nodes, or else the last known endpoint.
+    /// The cluster-wide API address: from kube-proxy's ConfigMap, else from `cluster-info`, else
+    /// the last known endpoint.
     async fn published(
         &self,
         inputs: &ClusterInputs<'_>,
@@ -216,8 +224,9 @@ impl Cluster {
     ) -> Option<LocatedServer> {
         if let Some(server) = inputs.objects.kube_proxy_server() {
             let kube_proxy = self.locate(server, inputs.operator).await;
-            // A kube-proxy that is pointed at the agent says nothing about the other clients. A pod does
-            // not even know kubelet's server.
+            // If kube-proxy uses the agent's listener, other clients may still need a redirect, so
+            // fall through to `cluster-info`. The exception is `--no-redirect` on a host
+            // installation; a pod cannot see which server kubelet uses.
             let points_all = inputs.enrolment.choices.no_redirect && !inputs.enrolment.is_pod();
             if kube_proxy.1 != Location::Listener || points_all {
                 return Some(kube_proxy);
@@ -227,7 +236,8 @@ impl Cluster {
             .objects
             .cluster_info_server()
             .or(self.endpoint.server())?;
-        // kubespray's `cluster-info` names the first apiserver, which no client uses.
+        // With a local proxy, ignore a server that is an apiserver's own address: kubespray writes
+        // the first apiserver into `cluster-info`, but no client uses that address.
         if has_local_proxy
             && resolve(&server)
                 .await
@@ -269,8 +279,9 @@ impl Cluster {
         let (addresses, apiservers) = (resolve(server).await, self.apiservers());
         let operator = inputs.operator;
         let relies_on_list = operator.static_endpoints.is_none();
-        // Only a control-plane node can make keys. So a cluster with keys is not hosted: it may not have
-        // its second apiserver yet, or its name may have the addresses of all apiservers.
+        // A Service that lists only the endpoint suggests a hosted control plane, so look for
+        // evidence of the opposite. Gossip keys in the Secret are such evidence, because only a
+        // control-plane node can create them.
         let is_self_managed = self.own_apiserver.is_some()
             || operator.service_endpoints.is_some()
             || matches!(
@@ -355,7 +366,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_unlisted_address_stays_until_it_has_been_silent_for_an_hour() {
-        // Only the address 2 answers.
+        // Columns: the hosts that the Service lists, the minutes that pass, and the hosts that
+        // remain known. Only host 2 answers checks.
         let table: [(&[u8], u32, &[u8]); 4] = [
             (&[1], 59, &[1, 2, 3]),
             (&[1], 60, &[1, 2]),
@@ -392,7 +404,8 @@ mod tests {
             service_endpoints: Some(vec![at(1).to_string(), at(2).to_string()]),
             ..Settings::default()
         };
-        // k0s lists the load balancer, in a slice with another name.
+        // Host 10 is the load balancer. The empty list stands for k0s, whose EndpointSlice has
+        // another name.
         let table: [(&[u8], bool); 4] = [
             (&[10], false),
             (&[], false),

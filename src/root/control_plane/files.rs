@@ -1,7 +1,8 @@
-//! Changes `server` in kubeadm's three files, and keeps the earlier servers in a journal.
+//! Changes `server` in the kubeconfigs of kubelet, the scheduler and the controller manager, and
+//! records the previous values in a journal file.
 //!
-//! The journal is no backup, because kubeadm renews the certificates in these files. It is written
-//! before the files, so a command that was interrupted can be repeated or reversed.
+//! Restoring whole files from a backup would undo kubeadm's certificate renewals. The journal is
+//! written before the kubeconfigs, so an interrupted command can be repeated or reversed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,7 +27,7 @@ pub(super) struct ControlPlaneFiles {
 #[serde(rename_all = "kebab-case")]
 struct Journal {
     pointed: BTreeMap<Program, Entry>,
-    /// The programs that may still run with an older content of their file.
+    /// The programs that still need a restart to load their changed kubeconfig.
     to_restart: BTreeSet<Program>,
 }
 
@@ -43,7 +44,7 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct EditPlan {
     changes: Vec<Change>,
-    /// The journal while the changes are made.
+    /// The journal to write before the edits, so that an interrupted run can be resumed.
     journal: Journal,
     is_restore: bool,
 }
@@ -96,7 +97,8 @@ impl ControlPlaneFiles {
         })))
     }
 
-    /// Plans to point the files at `endpoint`, or without one, to restore them.
+    /// Plans the edits that point the kubeconfigs at `endpoint`, or that restore their original
+    /// servers if `endpoint` is `None`.
     pub(super) fn plan(&self, endpoint: Option<&HostPort>) -> Result<EditPlan> {
         let mut plan = EditPlan {
             is_restore: endpoint.is_none(),
@@ -109,7 +111,8 @@ impl ControlPlaneFiles {
         }
         let mut journal = self.read_journal()?;
         for program in Program::ALL {
-            // A static pod keeps its own copy of /etc/hosts, so a name would make it depend on DNS.
+            // Give a DNS name only to kubelet. A static pod has its own copy of /etc/hosts, so it
+            // would miss the entry that prismesh adds there during a DNS outage.
             let endpoint = endpoint
                 .filter(|one| program == Program::Kubelet || matches!(one.host, Host::Ip(_)));
             let entry = journal.pointed.remove(&program);
@@ -196,7 +199,7 @@ fn choose(
     let ca = file.field("certificate-authority-data").map(str::to_owned);
     let mut entry = match entry {
         Some(entry) if entry.ca == ca && entry.endpoints.contains(file.server()) => entry,
-        // kubeadm or the operator has chosen the present server.
+        // prismesh did not write the current server, so record it as the value to restore.
         _ => Entry {
             earlier_server: file.server().to_owned(),
             endpoints: BTreeSet::new(),

@@ -5,7 +5,8 @@
 //! because the certificates of other apiservers lack it. So their `server` becomes the cluster's
 //! endpoint, which is redirected. With the agent's listener as the server, they would not fail open.
 //!
-//! Only commands change the files. The root service merely reports a change that was undone.
+//! Only CLI commands edit the kubeconfigs. If an edit is reverted, the root service only reports
+//! it.
 
 use std::path::Path;
 
@@ -23,7 +24,8 @@ use crate::support::text::list;
 mod files;
 mod program;
 
-/// The paths that [`point`] would change, or, without an endpoint, [`restore`].
+/// The kubeconfig paths that [`point`] would change. If `endpoint` is `None`, those that
+/// [`restore`] would change.
 pub(crate) fn changes(endpoint: Option<&HostPort>) -> Result<Vec<String>> {
     Ok(files().plan(endpoint)?.paths())
 }
@@ -87,8 +89,8 @@ pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
     ))
 }
 
-/// Whether all programs use one of the `covered` servers, or else what was observed. [`None`] without
-/// the files of a control-plane node.
+/// Checks that kubelet, the scheduler and the controller manager each use a server in `covered`.
+/// The error names those that do not. [`None`] if this is not a kubeadm control-plane node.
 pub(crate) fn coverage(covered: &[String]) -> Option<Result<(), String>> {
     let files = files();
     files

@@ -1,4 +1,5 @@
-//! The control plane's own clients, and how each of them is restarted.
+//! The API clients on a control-plane node (scheduler, controller manager and kubelet), and how to
+//! restart each of them.
 
 use std::path::Path;
 use std::process::Command;
@@ -60,7 +61,8 @@ impl Program {
                 self.name()
             ));
         }
-        // kubelet starts a new container, which mounts the new file.
+        // Terminating is enough: kubelet starts a new container, which mounts the edited
+        // kubeconfig.
         processes.iter().try_for_each(Process::terminate)
     }
 }

@@ -95,7 +95,8 @@ fn certificates(trust: &Trust, found: &Inspections, mut warnings: Vec<String>) -
             warnings.push(format!("{addr}: its certificate expires in {days} days"));
         }
 
-        // A name that only some certificates cover works until the agent chooses another apiserver.
+        // Warn if only some certificates cover a loopback name: a client that uses the name fails
+        // as soon as the agent chooses another apiserver.
         common_names.retain(|name| one.names.contains(*name));
         for name in LOCAL_NAMES {
             if all_names.contains(name) && !one.names.contains(name) {

@@ -52,7 +52,8 @@ async fn can_use_agent(
         return Outcome::Success(format!("{server}, which has a redirect"));
     };
 
-    // Other checks report a missing CA, and apiservers that do not answer.
+    // Report only a rejected certificate. Other checks report a missing CA or an unreachable
+    // apiserver.
     let host = server.host.to_string();
     let name = file.field("tls-server-name").unwrap_or(&host);
     if let Some(trust) = trust

@@ -74,7 +74,8 @@ impl Doctor {
     }
 }
 
-/// Each check runs if its own inputs exist, so that one mistake does not hide the others.
+/// Runs all checks. A check is skipped only if its own inputs are missing, so that one failure does
+/// not hide the others.
 pub(super) async fn examine(sources: &Sources) -> Vec<Check> {
     let loaded = load(sources).await;
     let config = loaded.as_ref().ok().map(|(config, ..)| config);

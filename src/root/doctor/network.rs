@@ -1,4 +1,4 @@
-//! Checks of the agent's ports, and of the path of its gossip.
+//! Checks that no other program uses the agent's ports, and that gossip peers answer over UDP.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ pub(super) fn ports(config: &Config) -> Outcome {
         if holders.is_empty() {
             hidden.push(addr);
         }
-        // systemd holds the sockets of a socket unit.
+        // PID 1 is no conflict: systemd holds the agent's ports for socket activation.
         holders.retain(|holder| !holder.is_prismesh() && holder.pid != 1);
         if !holders.is_empty() {
             errors.push(format!("{addr} is used by {}", list(holders)));

@@ -1,4 +1,4 @@
-//! How `enable` and `disable` begin and end.
+//! Steps that `enable` and `disable` share.
 
 use std::fs::File;
 
@@ -11,15 +11,16 @@ use crate::root::user::check_is_root;
 use crate::root::{redirect, state};
 use crate::support::text::list;
 
-/// Checks the machine, and keeps a second command out until the result is dropped.
+/// Checks for root and systemd, and takes a lock against a concurrent `enable` or `disable`.
+/// Dropping the returned file releases the lock.
 pub(super) async fn begin() -> Result<File> {
     check_is_root()?;
     systemctl(&["show", "--property=Version"]).context("this command needs a running systemd")?;
     state::lock("/run/prismesh-enrolment.lock").await
 }
 
-/// Stops all units, and removes the rules. The agent's last connections need the rules, so the agent
-/// stops first.
+/// Stops all units, and removes the nftables rules. The agent stops first, because its connections
+/// need the rules while they drain.
 pub(super) fn turn_off() -> Result<()> {
     stop(AGENT)?;
     stop(ROOT_SERVICE)?;

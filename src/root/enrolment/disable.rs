@@ -66,7 +66,8 @@ impl Disable {
             return command::report(&changed, true);
         }
 
-        // The enrolment is removed late, so that a command that was interrupted can be repeated.
+        // The state directory marks the node as enabled. It is removed last, so that an interrupted
+        // `disable` can be run again.
         print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
         // Point control-plane components back at the local apiserver before the redirect ends.
         changed.extend(self.restore_control_plane()?);
@@ -81,7 +82,8 @@ impl Disable {
         command::report(&changed, false)
     }
 
-    /// Works without systemd, and on a node that is not enabled. The package stops the units.
+    /// Undoes the edits to other programs' files before the package is removed. Works without
+    /// systemd, and on a node that is not enabled. The package's scripts stop the units.
     async fn prepare_removal(&self) -> Result<()> {
         if !self.force {
             check_load_balancer_works().await?;
@@ -109,7 +111,8 @@ impl Disable {
     }
 }
 
-/// Fails if clients reach the API only because they are redirected.
+/// Fails if the load balancer is down, because clients would then lose the API without the
+/// redirect.
 async fn check_load_balancer_works() -> Result<()> {
     let Ok(status) = agent_status().await else {
         return Ok(());
@@ -119,7 +122,7 @@ async fn check_load_balancer_works() -> Result<()> {
         let mut upstreams = status.upstreams.iter();
         match upstreams.find(|upstream| upstream.endpoint.addr() == redirect.address) {
             Some(upstream) if !upstream.can_serve() => down.push(redirect.address),
-            // One address that may work is enough.
+            // This load balancer address is not known to be down, so disabling is safe.
             _ => return Ok(()),
         }
     }
@@ -156,7 +159,7 @@ async fn check_is_not_pointed(
         "{client} is pointed at the agent, and would lose the API; first give it another server \
          with `kubectl config set-cluster`, and restart it"
     );
-    // A client reads its kubeconfig only when it starts.
+    // Also check the running process: it keeps using its old server until it restarts.
     ensure!(
         !process.is_some_and(|process| process.is_connected_to(&listeners)),
         "{client} still uses the agent, and would lose the API; first restart it, so that it reads \

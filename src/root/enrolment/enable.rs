@@ -29,7 +29,8 @@ impl Options {
         let mut plan = Plan::new(self).await?;
         let installation = Installation::plan(plan.node.choices.pods)?;
         let kubeconfigs = control_plane::changes(plan.control_plane_server().as_ref())?;
-        // The objects in the API stay if this node fails, because other nodes may use them by then.
+        // A later failure does not roll back the Secret and the RBAC roles, because other nodes may
+        // be using them by then.
         let mut changed = plan.publish(self).await?;
         changed.extend(installation.paths());
         for (file, content) in plan.changed_files().await? {
@@ -61,7 +62,8 @@ impl Options {
             return command::report(&changed, true);
         }
 
-        // Clients return to their own apiserver before the redirect may end.
+        // Without `--control-plane`, point the control-plane components back at the local apiserver
+        // first, because the steps below may remove the redirect.
         if plan.control_plane_server().is_none() {
             control_plane::restore()?;
         }
@@ -87,7 +89,8 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
         write(&plan.inputs()?, Account::of_agent()?).await?;
     }
     systemd::set_enabled(true)?;
-    // The agent's unit starts the root service. A restart hands the agent's connections over.
+    // The agent's unit also starts the root service. On a restart, the new agent process inherits
+    // the open connections.
     systemctl(&[if needs_restart { "restart" } else { "start" }, AGENT])?;
 
     let mut verdict = proof::wait().await?;
@@ -103,7 +106,7 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
     Ok(())
 }
 
-/// The state to which a failed `enable` returns.
+/// The node's state before `enable`, for rolling back after a failure.
 struct Before {
     files: FileContents,
     has_pointed_clients: bool,

@@ -33,12 +33,13 @@ const FOR_PODS_FILE: &str = "/etc/systemd/system/prismesh-root.service.d/pods.co
 /// The fallback UID range if the agent's preferred UID is taken. It is kept out of the sysusers.d
 /// file, where it would also apply to other programs' users.
 const SYSUSERS_RANGE: &str = "r - 60747-60799";
-/// The path that the units name.
+/// The binary's path in the packaged unit files. `enable` replaces it with the actual path.
 const PACKAGED_PROGRAM: &str = "/usr/bin/prismesh";
-/// Tells our files from those that an operator has written.
+/// Marks the files that `enable` may overwrite or remove. A file without it belongs to the
+/// operator.
 const HEADER: &str = "# Written by `prismesh enable`. If you change this file, delete this line.\n";
 
-/// The files that differ from what they should be.
+/// The pending file changes of an installation or removal.
 pub(super) struct Installation(Vec<Change>);
 
 /// A change to one file. [`None`] in `old` or `new` means that the file is absent.
@@ -56,8 +57,8 @@ impl Installation {
         Ok(installation)
     }
 
-    /// The program and the user stay. The operator may have put the program there, and the user owns
-    /// the agent's state.
+    /// Plans to remove the unit files. The binary stays, because the operator may have installed
+    /// it. The agent's user stays, because it owns the agent's state directory.
     pub(super) fn plan_removal() -> Installation {
         let mut installation = Installation::plan_removal_of_units();
         installation.plan_privileges_for_pods(false);
@@ -73,7 +74,8 @@ impl Installation {
     }
 
     fn plan_units() -> Result<Installation> {
-        // Units of an earlier `enable` would hide those of a package that was installed since.
+        // If the package is installed, remove the units that an earlier `enable` wrote to /etc,
+        // because they would override the package's units.
         for directory in ["/usr/lib/systemd/system", "/lib/systemd/system"] {
             if Path::new(directory).join(ROOT_SERVICE).exists() {
                 return Ok(Installation::plan_removal_of_units());
@@ -88,7 +90,7 @@ impl Installation {
         let own = fs::read("/proc/self/exe").context("cannot read this program")?;
         installation.add(program.into(), 0o755, Some(own));
         for (path, text) in text_files() {
-            // The operator has masked or replaced this unit.
+            // Keep a unit that the operator has masked or replaced.
             if path.exists() && !is_ours(&path) {
                 continue;
             }
@@ -110,7 +112,8 @@ impl Installation {
 
     fn add(&mut self, path: PathBuf, mode: u32, new: Option<Vec<u8>>) {
         let old = fs::read(&path).ok();
-        // A program that was downloaded to its place may be executable only for root.
+        // Compare the mode too: a binary that was downloaded to this path may be executable only by
+        // root.
         let has_other_mode =
             fs::metadata(&path).is_ok_and(|found| found.permissions().mode() & 0o777 != mode);
         if old != new || has_other_mode {
@@ -167,7 +170,8 @@ impl Change {
                 removed => removed.with_context(|| format!("cannot remove {}", path.display())),
             };
         };
-        // Root's umask may be one that would keep the agent's user out.
+        // Set the mode of new directories explicitly: root's umask may deny access to the agent's
+        // user.
         for directory in Vec::from_iter(path.ancestors().skip(1)).into_iter().rev() {
             if fs::create_dir(directory).is_ok() {
                 fs::set_permissions(directory, Permissions::from_mode(0o755))?;

@@ -31,7 +31,8 @@ pub(super) struct Plan {
     client: Client,
     objects: Objects,
     cluster: Cluster,
-    /// Whether probes need a token. `enable` checks this so that the agent has it from the start.
+    /// Whether the apiservers refuse anonymous health probes. `enable` checks this so that the
+    /// agent has a token from its first start.
     needs_token: bool,
 }
 
@@ -77,7 +78,8 @@ impl Plan {
             ),
         };
         let admin = kubeconfig.administrator(options.admin_kubeconfig.as_deref())?;
-        // On a control-plane node, kubelet's server is the node's own apiserver.
+        // Add kubelet's server as a fallback: on a control-plane node it is the local apiserver,
+        // which works without the load balancer.
         apiservers.extend(
             kubeconfig
                 .server
@@ -86,7 +88,8 @@ impl Plan {
         );
         let mut client = Client::new(&admin.via(options.apiserver), &apiservers)?;
         let mut objects = Objects::fetch(&client, &node.access).await;
-        // The certificate in an installer's admin.conf may have expired.
+        // After a 401, retry with the node's own credentials: the certificate in the installer's
+        // admin.conf may have expired.
         if options.admin_kubeconfig.is_none()
             && matches!(&objects, Err(error) if is_refused(error, StatusCode::UNAUTHORIZED))
         {
@@ -177,7 +180,8 @@ impl Plan {
         Ok(changed)
     }
 
-    /// The endpoint at which the control plane's own clients should be pointed.
+    /// The server to write into the kubeconfigs of kubelet, the scheduler and the controller
+    /// manager. `None` without `--control-plane`, and on a worker.
     pub(super) fn control_plane_server(&self) -> Option<HostPort> {
         if self.node.choices.control_plane && self.cluster.own_apiserver.is_some() {
             return self.cluster.endpoint.server();
@@ -221,10 +225,11 @@ impl Plan {
         Ok(files)
     }
 
-    /// Which of the enrolment and the agent's configuration will change, and how.
+    /// The new content of the saved `enable` options and of the agent's generated config. A file
+    /// that would not change is omitted.
     ///
     /// # Errors
-    /// The root service would reject the operator's file.
+    /// The root service would reject the operator's config file.
     pub(super) async fn changed_files(&self) -> Result<FileContents> {
         let mut member = reconcile::membership(&self.node, self.cluster.clone());
         member.secret = self.secret();
@@ -241,9 +246,10 @@ impl Plan {
     }
 }
 
-/// The recorded enrolment with these options on top, and the path of its kubeconfig.
+/// Merges `options` over those that an earlier `enable` has saved. Also returns the path of the
+/// node's kubeconfig.
 fn enrolment(options: &Options) -> (Enrolment, PathBuf) {
-    // A damaged file is replaced.
+    // Ignore read errors, so that `enable` can replace a damaged file.
     let previous = Enrolment::read().ok().flatten();
     let found = kubelet_file();
     let kubeconfig = match (

@@ -11,17 +11,18 @@ use crate::engine::verdict::{Level, Verdict};
 use crate::root::state::agent_status;
 
 /// How long to wait for the verdict. An agent normally activates the redirect in about 2 s, but
-/// after a crash it first waits for `REDIRECT_HOLD_DOWN`.
+/// after a crash it waits for up to `REDIRECT_HOLD_DOWN` to avoid flapping.
 const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(PATH_CHECK_INTERVAL);
 
-/// Returns the first stable verdict that rests on a check since this call, or the last verdict at
-/// the timeout.
+/// Polls the agent until its verdict is stable and based on a connectivity check made after this
+/// call. On timeout, returns the latest verdict.
 ///
 /// # Errors
 /// The agent does not answer at the timeout.
 pub(super) async fn wait() -> Result<Verdict> {
     let deadline = Instant::now() + PROOF_TIMEOUT;
-    // Skip the root service's first path check, which runs before it has read the API.
+    // Skip the root service's first connectivity check, which runs before the service has read the
+    // API.
     sleep(2 * HEARTBEAT_INTERVAL).await;
     let began = Instant::now();
     let mut protects_since = None;

@@ -21,7 +21,8 @@ use crate::root::state::Enrolment;
 
 /// Maximum attempts to write the Secret when writes conflict with other control-plane nodes.
 const MAX_WRITES: usize = 8;
-/// The account without bindings whose token the agents send in probes, and that token's Secret.
+/// The name of the ServiceAccount for the agents' health probes, and of its token Secret. The
+/// account has no role bindings.
 const PROBE: &str = "prismesh-probe";
 /// The namespace, API group, resource and name of each object that nodes read.
 const READ: [[&str; 4]; 6] = [
@@ -41,7 +42,8 @@ const READ: [[&str; 4]; 6] = [
 pub(super) struct Publisher<'a> {
     pub(super) client: &'a Client,
     pub(super) node: &'a Enrolment,
-    /// The setting `cluster`, which names a cluster that has no keys yet.
+    /// The operator's `cluster` setting. Used as the cluster's name only when the first keys are
+    /// generated.
     pub(super) cluster: Option<&'a str>,
     pub(super) is_dry_run: bool,
 }
@@ -49,7 +51,7 @@ pub(super) struct Publisher<'a> {
 impl Publisher<'_> {
     /// Creates or repairs the Secret. Returns the Secret, and whether it has changed.
     ///
-    /// The first node that writes keys decides them, so nodes can be enabled at the same time.
+    /// Nodes can be enabled concurrently: the first write wins, and the other nodes adopt its keys.
     pub(super) async fn secret(&self) -> Result<(Secret, bool)> {
         let store = SecretStore::new(self.client, &self.node.access);
         for _ in 0..MAX_WRITES {
@@ -94,8 +96,9 @@ impl Publisher<'_> {
         Ok(shared.to_secret())
     }
 
-    /// Creates the probes' account, and lets nodes read. Returns whether that changed anything.
-    /// Existing objects stay, so that an operator can take a right away.
+    /// Creates the ServiceAccount for health probes, and the nodes' read-only roles. Returns
+    /// whether anything was created. Existing objects are not updated, so an operator can revoke a
+    /// permission.
     pub(super) async fn rbac(&self) -> Result<bool> {
         let account = ServiceAccount {
             metadata: metadata(NAMESPACE, PROBE),
@@ -138,7 +141,7 @@ impl Publisher<'_> {
         };
         let api = self.client.api(&object.namespace().unwrap_or_default());
         match Stored::of(api.create(&parameters, &object).await) {
-            // A dry run has not created the Role that a RoleBinding names.
+            // Expect a 404 for a RoleBinding in a dry run, because its Role was not really created.
             Err(error) if self.is_dry_run && is_refused(&error, StatusCode::NOT_FOUND) => {
                 Ok(Stored::Written)
             }

@@ -27,7 +27,7 @@ pub(super) fn set_enabled(is_wanted: bool) -> Result<()> {
 /// Stops a unit. A unit that does not exist counts as stopped.
 pub(super) fn stop(unit: &str) -> Result<()> {
     let stopped = match unit {
-        // The socket would start the agent again.
+        // Stop the socket unit too, or socket activation would start the agent again.
         AGENT => systemctl(&["stop", SOCKET, AGENT]),
         _ => systemctl(&["stop", unit]),
     };

@@ -1,4 +1,5 @@
-//! Which nodes have followed a step of a rotation, by the keys that they report in gossip.
+//! Finds the nodes that have not yet applied a key rotation step, from the key IDs that they
+//! gossip.
 
 use crate::admin::{PeerStatus, Status};
 use crate::report::output::{print_error, printable};
@@ -28,7 +29,8 @@ pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
             "this node is isolated, so it does not know the keys of other nodes".to_owned(),
         );
     }
-    // An agent that has just started hears the cluster's size from the other control-plane nodes.
+    // Wait until this agent knows all nodes. Just after a start, it knows fewer peers than the
+    // cluster size that the other control-plane nodes report.
     let (known, size) = (1 + status.peers.len(), status.cluster_size);
     if known < size as usize {
         return Some(format!("this node has heard only {known} of {size} nodes"));

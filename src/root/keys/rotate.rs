@@ -3,8 +3,8 @@
 //! The steps add a key, promote it, and remove the old key. Each is completed on all nodes before the
 //! next, so every node has the new key before any node uses it.
 //!
-//! A run never continues an earlier run, whose key may have been stolen since. It ends with only a key
-//! that it has made itself.
+//! An interrupted rotation is never resumed, because its key may have been stolen since. Each run
+//! generates a new key, and removes all others.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +25,8 @@ use crate::root::kubernetes::{Client, Kubeconfig, Stored};
 use crate::root::state::{Enrolment, agent_status};
 use crate::root::user::check_is_root;
 
-/// How long `--force` waits in each step. A node that works needs about 6 s.
+/// With `--force`, how long each rotation step waits for lagging nodes. This is ample for a healthy
+/// node, which needs about 6 s.
 const FORCED_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
@@ -58,7 +59,8 @@ impl Rotate {
         let shared = store::repaired(&secret, &key)?.context(store::remedy(node))?;
         let mut current = shared.keyring(Some(&key))?;
 
-        // The first step drops the other keys of an interrupted run, so no node may still use them.
+        // Several keys mean that a rotation was interrupted. Step 1 drops all of them but the
+        // primary key, so first wait until every node uses that key.
         if current.keys().len() > 1 {
             print("An earlier rotation was interrupted. Its key is replaced too.\n")?;
             self.wait_for_nodes(&current.key_ids()).await?;
@@ -97,7 +99,7 @@ impl Rotate {
             if self.force && began.elapsed() > FORCED_WAIT {
                 return print_progress(&format!("going on, although {behind}"));
             }
-            // After the time that a working node needs, the message also says what to do.
+            // Add troubleshooting advice once the wait is longer than a healthy node needs.
             let advice = match began.elapsed() > FORCED_WAIT / 2 {
                 true => {
                     ". See `journalctl -u prismesh-root` or the pod's log there, or use --force"

@@ -16,10 +16,11 @@ use sha2::Sha256;
 use crate::config::Settings;
 use crate::gossip::crypto::Keyring;
 
-/// The name of a cluster whose first node has no setting `cluster`.
+/// The cluster name to use if the node that creates the keys has no `cluster` setting.
 pub(crate) const DEFAULT_CLUSTER: &str = "kubernetes";
 const NONCE_BYTES: usize = 24;
-/// A sealing key of fewer characters could be guessed.
+/// Minimum length of the key material that encrypts the signing keyring, so that it cannot be
+/// guessed.
 const MIN_SEALING_KEY_BYTES: usize = 32;
 
 /// The content of the Secret.
@@ -71,7 +72,7 @@ impl Shared {
         }
     }
 
-    /// The content of a node's copy.
+    /// Serialises the Secret for the node's copy on disk.
     pub(crate) fn to_json(&self) -> Result<Vec<u8>> {
         Ok(serde_json::to_vec_pretty(&self.to_secret())?)
     }
@@ -93,7 +94,8 @@ impl Shared {
     /// keyring, used if the Secret is unusable. [`None`] if neither has keys.
     ///
     /// # Errors
-    /// The node can neither open the Secret's signing keyring nor has one.
+    /// This node cannot decrypt the Secret's signing keyring, and has no signing keyring of its
+    /// own.
     pub(crate) fn repaired(
         secret: &Secret,
         key: &SealingKey,
@@ -105,9 +107,11 @@ impl Shared {
                     shared.verify_only = verify_only_of(&keyring)?;
                     return Ok(Some(shared));
                 }
-                // This node's sealing key may be the wrong one.
+                // Fail instead of generating new keys: the Secret may be valid, and this node's
+                // decryption key wrong.
                 Err(error) if own.is_none() => return Err(error),
-                // The Secret was forged, or the sealing key was replaced.
+                // The Secret was forged, or the encryption key has changed. Rebuild the Secret from
+                // this node's keyring below.
                 Err(_) => {}
             }
         }
@@ -117,7 +121,7 @@ impl Shared {
         Shared::new(Some(&cluster), &keyring, key).map(Some)
     }
 
-    /// The keyring for a node with or without the sealing key.
+    /// Decrypts the signing keyring with `key`. Without a key, returns the verify-only keyring.
     pub(crate) fn keyring(&self, key: Option<&SealingKey>) -> Result<Keyring> {
         match key {
             Some(key) => key.open(&self.sealed, &self.cluster),
@@ -147,8 +151,8 @@ fn verify_only_of(keyring: &Keyring) -> Result<Keyring> {
 pub(crate) struct SealingKey(XChaCha20Poly1305);
 
 impl SealingKey {
-    /// Derives the sealing key from the service-account private key. Rejects a public key such as
-    /// `sa.pub`, because the apiserver publishes it.
+    /// Derives the key that encrypts the signing keyring from the service-account private key.
+    /// Rejects a public key such as `sa.pub`, because the apiserver publishes it.
     pub(crate) fn from_signing_key(pem: Vec<u8>) -> Result<SealingKey> {
         ensure!(
             PrivateKeyDer::from_pem_slice(&pem).is_ok(),
@@ -157,7 +161,8 @@ impl SealingKey {
         SealingKey::derive(pem)
     }
 
-    /// White space does not count, because tools that copy a key file may change its line ends.
+    /// Derives the key with HKDF. Ignores whitespace, because tools that copy a key file may change
+    /// its line endings.
     pub(crate) fn derive(mut material: Vec<u8>) -> Result<SealingKey> {
         material.retain(|byte| !byte.is_ascii_whitespace());
         ensure!(material.len() >= MIN_SEALING_KEY_BYTES, "it is too short");

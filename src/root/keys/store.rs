@@ -80,7 +80,8 @@ pub(crate) fn copy() -> Result<Option<Shared>> {
     Shared::parse(&File::Secret.read_json()?.unwrap_or_default())
 }
 
-/// The content that may replace this node's copy; [`None`] if the cluster has never had keys.
+/// Validates the Secret before it replaces this node's copy on disk. [`None`] if the cluster has
+/// never had keys.
 pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>> {
     let Some(shared) = Shared::parse(secret)? else {
         if File::Secret.exists() {
@@ -102,7 +103,8 @@ pub(crate) fn signing_keyring() -> Option<Keyring> {
     Keyring::parse_for(agent.keyring_data?.as_bytes(), true).ok()
 }
 
-/// The key that opens the signing keyring; [`None`] if this node has no such key.
+/// The key that decrypts the signing keyring in the Secret; [`None`] if this node lacks it, as
+/// workers do.
 pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
     if node.is_pod() {
         return File::SealingKey.read()?.map(SealingKey::derive).transpose();
@@ -117,7 +119,8 @@ pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
     }
 }
 
-/// [`Shared::repaired`] with this node's keys.
+/// Computes the correct content of the Secret, falling back to this node's keyring if the Secret is
+/// unusable. See [`Shared::repaired`].
 pub(crate) fn repaired(secret: &Secret, key: &SealingKey) -> Result<Option<Shared>> {
     let cluster = copy().ok().flatten().map(|copy| copy.cluster);
     Shared::repaired(secret, key, cluster.zip(signing_keyring()))

@@ -1,4 +1,4 @@
-//! A server of the Kubernetes API, and the credentials for it.
+//! The Kubernetes API client of the root service and the CLI commands.
 //!
 //! Unlike a probe, this client carries secrets. It accepts only a certificate that the cluster's CA
 //! verifies completely, whatever the kubeconfig says.
@@ -40,7 +40,8 @@ impl Client {
         Client::with_tls(kubeconfig, apiservers, tls(&kubeconfig.config)?)
     }
 
-    /// A client that asks only this endpoint of the cluster, even if the endpoint is redirected.
+    /// A client whose requests reach the load balancer `server` even while its address is
+    /// redirected. A special ALPN value tells the agent to pass the connection through.
     pub(crate) fn of_load_balancer(kubeconfig: &Kubeconfig, server: HostPort) -> Result<Client> {
         let mut tls = tls(&kubeconfig.config)?;
         tls.alpn_protocols = vec![DIRECT_PROTOCOL.to_vec()];
@@ -151,8 +152,8 @@ fn tls(config: &Config) -> Result<ClientConfig> {
         return tls.context("the kubeconfig's CA, client certificate or key is invalid");
     };
 
-    // kube rejects client certificates of version 1, which `openssl x509 -req` makes and apiservers
-    // accept.
+    // Build the TLS config here, because kube rejects X.509 v1 client certificates.
+    // `openssl x509 -req` creates such certificates, and apiservers accept them.
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(ca.into_iter().map(CertificateDer::from));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -206,7 +207,8 @@ struct Refusal {
     message: String,
 }
 
-/// Words an error for operators. The library's messages repeat themselves and print Rust types.
+/// Rewrites a `kube` error for operators. The library's messages are repetitive and print Rust
+/// types.
 pub(crate) fn explain(error: kube::Error) -> anyhow::Error {
     match error {
         kube::Error::Api(status) => anyhow!(Refusal {
@@ -224,8 +226,8 @@ pub(crate) fn explain(error: kube::Error) -> anyhow::Error {
     }
 }
 
-/// The library quotes the output of an `exec` program, which may contain a token. Any local user can
-/// read the service's errors in the verdict.
+/// Describes an authentication error without the `exec` plugin's output. That output may contain a
+/// token, and any local user can read these errors in the node's verdict.
 fn without_output(error: &AuthError) -> anyhow::Error {
     match error {
         AuthError::AuthExecRun { cmd, out } => {

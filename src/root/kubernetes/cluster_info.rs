@@ -49,7 +49,8 @@ pub(super) fn cluster_in(config_map: &ConfigMap) -> Option<Cluster> {
     kubeconfig.clusters.into_iter().next()?.cluster
 }
 
-/// The certificates in `pem` that have a pinned key, as DER. Any server could have added the others.
+/// The certificates in `pem` whose public key hash is in `pins`, as DER. The others are dropped,
+/// because `pem` was fetched from an unverified server.
 fn pinned(pem: &[u8], pins: &[String]) -> Result<Vec<Vec<u8>>> {
     let mut trusted = Vec::new();
     for der in CertificateDer::pem_slice_iter(pem).map_while(Result::ok) {

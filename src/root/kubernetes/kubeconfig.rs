@@ -16,7 +16,8 @@ use crate::root::state::ApiAccess;
 #[derive(Clone)]
 pub(crate) struct Kubeconfig {
     pub(crate) server: HostPort,
-    /// PEM. It has only certificates, although some installers keep the CA's key in the same file.
+    /// The CA certificates as PEM, without the private key that some installers keep in the same
+    /// file.
     pub(crate) ca: Vec<u8>,
     /// [`None`] if the CA is embedded.
     pub(crate) ca_file: Option<PathBuf>,
@@ -47,7 +48,8 @@ impl Kubeconfig {
     /// kubelet's kubeconfig can already make kubelet run any program as root.
     pub(crate) fn read(path: &Path) -> Result<Kubeconfig> {
         let mut kubeconfig = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
-        // An interactive program would inherit standard error, and so write to the service's log.
+        // Run the `exec` plugin non-interactively, or it would inherit stderr and write to the
+        // service's log.
         if let Some(exec) = &mut kubeconfig.config.auth_info.exec {
             exec.interactive_mode = Some(ExecInteractiveMode::Never);
         }
@@ -57,7 +59,8 @@ impl Kubeconfig {
     /// Loads an admin kubeconfig of the same cluster from `given`, or else from an installer's
     /// default path. Falls back to `self`, which may have admin permissions.
     pub(crate) fn administrator(&self, given: Option<&Path>) -> Result<Kubeconfig> {
-        // The `exec` program of this file may ask the operator to log in.
+        // Use `parse` instead of `read`, so that an `exec` plugin can prompt the operator to log
+        // in.
         if let Some(path) = given {
             let admin = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
             ensure!(
@@ -84,7 +87,7 @@ impl Kubeconfig {
             .filter(|name| !name.is_empty())
     }
 
-    /// The same credentials for this apiserver, if one is given.
+    /// Replaces the server with `apiserver`, if given, and keeps the credentials.
     pub(crate) fn via(mut self, apiserver: Option<SocketAddr>) -> Kubeconfig {
         if let Some(address) = apiserver {
             self.server = HostPort {

@@ -21,13 +21,14 @@ use super::kubeconfig::host_port;
 use crate::config::HostPort;
 use crate::root::state::ApiAccess;
 
-/// The namespace and the name of the Secret, unless the chart has made it.
+/// The namespace and name of the Secret with the gossip keys. The Helm chart uses its own instead.
 pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const NAME: &str = "prismesh";
 /// The range of a watch's random timeout, in seconds. The jitter spreads the nodes' reconnects.
 const WATCH_SECONDS: Range<u32> = 1_200..1_800;
 
-/// An object is [`None`] if the node may not read it, and empty if it does not exist.
+/// The API objects that a node reads. An object is [`None`] if RBAC forbids reading it, and empty
+/// if it does not exist.
 #[derive(Default)]
 pub(crate) struct Objects {
     /// The apiservers that the Service `kubernetes` lists now.
@@ -53,13 +54,15 @@ impl Objects {
     pub(crate) async fn fetch(client: &Client, access: &ApiAccess) -> Result<Objects> {
         let slice: Option<EndpointSlice> = get(&client.api("default"), "kubernetes").await?;
         let listed = match &slice {
-            // k0s can write only the Endpoints, whose mirrored slice has a random name.
+            // No EndpointSlice has this name, so read the Endpoints. k0s may write only the
+            // Endpoints, whose mirrored slice has a random name.
             Some(slice) if slice.metadata.name.is_none() => {
                 let endpoints = get(&client.api("default"), "kubernetes").await?;
                 addresses_in_endpoints(&endpoints.unwrap_or_default())
             }
             Some(slice) => addresses_in_slice(slice),
-            // Every kubelet may get this deprecated object, but may not watch it.
+            // RBAC forbids reading the slice. Fall back to the deprecated Endpoints, which every
+            // kubelet may get but not watch.
             None => {
                 let endpoints = client
                     .api("default")
@@ -140,18 +143,20 @@ impl Objects {
         server_in(self.cluster_info.as_ref()?)
     }
 
-    /// [`None`] until the controller manager has filled the Secret.
+    /// The ServiceAccount token for health probes; [`None`] until the controller manager has issued
+    /// it.
     pub(crate) fn probe_token(&self) -> Option<Vec<u8>> {
         const MAX_TOKEN_BYTES: usize = 8 << 10;
         let token = &self.probe_token.as_ref()?.data.as_ref()?.get("token")?.0;
-        // The agent would reject its whole configuration for a token that fits in no header.
+        // Drop a token that is not a valid HTTP header value, or the agent would reject its whole
+        // configuration.
         let is_valid =
             (1..=MAX_TOKEN_BYTES).contains(&token.len()) && token.iter().all(u8::is_ascii_graphic);
         is_valid.then(|| token.clone())
     }
 }
 
-/// The Secrets in the namespace of the keys, and the name of the keys' Secret.
+/// The API handle and the name of the Secret that holds the gossip keys.
 pub(crate) fn secrets(client: &Client, access: &ApiAccess) -> (Api<Secret>, String) {
     match access {
         ApiAccess::Machine { .. } => (client.api(NAMESPACE), NAME.to_owned()),

@@ -32,7 +32,8 @@ pub(crate) const APISERVER_NAME: &str = "kubernetes.default.svc";
 /// The timeout for response headers, and the HTTP/2 keepalive interval and timeout. Connecting may
 /// take half as long. The pings keep common load balancers from closing an idle watch.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// The API's limit for a Secret is 1 MiB, before base64. A watch that reaches this limit is renewed.
+/// Size limit of a response body, with room for the largest Secret (1 MiB before base64). A watch
+/// that reaches the limit is restarted.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 type Connection = http2::SendRequest<Full<Bytes>>;
@@ -44,7 +45,7 @@ pub(super) struct Transport {
     /// Fallback addresses, tried if `server` does not answer.
     apiservers: Vec<SocketAddr>,
     tls: TlsConnector,
-    /// The connection over which the last response has come.
+    /// The last working connection, kept for reuse.
     connection: Mutex<Option<Connection>>,
 }
 
@@ -56,7 +57,7 @@ impl Transport {
         mut tls: ClientConfig,
     ) -> Transport {
         tls.alpn_protocols.insert(0, b"h2".to_vec());
-        // A resumed session would skip the check of the certificate.
+        // Disable TLS resumption, because a resumed session skips certificate verification.
         tls.resumption = rustls::client::Resumption::disabled();
         apiservers.shuffle(&mut rand::rng());
         Transport {
@@ -70,8 +71,8 @@ impl Transport {
 
     /// Returns when the head of the response has arrived.
     ///
-    /// A request without a response is repeated once, because a redirect that becomes active resets
-    /// its connection. The API refuses a repeated write with 409 if the first attempt has arrived.
+    /// Retries once if there is no response, because activating the redirect resets existing
+    /// connections. This is safe for writes: if the first one arrived, the retry gets a 409.
     pub(super) async fn send(
         self: Arc<Self>,
         request: Request<kube::client::Body>,

@@ -15,7 +15,8 @@ const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
-/// The states of the handshake are lower, and those after a FIN or a reset are higher.
+/// conntrack's TCP states are ordered: handshake states are below this value, and closing states
+/// are above it.
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const CTA_TUPLE_IP: u16 = 1;
@@ -36,7 +37,8 @@ struct Entry {
     is_open: bool,
 }
 
-/// The addresses of the socket at the other end, after all translations; [`None`] without an entry.
+/// Looks up the peer socket's local and remote address after NAT; [`None`] without a conntrack
+/// entry.
 pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
     Ok(find(socket)?.map(|entry| entry.other_end))
 }
@@ -51,7 +53,8 @@ pub(super) fn is_unanswered(socket: Tuple) -> io::Result<bool> {
     Ok(find(socket)?.is_some_and(|entry| entry.status & IPS_SEEN_REPLY == 0))
 }
 
-/// Deletes the entry, so that the rules decide anew about the next packet of the connection.
+/// Deletes the conntrack entry, so that the connection's next packet goes through the NAT rules
+/// again.
 pub(super) fn forget(socket: Tuple) -> io::Result<()> {
     request(IPCTNL_MSG_CT_DELETE, socket).map(drop)
 }
@@ -60,7 +63,7 @@ fn find(socket: Tuple) -> io::Result<Option<Entry>> {
     let Some(answers) = request(IPCTNL_MSG_CT_GET, socket)? else {
         return Ok(None);
     };
-    // The kernel finds an entry by the tuple of either direction.
+    // The lookup matches either direction, so `socket` may be the original or the reply tuple.
     let entry = parse_answer(answers.first().ok_or(io::ErrorKind::InvalidData)?)?;
     let original = parse_tuple(&entry.nested(CTA_TUPLE_ORIG)?, ip_kinds(socket))?;
     let reply = parse_tuple(&entry.nested(CTA_TUPLE_REPLY)?, ip_kinds(socket))?;
@@ -72,7 +75,8 @@ fn find(socket: Tuple) -> io::Result<Option<Entry>> {
     }))
 }
 
-/// The kernel's answers; [`None`] without an entry.
+/// Sends a conntrack request for this connection, and returns the replies; [`None`] if it has no
+/// entry.
 fn request(kind: u8, socket: Tuple) -> io::Result<Option<Vec<Vec<u8>>>> {
     let (family, ip_kinds) = (socket[0].ip(), ip_kinds(socket));
     let (mut ips, mut ports) = (attributes(), attributes().bytes(CTA_PROTO_NUM, &TCP));

@@ -34,7 +34,8 @@ impl Cut {
             // This chain runs after DNAT, so it does not drop packets that are redirected to the
             // agent.
             table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
-            // If a VIP moves to this node meanwhile, its health checks must pass.
+            // Exempt loopback traffic: if the VIP moves to this node during the drill, its local
+            // health checks must pass.
             let rule = (tcp(&table).found_in(Field::Socket(Destination), CUT))
                 .differs(Field::OutputInterface, &LOOPBACK)
                 .drop();
@@ -54,13 +55,14 @@ impl Cut {
 impl Drop for Cut {
     fn drop(&mut self) {
         for address in &self.0 {
-            // If this fails, the elements expire.
+            // Ignore errors: the blocked addresses time out in the kernel anyway.
             let _ = empty(address.ip()).remove();
         }
     }
 }
 
-/// The table without its content. A drill that was killed leaves the table behind.
+/// A handle for the drill's table, without rules. Also used to remove the table after a drill was
+/// killed.
 pub(super) fn empty(family: IpAddr) -> Table {
     Table::named("prismesh-drill", family)
 }

@@ -36,7 +36,8 @@ const FAMILIES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::UNSPECIFIED),
     IpAddr::V6(Ipv6Addr::UNSPECIFIED),
 ];
-/// Maximum sockets read in a pod's scan or before a rule repair. Long scans would delay steering.
+/// Maximum number of sockets to list in one pod, or on the node before its rules are restored. A
+/// longer scan would delay the failover of pods.
 const MAX_SOCKETS: usize = 1024;
 
 /// What a reconcile has done to the rules, in ascending order of importance.
@@ -48,8 +49,8 @@ pub(crate) enum RulesChange {
     Repaired,
 }
 
-/// Keeps the kernel's rules as they should be. A new loader cannot tell whether the rules are
-/// intact, and loads them once more.
+/// Loads the nftables rules, and restores them if another program changes them. The first load
+/// always writes the rules, because there is no snapshot to compare with yet.
 #[derive(Default)]
 pub(crate) struct Loader {
     /// For each address family, the last loaded table and its snapshot as read back from the
@@ -59,7 +60,8 @@ pub(crate) struct Loader {
 }
 
 impl Loader {
-    /// The redirected addresses of the load balancer, each with its listener.
+    /// Maps each redirected load balancer address to the agent's listener that receives its
+    /// connections.
     pub(crate) fn host_redirects(&self) -> &BTreeMap<SocketAddr, SocketAddr> {
         &self.host_redirects
     }
@@ -96,7 +98,8 @@ impl Loader {
         let mut change = RulesChange::None;
         for family in FAMILIES {
             let table = rules::table(family, &redirects, user);
-            // Without an answer from DNS, the table may still be right, and established connections need it.
+            // If the load balancer's name does not resolve, keep the loaded table: it may still be
+            // correct, and established connections need it.
             if !is_unresolved || !table.is_loaded() {
                 change = change.max(self.apply(family, table).map_err(|error| explain(&error))?);
             }
@@ -117,8 +120,8 @@ impl Loader {
             _ => RulesChange::Loaded,
         };
         if change == RulesChange::Repaired {
-            // Restore the rules even if this cleanup fails. The sweeper reports missing kernel
-            // modules.
+            // Restore the rules even if this cleanup fails. The periodic connection scan
+            // (`Sweeper`) reports missing kernel modules.
             let _ = self.forget_unanswered_dials();
         }
         if change != RulesChange::None {
@@ -146,19 +149,20 @@ impl Loader {
     }
 }
 
-/// Whether an agent may have redirected connections. Heartbeats alone do not show that, because an
-/// agent pauses them and keeps its connections.
+/// Whether an agent may still be serving redirected connections. Checks its listeners too, because
+/// an agent can let the redirect expire and keep its established connections.
 pub(crate) fn is_in_use(config: &Config) -> bool {
     config.listen.iter().any(is_bound) || !elements(rules::ACTIVE).is_empty()
 }
 
-/// Whether the rules can lead to other listeners without ending a redirect that works.
+/// Whether the rules can safely switch to `listeners`: either no redirect is active, or all of them
+/// are already bound.
 pub(crate) fn can_move_to(listeners: &[Listen]) -> bool {
     elements(rules::ACTIVE).is_empty() || listeners.iter().all(is_bound)
 }
 
-/// Fails if a user other than the `expected` users listens where the agent will. The package and the
-/// chart would otherwise replace each other's rules.
+/// Fails if a user outside `expected` already listens on the agent's address. This keeps a package
+/// installation and the Helm chart from overwriting each other's rules on one node.
 pub(crate) fn check_no_other_agent(operator: &Settings, expected: &[u32]) -> Result<()> {
     for listener in Settings::fixed_defaults()
         .overlay(operator)
@@ -203,8 +207,8 @@ pub(crate) fn describe() -> Result<String> {
     Ok(text)
 }
 
-/// The addresses that the load balancer's name had earlier, and that still get heartbeats.
-/// They keep their rules, because one DNS answer may have only some of the addresses.
+/// The addresses that are currently redirected, if the load balancer has a DNS name. They keep
+/// their rules, because one DNS answer may contain only some of the name's addresses.
 fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
     let Some(HostPort {
         host: Host::Name(_),
@@ -226,7 +230,7 @@ pub(crate) fn active_addresses() -> Vec<IpAddr> {
     addresses
 }
 
-/// The addresses in a set, of both families.
+/// The IPv4 and IPv6 addresses in the nftables set with this name.
 fn elements(set: &str) -> Vec<IpAddr> {
     FAMILIES
         .map(|family| Table::new(family).elements(set))
@@ -252,7 +256,8 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
     let connect = async {
         let stream = TcpStream::connect(address).await?;
         let own: SocketAddr = stream.local_addr()?;
-        // The translation changes the port if two connections would otherwise collide.
+        // Ask conntrack which source address the agent sees: NAT changes the port if two
+        // connections would collide.
         let other_end = conntrack::other_end([own, address]).ok().flatten();
         let [server, source] = other_end.unwrap_or([listener, own]);
         while peer_user(source, server) != Some(user) {
@@ -260,8 +265,8 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
         }
         anyhow::Ok(stream)
     };
-    // Use the heartbeat expiry as the timeout: an agent that stalls longer loses the redirect
-    // anyway.
+    // Wait only `HEARTBEAT_EXPIRY`: if the agent stalls for longer, the kernel stops redirecting to
+    // it anyway.
     let connected = timeout(HEARTBEAT_EXPIRY, connect).await.ok();
     connected
         .with_context(|| format!("a connection to {address} does not arrive at the agent"))?

@@ -3,9 +3,9 @@
 //! After `ECONNRESET`, client-go resumes its watches. After the `ECONNABORTED` of `SOCK_DESTROY`,
 //! every informer lists again, so that is only the last resort.
 //!
-//! A reset needs the socket's sequence number, which only its packets show. So a rule answers the
-//! socket's packets with a reset, and a SYN in the name of its server makes the socket send a packet
-//! at once: the challenge ACK of RFC 5961, section 4.
+//! A RST needs the socket's sequence number, which only its packets show. So an nftables rule
+//! answers the socket's packets with a RST, and a SYN spoofed from the server makes the socket send
+//! a packet at once: the challenge ACK of RFC 5961, section 4.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +18,8 @@ use crate::world::real::is_own_address;
 use crate::world::real::netlink::octets;
 use crate::world::real::sock_diag::Socket;
 
-/// The kernel usually resets a socket during the call that sends the SYN.
+/// How long to wait for sockets that are still open after the spoofed SYN. Usually the reset is
+/// immediate.
 const RESET_TIME: Duration = Duration::from_millis(100);
 
 /// Ends these connections, and returns the sockets that remain open. The rules of `table` must reset
@@ -52,11 +53,12 @@ pub(super) fn reset<'a>(
     survivors
 }
 
-/// Sends a client on this node a SYN in the name of its server.
+/// Sends a SYN to a local client, with the server's address as the spoofed source.
 pub(super) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()> {
     let (kind, protocol) = (Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into()));
     let raw = socket2::Socket::new(Domain::for_address(server), kind, protocol)?;
-    // The packet must not leave the node, as it would for a VIP that has moved away.
+    // Send only to a local address, so that the spoofed packet never leaves the node. The client's
+    // address may be a VIP that has moved away.
     if is_own_address(client) {
         raw.send_to(
             &syn(server, client),
@@ -66,8 +68,8 @@ pub(super) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()>
     Ok(())
 }
 
-/// A packet without options or data (RFC 791, RFC 8200, RFC 9293).
-/// Any sequence number causes a challenge ACK.
+/// Builds a raw TCP SYN packet (RFC 791, RFC 8200, RFC 9293). The sequence number is 0, because any
+/// value makes an established socket send a challenge ACK.
 fn syn(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     // The IP header fields before the addresses: version, length, protocol TCP, and a TTL of 64.
     // The kernel fills in the IPv4 checksum.
@@ -80,7 +82,8 @@ fn syn(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     header[2..4].copy_from_slice(&to.port().to_be_bytes());
     header[12..14].copy_from_slice(&FIVE_WORDS_AND_SYN);
 
-    // The pseudo-headers of IPv4 and IPv6 differ only in order and padding, which a sum ignores.
+    // Compute the TCP checksum. The same code serves IPv4 and IPv6, because their pseudo-headers
+    // differ only in order and padding.
     let addresses = [from.ip(), to.ip()].map(octets).concat();
     let summed = [&addresses[..], &PROTOCOL_AND_LENGTH, &header].concat();
     let mut sum = 0_u16;

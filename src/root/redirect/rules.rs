@@ -17,14 +17,16 @@ use crate::config::redirect::Redirect;
 use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, HEARTBEAT_EXPIRY};
 use crate::world::real::netlink::octets;
 
-/// The redirected addresses with a recent heartbeat.
+/// The set of addresses that are redirected now. An element expires unless the agent's heartbeat
+/// packets renew it, so the redirect fails open.
 pub(super) const ACTIVE: &str = "active";
-/// The set of active addresses whose redirect has stayed up for the whole hold-down period.
+/// The set of addresses whose redirect has been up long enough (normally 30 s) that connections
+/// that bypass the agent may be reset.
 pub(super) const STABLE: &str = "stable";
 /// The set of client addresses whose NAT entry was recently restored after a conntrack flush.
 pub(super) const RESTORED: &str = "restored";
-/// Longer than an apiserver's keepalive of 3 minutes, and than TCP's longest pause between
-/// probes, so that an open connection keeps its client in a set.
+/// How long the rules remember an idle redirected connection. Longer than an apiserver's keepalive
+/// (3 minutes) and than TCP's longest probe interval, so an open connection is not forgotten.
 const CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Chain priority before conntrack, and before the `raw` table of iptables (-300).
@@ -59,8 +61,8 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table 
     let mut table = Table::new(family);
     table.set(ACTIVE, SetKey::Ip, HEARTBEAT_EXPIRY);
     table.set(STABLE, SetKey::Ip, HEARTBEAT_EXPIRY);
-    // Keepalives restore every connection within this timeout, so a conntrack flush is counted
-    // once.
+    // After a conntrack flush, keepalives restore every NAT entry within this timeout. The set
+    // stays non-empty meanwhile, so the root service counts the flush only once.
     table.set(RESTORED, SetKey::Ip, 2 * CLIENT_KEEPALIVE_IDLE);
     table.chain("first-output", ("filter", Hook::Output, FIRST));
     table.chain("early-output", ("filter", Hook::Output, AFTER_CONNTRACK));
@@ -117,9 +119,9 @@ pub(super) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> R
     .is(Field::Port(side), &address.port().to_be_bytes())
 }
 
-/// The chains of the type `nat` see the first packet that conntrack sees of a connection. After
-/// `conntrack -F` that can be any packet, in either direction. A set remembers which connections were
-/// redirected, so that exactly those are translated again, even if the redirect has expired meanwhile.
+/// Adds the rules that redirect clients of `address` to `listener`. A set remembers the redirected
+/// connections. After `conntrack -F`, their next packet in either direction restores the NAT entry,
+/// even if the redirect has expired meanwhile.
 fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
     let (clients, resets) = (&clients_of(address), &resets_of(address));
     table.set(clients, SetKey::Socket, CLIENT_TIMEOUT);
@@ -127,7 +129,8 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
     let client = packets(table, Destination, address);
     let syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
 
-    // Health checks of a VIP that has just moved to this node must reach its real server.
+    // Exempt the agent's own connections, and loopback traffic: if the VIP has just moved to this
+    // node, its health checks must reach the real server.
     let rule = (syn.clone().found_in(Field::Ip(Destination), ACTIVE))
         .differs(Field::User, user)
         .differs(Field::OutputInterface, &LOOPBACK)
@@ -157,7 +160,8 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
         .translate(Source, address);
     table.add("nat-postrouting", "the agent restores a translation", &rule);
 
-    // See `reset.rs`.
+    // Answer the packets of a connection that is being reset with a RST, and exempt that RST from
+    // NAT. See `reset.rs`.
     let rule = client.found_in(Field::Socket(Source), resets).reset();
     table.add(
         "first-output",

@@ -1,7 +1,8 @@
-//! Scans the connections to the load balancer's addresses, and carries out the orders of a [`Sweep`].
+//! Scans this node's connections to the load balancer, and resets those that bypass the agent or
+//! have lost their path to it. [`Sweep`] decides which to reset; this module does the I/O.
 //!
-//! The scan begins at the sockets, so it never sees a client of another address whose packets IPVS
-//! or kube-proxy sends to a redirected address.
+//! The scan lists sockets by the address that they dialled. It therefore ignores connections that
+//! IPVS or kube-proxy translates to a redirected address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -54,7 +55,7 @@ impl Sweeper {
         self.counts
     }
 
-    /// Whether a reset waits for the next sweep.
+    /// Whether the next scan should run soon, because a connection is waiting to be reset.
     pub(crate) fn is_urgent(&self) -> bool {
         self.sweeps.values().any(Sweep::is_urgent)
     }
@@ -64,8 +65,9 @@ impl Sweeper {
         self.sweeps.values_mut().for_each(Sweep::handle_repair);
     }
 
-    /// `redirects` has the listener of each redirected address. `path_works` says that the service's
-    /// own connection has reached an apiserver through the agent.
+    /// Resets connections that bypass the agent or have lost their path to it. `redirects` maps
+    /// each redirected address to the agent's listener. `path_works` says whether the root
+    /// service's test connection through the agent has succeeded.
     ///
     /// # Errors
     /// A [`Finding`] names the users that bypass the agent. Other errors are the kernel's.
@@ -219,19 +221,21 @@ impl Sweeper {
         };
         let agent_end = match conntrack::other_end([client.local, address]).context(NO_CONNTRACK)? {
             Some([server, source]) if server == listener => [server, source],
-            // conntrack has picked a redirected connection up anew while the rules were gone.
+            // The connection was redirected, but conntrack recreated its entry without NAT while
+            // the rules were missing. Its packets no longer reach the agent.
             Some([server, _]) if server == address && was_repaired && all.contains_key(&guess) => {
                 return Ok(ClientPath::Nowhere);
             }
             Some([server, _]) if server == address => return Ok(ClientPath::Direct),
-            // An agent with a new `listen` has inherited the connections of the earlier listener.
+            // NAT leads to another address. That may still be the agent, which keeps its old
+            // connections after a change of `listen`.
             Some([server, source]) => {
                 return Ok(match Socket::find(server, source) {
                     Ok(agent) if agent.is_open() && agent.user == self.user => through(&agent),
                     Ok(_) | Err(_) => ClientPath::Elsewhere,
                 });
             }
-            // The next packet restores the translation.
+            // conntrack has lost the entry, but the rules will restore it with the next packet.
             None if is_remembered() => guess,
             None => return Ok(ClientPath::Untracked),
         };
@@ -282,8 +286,9 @@ fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
     }
 }
 
-/// A finding about these sockets, if there are any. It has `level` only for root's sockets, because any
-/// user can open a socket that misses the redirect or ignores a reset.
+/// Builds a finding that names the owners of these sockets, if there are any. It gets `level` only
+/// if root owns one of them, and is otherwise a warning, so that an unprivileged user cannot
+/// degrade the node's verdict.
 fn about(
     scan: &Scan,
     inodes: &[Inode],

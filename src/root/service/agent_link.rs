@@ -1,4 +1,4 @@
-//! The service's end of the agent's Unix socket.
+//! The root service's connection to the agent's Unix socket.
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
@@ -15,7 +15,8 @@ use crate::report::output::print_error;
 use crate::root::user::Account;
 use crate::world::real::Link;
 
-/// Size limit of an agent's report. Its four lists of up to 32 IPv6 addresses need 8 KiB.
+/// Size limit of a message from the agent: twice the 8 KiB that the largest report needs (four
+/// lists of 32 IPv6 addresses).
 const MAX_REPORT_BYTES: usize = 16 << 10;
 /// The pause after each message from the agent, so that a flood cannot starve other tasks.
 const AGENT_PAUSE: Duration = Duration::from_millis(5);
@@ -35,10 +36,10 @@ pub(super) async fn run(
             .map(|config| config.state_dir.clone());
         if let Some(state_dir) = state_dir {
             match Link::connect(&state_dir, agent.user, MAX_REPORT_BYTES).await {
-                // Ignore errors: the agent reports a failing link itself, and its orders for pods
-                // expire.
+                // Ignore errors and reconnect. The agent reports a broken connection itself, and
+                // its last request to steer pods expires.
                 Ok(link) => _ = exchange_reports(link, problems, received).await,
-                // No agent runs.
+                // The agent is not running. Retry without logging.
                 Err(error)
                     if matches!(
                         error.kind(),

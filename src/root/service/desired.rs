@@ -1,4 +1,4 @@
-//! What the agent's file should hold. This module reads and writes nothing.
+//! Computes the config file that the root service generates for the agent. This module does no I/O.
 //!
 //! One rule covers all failures: a file whose inputs are wrong or missing keeps its content. A
 //! mistake therefore changes nothing for the agent, now or after a reboot.
@@ -19,15 +19,15 @@ use crate::root::state::File;
 
 /// The inputs of a reconcile.
 pub(crate) struct Observed {
-    /// The settings and the text of the operator's file. A missing file is empty.
+    /// The operator's config file, parsed and as raw text. A missing file counts as empty.
     pub(crate) operator: Result<(Settings, Vec<u8>)>,
-    /// The last valid content of the operator's file.
+    /// The last valid settings from the operator's config file.
     pub(crate) accepted: Option<Settings>,
     pub(crate) node: Node,
 }
 
 pub(crate) enum Node {
-    /// Not enabled. `last_ca` is the CA that the agent has now.
+    /// The agent was set up without `prismesh enable`. `last_ca` is the CA that it uses now.
     ConfiguredByHand {
         last_ca: Option<String>,
     },
@@ -40,14 +40,14 @@ pub(crate) struct MemberNode {
     pub(crate) cluster: Cluster,
     /// The last known CA of the node's kubeconfig, as PEM.
     pub(crate) ca: Vec<u8>,
-    /// The file that is deleted when the node leaves. [`None`] before the join, and while the
-    /// kubeconfig cannot be read.
+    /// The CA file, whose deletion shows that the node has left the cluster. [`None`] before the
+    /// node joins, and while the kubeconfig cannot be read.
     pub(crate) ca_file: Option<PathBuf>,
     pub(crate) choices: Choices,
     pub(crate) probe_token: Option<Vec<u8>>,
     /// [`None`] while the cluster has no keys.
     pub(crate) secret: Option<Shared>,
-    /// [`None`] on a worker.
+    /// The key that decrypts the signing keyring in the Secret; [`None`] on a worker.
     pub(crate) sealing_key: Result<Option<SealingKey>>,
     /// The signing keyring that the agent has now.
     pub(crate) signing_keyring: Option<Keyring>,
@@ -55,8 +55,8 @@ pub(crate) struct MemberNode {
 
 #[derive(Default)]
 pub(crate) struct Desired {
-    /// In the order in which they must be written. [`None`] removes a file, and a file that is not
-    /// listed stays as it is.
+    /// The files to write, in this order. A content of [`None`] removes the file. Other files stay
+    /// unchanged.
     pub(crate) files: Vec<(File, Option<Vec<u8>>)>,
     /// The first error that kept an input from being applied.
     pub(crate) problem: Option<Error>,
@@ -98,7 +98,8 @@ pub(crate) fn desired(observed: Observed) -> Desired {
         }
     };
 
-    // The agent gets the content of these files, so it reads no other file.
+    // Drop the paths: the generated config embeds the CA, keyring and token, so the agent reads no
+    // other file.
     (settings.ca, settings.keyring, settings.probe_token_file) = (None, None, None);
     let agent = format!(
         "# Written by the root service of prismesh. Make your changes in {OPERATOR_FILE}.\n{}",
@@ -119,7 +120,8 @@ pub(crate) fn desired(observed: Observed) -> Desired {
 /// Merges the operator's settings over the discovered settings, and validates the result.
 pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Settings> {
     match node {
-        // A CA file that has vanished must not make the agent trust any server.
+        // Keep the previous CA if its file has vanished. Without a CA, the agent would trust any
+        // server.
         Node::ConfiguredByHand { last_ca } => {
             settings
                 .ca_data
@@ -180,8 +182,8 @@ fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> 
         ca_data: Some(ca::to_pem(ca::parse(&member.ca)?)),
         ..Settings::default()
     };
-    // A node with the sealing key takes its role before the cluster has keys, because a new role needs
-    // a restart of the agent.
+    // If this node will be able to decrypt the signing keyring, give it the control-plane role even
+    // before the keys exist. Changing the role later would restart the agent.
     let awaits_keys = member.secret.is_none() && matches!(member.sealing_key, Ok(Some(_)));
     if let Some(own) = cluster.own_apiserver
         && (awaits_keys || member.control_plane_keyring().is_some())
@@ -191,7 +193,8 @@ fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> 
     if member.choices.pods && !matches!(cluster.endpoint, ClusterEndpoint::Refused { .. }) {
         found.steer_pods = cluster.cluster_ip.map(|address| address.to_string());
     }
-    // A damaged token must not keep the agent from following the cluster.
+    // Omit a damaged token: it would invalidate the whole config, and so block updates of keys and
+    // apiservers.
     if let Some(token) = &member.probe_token
         && token.iter().all(u8::is_ascii_graphic)
     {
@@ -200,7 +203,7 @@ fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> 
     Ok(found)
 }
 
-/// The other apiservers' nodes, at the port on which this node gossips.
+/// The gossip seeds: the IP addresses of the other apiservers, with this node's gossip port.
 fn seeds(cluster: &Cluster, operator: &Settings) -> Vec<String> {
     let listen = operator
         .gossip_listen
@@ -210,7 +213,8 @@ fn seeds(cluster: &Cluster, operator: &Settings) -> Vec<String> {
         return Vec::new();
     };
     let mut others = cluster.apiservers();
-    // An agent whose only seed is its own address would report that it is isolated.
+    // Exclude this node: an agent whose only seed is its own address would report that it is
+    // isolated.
     others.retain(|apiserver| Some(*apiserver) != cluster.own_apiserver);
     others
         .iter()
@@ -229,11 +233,12 @@ impl MemberNode {
         self.signing_keyring.clone()
     }
 
-    /// Why a control-plane node cannot follow the Secret's signing keyring.
+    /// Why this control-plane node cannot decrypt the signing keyring in the Secret, if it cannot.
     fn problem_of_role(&self, settings: &Settings) -> Option<Error> {
         const REMEDY: &str = "give `prismesh enable` the apiserver's --service-account-signing-key-file as \
                               --service-account-key, or give this node the chart's controlPlaneLabel";
-        // A node that has joined again as a worker may have found its former apiserver still listed.
+        // Report nothing on a worker. `own_apiserver` can be stale if a control-plane node has
+        // rejoined as a worker, so check that the Service still lists that address.
         let is_listed = self
             .cluster
             .own_apiserver
@@ -265,7 +270,7 @@ mod tests {
 
     const BY_HAND: &str = "cluster: own\nkeyring-data: ''\nredirect: lb:6443\n";
 
-    /// A certificate after its private key.
+    /// A CA file in PEM that contains the private key as well as the certificate.
     static CA: LazyLock<String> = LazyLock::new(|| {
         let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
         ca.signing_key.serialize_pem() + &ca.cert.pem()

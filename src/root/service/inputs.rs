@@ -21,11 +21,12 @@ use crate::root::state::{ApiAccess, Enrolment, File, read_settings};
 /// timestamps can hide an edit.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
-/// The configuration from which the agent runs; [`None`] while its file is missing or wrong. A reconcile
-/// sends it each time that it has read its files, even if it is the same.
+/// A channel with the agent's current configuration; [`None`] while the config file is missing or
+/// invalid. The reconcile loop sends a value whenever it rereads its files, even if nothing
+/// changed.
 pub(super) type Reloads = tokio::sync::watch::Receiver<Option<Config>>;
 
-/// The state of some files, taken before they are read.
+/// File metadata, recorded before the files are read, to detect later changes.
 pub(super) struct InputSnapshot {
     versions: Vec<(PathBuf, Option<Version>)>,
     taken: Instant,
@@ -36,8 +37,8 @@ struct Version {
     inode: u64,
     mode: u32,
     owner: u32,
-    /// The length and the time of the last change. [`None`] for a directory, whose other files do
-    /// not matter.
+    /// The length and ctime. [`None`] for a directory, so that changes to unrelated files in it are
+    /// ignored.
     content: Option<(u64, i64, i64)>,
 }
 

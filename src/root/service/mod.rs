@@ -4,9 +4,9 @@
 //! what should be, and applies the difference to the agent's files and to the nftables rules. A reconcile
 //! never waits for the network. Beside the reconciles, [`watch`] copies what the API says to files.
 //!
-//! A key thus travels from the Secret through `secret.json` to `agent.yaml`, which the agent reloads.
-//! The agent can ask nothing of the service, except the [`steering`] of pods. Files and rules outlive the service, so its death or
-//! restart ends no connection and no redirect.
+//! For example, a key travels from the Secret through `secret.json` to `agent.yaml`, which the
+//! agent reloads. The agent can request only one thing: [`steering`] pods away from a failing
+//! apiserver. Files and rules outlive the service, so a crash or restart interrupts no connection.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -92,8 +92,8 @@ impl Service {
         if let Ok(config) = agent_config().await {
             steering::withdraw(&config).await;
         }
-        // Rules must stay for the connections of a running agent. If the agent was stopped first, the
-        // package or the pod is being removed, and nothing else would remove the rules.
+        // Remove the rules only if the agent has already stopped, as when the package or the pod is
+        // being removed. A running agent's connections still need them.
         if let Ok(config) = agent_config().await
             && config.redirect.is_some()
             && !redirect::is_in_use(&config)
@@ -107,19 +107,21 @@ impl Service {
     }
 }
 
-/// `enable` restarts the service when it changes the enrolment.
+/// Watches the API if the node is enabled. Reads the saved `enable` options only once, because
+/// `enable` restarts this service when it changes them.
 async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     match Enrolment::read() {
         Ok(Some(node)) => watch::run(&node, agent, problems, reloads).await,
-        // An agent that is configured by hand needs no API. The reconciles report a damaged file.
+        // A manually configured agent needs no API watch. The reconcile loop reports a read error.
         Ok(None) | Err(_) => pending().await,
     }
 }
 
-/// Reports what the last known state of the cluster means for this node.
+/// Reports problems with the cluster's endpoint and with `--control-plane`, based on the saved
+/// cluster state.
 fn assess(node: &Enrolment, problems: &Problems) {
     let cluster = Cluster::last_known();
-    // A pod that cannot reach the API has stored an empty cluster.
+    // An empty cluster state means that the API has not been read yet, or that the node has left.
     let finding = if cluster != Cluster::default() {
         cluster
             .endpoint
@@ -168,11 +170,12 @@ async fn keep_reconciling(
             reloaded.send_replace(config.ok());
         }
 
-        // The rules follow the agent's file, which keeps its last valid content whatever has failed
-        // above. Without that file no agent runs.
+        // Build the nftables rules from the agent's generated config. That file stays valid even if
+        // the update above has failed. If it is missing, no agent runs.
         let config = reloaded.borrow().clone();
         if let Some(mut config) = config {
-            // An agent applies a new `listen` only at its next start, and so must the rules.
+            // The agent applies a new `listen` only when it restarts. Until then, keep redirecting
+            // to the old listeners.
             if listeners.is_empty()
                 || listeners == config.listen
                 || redirect::can_move_to(&config.listen)

@@ -1,10 +1,11 @@
-//! Takes the path of a client, for the node's verdict: resolves the load balancer's name, connects
-//! to it, sees that the agent has accepted, and verifies the certificate for that name.
+//! Tests the redirect end to end, as a client would, for the node's verdict: resolves the load
+//! balancer's name, connects, checks that the agent has accepted, and verifies the certificate.
 //!
-//! The agent cannot do this, because its user is not redirected and it remembers addresses.
+//! The agent cannot run this test: its connections are exempt from the redirect, and it caches DNS
+//! answers.
 //!
-//! Most checks send no byte. The agent dials nothing before a ClientHello, so neither an apiserver
-//! nor the engine notices them. The certificate is verified after a change, and every 5 minutes.
+//! Most checks connect without sending data. They cause no apiserver load, because the agent dials
+//! only after a ClientHello. The certificate is verified after a change, and every 5 minutes.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -70,7 +71,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         }
         paths.control_plane = control_plane::coverage(&covered);
         if let Some(cluster_ip) = config.steer_pods {
-            // Repeat the steering self-test only until it passes. Each run creates a network
+            // Repeat the self-test for `--pods` only until it passes. Each run creates a network
             // namespace, and neither privileges nor the kernel change afterwards.
             if pod_trial.as_ref().is_none_or(Result::is_err) {
                 pod_trial = Some(pods::try_out(cluster_ip).await);
@@ -83,7 +84,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         problems.publish_check(PathCheck::new(&config, paths));
 
         // Right after startup, check after every reconcile, because `enable` or a rollout waits for
-        // the verdict. Later, check once per interval.
+        // the verdict. Later, check once per `PATH_CHECK_INTERVAL`.
         if started.elapsed() >= PATH_CHECK_INTERVAL {
             due = Instant::now() + PATH_CHECK_INTERVAL;
         }
@@ -121,7 +122,8 @@ async fn check_host(
 }
 
 async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<(), Finding> {
-    // Without a redirect the empty connection would reach an apiserver, which logs an error for it.
+    // Connect only if the redirect is active. Otherwise the test connection would reach an
+    // apiserver, which would log a TLS handshake error.
     check_is_active(redirect.address, active)?;
     match connect_through(redirect, user).await {
         Ok(_) => Ok(()),
@@ -194,7 +196,7 @@ impl Certificate {
 }
 
 async fn handshake(config: &Config, host: &HostPort, address: SocketAddr) -> Result<(), Finding> {
-    // The agent has a finding of its own for a CA that is missing or wrong.
+    // Skip the check if the CA is missing or invalid, because the agent reports that itself.
     let ca = config.ca.as_deref().unwrap_or_default().as_bytes();
     let name = host.host.to_string();
     let Ok(trust) = Trust::of_client(Arc::new(SystemClock), Some(ca), None, &name) else {

@@ -1,5 +1,5 @@
-//! What the service does in a pod of the chart, where nobody runs `enable`: it records its own
-//! enrolment, and on control-plane nodes it fills the Secrets.
+//! Does the work of `prismesh enable` when the root service runs in a pod of the Helm chart: saves
+//! the pod's options and, on control-plane nodes, generates the keys in the Secrets.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -47,7 +47,8 @@ pub(super) struct PodOptions {
 }
 
 impl PodOptions {
-    /// Records the arguments without a request to the API. Does nothing outside a pod.
+    /// Saves the pod's flags as `enable` would, without contacting the API. Does nothing outside a
+    /// pod.
     ///
     /// # Errors
     /// Fails without changing the node if another agent, such as the package's, already runs there.
@@ -82,8 +83,8 @@ impl PodOptions {
     }
 }
 
-/// Copies the sealing key from its Secret to a file. The first pod that finds the Secret empty fills
-/// it; the API refuses the other pods, and their second attempt reads the key.
+/// Copies the sealing key, which encrypts the signing keyring, from its Secret to a file. Fills the
+/// Secret first if it is empty. If several pods try that at once, the first write wins.
 ///
 /// The chart does not make the key, because a tool that renders the chart again would replace it.
 pub(super) async fn fetch_sealing_key(

@@ -1,4 +1,5 @@
-//! Decides whether the agent gets the probe token: only while an apiserver refuses anonymous probes.
+//! Gives the agent a ServiceAccount token for its health probes, but only while an apiserver
+//! refuses anonymous probes.
 //!
 //! The agent's report only triggers a check. The service asks the apiservers itself, because an agent
 //! that was taken over could lie to get the token.
@@ -68,7 +69,7 @@ async fn refuses(prober: &TlsProber, address: SocketAddr) -> Option<bool> {
         limits: ProbeLimits::OF_PROBES,
     };
     let mut outcome = prober.probe(request.clone()).await.outcome;
-    // An apiserver that starts answers 403 until it has read its roles.
+    // Retry a 403 once: a starting apiserver answers 403 until it has loaded its RBAC roles.
     if let ProbeOutcome::Status { code: 403, .. } = outcome {
         sleep(API_TIMEOUT).await;
         outcome = prober.probe(request).await.outcome;

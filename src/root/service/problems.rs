@@ -1,5 +1,5 @@
-//! What the service cannot do at the moment. Each problem is logged once, and is part of the node's
-//! verdict for as long as it lasts.
+//! The root service's current problems. Each is logged once, and is part of the node's verdict for
+//! as long as it lasts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -46,8 +46,8 @@ pub(super) struct Problems {
 }
 
 impl Problems {
-    /// Records the result of the latest attempt. An error that is no [`Finding`] makes the node
-    /// degraded.
+    /// Sets or clears the problem for `topic`. An error that is not a [`Finding`] gets the level
+    /// `degraded`.
     pub(super) fn update<T>(&self, topic: Topic, result: &Result<T>) {
         let mut findings = self.findings.borrow_mut();
         let Err(error) = result else {
@@ -122,7 +122,7 @@ impl Problems {
             counts: self.counts.get(),
             pods: self.pods.get(),
         };
-        // An unchanged report would wake the agent after each reconcile.
+        // Send only changes, so that the agent is not woken after every reconcile.
         if report != *self.report.borrow() {
             self.report.send_replace(report);
         }

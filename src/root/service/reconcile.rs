@@ -17,10 +17,10 @@ use crate::root::state::{self, Enrolment, File, Writer};
 use crate::root::user::{Account, check_only_root_can_write};
 use crate::world::real;
 
-/// The longest time until an edit of a file is applied, or a removed table returns.
+/// How often the root service applies config changes and restores deleted nftables rules.
 pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Brings the agent's files up to date.
+/// Regenerates the agent's config file and the related state files.
 ///
 /// # Errors
 /// An input is wrong, or a file cannot be written. The agent's files are valid nevertheless.
@@ -74,7 +74,7 @@ pub(crate) async fn node() -> Result<Node> {
 
 /// Builds the state of a node that belongs to `cluster`. The caller fills in `secret`.
 pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> MemberNode {
-    // The watch reports a kubeconfig that cannot be read.
+    // If the kubeconfig is unreadable, use the saved CA. The API watcher reports the error.
     let (ca, ca_file) = match Kubeconfig::of(&enrolment.access) {
         Ok(Kubeconfig { ca, ca_file, .. }) => {
             (ca, Some(ca_file.unwrap_or_else(|| installed_ca(enrolment))))
@@ -97,14 +97,15 @@ pub(crate) fn membership(enrolment: &Enrolment, cluster: Cluster) -> MemberNode 
     }
 }
 
-/// The CA file of a node whose kubeconfig embeds the CA.
+/// Guesses the path of the installer's CA file, for a kubeconfig that embeds the CA instead of
+/// naming a file.
 fn installed_ca(enrolment: &Enrolment) -> PathBuf {
     match (
         first_existing(CA_FILES),
         &enrolment.choices.service_account_key,
     ) {
         (Some(usual), _) => usual.into(),
-        // kubeadm keeps both files in its `certificatesDir`.
+        // kubeadm keeps `ca.crt` next to the service-account key, in its `certificatesDir`.
         (None, Some(key)) => key.with_file_name("ca.crt"),
         (None, None) => DEFAULT_CA.into(),
     }
@@ -137,8 +138,9 @@ pub(crate) async fn observe(node: Node) -> Observed {
     }
 }
 
-/// The operator's last valid settings. If a file that they name has become unusable, the agent keeps
-/// the content that it has, and so goes on following its cluster.
+/// Parses the operator's last valid settings. If a CA, keyring or token file that they name has
+/// become unusable, reuses the copy in the agent's config, so that other updates still reach the
+/// agent.
 async fn accepted_settings(text: &[u8], node: &Node) -> Result<Settings> {
     if let Ok(settings) = operator_settings(OPERATOR_FILE, text, node).await
         && agent_settings(settings.clone(), node).is_ok()
@@ -165,7 +167,8 @@ pub(crate) async fn operator_settings(path: &str, text: &[u8], node: &Node) -> R
         Node::ConfiguredByHand { .. } => settings.add_default_ca(&real::Files).await,
         // Ignore the operator's keyring: only the keys in the cluster's Secret are rotated.
         Node::Member(_) => settings.keyring = None,
-        // These files may have been deleted when the node left.
+        // The node has left its cluster. Do not read the CA, keyring and token files, which may be
+        // deleted.
         Node::Outside => return Ok(settings),
     }
     settings.read_files(&real::Files).await?;

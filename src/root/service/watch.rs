@@ -1,4 +1,5 @@
-//! Keeps the files current that hold what the API says: the cluster, the Secret and the probe token.
+//! Watches the Kubernetes API, and saves the cluster state, the gossip keys and the probe token to
+//! files.
 //!
 //! A *session* reads all objects, and then watches them for 20 to 30 minutes. So a change arrives at
 //! once, and an idle node makes no other request. Without the RBAC permissions to watch, a session ends after the
@@ -47,7 +48,7 @@ pub(super) async fn run(
         next_check: Instant::now() + CHECK_INTERVAL,
     };
     loop {
-        // A new server, CA, credential or setting begins a new session at once.
+        // Restart the watches at once if the server, the CA, the credentials or a setting changes.
         let before = local_inputs(node);
         let changed = async {
             while local_inputs(node) == before {
@@ -61,8 +62,8 @@ pub(super) async fn run(
     }
 }
 
-/// What a session depends on: the CA, unless the kubeconfig has become unusable,
-/// the operator's file, the membership, and the kubeconfig's content.
+/// The local data whose change restarts the API watches: the CA, the operator's settings, the
+/// marker that the node has joined, and the kubeconfig.
 fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
     let ca = Kubeconfig::of(&node.access).ok().map(|usable| usable.ca);
     let mut inputs = vec![
@@ -120,8 +121,8 @@ impl Watcher<'_> {
     }
 
     async fn report_failure(&self, error: anyhow::Error, backoff: &Backoff) {
-        // A watch breaks whenever its apiserver fails or the redirect begins. That is a problem only if
-        // the next attempts fail too.
+        // Watches break routinely, when an apiserver fails or the redirect starts. So only log the
+        // error, unless it persists, is a 401, or the API has never been read.
         let is_first = !File::Cluster.exists();
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
         if is_first || is_refusal || backoff.0 >= RETRY_INTERVAL {
@@ -144,7 +145,8 @@ impl Watcher<'_> {
             .update(Topic::Rbac, &self.check_rbac(&objects));
         self.repair_secret(&client, &objects).await;
         self.store(kubeconfig, &client, &objects).await?;
-        // A watch that bypasses the agent would stay on an apiserver that loses etcd.
+        // Poll instead of watching if RBAC forbids watches, or if this client bypasses the agent:
+        // its watch would not fail over from an apiserver that loses etcd.
         if !objects.has_rbac() || client.bypasses_agent {
             return Ok(());
         }
@@ -214,15 +216,16 @@ impl Watcher<'_> {
             Ok(answer) => answer?,
             Err(_) => usual.await?,
         };
-        // Ignore an unconfirmed list without any known apiserver: the node could not recover from
-        // it.
+        // The load balancer could not confirm the new apiserver list. Ignore the list if it has no
+        // known apiserver, because a wrong list would cut this node off for good.
         if !known.listed.is_empty() && known.listed.is_disjoint(&objects.listed) {
             objects.listed = known.listed;
         }
         Ok((client, objects))
     }
 
-    /// Runs the kubeconfig's `exec` program on another thread, so that the reconciles go on if it hangs.
+    /// Builds the client on another thread, so that a hanging `exec` plugin cannot block the
+    /// reconcile loop.
     async fn client(
         &self,
         make: impl FnOnce() -> Result<Client> + Send + 'static,
@@ -255,7 +258,8 @@ impl Watcher<'_> {
         ))
     }
 
-    /// Only control-plane pods write to the API.
+    /// Fills or repairs the Secrets with the keys. Does nothing except in the Helm chart's
+    /// control-plane pods.
     async fn repair_secret(&self, client: &Client, objects: &Objects) {
         let (
             ApiAccess::Pod {
@@ -267,8 +271,9 @@ impl Watcher<'_> {
             return;
         };
         let repair = async {
-            // The sealing key's Secret is not watched. If it stayed empty, the next pod would make
-            // another key, which does not open the signing keyring.
+            // Also refill the Secret with the key that encrypts the signing keyring. If it stayed
+            // empty, the next pod would generate a different key, and could not decrypt the
+            // keyring.
             pod::fetch_sealing_key(client, self.node, self.agent).await?;
             pod::fill_secret(client, self.node, secret).await
         };
@@ -276,14 +281,16 @@ impl Watcher<'_> {
         self.problems.update(Topic::Repair, &result);
     }
 
-    /// Writes what the objects say, for the next reconcile.
+    /// Saves the cluster state, the probe token and the Secret to files, which the next reconcile
+    /// reads.
     async fn store(
         &mut self,
         kubeconfig: &Kubeconfig,
         client: &Client,
         objects: &Objects,
     ) -> Result<()> {
-        // Before a pod's first reconcile, there is no validated copy of the operator's file.
+        // Prefer the validated copy of the operator's config. A pod has none before its first
+        // reconcile.
         let operator = if File::Accepted.exists() {
             state::read_settings(&File::Accepted.path())?
         } else {
@@ -314,7 +321,8 @@ impl Watcher<'_> {
                 list(&cluster.listed)
             ));
         }
-        // An old token stays. If the apiservers refuse that token, the agent reports it.
+        // If the API has no probe token, keep the saved token. The agent reports it if apiservers
+        // reject it.
         if let Some(token) = objects.probe_token() {
             writer.write(File::ProbeToken, Some(&token))?;
         }
@@ -341,7 +349,8 @@ impl Watcher<'_> {
             ));
         }
         store::check_can_change(secret, &SecretStore::new(client, &self.node.access).name)?;
-        // Only a control-plane node can tell that the workers get other keys than it has.
+        // Check that the workers' verify-only keyring matches the signing keyring. Only a
+        // control-plane node can decrypt the latter to compare them.
         if let Some(shared) = usable.context("the Secret is rejected")?
             && let Ok(Some(key)) = store::sealing_key(self.node)
             && let Ok(Some(repaired)) = store::repaired(secret, &key)

@@ -28,8 +28,8 @@ use super::netlink::has_local_route;
 use crate::world::address::{covers, dialable, wildcard_for};
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
-/// Room for the reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds
-/// about 100 full datagrams.
+/// The UDP receive buffer size, large enough for the burst of gossip when 5,000 workers start at
+/// once. The kernel's default of 208 KiB holds only about 100 full datagrams.
 const RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -91,7 +91,8 @@ pub(crate) fn reaches(addr: SocketAddr, listeners: &[SocketAddr]) -> bool {
 pub(crate) fn has_route(to: SocketAddr) -> bool {
     match RealDatagram.source_address_for(to) {
         Ok(_) => true,
-        // No UDP port is free. Any user can cause that, and it says nothing about the route.
+        // Assume a route if the check failed for lack of a free UDP port, which any local user can
+        // cause.
         Err(error) => matches!(
             error.kind(),
             io::ErrorKind::AddrInUse | io::ErrorKind::WouldBlock
@@ -116,7 +117,7 @@ pub struct RealDatagramSocket {
 }
 
 impl RealDatagramSocket {
-    /// A socket at the IPv6 wildcard address serves both families.
+    /// Binds a UDP socket. A socket bound to `[::]` serves both IPv4 and IPv6.
     pub fn bind(addr: SocketAddr) -> io::Result<RealDatagramSocket> {
         RealDatagramSocket::bind_with(addr, false)
     }
@@ -181,8 +182,8 @@ impl RealDatagramSocket {
         let mut received = Received::new(message.bytes, sender(message.address.as_ref())?);
         for message_part in message.cmsgs()? {
             match message_part {
-                // The address that the kernel would answer from. For a broadcast this is not the
-                // destination address.
+                // Use `ipi_spec_dst`, the local address to reply from. The packet's destination
+                // (`ipi_addr`) could be a broadcast address.
                 ControlMessageOwned::Ipv4PacketInfo(info) => {
                     received.at = Some(IpAddr::from(info.ipi_spec_dst.s_addr.to_ne_bytes()));
                 }
@@ -273,7 +274,7 @@ impl DatagramSocket for RealDatagramSocket {
                 .await;
             match sent {
                 Ok(()) => Ok(()),
-                // The machine may have lost the address. Let the kernel choose a source.
+                // `source` may no longer be a local address. Retry, and let the kernel choose one.
                 Err(_) => self.send(to, bytes).await,
             }
         })
@@ -301,7 +302,7 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
         IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => {
             SocketAddr::new(addr.ip().to_canonical(), addr.port())
         }
-        // The scope of a link-local address must be kept.
+        // Return other addresses unchanged, to keep the scope ID of a link-local address.
         _ => addr,
     }
 }
@@ -343,7 +344,8 @@ mod tests {
             )
             .await
             else {
-                // The kernel reports drops with the next datagram that it keeps.
+                // Send one more datagram: the kernel reports drops only with the next one it
+                // queues.
                 flood.send_to(&[7; 1_000], addr).expect("sent");
                 received -= 1;
                 continue;

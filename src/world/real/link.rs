@@ -1,5 +1,5 @@
-//! A connection between root and the agent: lines of JSON over a Unix socket. The socket is in the
-//! agent's state directory, where no other user can take its name.
+//! IPC between root processes and the agent: JSON lines over a Unix socket. The socket is in the
+//! agent's state directory, so that no other user can bind its path first.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -17,7 +17,8 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use super::store::run_blocking;
 use crate::world::ANSWER_TIMEOUT;
 
-/// After any error, the link must be dropped.
+/// One end of a JSON-lines connection between a root process and the agent. Drop it after any
+/// error.
 pub(crate) struct Link(FramedRead<UnixStream, LinesCodec>);
 
 impl Link {
@@ -34,8 +35,9 @@ impl Link {
                 .recursive(true)
                 .mode(0o700)
                 .create(&directory)?;
-            // The root service has no CAP_DAC_OVERRIDE, so modes apply to it. It enters the directory
-            // with CAP_DAC_READ_SEARCH, or in the chart as a member of the agent's group.
+            // Open up the directory and socket modes for the root service, which lacks
+            // CAP_DAC_OVERRIDE. It enters the directory with CAP_DAC_READ_SEARCH or, in the Helm
+            // chart, as a member of the agent's group.
             let mode = directory.metadata()?.mode() | GROUP_MAY_SEARCH;
             let _ = fs::set_permissions(&directory, Permissions::from_mode(mode));
             let _ = fs::remove_file(&path);
@@ -58,8 +60,8 @@ impl Link {
         Ok(Link(FramedRead::new(stream, lines)))
     }
 
-    /// Connects to the agent that runs as `user`. The check of the user also keeps a compromised agent
-    /// from leading root to the socket of another service.
+    /// Connects to the agent, and checks that the peer's UID is `user`. Otherwise a compromised
+    /// agent could use a symlink to make root connect to another service's socket.
     pub(crate) async fn connect(state_dir: &Path, user: u32, max_bytes: usize) -> io::Result<Link> {
         Link::new(
             UnixStream::connect(Link::path(state_dir)).await?,
@@ -74,7 +76,7 @@ impl Link {
         timeout(ANSWER_TIMEOUT, self.0.get_mut().write_all(&line)).await?
     }
 
-    /// Waits without a time limit. Cancel-safe.
+    /// Waits for the next message, without a timeout. Cancel-safe.
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         let line = self.0.next().await.ok_or(io::ErrorKind::UnexpectedEof)?;
         Ok(serde_json::from_str(&line.map_err(io::Error::other)?)?)

@@ -1,11 +1,10 @@
 //! TCP sockets of the kernel.
 //!
-//! All socket options of the data path are set here. Neither side has `TCP_USER_TIMEOUT`, which
-//! mistakes a closed window for a dead remote end: a client (`kubectl logs | less`) and an apiserver
-//! may stop reading for any time.
+//! All socket options of proxied connections are set here. `TCP_USER_TIMEOUT` is not used, because
+//! it also kills healthy connections whose peer has stopped reading, as with `kubectl logs | less`.
 //!
-//! Inherited sockets enter through [`RealListener::from_std`]. These sockets are only closed, never
-//! shut down, because the service manager may continue to listen.
+//! Listeners inherited from systemd enter through [`RealListener::from_std`]. The agent never calls
+//! `shutdown` on them, because that would also stop systemd's copy from listening.
 
 use std::any::Any;
 use std::io::{self, Read as _};
@@ -28,18 +27,18 @@ use crate::engine::policy::CLIENT_KEEPALIVE_IDLE;
 use crate::world::address::wildcard_for;
 use crate::world::{AckState, BoxFuture, Listener, Net, Stream};
 
-/// The idle time before a keepalive to an upstream, and the time between two. A client's own
-/// keepalives end at this agent, so the agent sends them in its place. The value is Go's default.
+/// TCP keepalive idle time and interval for upstream connections. A client's own keepalives reach
+/// only the agent, so the agent sends its own, at Go's default interval.
 const UPSTREAM_KEEPALIVE: Duration = Duration::from_secs(15);
-/// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all.
-/// The kernel's defaults (9 keepalives, 75 s apart) take twelve minutes.
+/// Unanswered keepalive probes before the kernel drops a client connection. Chosen to detect a dead
+/// client in one minute; the kernel's defaults (9 probes, 75 s apart) take twelve.
 const CLIENT_KEEPALIVE_PROBES: u32 = 14;
 
 /// Connections that the kernel queues before they are accepted. The kernel limits this to
 /// `net.core.somaxconn` (4096 since Linux 5.4).
 const BACKLOG: i32 = 4096;
-/// With the headers of IPv6 and TCP this makes 1,280 bytes, which every IPv6 path must carry
-/// (RFC 8200), and IPv4 paths do in practice.
+/// The TCP MSS for outgoing connections. With IPv6 and TCP headers, a packet has 1,280 bytes: the
+/// minimum IPv6 MTU (RFC 8200), which IPv4 paths also carry in practice.
 const MAX_SEGMENT_BYTES: u32 = 1_220;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,7 +54,8 @@ impl Net for RealNet {
     }
 }
 
-/// Dials from an exclusive source port, or from a shared one if no port is free.
+/// Binds a source port before connecting. Linux picks such ports apart from those that `connect`
+/// picks, so clients are unlikely to reuse this connection's port and conntrack entry.
 pub(crate) async fn dial_from_own_port(to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     let socket = upstream_socket(to)?;
     // Ignore a failure: if `bind` finds no free port, `connect` can still share a port in use.
@@ -63,10 +63,10 @@ pub(crate) async fn dial_from_own_port(to: SocketAddr) -> io::Result<Box<dyn Str
     dial(socket, to).await
 }
 
-/// A socket for a dial to `to`, on which both ends send only small packets.
+/// Creates a socket for connecting to `to`, with a small MSS to avoid path MTU black holes.
 ///
-/// The direct path to an apiserver may silently lose large packets (RFC 2923), although the path
-/// through the load balancer works. Probes are small, and would not notice.
+/// The direct path to an apiserver may silently drop large packets (RFC 2923), even if the path
+/// through the load balancer works. Health probes are too small to detect that.
 pub(crate) fn socket_for_any_mtu(to: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if to.is_ipv4() {
         TcpSocket::new_v4()?
@@ -108,8 +108,8 @@ fn dial_error(error: io::Error, to: SocketAddr) -> io::Error {
 }
 
 fn connected(stream: TcpStream, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
-    // The kernel may choose the destination port as the source port of a dial to this machine, so
-    // that the socket connects to itself.
+    // Treat a TCP self-connect as refused. If nothing listens on a loopback port, the kernel may
+    // pick that port as the source port, and the socket connects to itself.
     if to.ip().is_loopback() && stream.local_addr()? == to {
         return Err(io::Error::new(
             io::ErrorKind::ConnectionRefused,
@@ -122,8 +122,8 @@ fn connected(stream: TcpStream, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
 #[derive(Debug)]
 pub struct RealListener {
     socket: TcpListener,
-    /// Set once an accepted socket has inherited the listener's options. All later sockets have
-    /// too.
+    /// Set once an accepted socket is seen to inherit `TCP_NODELAY` and keepalive from the
+    /// listener. Later sockets inherit them too, so the check is then skipped.
     are_options_inherited: AtomicBool,
 }
 
@@ -159,8 +159,8 @@ impl RealListener {
         })
     }
 
-    /// A connection inherits its socket options from the listener. A connection that was queued on
-    /// an inherited socket before the agent started lacks the options, and gets them here.
+    /// Wraps an accepted connection, and sets `TCP_NODELAY` and keepalive if they are missing. That
+    /// happens if it was queued on systemd's listener before the agent set the options there.
     fn client_stream(&self, stream: TcpStream) -> Box<dyn Stream> {
         let socket = SockRef::from(&stream);
         if self.are_options_inherited.load(Relaxed)
@@ -185,7 +185,7 @@ impl Listener for RealListener {
             .socket
             .local_addr()
             .is_ok_and(|addr| addr.is_ipv6() && addr.ip().is_unspecified());
-        // Sockets of this module accept only IPv6. Inherited sockets may accept both.
+        // Query `IPV6_V6ONLY`: the agent sets it on its own listeners, but systemd may not.
         wildcard && !SockRef::from(&self.socket).only_v6().unwrap_or(false)
     }
 
@@ -249,7 +249,7 @@ pub(crate) async fn answer_at_once(
         && socket.send_with_flags(answer, flags).is_ok()
 }
 
-/// The stream of a connected socket that has its options already.
+/// Wraps a connected socket as a `Stream`, without changing its TCP options.
 pub(crate) fn stream_of(socket: OwnedFd) -> io::Result<Box<dyn Stream>> {
     SockRef::from(&socket).set_nonblocking(true)?;
     Ok(Box::new(RealStream(TcpStream::from_std(socket.into())?)))
@@ -259,13 +259,14 @@ pub(crate) fn stream_of(socket: OwnedFd) -> io::Result<Box<dyn Stream>> {
 pub(super) struct RealStream(TcpStream);
 
 impl RealStream {
-    /// The owner of the other end of this accepted connection, if that end is on this machine.
+    /// The UID that owns the client's socket, if the client runs on this machine.
     fn client_user(&self) -> Option<u32> {
         let (client, own) = (self.0.peer_addr().ok()?, self.0.local_addr().ok()?);
-        // The socket of a redirected client still has the address that the client has dialled.
+        // Look up the client's socket by its pre-DNAT destination, which is what that socket
+        // stores.
         let dialled = self.original_destination().unwrap_or(own);
         let socket = sock_diag::Socket::find(canonical(client), canonical(dialled)).ok()?;
-        // The kernel shows root as the owner of every socket that was closed.
+        // Ignore a closed socket, because the kernel reports root as its owner.
         socket.is_open().then_some(socket.user)
     }
 }
@@ -344,8 +345,8 @@ mod tests {
 
     const ANY: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 
-    /// `TCP_NODELAY`, whether a linger is set, the keepalive's time and interval, and
-    /// `TCP_USER_TIMEOUT`.
+    /// Returns (`TCP_NODELAY`, whether `SO_LINGER` is set, keepalive idle time, keepalive interval,
+    /// `TCP_USER_TIMEOUT`).
     fn options(stream: &RealStream) -> (bool, bool, Duration, Duration, Duration) {
         let socket = SockRef::from(&stream.0);
         assert!(socket.keepalive().expect("read"));

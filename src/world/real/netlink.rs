@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use rustix::net::netlink::SocketAddrNetlink;
 use socket2::{Socket, Type};
 
-// From `linux/netlink.h`, with the types of their fields. libc has them as `int`.
+// From `linux/netlink.h`. Redefined here because libc declares them as `int`, not as the types of
+// the header fields.
 const NLM_F_REQUEST: u16 = 0x01;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 pub(crate) const NLM_F_DUMP: u16 = 0x300;
@@ -25,7 +26,7 @@ const NLA_ALIGNTO: usize = 4;
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 
-/// The kernel splits a dump into datagrams of at most 32 KiB.
+/// Large enough for any reply: the kernel splits a dump into datagrams of at most 32 KiB.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 const MAX_DUMP_ATTEMPTS: usize = 10;
 
@@ -61,7 +62,7 @@ pub(crate) fn attributes() -> Attributes {
     Attributes::default()
 }
 
-/// The attributes in an answer of the kernel.
+/// The attributes of a netlink reply, as (type, value) pairs.
 pub(crate) struct ParsedAttributes<'a>(Vec<(u16, &'a [u8])>);
 
 impl<'a> ParsedAttributes<'a> {
@@ -104,7 +105,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes.strip_suffix(b"\0").unwrap_or(bytes)).into_owned()
 }
 
-/// `header` is the fixed part that the protocol puts before the attributes.
+/// Encodes a netlink request. `header` is the protocol's own fixed header, such as `struct rtmsg`.
 pub(crate) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attributes) -> Vec<u8> {
     let length = NLMSG_HDRLEN + header.len() + attributes.0.len();
     let mut message = Vec::with_capacity(length);
@@ -115,15 +116,16 @@ pub(crate) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attribu
     );
     message.extend(kind.to_ne_bytes());
     message.extend((flags | NLM_F_REQUEST).to_ne_bytes());
-    // The sequence number and the port stay 0, because each exchange has its own socket.
+    // Leave `nlmsg_seq` and `nlmsg_pid` at 0. Each exchange uses a new socket, so replies cannot be
+    // mixed up.
     message.resize(NLMSG_HDRLEN, 0);
     message.extend(header);
     message.extend(&attributes.0);
     message
 }
 
-/// Sends messages, and returns the payload of each answer, or the first error. Does not wait: the
-/// kernel handles the messages during the call that sends them.
+/// Sends netlink messages, and returns the payload of each reply, or the first error. Never waits
+/// for replies, because the kernel handles the messages synchronously in `send`.
 pub(crate) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     exchange_at_most(protocol, messages, usize::MAX)
 }
@@ -136,8 +138,8 @@ pub(crate) fn exchange_at_most(
 ) -> io::Result<Vec<Vec<u8>>> {
     for _ in 1..MAX_DUMP_ATTEMPTS {
         match exchange_once(protocol, messages, limit) {
-            // Another program, such as kube-proxy, has made a change during the dump, which may
-            // therefore lack entries.
+            // Retry: another program, such as kube-proxy, made a change during the dump, so the
+            // dump may be incomplete.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             result => return result,
         }
@@ -147,8 +149,8 @@ pub(crate) fn exchange_at_most(
 
 fn exchange_once(protocol: i32, messages: &[u8], limit: usize) -> io::Result<Vec<Vec<u8>>> {
     let mut socket = connect_to_kernel(protocol)?;
-    // The nftables rules for a name with many addresses can exceed the default send buffer. Linux
-    // allows twice the default.
+    // Enlarge the send buffer for a large batch, such as the nftables rules for a load balancer
+    // with many addresses. Linux allows up to twice the default size.
     if messages.len() > RECEIVE_BUFFER_BYTES {
         socket.set_send_buffer_size(messages.len())?;
     }
@@ -190,7 +192,7 @@ fn payloads(mut bytes: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         }
         match kind {
             NLMSG_NOOP => {}
-            // Both begin with a negated error number, which is 0 after a success.
+            // Both message types begin with a negated errno, or with 0 on success.
             NLMSG_ERROR | NLMSG_DONE => {
                 let code = i32::from_ne_bytes(take(&mut payload)?);
                 if code < 0 {
@@ -204,7 +206,7 @@ fn payloads(mut bytes: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     Ok(payloads)
 }
 
-/// Removes a field of `N` bytes from the start of an answer.
+/// Consumes and returns the first `N` bytes. Fails if the input is too short.
 pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> io::Result<[u8; N]> {
     let (field, rest) = bytes.split_first_chunk().ok_or_else(malformed)?;
     *bytes = rest;
@@ -215,12 +217,12 @@ fn malformed() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "the kernel's answer is malformed")
 }
 
-/// The number of the address family, which netfilter and routing share.
+/// The address family number of `ip`, valid in both netfilter and routing messages.
 pub(crate) fn family(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { AF_INET } else { AF_INET6 }
 }
 
-/// The reverse of [`octets`].
+/// Decodes an IP address from 4 or 16 bytes; the inverse of [`octets`].
 pub(crate) fn ip(octets: &[u8]) -> Option<IpAddr> {
     match <[u8; 4]>::try_from(octets) {
         Ok(ipv4) => Some(ipv4.into()),
@@ -235,7 +237,8 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Whether this network namespace has an ID for another one, as `ip netns list-id` would show.
+/// Whether this network namespace has assigned an ID to any other namespace, such as that of a veth
+/// peer. `ip netns list-id` shows these IDs.
 pub(crate) fn has_peer_namespaces() -> io::Result<bool> {
     let request = message(libc::RTM_GETNSID, NLM_F_DUMP, &[0; 4], &attributes());
     Ok(!exchange_at_most(libc::NETLINK_ROUTE, &request, 1)?.is_empty())
@@ -263,7 +266,7 @@ mod tests {
 
     #[test]
     fn only_the_kernel_can_answer() {
-        // With this protocol, a sender needs no capability.
+        // Use `NETLINK_USERSOCK`, so that the test can send to another socket without privileges.
         let [own, foreign] = [(); 2].map(|()| connect_to_kernel(libc::NETLINK_USERSOCK).unwrap());
         let address = rustix::net::getsockname(&own).unwrap();
         let sent = rustix::net::sendto(&foreign, b"x", rustix::net::SendFlags::empty(), &address);

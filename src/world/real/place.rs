@@ -1,7 +1,7 @@
 //! File access that is safe from symlink races, through an open directory and a file name.
 //!
-//! Another user can change what a path means between two calls. So a path is followed once, one
-//! component at a time, and everything after that uses descriptors. All calls block.
+//! Another user could swap a path component for a symlink between two system calls. So a path is
+//! resolved once, component by component, and later operations use descriptors. All calls block.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -34,12 +34,12 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Follows a path. Creates missing directories if `directory_mode` is given.
+    /// Resolves a path. Creates missing directories if `directory_mode` is given.
     ///
     /// # Errors
-    /// Also fails at a symbolic link, unless the link and its directory belong to root or to this
-    /// process's user. Another user's link could lead to any file that root may use, and the owner
-    /// of a directory can rename the links in it.
+    /// Fails on I/O errors, and on a symlink unless both the link and its directory belong to root
+    /// or to this process's user. Otherwise another user could point the path at any of root's
+    /// files.
     pub(crate) fn of(path: &Path, directory_mode: Option<u32>) -> io::Result<Place> {
         let user = rustix::process::geteuid().as_raw();
         Place::follow(path, directory_mode, |owners| {
@@ -55,7 +55,8 @@ impl Place {
         })
     }
 
-    /// `check_link` gets the owners of each link and of its directory.
+    /// Resolves `path` one component at a time. For each symlink, calls `check_link` with the UIDs
+    /// that own the link and its directory; an error stops the walk.
     fn follow(
         path: &Path,
         directory_mode: Option<u32>,
@@ -68,11 +69,12 @@ impl Place {
             OFlags::PATH | OFlags::CLOEXEC,
             Mode::empty(),
         )?);
-        // A stack of the components that are left to visit. An absolute link begins with `/`.
+        // `rest` is a stack of unresolved path components. An absolute symlink target pushes `/` on
+        // top, which restarts the walk at the root.
         let (mut rest, mut links) = (steps(path), 0);
         while let Some(name) = rest.pop() {
             let place = Place { directory, name };
-            // Only O_DIRECTORY makes an automounter mount a directory.
+            // Try O_DIRECTORY first, because O_PATH alone does not trigger an automount.
             let look = || {
                 place
                     .open(OFlags::PATH | OFlags::DIRECTORY)
@@ -81,7 +83,8 @@ impl Place {
             let entry = match (look(), directory_mode) {
                 (Err(Errno::NOENT), _) if rest.is_empty() => return Ok(place),
                 (Err(Errno::NOENT), Some(mode)) => {
-                    // Another process may create the directory at the same time.
+                    // Ignore a `mkdirat` error if the directory exists afterwards: another process
+                    // may have created it concurrently.
                     let created = fs::mkdirat(&place.directory, &place.name, mode.into());
                     look().map_err(|error| created.err().unwrap_or(error))?
                 }
@@ -94,7 +97,8 @@ impl Place {
                     return Err(Errno::LOOP.into());
                 }
                 check_link([found.uid(), place.directory.metadata()?.uid()])?;
-                // Only the kernel can follow links such as /proc/PID/root.
+                // Let the kernel follow procfs magic links such as /proc/PID/root, whose `readlink`
+                // text does not lead to the real target.
                 if !rest.is_empty() && fs::fstatfs(&entry)?.f_type == fs::PROC_SUPER_MAGIC {
                     let flags = OFlags::PATH | OFlags::CLOEXEC;
                     fs::openat(&place.directory, &place.name, flags, Mode::empty())?.into()
@@ -115,7 +119,7 @@ impl Place {
         Err(io::ErrorKind::NotFound.into())
     }
 
-    /// A file that is created gets the mode 0600.
+    /// Opens the file without following a symlink. A newly created file gets mode 0600.
     pub(crate) fn open(&self, flags: OFlags) -> Result<File, Errno> {
         let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         fs::openat(&self.directory, &self.name, flags, Mode::RUSR | Mode::WUSR).map(File::from)
@@ -167,8 +171,8 @@ impl Place {
         let file = temporary.create(bytes, template)?;
         fs::renameat(directory, &temporary.name, directory, &self.name)
             .inspect_err(|_| drop(temporary.remove()))?;
-        // The new file is already in place. The fsync of the directory only ensures that the rename
-        // survives a power failure.
+        // Sync the directory so that the rename survives a power failure. Only log an error,
+        // because the new file is already in place.
         if let Err(error) =
             fs::openat(directory, ".", OFlags::CLOEXEC, Mode::empty()).and_then(fs::fsync)
         {
@@ -177,8 +181,8 @@ impl Place {
         Ok(file)
     }
 
-    /// Replaces the file that [`Place::read`] has returned, and keeps its access. Fails if another
-    /// program has changed the file since.
+    /// Replaces the file that [`Place::read`] returned, keeping its owner and permissions. Fails if
+    /// another program has changed the content since that read.
     pub(crate) fn replace(&self, (old, content): (&File, &[u8]), bytes: &[u8]) -> io::Result<File> {
         if !self
             .read(content.len())
@@ -204,7 +208,8 @@ pub(super) fn link_owners(path: &Path) -> io::Result<BTreeSet<u32>> {
         Ok(())
     });
     match followed {
-        // There can be no link beyond a missing component.
+        // `NotFound` is harmless: no symlink can follow a missing component, so `owners` is
+        // complete.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(owners),
     }
@@ -270,7 +275,7 @@ mod tests {
         }
         const ACL: &str = "system.posix_acl_access";
         const LABEL: &str = "security.selinux";
-        // The kernel's format of u::rw, u:USER:r, g::-, m::r, o::-.
+        // Encodes the ACL `u::rw,u:USER:r,g::-,m::r,o::-` in the kernel's xattr format.
         let acl = |user: u32| -> Vec<u8> {
             let entries = [
                 (1, 6, !0),

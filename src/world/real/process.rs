@@ -4,7 +4,7 @@ use procfs::process::Process;
 use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use rustix::process::{Resource, getrlimit};
 
-/// What `/proc` says of this process.
+/// This process's resource usage, from `/proc`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProcessStats {
     /// CPU time in seconds, of user and system together.

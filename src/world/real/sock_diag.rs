@@ -1,5 +1,5 @@
-//! Asks the kernel for TCP sockets: see sock_diag(7) and `linux/inet_diag.h`. Unlike the tables in
-//! `/proc`, an answer has only the sockets that were asked for.
+//! Queries TCP sockets through netlink: see sock_diag(7) and `linux/inet_diag.h`. The kernel
+//! filters the sockets, whereas `/proc/net/tcp` always lists all of them.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,10 +23,11 @@ pub(super) const TCP_ESTABLISHED: u8 = 1;
 const TCP_SYN_SENT: u8 = 2;
 const TCP_FIN_WAIT1: u8 = 4;
 const TCP_FIN_WAIT2: u8 = 5;
-/// A bit for each state but TIME-WAIT (6), CLOSE (7) and LISTEN (10).
+/// A bitmask of all TCP states except TIME-WAIT (6), CLOSE (7) and LISTEN (10).
 const LIVE_STATES: u32 = 0b1011_0011_1110;
 
-/// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
+/// `struct inet_diag_sockid`: ports, addresses, interface and the kernel's unique socket ID
+/// (cookie).
 type SocketId = [u8; 48];
 
 /// A TCP socket as the kernel reports it. IPv4-mapped addresses are converted to IPv4.
@@ -46,7 +47,8 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// The socket with these addresses. Without such a connection, the kernel returns the listener.
+    /// Looks up a TCP socket by its addresses. If no connection matches, the kernel returns the
+    /// socket that listens on `local`, if any.
     pub(crate) fn find(local: SocketAddr, remote: SocketAddr) -> io::Result<Socket> {
         let mut id = [local.port(), remote.port()].map(u16::to_be_bytes).concat();
         for ip in [local.ip(), remote.ip()] {
@@ -54,7 +56,7 @@ impl Socket {
             padded.resize(16, 0);
             id.extend(padded);
         }
-        // Any interface, and no cookie.
+        // Match any interface (index 0) and any socket cookie (`INET_DIAG_NOCOOKIE`).
         id.extend([[0; 4], [!0; 4], [!0; 4]].concat());
         let answers = request(SOCK_DIAG_BY_FAMILY, family(local.ip()), &id)?;
         Socket::parse(answers.first().ok_or(io::ErrorKind::InvalidData)?)
@@ -72,7 +74,8 @@ impl Socket {
         local: &[SocketAddr],
         remote: &[SocketAddr],
     ) -> io::Result<Vec<Socket>> {
-        // `struct inet_diag_req`. This older request walks the kernel's table once for both families.
+        // Use the legacy `struct inet_diag_req`: unlike v2, it dumps IPv4 and IPv6 sockets in one
+        // pass.
         let header = [
             &[0, 0, 0, WITH_TCP_INFO][..],
             &[0; size_of::<SocketId>()],
@@ -85,13 +88,13 @@ impl Socket {
         answers.iter().map(|answer| Socket::parse(answer)).collect()
     }
 
-    /// Whether a process holds the socket, and may wait for data.
+    /// Whether a process still has the socket open, and the connection can still receive data.
     pub(crate) fn is_open(&self) -> bool {
         self.inode != 0 && matches!(self.state, TCP_ESTABLISHED | TCP_FIN_WAIT1 | TCP_FIN_WAIT2)
     }
 
-    /// Asks the kernel whether this socket is still open. The socket cookie distinguishes it from a
-    /// newer socket with the same addresses.
+    /// Asks the kernel whether this socket is still open. The query includes the kernel's unique
+    /// socket ID, so a newer socket with the same addresses does not match.
     pub(crate) fn is_still_open(&self) -> bool {
         let answers = request(SOCK_DIAG_BY_FAMILY, self.family, &self.id).unwrap_or_default();
         answers
@@ -123,7 +126,8 @@ impl Socket {
         };
         let (user, inode) = (number(&mut answer)?, number(&mut answer)?);
 
-        // `struct tcp_info`, which a socket in its handshake lacks.
+        // Parse `struct tcp_info` if present. The kernel omits it for a socket still in its
+        // handshake.
         let mut info = ParsedAttributes::parse(answer)?.bytes(INET_DIAG_INFO);
         let (mut since_sent, mut since_received) = (Duration::ZERO, Duration::ZERO);
         if let Ok([_, _, _, probes, ..]) = take::<44>(&mut info) {
@@ -183,7 +187,8 @@ fn filter(local: &[SocketAddr], remote: &[SocketAddr]) -> Vec<u8> {
     program
 }
 
-/// `struct inet_diag_bc_op`. A jump, and a condition that is false, skip the next `skip` bytes.
+/// Encodes one filter instruction (`struct inet_diag_bc_op`). `skip` is the number of bytes to jump
+/// over if the condition is false, or if the instruction is an unconditional jump.
 fn operation(code: u8, argument: &[u8], skip: usize) -> Vec<u8> {
     let length = 4 + argument.len();
     let if_true = u8::try_from(length).expect("an address is short");

@@ -45,8 +45,8 @@ pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSe
     (!found.is_empty()).then(|| holders(&found))
 }
 
-/// The owners of the TCP sockets that listen at this address. Unlike their processes, the owners are
-/// also visible from a container.
+/// The UIDs that own the TCP listeners at `addr`. Works in a container too, where the owning
+/// processes may be invisible.
 pub(crate) fn listening_users(addr: SocketAddr) -> BTreeSet<u32> {
     let found = sockets(Protocol::Tcp, |local, remote| {
         covers(local, addr) && remote.port() == 0
@@ -69,8 +69,8 @@ pub(crate) fn is_client_of(pid: i32, is_server: impl Fn(SocketAddr) -> bool) -> 
 /// The UID of the local process that accepted this TCP connection; [`None`] if none has yet. An
 /// accepted socket belongs to the user that called `accept`, not the one that bound the port.
 pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
-    // Use /proc only if sock_diag fails: any user can open so many sockets that the peer times out
-    // while the table in /proc is read.
+    // Prefer sock_diag to scanning /proc/net/tcp. Any user can slow that scan down by opening many
+    // sockets, until the peer times out.
     ask_for_peer_user(own, peer).unwrap_or_else(|_| peer_user_in_table(own, peer))
 }
 
@@ -105,7 +105,7 @@ fn sockets(
     };
     let mut found = BTreeMap::new();
     for (local, remote, inode, user) in rows {
-        // A connection that is not accepted yet, or that its process has closed, has the inode 0.
+        // Skip sockets that no process holds (inode 0): those not accepted yet, or already closed.
         if inode != 0 && is_wanted(canonical(local), canonical(remote)) {
             found.insert(inode, user);
         }
@@ -117,7 +117,7 @@ pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// The processes that hold these sockets, which are given by their inodes and owners.
+/// The processes that hold any of `sockets`, which maps socket inodes to owner UIDs.
 pub(crate) fn holders(sockets: &BTreeMap<u64, u32>) -> BTreeSet<Holder> {
     let processes = all_processes().into_iter().flatten().flatten();
     processes
@@ -163,7 +163,8 @@ mod tests {
         );
     }
 
-    /// Some kernels show root as the owner of a connection that is not accepted.
+    /// Some kernels report root as the owner of a connection that is still in the accept queue.
+    /// `peer_user` must not return that UID.
     #[test]
     fn a_connection_has_a_peer_user_only_while_a_process_holds_it() {
         let user = Some(rustix::process::geteuid().as_raw());
@@ -182,7 +183,7 @@ mod tests {
             assert_eq!(peer_user(SocketAddr::new(own.ip(), 9), peer), None);
             let _accepted = listener.accept().unwrap();
             assert_eq!(ask_for_peer_user(own, peer).unwrap(), user, "{bound}");
-            // The table can omit a socket while other sockets come and go.
+            // Retry, because /proc/net/tcp can omit a socket while other sockets open and close.
             assert_eq!((0..100).find_map(|_| peer_user_in_table(own, peer)), user);
         }
     }

@@ -4,7 +4,8 @@
 //! renamed. Readers therefore see either the old or the new content, even after a power failure. If
 //! the disk is full, the old content remains.
 //!
-//! Symbolic links are followed and remain links. A write follows only the links that [`Place`] trusts.
+//! Symlinks are followed, not replaced. A write refuses symlinks that another user controls; see
+//! [`Place`].
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -73,8 +74,8 @@ impl Files {
     }
 }
 
-/// Longer calls fail with [`io::ErrorKind::TimedOut`]. The blocking thread may stay stuck after
-/// that.
+/// A file operation fails with [`io::ErrorKind::TimedOut`] after this time, although its thread may
+/// stay blocked.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent calls for one path, so that a file system that hangs blocks few
 /// threads.

@@ -18,7 +18,7 @@ const CLOSE_WAIT: u8 = 8;
 const LAST_ACK: u8 = 9;
 const CLOSING: u8 = 11;
 
-/// Fails if the socket is not a TCP socket.
+/// Reads the connection's acknowledgement state from `TCP_INFO`. Fails for a non-TCP socket.
 pub(crate) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
     let info = tcp_info(socket)?;
     Ok(AckState {

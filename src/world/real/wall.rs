@@ -7,11 +7,12 @@ use tokio::time::Instant;
 
 use crate::world::{Clock, WallClock};
 
-/// A shared tick for periodic timers, so that an idle agent wakes less often. Its phase is random.
+/// The clock that aligns all periodic timers, so that an idle agent wakes less often. Its phase is
+/// random.
 ///
-/// tokio keeps distant timers in slots of 64 ms, which count from the start of the runtime. It wakes
-/// up when a slot begins, and again for each later timer in the slot. A tick therefore lies in the
-/// millisecond before a slot, if this value is first used at once after the start of the runtime.
+/// tokio's timer wheel has 64 ms slots, counted from the runtime's start, and a timer in the middle
+/// of a slot costs two wake-ups. The phase is therefore set 1 ms before a slot boundary. This works
+/// only if `TICKS` is first used right after the runtime starts.
 pub(crate) static TICKS: LazyLock<Clock> = LazyLock::new(|| {
     Clock::start()
         .with_tick(Instant::now() + Duration::from_millis(64 * rand::random_range(1..=80) - 1))

@@ -11,13 +11,13 @@ use crate::gossip::crypto::KeyId;
 const MINUTE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Node {
-    /// Has one observation for each apiserver.
+    /// The node's gossip record. Its `observations` are indexed by apiserver.
     pub(crate) record: Record,
     pub(crate) away: Option<Duration>,
     has_duplicate_name: bool,
 }
 
-/// What `cp-1` knows, ten minutes after its start.
+/// A test cluster as seen by the agent on node `cp-1`, ten minutes after that agent started.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     known: Vec<Explanation>,
@@ -105,7 +105,7 @@ impl Cluster {
         )
     }
 
-    /// Checks the verdict, and each finding with its names.
+    /// Asserts the view's `all_right`, and its findings in the form `text [node names]`.
     #[track_caller]
     fn check(&self, all_right: bool, expected: &[&str]) {
         let view = self.view();
@@ -122,7 +122,7 @@ impl Cluster {
     }
 }
 
-/// A cluster with most kinds of findings, and with very many opinions.
+/// A cluster with most kinds of problems, whose nodes disagree widely about apiserver health.
 pub(crate) fn troubled(apiservers: usize, workers: usize) -> Cluster {
     let mut cluster = Cluster::new(apiservers, workers);
     cluster.set_state(1, Down);
@@ -236,7 +236,7 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
     let lacking = "1 of 4 nodes cannot use cp-2 [worker-2] reported";
     cluster.check(false, &[lacking]);
 
-    // A missing apiserver is not a finding if the report is too small to list them all.
+    // With more apiservers than fit in a gossip record, omitting one is not a problem.
     let mut cluster = Cluster::new(crate::engine::policy::MAX_OBSERVATIONS + 1, 1);
     cluster.nodes[1].record.observations.pop();
     cluster.check(true, &[]);

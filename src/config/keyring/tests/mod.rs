@@ -20,7 +20,7 @@ fn at(line: usize, problem: KeyringProblem) -> KeyringError {
     KeyringError { line, problem }
 }
 
-/// A verify-only key line of this group secret and verifying key.
+/// Encodes a verify-only keyring line from a shared secret and an Ed25519 public key.
 fn verify_only_line(group: [u8; 32], verifying: &[u8]) -> String {
     KeyKind::VerifyOnly.prefix().to_owned() + &STANDARD.encode([&group, verifying].concat())
 }
@@ -116,9 +116,8 @@ fn every_purpose_cluster_and_secret_has_a_key_of_its_own() {
     assert_eq!(different.len(), derived.len());
 }
 
-/// Nodes of different versions share keyring files, so these values must not change while the
-/// prefix says `1`. They were computed by a second implementation, with Python's `hmac` and the
-/// curve's formulas.
+/// Nodes of different versions share keyring files, so key derivation must not change within format
+/// version 1. The expected values come from an independent implementation in Python.
 #[test]
 fn the_derivations_of_format_1_are_fixed() {
     let ring = keyring(SIGNING);
@@ -256,7 +255,7 @@ fn a_secret_that_anyone_can_guess_is_refused() {
 #[test]
 fn a_weak_or_malformed_verifying_key_is_refused() {
     let group = *keyring(SIGNING).primary().0.group;
-    // Points of small order: the identity, and y = 0. No point of the curve has y = 2.
+    // y = 1 (the identity) and y = 0 are weak, small-order points; y = 2 is not on the curve.
     let small = |y: u8| {
         let mut bytes = [0; 32];
         bytes[0] = y;
@@ -345,7 +344,7 @@ fn a_clone_of_a_keyring_shares_its_secrets() {
     assert!(Arc::ptr_eq(&ring.primary().0, &ring.clone().primary().0));
 }
 
-/// Lines that come near to being keys, as well as arbitrary text.
+/// Generates keyring lines: valid keys, slightly malformed keys and arbitrary bytes.
 fn line() -> impl Strategy<Value = Vec<u8>> {
     let bytes = proptest::collection::vec(any::<u8>(), 0..70);
     let prefix = proptest::sample::select(vec![

@@ -37,12 +37,13 @@ pub(super) async fn pause_for(duration: Duration) {
     tokio::time::resume();
 }
 
-/// Reads slowly, and sends a ping before each read if `pings`. Returns the bytes and the kind of
-/// end.
+/// Reads slowly to the end, writing "ping" before each read if `pings` is set. Returns the bytes,
+/// and whether the connection was closed or reset.
 async fn read_slowly(stream: &mut TcpStream, pings: bool) -> (Vec<u8>, Departure) {
     let (mut got, mut end) = (Vec::new(), Departure::Closes);
     loop {
-        // The kernel reports a reset only once, to either the write or the read.
+        // Check the write for a reset too: the kernel reports it only once, so the read may miss
+        // it.
         if pings
             && let Err(error) = stream.write_all(b"ping").await
             && error.kind() == io::ErrorKind::ConnectionReset
@@ -93,7 +94,7 @@ async fn acknowledged_bytes_reach_a_slow_reader_before_the_end() {
     }
 }
 
-/// A connection whose upstream has sent [`OWED_BYTES`] and left.
+/// Sets up a connection whose upstream has sent [`OWED_BYTES`] and then disconnected.
 async fn after_last_answer(
     departure: Departure,
     half_closes: bool,
@@ -193,7 +194,7 @@ async fn a_pause_before_the_client_has_gone_does_not_count() {
         mut upstream,
         ..
     } = start_forwarding(pool(0)).await;
-    // The blocked direction makes the proxy check the connection during the pause.
+    // Fill the buffers, so that the proxy keeps polling `TCP_INFO` during the pause below.
     while timeout(Duration::from_millis(100), client.write(&[0; 65_536]))
         .await
         .is_ok()
@@ -203,7 +204,7 @@ async fn a_pause_before_the_client_has_gone_does_not_count() {
     client.set_zero_linger().expect("set");
     drop(client);
     pause_for(GONE_CLIENT_TIMEOUT / 2).await;
-    // The kernel counts the SYN as a byte.
+    // The `+ 1` below is for the SYN, which the kernel counts as an acknowledged byte.
     let received = read_slowly(&mut upstream, false).await.0.len() as u64;
     assert!(received + 1 >= acknowledged, "{received} of {acknowledged}");
 }

@@ -75,7 +75,7 @@ async fn is_reset(stream: &mut TcpStream) -> bool {
         .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
 }
 
-/// More than the buffers of the sockets and a pipe hold.
+/// Enough bytes to fill all socket buffers and a pipe, so that the sender blocks if nothing reads.
 const FLOOD_BYTES: usize = 50_000_000;
 
 #[tokio::test]
@@ -208,8 +208,8 @@ async fn an_answer_before_a_close_arrives_even_if_the_request_was_not_read() {
     }
 }
 
-/// A stream that consumes tokio's cooperative scheduling budget. Reads return `chunks` chunks.
-/// Writes are either counted or fail.
+/// A fake stream whose I/O consumes tokio's cooperative scheduling budget, as a socket's does. It
+/// yields `chunks` blocks of data. Writes are counted in `written`, or fail if that is `None`.
 struct BudgetedStream {
     chunks: usize,
     ends: bool,
@@ -341,7 +341,7 @@ async fn a_client_that_sends_without_reading_causes_a_bounded_buffer() {
             let (mut read, mut write) = upstream.into_split();
             let _ = tokio::io::copy(&mut read, &mut write).await;
         });
-        // The client can block before all buffers on the way are full.
+        // Keep writing until forwarding stops too: a write can block before all buffers are full.
         let forwarded = || stats.to_client() + stats.to_upstream();
         let (mut sent, mut before) = (0, None);
         while before.replace(forwarded()) != Some(forwarded()) {
@@ -458,7 +458,7 @@ async fn only_large_transfers_are_spliced_and_they_return_their_pipe() {
         for _ in 0..messages {
             connection.download(length).await;
         }
-        // The task may have yielded between its last byte and the return of the pipe.
+        // Let the forwarding task run, because it may not have returned its pipe to the pool yet.
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }

@@ -1,5 +1,5 @@
-//! Random sizes of writes and reads, stalls and ways to close, on either path and while both
-//! directions compete for one pipe.
+//! Property tests of forwarding with random read and write sizes, stalls and ways to disconnect.
+//! They cover copying, `splice`, and two directions competing for one pipe.
 
 use std::sync::LazyLock;
 
@@ -11,15 +11,15 @@ use super::ends::{Departure, leave, pause_for};
 use super::*;
 use crate::world::real::ack_state;
 
-/// What the client or the upstream does.
+/// The scripted behaviour of one peer: the client or the upstream.
 #[derive(Clone, Debug)]
 struct Remote {
     /// The size of each write, and whether a stall precedes it.
     writes: Vec<(usize, bool)>,
     /// The size of each of the first reads, and whether a stall precedes it.
     reads: Vec<(usize, bool)>,
-    /// Whether this peer makes a long pause after `reads`, in cases where the other peer
-    /// disconnects.
+    /// Whether this peer stops reading for `LONG_PAUSE` after `reads`. Applies only to test cases
+    /// in which the other peer disconnects early.
     pauses: bool,
     has_small_window: bool,
 }
@@ -27,7 +27,7 @@ struct Remote {
 const MAX_STEPS: usize = 40;
 const MAX_STEP_BYTES: usize = 1_500_000;
 
-/// Less than the time for which an upstream may pause after its client has gone.
+/// Shorter than `GONE_CLIENT_TIMEOUT`, so that the proxy does not give up on a pausing upstream.
 const LONG_PAUSE: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,14 +163,15 @@ async fn play(
     assert!(result != ForwardResult::Closed || ending == Ending::RemoteLeaves(Departure::Closes));
 }
 
-/// Plays the endings in which the first remote reads nothing.
+/// Runs a test case in which the first peer writes but never reads, and its connection then ends.
+/// Checks what the second peer receives.
 async fn end_early(
     [(first, mut one), (second, mut other)]: [(&Remote, TcpStream); 2],
     stats: &ConnectionStats,
     ending: Ending,
 ) {
     let acknowledged = |stream: &TcpStream| ack_state(stream).expect("a socket").acknowledged_bytes;
-    // Returns the number of bytes that must arrive.
+    // Writes and disconnects the first peer. Yields how many bytes the second must receive.
     let leaving = async {
         let before = acknowledged(&one);
         first.write(&mut one).await.expect("written");
@@ -196,7 +197,7 @@ async fn end_early(
         second.read(&mut reader, &mut got, true),
         second.write(&mut writer)
     );
-    // The kernel reports a reset only once, to either the read or the write.
+    // Check both results: the kernel reports a reset only once, to either the read or the write.
     let was_reset = [read, written].iter().any(|call| {
         call.as_ref()
             .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)

@@ -1,7 +1,7 @@
 //! The part of nftables that the redirect needs, in the encoding of `linux/netfilter/nf_tables.h`.
 //!
 //! The program `nft` is not used, because many nodes and our image lack it. No crate can encode the
-//! expression `dynset`, which the heartbeats need.
+//! expression `dynset`, with which the agent's heartbeat packets keep the redirect active.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -28,7 +28,7 @@ pub(super) enum Hook {
 #[derive(Clone, Copy)]
 pub(super) enum SetKey {
     Ip,
-    /// See [`Field::Socket`].
+    /// An IP address and a port: see [`Field::Socket`].
     Socket,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Snapshot(Vec<Vec<u8>>);
 #[derive(PartialEq)]
 pub(super) struct Table {
     name: &'static str,
-    /// Any address of the family.
+    /// Selects IPv4 or IPv6. The address itself is ignored.
     family: IpAddr,
     /// The messages that create the sets and chains.
     declarations: Vec<u8>,
@@ -52,7 +52,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// The table of the redirect.
+    /// An empty definition of the table `prismesh`, which holds the redirect's rules.
     pub(super) fn new(family: IpAddr) -> Table {
         Table::named("prismesh", family)
     }
@@ -73,8 +73,8 @@ impl Table {
         Rule::new(self.family)
     }
 
-    /// Declares a set. The kernel limits a set that rules fill to 65,535 elements; an explicit size
-    /// would allocate the memory for all of them.
+    /// Declares a set whose elements expire after `timeout`. No size is given, because that would
+    /// preallocate memory; the kernel's default limit is 65,535 elements.
     pub(super) fn set(&mut self, name: &str, key: SetKey, timeout: Duration) {
         let (ip_type, ip_bytes) = if self.family.is_ipv4() {
             (TYPE_IPADDR, 4)
@@ -151,8 +151,8 @@ impl Table {
         transaction(&[&self.filling(set, sockets)])
     }
 
-    /// Loads this table, and replaces the elements of a set. Unlike [`Table::apply`], this reads nothing,
-    /// so a table that another program has filled costs no memory.
+    /// Loads this table, and replaces the elements of `set`. Unlike [`Table::apply`], this does not
+    /// read the existing table, so a pod cannot exhaust our memory by filling it.
     pub(super) fn overwrite(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
         let all_rules = attributes().text(NFTA_RULE_TABLE, self.name);
         transaction(&[
@@ -174,7 +174,7 @@ impl Table {
         Ok(self.read_table()?.is_some())
     }
 
-    /// Whether any other table of nftables translates addresses.
+    /// Whether any other nftables table has a NAT chain.
     pub(super) fn has_foreign_nat(&self) -> io::Result<bool> {
         const MAX_CHAINS: usize = 256;
         let kind = u16::from_be_bytes([NFNL_SUBSYS_NFTABLES, NFT_MSG_GETCHAIN]);
@@ -189,7 +189,7 @@ impl Table {
         Ok(false)
     }
 
-    /// The message that creates the table, or wakes a dormant table.
+    /// The message that creates the table, or clears the `dormant` flag of an existing table.
     fn creation(&self) -> Vec<u8> {
         let awake = attributes()
             .text(NFTA_TABLE_NAME, self.name)
@@ -271,7 +271,8 @@ impl Table {
         Ok(messages)
     }
 
-    /// [`None`] unless the kernel's table has as many sets, chains and rules as this table.
+    /// Reads the table back from the kernel, to detect changes by other programs. [`None`] if its
+    /// number of sets, chains or rules already differs from this definition.
     pub(super) fn snapshot(&self) -> io::Result<Option<Snapshot>> {
         let Some(table) = self.read_table()? else {
             return Ok(self.rules.is_empty().then_some(Snapshot(Vec::new())));
@@ -284,7 +285,8 @@ impl Table {
             return Ok(None);
         }
         parts.push(table);
-        // A dump would return the chains of all tables, and kube-proxy may have thousands.
+        // Get each chain by name: a dump would return the chains of all tables, and kube-proxy may
+        // have thousands.
         for name in &self.chains {
             let chain = attributes()
                 .text(NFTA_CHAIN_TABLE, self.name)
@@ -304,7 +306,7 @@ impl Table {
     fn read_table(&self) -> io::Result<Option<Vec<u8>>> {
         let table = attributes().text(NFTA_TABLE_NAME, self.name);
         match self.ask(NFT_MSG_GETTABLE, 0, &table) {
-            // The kernel lacks nfnetlink, or its subsystem nftables.
+            // These errors mean that the kernel lacks nftables support, so there is no table.
             Err(error)
                 if matches!(
                     error.raw_os_error(),
@@ -339,7 +341,8 @@ impl Table {
         Ok(elements)
     }
 
-    /// An object that does not exist gives no answer.
+    /// Sends a netlink query, and returns the replies. The list is empty if the object does not
+    /// exist.
     fn ask(&self, kind: u8, flags: u16, content: &Attributes) -> io::Result<Vec<Vec<u8>>> {
         match netlink::exchange(libc::NETLINK_NETFILTER, &self.message(kind, flags, content)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -376,7 +379,7 @@ pub(super) fn parse_answer(mut answer: &[u8]) -> io::Result<ParsedAttributes<'_>
     ParsedAttributes::parse(answer)
 }
 
-/// Names some elements of a set, or without sockets the whole set.
+/// Encodes `sockets` as elements of `set`. With no sockets, the attributes refer to the whole set.
 fn element_list(table: &str, set: &str, sockets: &[SocketAddr]) -> Attributes {
     let list = attributes()
         .text(NFTA_SET_ELEM_LIST_TABLE, table)
@@ -399,7 +402,7 @@ fn element_list(table: &str, set: &str, sockets: &[SocketAddr]) -> Attributes {
     list.nested(NFTA_SET_ELEM_LIST_ELEMENTS, &elements)
 }
 
-/// The keys of the elements.
+/// Extracts the keys of the set elements from a netlink reply.
 fn parse_elements(answer: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let list = parse_answer(answer)?.nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
     let mut elements = Vec::new();
@@ -410,8 +413,8 @@ fn parse_elements(answer: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     Ok(elements)
 }
 
-/// The kernel does not interpret the user data of a rule. `nft` expects a list of entries, each with
-/// one byte for its type and one for its length.
+/// Encodes a rule's comment as the user data that `nft` displays: a type byte, a length byte, and
+/// the NUL-terminated text.
 fn encode_comment(comment: &str) -> Vec<u8> {
     let value = format!("{comment}\0");
     let length = u8::try_from(value.len()).expect("a comment is short");

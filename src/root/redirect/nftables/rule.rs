@@ -30,7 +30,7 @@ pub(crate) enum HeaderSide {
     Destination,
 }
 
-/// A value of a packet or of its connection.
+/// A packet or conntrack field that a rule can match.
 #[derive(Clone, Copy)]
 pub(crate) enum Field {
     Protocol,

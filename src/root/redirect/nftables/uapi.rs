@@ -1,4 +1,5 @@
-//! The kernel's numbers, in the order of its headers. libc lacks the attributes.
+//! Constants from the kernel's netfilter headers, in header order. The `libc` crate lacks the
+//! attribute constants.
 
 // linux/netfilter.h
 pub(super) const NF_INET_LOCAL_OUT: u32 = 3;
@@ -135,7 +136,8 @@ pub(super) const NFTA_NAT_FAMILY: u16 = 2;
 pub(super) const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
 pub(super) const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 
-// The kernel only stores these for `nft`: see its datatype.h, and libnftnl's udata.h.
+// From `nft`'s datatype.h and libnftnl's udata.h. The kernel stores these values without
+// interpreting them.
 pub(super) const TYPE_IPADDR: u32 = 7;
 pub(super) const TYPE_IP6ADDR: u32 = 8;
 pub(super) const TYPE_INET_SERVICE: u32 = 13;

@@ -1,11 +1,12 @@
-//! Steers and resets the connections of one pod, inside that pod's network namespace.
+//! Fails one pod over, inside its network namespace: *steers* its new API connections to a ready
+//! apiserver by DNAT, and resets its connections to a failed apiserver.
 //!
-//! The pod could have sent each steered packet itself, so the CNI plugin judges the packet as always.
-//! Leading pods to the agent instead would bypass network policies, or miss the pods altogether:
-//! docs/design/decisions/0021-steer-pods.md.
+//! A steered packet looks as if the pod had sent it to that apiserver, so the CNI plugin applies
+//! network policies as usual. Redirecting pods to the agent would bypass the policies, or miss the
+//! pods altogether: docs/design/decisions/0021-steer-pods.md.
 //!
-//! A pod controls its namespace. What is found there decides only about that pod's own connections,
-//! and is read only up to a limit.
+//! A pod controls its namespace, so data read there is untrusted: it is limited in size, and
+//! affects only that pod's connections.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -39,53 +40,55 @@ mod rules;
 /// During a fault, the root service looks for new pods at this interval, which is shorter than a
 /// container's startup.
 pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
-/// Capacity of the token bucket that limits one pod's resets, whatever the agent orders. A visit that
-/// resets connections takes a token, and each [`RETRY_INTERVAL`] adds one.
+/// Burst size of the rate limit on resetting one pod's connections, whatever the agent requests.
+/// Each batch of resets takes a token, and each [`RETRY_INTERVAL`] adds one.
 const MAX_POD_RESET_ROUNDS: u32 = 6;
 
-/// The result of the last visit, in which the root service applies the plan in a pod's namespace.
+/// What the root service found and did when it last entered a pod's network namespace.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct VisitOutcome {
     /// The pod's own address, by which an operator can find the pod.
     pub(crate) address: Option<IpAddr>,
     pub(crate) obstacle: Option<Obstacle>,
     pub(crate) is_steered: bool,
-    /// The avoided apiservers to which the pod has connections.
+    /// The apiservers that pods should avoid, but to which this pod is still connected.
     pub(crate) connected_to: BTreeSet<SocketAddr>,
     /// The pod has connections to the ClusterIP, but conntrack shows no backend for any of them.
     pub(crate) has_unknown_apiserver: bool,
-    /// The connections that this visit has reset.
+    /// The number of connections that this call of `Pod::visit` has reset.
     pub(crate) resets: u64,
 }
 
-/// What root remembers of a pod between visits.
+/// The root service's state for one pod's network namespace.
 #[derive(Clone)]
 pub(crate) struct Pod {
     /// The name of the namespace; [`None`] for the programs in the node's own network.
     name: Option<String>,
     pub(crate) outcome: VisitOutcome,
-    /// The namespace has or may have our table.
+    /// Whether our nftables table may exist in the namespace. True until a check shows otherwise.
     has_table: bool,
     steering: Option<Steering>,
-    /// The destinations that the table steers.
+    /// The destination addresses that the pod's DNAT rule currently matches.
     steered: Vec<SocketAddr>,
-    /// When the pod last failed to reach any target, and how long to wait before the next trial.
+    /// When the pod last failed to reach any ready apiserver, and the backoff before the next try.
     unreachable: Option<(Instant, Duration)>,
     /// When the sockets were last listed, and for which plan.
     scanned: Option<(Instant, Arc<SteeringPlan>)>,
     reset_rounds: TokenBucket,
-    /// The inodes of the sockets that have outlasted the last reset.
+    /// The inodes of the sockets that stayed open after the last TCP reset. The next reset may use
+    /// `SOCK_DESTROY` on them.
     survivors: Vec<u32>,
 }
 
 #[derive(Clone, Copy)]
 struct Steering {
     target: SocketAddr,
-    /// The address from which the pod has reached the target.
+    /// The pod's source address for connections to `target`.
     source: IpAddr,
-    /// When the pod has reached the target.
+    /// When a test connection from the pod to `target` last succeeded.
     reached: Instant,
-    /// The pod's sockets have the addresses of apiservers instead of the ClusterIP.
+    /// Whether the CNI replaces the ClusterIP with an apiserver's address in `connect()`, as
+    /// Cilium's socket load balancer does.
     translates_at_connect: bool,
 }
 
@@ -110,7 +113,8 @@ impl Pod {
         }
     }
 
-    /// Carries out the plan, and returns the time until the next visit.
+    /// Enters the pod's network namespace, and steers or resets its API connections as `plan` says.
+    /// Returns the time until the next call is due.
     pub(crate) async fn visit(&mut self, plan: &Arc<SteeringPlan>) -> Duration {
         let plan = if self.name.is_none() && plan.skips_host_network {
             &Arc::new(SteeringPlan::new(plan.cluster_ip))
@@ -131,7 +135,7 @@ impl Pod {
             };
         }
 
-        // A pod that has just started has no network yet.
+        // A pod without an address may still be setting up its network, so it is rechecked sooner.
         let may_be_starting = self.outcome.address.is_none();
         // Recheck transient warnings sooner. For example, conntrack relearns connections after a
         // flush.
@@ -145,8 +149,8 @@ impl Pod {
         }
     }
 
-    /// Whether the pod needs frequent visits: the Service still lists an apiserver that should be
-    /// avoided, or the pod is still connected to such an apiserver.
+    /// Whether the pod must be checked frequently: the Service still lists an apiserver that should
+    /// be avoided, or the pod is still connected to such an apiserver.
     fn has_work(&self, plan: &SteeringPlan) -> bool {
         plan.is_urgent() || !self.outcome.connected_to.is_empty()
     }
@@ -201,7 +205,7 @@ impl Pod {
         !(is_current && has_no_use)
     }
 
-    /// The connections to the API, each with its address after the translations inside the pod.
+    /// Lists the pod's API connections, each with its destination after any DNAT inside the pod.
     fn observe(&mut self, plan: &SteeringPlan, needs_scan: bool) -> io::Result<Vec<Connection>> {
         self.outcome.address = network::source_for(plan.cluster_ip).ok();
         self.outcome.obstacle = match self.name {
@@ -229,7 +233,8 @@ impl Pod {
         Ok(connections)
     }
 
-    /// Returns whether new connections are steered now.
+    /// Installs or renews the DNAT rule to a ready apiserver, if the pod needs it. Returns whether
+    /// the rule is in effect.
     fn steer(&mut self, plan: &SteeringPlan) -> io::Result<bool> {
         let is_at_risk = |avoided: &SocketAddr| {
             plan.listed.contains(avoided) || self.outcome.connected_to.contains(avoided)
@@ -239,7 +244,8 @@ impl Pod {
             return Ok(false);
         }
         let steering = match self.steering {
-            // Reuse a target only if recently reached, because the pod's network policy can change.
+            // Keep the chosen apiserver only if the pod has reached it recently, because the pod's
+            // network policy can change.
             Some(steering)
                 if plan.targets.contains(&steering.target)
                     && steering.reached.elapsed() < RETRY_INTERVAL =>
@@ -268,7 +274,8 @@ impl Pod {
         Ok(true)
     }
 
-    /// A random target that the pod can reach. Its policy may allow only some, or only the ClusterIP.
+    /// Picks a random ready apiserver that the pod can reach. Each is tested, because a network
+    /// policy may allow only some apiservers, or only the ClusterIP.
     fn choose_target(&mut self, plan: &SteeringPlan) -> io::Result<Option<Steering>> {
         let last = self.unreachable;
         if plan.targets.is_empty() || last.is_some_and(|(then, pause)| then.elapsed() < pause) {
@@ -296,22 +303,25 @@ impl Pod {
         Ok(None)
     }
 
-    /// Ends the steering. The table stays while a connection needs its translation.
+    /// Stops steering the pod's new connections. The nftables table stays while an established
+    /// connection depends on its NAT.
     fn withdraw(&mut self, plan: &SteeringPlan) -> io::Result<()> {
         let table = rules::empty(plan.cluster_ip);
         let was_steered = self.steering.take().is_some();
         if !self.has_table {
             return Ok(());
         }
-        // Only pods must keep the table. On the node, kube-proxy's rules keep the NAT hooks active.
+        // In a pod, removing the table would end NAT for established connections, so check for
+        // those first. On the node, kube-proxy's rules keep NAT active.
         if self.name.is_some() {
             if !was_steered && plan.is_urgent() {
                 return Ok(());
             }
-            // If the pod has changed the table, the elements expire or are gone.
+            // Ignore errors, which occur if the pod has changed the table: any remaining elements
+            // expire.
             let _ = table.fill(rules::STEERED, &[]);
-            // Match by port only: a steered socket may name an apiserver that is no longer in the
-            // plan.
+            // Match by port only: a socket that needs the NAT may have dialled an apiserver that
+            // has since been removed from `plan.apiservers`.
             let any = match plan.cluster_ip {
                 SocketAddr::V4(_) => IpAddr::from([0; 4]),
                 SocketAddr::V6(_) => IpAddr::from([0; 16]),
@@ -349,8 +359,8 @@ impl Pod {
         Ok(())
     }
 
-    /// Whether a reconnect of this socket would be steered to the target. A program that dials a
-    /// specific apiserver instead of the ClusterIP is not steered.
+    /// Whether our DNAT rule would send this client's next connection to a ready apiserver. It does
+    /// not if the client dials a specific apiserver instead of the ClusterIP.
     fn is_steered_to_target(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         socket.remote == plan.cluster_ip
             || (self.steering).is_some_and(|one| one.translates_at_connect)
@@ -385,7 +395,8 @@ impl Pod {
         doomed.truncate(MAX_LOST_RESETS);
 
         if !self.outcome.is_steered {
-            // The rules for resets are in the table. With an empty set, it steers nothing.
+            // Load the table, because a reset needs its rules. `STEERED` stays empty, so no new
+            // connection is rerouted.
             self.has_table = true;
             rules::table(plan.cluster_ip, plan.cluster_ip, None).overwrite(rules::STEERED, &[])?;
         }
@@ -417,8 +428,8 @@ impl Steering {
     }
 }
 
-/// Where conntrack of this thread's namespace sends the socket's packets, unless that is their own
-/// destination.
+/// The socket's destination after DNAT, according to conntrack in this thread's namespace. `None`
+/// if the destination is not translated.
 fn translation_of(socket: &Socket) -> io::Result<Option<SocketAddr>> {
     let other_end = conntrack::other_end([socket.local, socket.remote])?;
     Ok(other_end
@@ -438,14 +449,16 @@ fn translation_before_conntrack(
             found.push(*apiserver);
         }
     }
-    // An entry can outlast its socket, so a port that was used before can have several entries.
+    // Accept only a unique match: a reused source port can have stale conntrack entries for other
+    // apiservers.
     Ok(match found[..] {
         [apiserver] => Some(apiserver),
         _ => None,
     })
 }
 
-/// Tests steering in an empty network namespace, to detect a missing capability or kernel module.
+/// Tests the pod rules in an empty network namespace, to detect a missing capability or kernel
+/// module.
 pub(crate) async fn try_out(cluster_ip: SocketAddr) -> Result<(), Finding> {
     let trial = on_own_thread(move || {
         namespace::enter_new()?;

@@ -1,8 +1,8 @@
 //! Finds the network namespaces of pods, and runs code in them.
 //!
-//! A pod can make a call in its namespace block, for example by holding the lock of nftables. So each
-//! visit has a thread of its own. No namespace stays open between two visits, because that would keep a
-//! deleted pod's namespace alive.
+//! A pod can block a system call in its namespace, for example by holding the nftables lock, so
+//! callers use a separate thread for each pod. The namespace is reopened for each use, because an
+//! open descriptor would keep a deleted pod's namespace alive.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use crate::root::clients::is_same_file;
 pub(crate) const DIRECTORY: &str = "/run/netns";
 const OWN: &str = "/proc/thread-self/ns/net";
 
-/// The names of the pods' namespaces. The namespaces of an administrator are left out.
+/// The names of the pods' network namespaces. Skips others, such as those from `ip netns add`.
 pub(crate) fn names() -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     let entries = match fs::read_dir(DIRECTORY) {
@@ -34,7 +34,7 @@ pub(crate) fn names() -> io::Result<BTreeSet<String>> {
                 .filter(|name| is_of_pod(name)),
         );
     }
-    // For a pod in the node's network, CRI-O mounts the node's own namespace here.
+    // Skip the node's own namespace, which CRI-O mounts here for `hostNetwork` pods.
     names.retain(|name| !is_same_file(&Path::new(DIRECTORY).join(name), OWN.as_ref()));
     Ok(names)
 }
@@ -46,8 +46,8 @@ fn is_of_pod(name: &str) -> bool {
     name.starts_with("cni-") || is_uuid
 }
 
-/// Calls `work` in the namespace with this name, or without a name in the node's namespace. Only for
-/// a thread of its own, because after an error the thread may be in either namespace.
+/// Calls `work` in the network namespace `name`, or in the node's if `name` is `None`. Use a
+/// disposable thread, because an error may leave the thread in the pod's namespace.
 pub(super) fn inside<T>(name: Option<&str>, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let Some(name) = name else {
         return work();

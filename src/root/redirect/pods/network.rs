@@ -1,5 +1,5 @@
-//! Finds out what a namespace can reach, and whether it can be covered. Each function concerns the
-//! namespace of the calling thread.
+//! Tests what a pod can reach, and whether prismesh can protect it. Each function works in the
+//! network namespace of the calling thread.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::rules;
 use crate::engine::policy::POD_VISIT_INTERVAL;
 use crate::world::real::sock_diag::Socket;
 
-/// Why a pod is left untouched.
+/// Why prismesh cannot protect a pod.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error("its network has no route to the ClusterIP, as under gVisor")]
@@ -56,7 +56,7 @@ pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
 /// The address from which this namespace reaches the apiserver; [`None`] if a SYN gets no answer.
 pub(super) fn reach(apiserver: SocketAddr) -> io::Result<Option<IpAddr>> {
     let socket = half_open(apiserver)?;
-    // A network policy drops a SYN silently, so limit the wait to one visit interval.
+    // Use a short timeout, because a network policy may drop the SYN silently.
     if (socket.connect_timeout(&apiserver.into(), POD_VISIT_INTERVAL)).is_err() {
         return Ok(None);
     }
@@ -84,8 +84,8 @@ pub(super) fn translates_at_connect(
     Ok(apiservers.iter().copied().any(leads_to))
 }
 
-/// A socket that delays the last ack of its handshake, and sends a reset when it is dropped. The
-/// apiserver never has to accept the connection, and logs no error.
+/// A socket for reachability tests. It delays the final ACK of the handshake and closes with a RST,
+/// so the apiserver never accepts the connection and logs no error.
 fn half_open(to: SocketAddr) -> io::Result<socket2::Socket> {
     let socket = socket2::Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     socket.set_tcp_quickack(false)?;

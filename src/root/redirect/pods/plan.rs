@@ -1,10 +1,11 @@
-//! What the root service does in all pods at the moment.
+//! Which apiservers this node's pods should currently avoid, and which they should use instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The agent's [`PodOrders`](crate::engine::event::PodOrders), as far as root has confirmed them.
+/// The agent's failover request for pods ([`PodOrders`](crate::engine::event::PodOrders)),
+/// restricted to the apiservers that the root service knows.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SteeringPlan {
     pub(crate) cluster_ip: SocketAddr,
@@ -13,8 +14,8 @@ pub(crate) struct SteeringPlan {
     /// The addresses to which the Service leads new connections now.
     pub(crate) listed: BTreeSet<SocketAddr>,
     pub(crate) avoided: BTreeSet<SocketAddr>,
-    /// The listed apiservers that are ready. If there are none, only connections that await a
-    /// response are reset.
+    /// The ready apiservers in `listed`, to which pods may be steered. If there are none, only
+    /// connections that await a response are reset.
     pub(crate) targets: Vec<SocketAddr>,
     pub(crate) evicted: BTreeMap<SocketAddr, Duration>,
     pub(crate) skips_host_network: bool,
@@ -37,7 +38,7 @@ impl SteeringPlan {
         self.is_urgent() && !self.targets.is_empty()
     }
 
-    /// Whether new connections can reach an apiserver that may fail.
+    /// Whether the Service still sends new connections to an apiserver that pods should avoid.
     pub(crate) fn is_urgent(&self) -> bool {
         !self.avoided.is_disjoint(&self.listed)
     }

@@ -9,7 +9,7 @@ use super::super::reset::send_syn;
 use super::super::rules::{BEFORE_NAT, FIRST, SYN, packets, tcp, to};
 use crate::root::STEERING_EXPIRY;
 
-/// The destinations whose new connections get the target's address.
+/// The set of destinations whose new connections are sent to a ready apiserver by DNAT.
 pub(super) const STEERED: &str = "steered";
 /// The local and the remote addresses of the sockets that the root service is resetting.
 pub(super) const CLIENTS: &str = "reset_clients";
@@ -24,7 +24,8 @@ pub(super) fn empty(cluster_ip: SocketAddr) -> Table {
     Table::named("prismesh-pods", cluster_ip.ip())
 }
 
-/// `node_source` is given in the node's own namespace: the address from which the node reaches `target`.
+/// Builds the table that steers new API connections to the apiserver `target`. Pass `node_source`
+/// only in the host's namespace: it is the node's source address for `target`.
 pub(super) fn table(
     cluster_ip: SocketAddr,
     target: SocketAddr,
@@ -35,7 +36,7 @@ pub(super) fn table(
         table.set(set, SetKey::Socket, STEERING_EXPIRY);
     }
     table.chain("first-output", ("filter", Hook::Output, FIRST));
-    // On the node, kube-proxy's rules would translate the connection first.
+    // On the node, run before kube-proxy's NAT, which would otherwise choose the apiserver.
     let priority = node_source.map_or(AFTER_NAT, |_| BEFORE_NAT);
     table.chain("nat-output", ("nat", Hook::Output, priority));
 
@@ -65,7 +66,8 @@ pub(super) fn table(
         .drop();
     table.add("first-output", "the steering is renewed", &rule);
 
-    // See `reset.rs`.
+    // Answer the packets of a connection that is being reset with a RST, and exempt that RST from
+    // NAT. See `reset.rs`.
     let of_reset = |client, server| {
         (tcp(&table).found_in(Field::Socket(client), CLIENTS))
             .found_in(Field::Socket(server), SERVERS)

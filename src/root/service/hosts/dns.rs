@@ -1,4 +1,4 @@
-//! Tells an answer of DNS from an answer that comes from our entry in `/etc/hosts`.
+//! Distinguishes real DNS answers from those that only repeat prismesh's entry in `/etc/hosts`.
 //!
 //! A local forwarder, such as systemd-resolved or dnsmasq, reads that file itself, and then *echoes*
 //! our entry. Such a server is recognised because it also resolves the entry's [`MARK`].
@@ -9,14 +9,15 @@ use std::path::Path;
 use super::entry::MARK;
 use crate::names::ask_name_servers;
 
-/// Where forwarders list the servers that they ask.
+/// The files in which local DNS forwarders list their upstream servers.
 const UPSTREAM_FILES: [&str; 3] = [
     "/run/systemd/resolve/resolv.conf",
     "/run/NetworkManager/no-stub-resolv.conf",
     "/run/dnsmasq/resolv.conf",
 ];
 
-/// Whether the servers in the file `resolv_conf` answer from an entry with these addresses.
+/// Whether the name servers in `resolv_conf` serve these addresses from prismesh's entry in
+/// `/etc/hosts`.
 pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> bool {
     let leads_there = async |name: String| {
         let answer = ask_name_servers(resolv_conf, &name).await;
@@ -28,7 +29,7 @@ pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> b
         && !leads_there(format!("no-{MARK}.")).await
 }
 
-/// Whether the servers behind a local forwarder are known, and resolve the name.
+/// Whether the upstream servers of a local DNS forwarder resolve `name`. False if they are unknown.
 pub(super) async fn resolves_upstream(name: &str) -> bool {
     for path in UPSTREAM_FILES {
         // An upstream server may itself be a local forwarder that answers from `/etc/hosts`.

@@ -1,18 +1,19 @@
-//! Our entry in the text of a hosts file: one marked line for each address, because a line of
-//! hosts(5) holds only one. Reads and writes nothing.
+//! Parses and edits prismesh's entry in the text of a hosts file, without I/O. The entry has one
+//! marked line for each address.
 
 use std::net::IpAddr;
 
 use crate::names::address_for;
 
-/// The alias that marks our lines. Unlike a comment, it survives programs that reformat the file, and
-/// forwarders show it. No real name server knows it (RFC 6761, section 6.2).
+/// The host alias that marks prismesh's lines. Unlike a comment, it survives reformatting, and
+/// resolving it reveals a DNS forwarder that serves `/etc/hosts`. Real name servers do not resolve
+/// `.test` (RFC 6761, section 6.2).
 pub(super) const MARK: &str = "prismesh-fallback.test";
 const COMMENT: &str = "# added by prismesh until DNS answers";
 /// Marks that prismesh had to add a newline before its entry, so that removal can undo that too.
 const ADDED_NEWLINE: &str = ", with the newline before it\n";
 
-/// What a file says about a name.
+/// The result of looking up a name in a hosts file.
 #[derive(Default)]
 pub(super) struct Found {
     /// The addresses in the lines that prismesh has added.
@@ -37,14 +38,15 @@ pub(super) fn lines(name: &str, addresses: &[IpAddr]) -> String {
     addresses.iter().map(line).collect()
 }
 
-/// One step towards a file whose entry is as wanted.
+/// One write to the hosts file. Replacing an entry takes a `Shrink` and then an `Append`.
 pub(super) enum Edit {
     Append(String),
     /// The whole text without our lines.
     Shrink(Vec<u8>),
 }
 
-/// [`None`] if our lines in `text` mean the same as `entry`, which may be empty.
+/// The next edit needed to make prismesh's lines in `text` equal to `entry`, which may be empty.
+/// [`None`] if they already match, apart from whitespace and comments.
 pub(super) fn next_edit(text: &[u8], entry: &str) -> Option<Edit> {
     let ours: Vec<&[u8]> = split(text).filter(|line| is_ours(line)).collect();
     let wanted = split(entry.as_bytes()).flat_map(words);
@@ -64,7 +66,8 @@ pub(super) fn next_edit(text: &[u8], entry: &str) -> Option<Edit> {
         if is_ours(line) {
             ends_with_our_newline |= line.ends_with(ADDED_NEWLINE.as_bytes());
         } else {
-            // A line that was added after ours needs our newline.
+            // Keep the newline that prismesh added if another line follows, or two lines would
+            // merge.
             ends_with_our_newline = false;
             rest.extend(line);
         }
@@ -79,7 +82,7 @@ fn split(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.split_inclusive(|byte| *byte == b'\n')
 }
 
-/// The words before the comment.
+/// The fields of a hosts line, without its `#` comment.
 fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(u8::is_ascii_whitespace)
         .filter(|word| !word.is_empty())

@@ -1,4 +1,5 @@
-//! The fallback for one name: its last addresses, and one round of observing, deciding and writing.
+//! Remembers the load balancer's last DNS answer, and writes it to `/etc/hosts` while the name does
+//! not resolve.
 
 use std::net::IpAddr;
 
@@ -24,13 +25,14 @@ pub(super) struct Fallback {
     due: Instant,
 }
 
-/// The content of [`File::LastAnswer`].
+/// The last successful DNS answer for the load balancer's name, saved in [`File::LastAnswer`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct LastAnswer {
     name: String,
     addresses: Vec<IpAddr>,
-    /// The servers behind a local forwarder resolved the name too. With split DNS they may not.
+    /// Whether the local DNS forwarder's upstream servers also resolved the name. With split DNS
+    /// they may never do so, and their failure then indicates no outage.
     is_known_upstream: bool,
 }
 
@@ -45,7 +47,8 @@ impl Fallback {
         };
         Fallback {
             last,
-            // The service may start during an outage.
+            // Assume a DNS outage until a lookup succeeds, because the service may start during
+            // one.
             outage: Some(Outage::new(Instant::now())),
             due: Instant::now(),
         }
@@ -94,7 +97,8 @@ impl Fallback {
             }
         };
 
-        // Early in a boot the node has no network. That is no outage of the name, and an entry would not help.
+        // Restart the outage timer while the node has no route, as early in a boot. DNS is not at
+        // fault then, and a hosts entry would not help.
         let lacks_route = |ip: &IpAddr| !has_route((*ip, 443).into());
         if !self.last.addresses.is_empty() && self.last.addresses.iter().all(lacks_route) {
             self.outage = None;
@@ -120,7 +124,7 @@ impl Fallback {
                 "if this lasts, reload that server, for example with `systemctl reload dnsmasq`",
             ));
         }
-        // Without an entry, the check of the clients' path reports a name that does not resolve.
+        // Report nothing here: `path_check` already reports a name that clients cannot resolve.
         Ok(())
     }
 
@@ -136,7 +140,7 @@ impl Fallback {
     }
 }
 
-/// Removes the entry and the last addresses.
+/// Removes the entry from `/etc/hosts`, and deletes the saved DNS answer.
 pub(super) async fn clear(file: &HostsFile, agent: Account) -> Result<()> {
     file.set_entry("")?;
     let writer = Writer::lock(agent.group).await?;

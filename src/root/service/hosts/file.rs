@@ -1,9 +1,9 @@
 //! Edits `/etc/hosts` in place.
 //!
-//! The usual rename of a draft fails on a bind mount, replaces a link, and needs all of `/etc` to be
-//! writable. In place, the bytes before our entry are never written, so neither a reader, a crash nor
-//! a full disk finds the file empty. Programs agree on no lock for this file. Each edit therefore
-//! reads the file afresh, and gives way if the file has changed before the write.
+//! Renaming a temporary file would fail on a bind mount, replace a symlink, and need a writable
+//! `/etc`. An in-place edit never writes the bytes before our entry, so the file is never empty,
+//! even after a crash or on a full disk. There is no standard lock for this file, so each edit
+//! reads it again, and a removal starts over if the file has changed meanwhile.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
@@ -22,7 +22,7 @@ const PATH: &str = "/etc/hosts";
 /// program has changed the file concurrently.
 const MAX_EDITS: usize = 8;
 
-/// Inode, length and the time of the last change.
+/// The file's inode, length and ctime (seconds, nanoseconds), used to detect changes.
 type Version = (u64, u64, i64, i64);
 
 pub(super) struct HostsFile {
@@ -115,7 +115,8 @@ fn shrink(old: &[u8], new: &[u8], read: Option<Version>) -> io::Result<()> {
         return Ok(());
     }
     if same < new.len() {
-        // Lines after ours move up. With the padding, the file is also valid before it is truncated.
+        // Move the lines that follow our entry up. Pad the rest with spaces, so that the file is
+        // valid even before it is truncated.
         let mut tail = new[same..].to_vec();
         tail.resize(old.len() - same - 1, b' ');
         tail.push(b'\n');

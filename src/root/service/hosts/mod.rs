@@ -30,7 +30,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reload
     let file = HostsFile::new();
     let mut name = next_name(&mut reloads, None).await;
     loop {
-        // A new configuration cancels a look-up, whose result must not bring the entry back.
+        // A change of the name cancels a running DNS lookup, so that its result cannot write the
+        // old hosts entry again.
         name = tokio::select! {
             next = next_name(&mut reloads, Some(&name)) => next,
             never = follow(name.as_deref(), &file, agent, problems) => match never {},
@@ -38,12 +39,14 @@ pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reload
     }
 }
 
-/// Removes the entry. The last addresses stay, because the node may only be rebooting.
+/// Removes prismesh's entry from `/etc/hosts`. The saved DNS answer stays, because the node may
+/// only be rebooting.
 pub(crate) fn remove() -> Result<()> {
     HostsFile::new().set_entry("")
 }
 
-/// Waits until the name that needs the fallback is known and is not `current`.
+/// Waits until the configured load balancer name differs from `current`, and returns it. Returns
+/// `None` if no name needs the `/etc/hosts` fallback.
 async fn next_name(reloads: &mut Reloads, current: Option<&Option<String>>) -> Option<String> {
     loop {
         if let Some(config) = &*reloads.borrow_and_update() {

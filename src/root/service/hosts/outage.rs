@@ -10,10 +10,11 @@ use tokio::time::Instant;
 
 use crate::names::{MAX_RETRY_DELAY, MAX_TTL};
 
-/// Look-ups must fail for this long before the entry is written. A pod that starts while the entry
-/// exists keeps a copy for good, so a name server that starts late or restarts must change no file.
+/// DNS must fail for this long before the hosts entry is written. A brief failure must not add the
+/// entry, because a pod that starts meanwhile keeps its copy of `/etc/hosts` for life.
 const MIN_OUTAGE: Duration = Duration::from_secs(10);
-/// Caps the backoff between trial removals of the hosts entry, which grows from 5 to 80 minutes.
+/// The hosts entry is removed now and then to test whether DNS has recovered. This caps the backoff
+/// between those tests, which grows from 5 to 80 minutes.
 const MAX_DOUBLINGS: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,14 +23,15 @@ pub(super) enum Symptom {
     NoAddress,
     /// A local forwarder answers from our hosts entry, and the state of upstream DNS is unknown.
     Echo,
-    /// The forwarder's servers used to resolve the name, and do not now.
+    /// A local forwarder answers from our hosts entry, and upstream DNS no longer resolves the
+    /// name.
     EchoOfDeadName,
-    /// The forwarder's servers resolve the name.
+    /// A local forwarder answers from our hosts entry, and upstream DNS resolves the name.
     EchoOfLiveName,
 }
 
 pub(super) struct Outage {
-    /// The start of the outage, or of its latest trial.
+    /// When the outage began, or when the hosts entry was last removed to test DNS.
     since: Instant,
     trials: u32,
 }
@@ -44,12 +46,15 @@ impl Outage {
     pub(super) fn decide(&mut self, now: Instant, symptom: Symptom, has_entry: bool) -> bool {
         let age = now - self.since;
         let is_trial_due = match symptom {
-            // After a failed trial removal, restore the entry without waiting for `MIN_OUTAGE`.
+            // If the entry was removed to test DNS (`trials > 0`), restore it without waiting for
+            // `MIN_OUTAGE`.
             Symptom::NoAddress => return has_entry || self.trials > 0 || age >= MIN_OUTAGE,
             Symptom::EchoOfDeadName => return true,
-            // The forwarder has not noticed the removal yet, and serves the clients meanwhile.
+            // The DNS forwarder still serves the removed entry, so clients work. Leave the entry
+            // out.
             _ if !has_entry => return false,
-            // Retry after `MAX_TTL`, because the forwarder may have cached a negative answer.
+            // Upstream DNS works, so remove the entry. If that has failed before, wait `MAX_TTL`
+            // for the forwarder's negative cache to expire.
             Symptom::EchoOfLiveName => self.trials == 0 || age >= MAX_TTL,
             Symptom::Echo => age >= MAX_TTL * (1 << self.trials.min(MAX_DOUBLINGS)),
         };
@@ -60,7 +65,8 @@ impl Outage {
         !is_trial_due
     }
 
-    /// Backs off, because all nodes ask the same name servers.
+    /// When to query DNS again. The delay grows with the outage, because all nodes query the same
+    /// servers.
     pub(super) fn next_lookup(&self, now: Instant) -> Instant {
         now + ((now - self.since) / 2).min(MAX_RETRY_DELAY)
     }

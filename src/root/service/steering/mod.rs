@@ -1,7 +1,7 @@
-//! Carries out the agent's orders for pods.
+//! Steers pods away from the apiservers that the agent reports as failing.
 //!
-//! The agent is not trusted. Whatever it says, pods are steered only to an address that the Service
-//! lists, and to which it leads them anyway. Each [`Pod`] limits its own resets.
+//! The agent is not trusted. Pods are steered only to endpoints of the Service `kubernetes`, which
+//! they would use anyway. Each [`Pod`] rate-limits the resets of its connections.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -64,7 +64,8 @@ pub(super) async fn run(
     }
 }
 
-/// Ends all steering, and removes the tables that no connection needs.
+/// Stops steering all pods, and removes their nftables tables unless an open connection needs the
+/// NAT.
 pub(super) async fn withdraw(config: &Config) {
     let Some(cluster_ip) = config.steer_pods else {
         return;
@@ -75,7 +76,7 @@ pub(super) async fn withdraw(config: &Config) {
     });
     let names = pods::names().unwrap_or_default().into_iter().map(Some);
     let visits = (names.chain([None])).map(async |name| Pod::new(name).visit(&plan).await);
-    // A pod must not keep the service from stopping.
+    // Limit the wait, so that a call that blocks in a pod's namespace cannot hold up the shutdown.
     let _ = timeout(POD_VISIT_INTERVAL, join_all(visits)).await;
 }
 

@@ -1,4 +1,5 @@
-//! Makes a [`SteeringPlan`] of those orders of the agent that root can confirm.
+//! Turns the agent's failover requests for pods into a [`SteeringPlan`], dropping any address that
+//! is not a known apiserver.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,13 +19,13 @@ use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::is_own_address;
 
-/// Capacity of the token bucket that limits how often new orders cause a visit of all pods. The bucket
-/// gains a token in each [`POD_SEARCH_INTERVAL`].
+/// Burst size of the rate limit on plan changes, each of which makes the root service enter every
+/// pod's namespace. One token is added per [`POD_SEARCH_INTERVAL`].
 const MAX_PLAN_CHANGES: u32 = 12;
 
 pub(super) struct Planner {
     pub(super) plan: watch::Sender<Arc<SteeringPlan>>,
-    /// When the orders expire.
+    /// When the agent's last steering request (`orders`) expires.
     pub(super) expiry: watch::Sender<Instant>,
     orders: PodOrders,
     changes: TokenBucket,
@@ -61,7 +62,8 @@ impl Planner {
         self.expiry.send_replace(Instant::now() + validity);
     }
 
-    /// To be called after each event, and after [`Planner::time_to_next_update`] without an event.
+    /// Recomputes the plan from the agent's last request, unless that has expired. Call it after
+    /// each event, and at the latest after [`Planner::time_to_next_update`].
     pub(super) fn update(&mut self) {
         if Instant::now() >= *self.expiry.borrow() {
             self.orders = PodOrders::default();
@@ -92,7 +94,9 @@ impl Planner {
         let evicted = orders.evicted.iter().map(|(one, time)| (one.addr(), *time));
         plan.evicted = evicted.collect();
         plan.evicted.retain(|one, _| plan.avoided.contains(one));
-        // Without the signing keyring, the agent does not know that this node has an apiserver.
+        // Leave `hostNetwork` pods alone while this node's own apiserver fails, so that kube-vip
+        // notices the fault. Check that here too, because an agent without the signing keyring does
+        // not know that its node has an apiserver.
         plan.skips_host_network =
             orders.skips_host_network || plan.avoided.iter().copied().any(is_own_address);
         plan

@@ -64,7 +64,7 @@ impl Tasks {
         Ok(())
     }
 
-    /// Waits until a visit ends, and records its outcome. Cancel-safe.
+    /// Waits until any pod's task has applied the plan, and records the outcome. Cancel-safe.
     pub(super) async fn next_outcome(&mut self) {
         let (name, outcome) = self.outcomes.recv().await.expect("`visited` is open");
         self.resets += outcome.resets;
