@@ -196,19 +196,10 @@ async fn an_invalid_file_changes_nothing_and_is_reported_and_counted() -> Result
             "port 0 cannot be dialled",
         ),
     ];
-    let mut failures = 0.0;
     for (config, reason) in &invalid {
         setup.configure(config, FAILED).await?;
-        failures += 1.0;
-        ensure!(
-            !setup.agent.log_lines(&["ERROR", FAILED, reason]).is_empty(),
-            "no {reason:?}: {}",
-            setup.agent.log()
-        );
-        ensure!(
-            setup.agent.metric("prismesh_reload_failures_total").await? == failures,
-            "not counted: {config}"
-        );
+        let is_logged = async || !setup.agent.log_lines(&["ERROR", FAILED, reason]).is_empty();
+        setup.agent.wait_until(reason, TIMEOUT, is_logged).await?;
         setup.agent.check_ready(setup.env.endpoint(11)).await?;
         ensure!(
             setup.agent.does_not_know(setup.env.endpoint(12)).await,
@@ -226,17 +217,13 @@ async fn an_invalid_file_changes_nothing_and_is_reported_and_counted() -> Result
         let before = std::fs::read(&path)?;
         std::fs::write(&path, text)?;
         setup.agent.reload(FAILED).await?;
-        failures += 1.0;
-        ensure!(
-            setup.agent.metric("prismesh_reload_failures_total").await? == failures,
-            "not counted: {name}"
-        );
         std::fs::write(&path, before)?;
     }
     setup.agent.reload(RELOADED).await?;
-    setup
-        .agent
-        .check_logged(invalid.len() + 3, &["ERROR", FAILED])?;
+    // The agent also polls its files, so it may have noticed an error before the signal came.
+    let logged = setup.agent.log_lines(&["ERROR", FAILED]).len();
+    let counted = setup.agent.metric("prismesh_reload_failures_total").await?;
+    ensure!(counted == logged as f64, "{counted} of {logged} counted");
     ensure!(setup.server().await? == "api-11");
     setup.check_watch_undisturbed().await
 }
