@@ -17,8 +17,8 @@ pub(crate) trait Backend: Send + Sync {
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
 
     /// The result of `/readyz`. A standalone agent is ready while an upstream responds. An agent
-    /// that the root service manages is ready from the first time that the node's clients are
-    /// protected.
+    /// that the root service manages becomes ready once the node's clients are protected, and then
+    /// stays ready.
     fn ready(&self) -> Result<(), Unavailable>;
 
     /// The answer to `/status`.

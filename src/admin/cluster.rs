@@ -36,7 +36,7 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    /// Sets the summary line. `apiservers` and `nodes` are the totals in "X of Y".
+    /// Sets the summary line. `apiservers` and `nodes` are totals, including those that are down.
     pub(crate) fn summarise(&mut self, apiservers: usize, nodes: usize) {
         let (ready, live) = (self.ready_apiservers(), self.live_nodes);
         self.summary =
@@ -148,7 +148,8 @@ pub(crate) struct Nodes {
     pub count: usize,
     /// Up to `MAX_NAMES` of the nodes' names, in alphabetical order.
     pub names: Vec<String>,
-    /// Whether the group relies on a worker's self-reported, unsigned data.
+    /// Whether any node is in this group because of a worker's report. Such reports are unsigned,
+    /// and could be forged.
     pub reported: bool,
 }
 

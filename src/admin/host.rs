@@ -15,8 +15,8 @@ use super::backend::Backend;
 
 /// Whether every host in the request URI and the `Host` headers refers to this agent: an address of
 /// this machine, `localhost` or the node's name. `listener` is the admin port's address. Ports are
-/// ignored, to allow port forwarding. A request without a host is accepted: HTTP/1.0 allows it, and
-/// browsers never send one.
+/// ignored, to allow port forwarding. A request without a host is accepted, because it cannot come
+/// from a browser.
 pub(super) fn names_this_agent<B>(
     request: &Request<B>,
     listener: SocketAddr,

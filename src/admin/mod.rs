@@ -11,15 +11,13 @@
 //!
 //! No request changes anything.
 //!
-//! The port shares a thread with the data path, so its costs are bounded: the number of
-//! connections, their lifetime and the size of a request. A
-//! connection carries one request, so pipelining gains nothing.
+//! The admin port shares a thread with the proxy, so it limits the number of connections, their
+//! lifetime and the size of a request. Each connection serves only one request.
 //!
-//! All requests are charged to a CPU time [`Budget`], but only expensive ones are throttled,
-//! because a delayed liveness check would get the agent restarted. Accepting is not throttled
-//! either, because liveness checks share the kernel's accept queue with any flood. To drain that
-//! queue quickly, a connection over the [`Quota`] gets just one read, followed by a canned response
-//! if it is a liveness check, and by a reset otherwise.
+//! A flood must not delay liveness checks, or the agent would be restarted. So the CPU time
+//! [`Budget`] throttles only expensive requests, and connections are accepted as fast as possible.
+//! Those above the rate limit, the [`Quota`], are handled cheaply: a liveness check gets a fixed
+//! response, and any other connection is reset.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -118,8 +116,8 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
         let Some(socket) = socket_of(&*stream).filter(|_| !quota.admits(from)) else {
             free_capacity(&mut connections, &server.rejections);
             connections.push(serve_connection(stream, server.clone()));
-            // Let the new task read a request that has already arrived, before the next accept can
-            // evict its connection.
+            // Let the new task read its request now. Otherwise the connection looks idle, and may
+            // be closed to make room for the next one.
             yield_now().await;
             continue;
         };
@@ -188,7 +186,8 @@ const HELP: &str = "prismesh: /healthz (the agent works), /readyz (it serves cli
 /// The path, the content type and the content.
 type PageFile = (&'static str, &'static str, &'static str);
 
-/// The static files of the cluster web page. They hold no cluster data, so need no `Host` check.
+/// The static files of the cluster web page. They hold no cluster data, so they are served without
+/// checking the request's `Host` header.
 const PAGE: [PageFile; 3] = [
     ("/cluster", "text/html", include_str!("page/cluster.html")),
     ("/cluster.css", "text/css", include_str!("page/cluster.css")),

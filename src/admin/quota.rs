@@ -1,8 +1,7 @@
 //! Rate-limits the connections that the admin port passes to its HTTP server.
 //!
-//! Serving a connection takes longer than opening one, so a flood would overflow the kernel's
-//! accept queue and lock out liveness checks. The quota counts connections, not CPU time, because a
-//! time budget's burst allowance would let the queue overflow at the start of a flood.
+//! Serving a connection takes longer than opening one, so without a limit a flood would overflow
+//! the kernel's accept queue and lock out liveness checks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

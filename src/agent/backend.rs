@@ -71,7 +71,7 @@ pub(super) struct Conditions {
     /// Why the agent cannot listen for the root service.
     pub(super) socket_problem: Option<String>,
     pub(super) root: RootReport,
-    /// The verdict that `/readyz` fails with; `None` once the node has protected its clients.
+    /// The error text for `/readyz` until the node first protects its clients; `None` from then on.
     pub(super) not_yet_protected: Option<String>,
     pub(super) unprotected_since: Option<Moment>,
 }
@@ -187,7 +187,8 @@ impl AdminBackend {
         })
     }
 
-    /// The ids of this node's keys, and the other nodes: control-plane nodes first, and then by name.
+    /// Returns the ids of this node's gossip keys, and the list of peers. Peers are sorted by role
+    /// (control plane first), then by name.
     fn keys_and_peers(&self) -> (Vec<String>, Vec<PeerStatus>) {
         let Some(gossip) = self.gossip.get() else {
             return Default::default();
@@ -299,8 +300,8 @@ impl admin::Backend for AdminBackend {
             let mut view = gossip.survey(|survey| {
                 cluster_view::build(&config.cluster, &survey, &engine.endpoints, &timeline, now)
             });
-            // Gossip carries verdict levels without reasons, so add this node's own reason, which
-            // often applies to other nodes too.
+            // Gossip says that a node is degraded or unprotected, but not why. Add this node's
+            // reason, which often applies to other nodes too.
             if verdict.level != Level::Protected {
                 let text = format!("{} is {}", config.node, verdict.headline());
                 view.findings

@@ -272,8 +272,8 @@ impl Driver {
             Event::ProbeFinished(probe) => {
                 self.counters.count_probe(probe.endpoint);
             }
-            // Count a failed connect as a probe in the metrics: it stands in for the regular
-            // probes, which pause while the ping connection is being opened.
+            // Count a failure to open the ping connection as a probe in the metrics, because
+            // regular probes pause while that connection is being opened.
             Event::Ping(endpoint, PingEvent::ConnectFailed(_)) => {
                 self.counters.count_probe(*endpoint);
             }

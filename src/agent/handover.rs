@@ -7,9 +7,9 @@
 //!
 //! | datagram | bytes | descriptors |
 //! |---|---|---|
-//! | the test of the store | none | none |
+//! | a test that systemd has kept the carrier | none | none |
 //! | the header | [`VERSION`] and the number of connections, as big-endian `u32` | a memory file: [`State`] as a line of JSON, and then the unsent bytes of all sockets |
-//! | all others | none | up to [`MAX_DESCRIPTORS`] sockets, in the order of the state |
+//! | all others | none | up to [`MAX_DESCRIPTORS`] sockets, in the order in which `State` lists them |
 //!
 //! The header's layout never changes, so that an agent can report how many connections were lost
 //! even if it cannot read the rest.

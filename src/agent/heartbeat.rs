@@ -206,9 +206,8 @@ impl Heartbeat {
         stream.write_all(&[0]).await
     }
 
-    /// Whether an accepted connection is a heartbeat, judged by its original destination. The
-    /// source port is unreliable, because NAT rewrites it after a collision that any user can
-    /// cause.
+    /// Whether an accepted connection is a heartbeat, judged by its destination before NAT. The
+    /// source port cannot identify a heartbeat, because NAT may change it.
     fn takes(&self, stream: &dyn Stream) -> bool {
         let Some(to) = stream.original_destination() else {
             return false;
@@ -224,9 +223,10 @@ impl Heartbeat {
     }
 }
 
-/// Binds a source port before dialling a redirected address, because Linux prefers different ports
-/// for `bind` than for a client's plain `connect`. A client that reused the agent's port would
-/// match the agent's conntrack entry, bypass the redirect, and be reset.
+/// Keeps the agent's source ports apart from those of clients when it dials a redirected address. A
+/// client that reused such a port would match the agent's old conntrack entry, and so bypass the
+/// redirect. The agent calls `bind` first, because Linux picks different ports for `bind` than for
+/// `connect`.
 impl Net for Heartbeat {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         RealNet.listen(addr)

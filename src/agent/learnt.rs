@@ -41,8 +41,8 @@ impl Learnt {
     }
 }
 
-/// Passes the file's content to `restore`, and then writes each change of `learnt`. A slow disk
-/// delays nothing else.
+/// Passes the saved addresses to `restore`, and then saves each change of `learnt`. Run this in a
+/// separate task, so that a slow disk does not delay the agent.
 pub(super) async fn follow(
     store: Arc<dyn Store>,
     path: PathBuf,

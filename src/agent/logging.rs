@@ -68,7 +68,8 @@ fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
     }
 }
 
-/// Writes to the log. `tracing-subscriber` makes a copy for each event, and writes to it once.
+/// The log writer. `tracing-subscriber` gets a new `Lines` for each event, and passes the whole
+/// event in one `write` call.
 #[derive(Clone, Copy)]
 struct Lines {
     log: &'static Log,

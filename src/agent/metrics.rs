@@ -1,9 +1,8 @@
-//! Collects the metrics of a scrape. The proxy and gossip add their own metrics. This file adds the
-//! metrics of the agent, and the metrics of endpoints, whose labels only the engine knows.
+//! Collects the metrics for a Prometheus scrape. This file defines the agent-wide and per-endpoint
+//! metrics; the `proxy` and `gossip` modules define theirs.
 //!
-//! Nothing on the data path waits for a scrape, and the series of an endpoint end when the engine
-//! no longer knows the endpoint. `docs/reference/METRICS.md` lists the metrics; a test compares the page with
-//! a scrape.
+//! A scrape never delays forwarding. An endpoint's series disappear when the engine forgets the
+//! endpoint. A test checks the metrics against `docs/reference/METRICS.md`.
 
 use super::WaitingFor;
 use super::backend::AdminBackend;
@@ -257,8 +256,8 @@ fn labels(upstream: &Explanation) -> [String; 2] {
     ]
 }
 
-/// Builds series labelled with `endpoint`, `source` and one more label. For each upstream, `values`
-/// returns pairs of that label's value and the sample.
+/// Builds series with the labels `endpoint`, `source` and a third label. `values` returns an
+/// upstream's samples as (value of the third label, metric value).
 fn series_of<'a, V, S: IntoIterator<Item = (&'static str, V)>>(
     upstreams: &'a [Explanation],
     values: impl Fn(&'a Explanation) -> S,

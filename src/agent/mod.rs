@@ -221,7 +221,8 @@ impl Agent {
         self.command(Command::Configure(config)).await;
     }
 
-    /// Watches which apiservers the root service should steer pods' connections away from, and to.
+    /// Subscribes to the agent's decisions on which apiservers pods should avoid, and which they
+    /// should use instead.
     pub fn pod_orders(&self) -> watch::Receiver<PodOrders> {
         self.pod_orders.clone()
     }

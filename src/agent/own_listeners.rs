@@ -63,8 +63,8 @@ impl OwnListeners {
         self.bound.iter().any(BoundListener::is_wildcard)
     }
 
-    /// Checks which of `endpoints`, and of the previous matches, point at this agent's listeners.
-    /// Returns the full set of matches, or `None` if it is unchanged.
+    /// Returns all endpoints that point at this agent's listeners, or `None` if they are the same
+    /// as at the last call. Checks `endpoints`, and rechecks those found earlier.
     pub(super) fn update(
         &mut self,
         endpoints: impl IntoIterator<Item = Endpoint>,

@@ -24,15 +24,15 @@ use crate::support::mutex::Mutex;
 use crate::world::connection_error::ConnectionError;
 use crate::world::{AckState, BoxFuture, PingConnection, PingHandshake, Stream, World};
 
-/// The TCP retransmission counter is read only for pings slower than this, to save a system call.
-/// Faster pings were not retransmitted, because Linux waits at least 200 ms.
+/// A ping that is answered within this time was not retransmitted, because Linux retransmits after
+/// 200 ms at the earliest. For such a ping, the TCP retransmission counter need not be read.
 const MIN_RETRANSMISSION_TIME: Duration = Duration::from_millis(100);
 
 pub(super) struct Pings {
     pub(super) world: World,
     pub(super) events: mpsc::Sender<Event>,
-    /// Each endpoint's command channel and ping task. The unbounded channels stay short, because
-    /// the engine sends few commands until the task responds.
+    /// Each endpoint's command channel and ping task. An unbounded channel is safe, because the
+    /// engine sends only a few commands per second.
     pub(super) tasks: BTreeMap<Endpoint, (mpsc::UnboundedSender<PingOrder>, AbortOnDropHandle<()>)>,
 }
 

@@ -189,7 +189,7 @@ struct FileState {
 /// Sockets that could not be bound or put to use at startup.
 #[derive(Default)]
 struct LateSockets {
-    /// The socket of gossip, while gossip waits for its keys or for this node's name.
+    /// The gossip socket, held here until the keyring and the node name are available.
     gossip: Option<Box<dyn DatagramSocket>>,
     /// The ports that could not be bound, each with a sentence for the operator.
     unbound: BTreeMap<WaitingFor, String>,
@@ -225,11 +225,11 @@ impl Process<'_> {
         std::future::pending::<()>().await;
     }
 
-    /// Notifies the watchdog unless the agent is stuck. Never completes.
+    /// Notifies systemd's watchdog unless the agent is stuck. Never completes.
     ///
-    /// Notifications are sent on a timer, which shows that the forwarding thread is running. They
-    /// stop only when a health check fails or exceeds `STUCK_TIMEOUT`: a CPU-starved agent responds
-    /// late, and restarting it would only break its connections.
+    /// Notifications continue while the agent's internal health check is merely slow, because
+    /// restarting a CPU-starved agent would only break its connections. They stop if the check
+    /// fails or exceeds `STUCK_TIMEOUT`.
     async fn feed_watchdog(&self) {
         while service_manager::watchdog_interval().is_some() {
             let stuck = async {

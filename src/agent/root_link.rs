@@ -46,8 +46,8 @@ pub(crate) struct AgentReport {
     pub(crate) is_probe_refused: bool,
 }
 
-/// Serves the Unix socket for the root service, if one is configured. Retries periodically, and
-/// when `reloads` signals a configuration reload.
+/// Listens on the Unix socket if the configuration needs the root service. While not listening,
+/// tries again periodically and after each configuration reload.
 pub(super) async fn run(
     backend: Arc<AdminBackend>,
     orders: watch::Receiver<PodOrders>,
@@ -117,8 +117,8 @@ async fn serve(
     backend.conditions.lock().root_links += 1;
     store(&backend, *report);
     let Err(error) = exchange_reports(link, &backend, orders).await;
-    // Keep the root service's last report, because its firewall rules still work after it
-    // disconnects. The connectivity check in that report expires by its timestamp.
+    // The root service has disconnected. Keep its last report, because the firewall rules that it
+    // loaded stay in effect.
     backend.conditions.lock().root_links -= 1;
     backend.verdict_wanted.notify_one();
     Err(error)
@@ -139,8 +139,8 @@ async fn exchange_reports(
         link.send(&own).await?;
         let repetition = Instant::now() + POD_VISIT_INTERVAL;
         loop {
-            // While pods must avoid an apiserver, resend the report periodically. The root service
-            // lets the instruction expire otherwise, in case the agent has frozen.
+            // While pods must avoid an apiserver, resend the report periodically. Otherwise the
+            // root service assumes that the agent has frozen, and stops steering pods.
             let has_orders =
                 !own.orders.avoided.is_empty() && backend.config.load().steer_pods.is_some();
             tokio::select! {

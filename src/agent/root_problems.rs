@@ -115,7 +115,6 @@ impl RootReport {
 }
 
 pub(super) fn has_root_service(config: &Config) -> bool {
-    // A redirect or pod steering needs the root service even with a hand-written configuration.
     config.needs_root_service() || config.is_managed()
 }
 

@@ -12,9 +12,8 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
             .enable_all()
             .build()
     };
-    // To save wakeups, `TICKS` aligns periodic timers with tokio's timer wheel, so it must be
-    // initialised right after the runtime starts. Build a throwaway runtime first, so that page
-    // faults add no delay in between.
+    // `TICKS` must record the runtime's start time precisely, to align periodic timers with tokio's
+    // timer wheel. The first build is slowed by page faults, so discard it and build again.
     drop(build());
     build()
         .inspect(|_| _ = *real::TICKS)

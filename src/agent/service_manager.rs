@@ -38,8 +38,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a notification that could not be sent is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum time between watchdog notifications. With `WatchdogSec=5`, the agent survives a
-/// stall of up to 4.4 s, even one that begins just before a notification is due.
+/// The maximum time between watchdog notifications. It is short, so that the agent can stall for
+/// most of `WatchdogSec` without being killed, even just before a notification is due.
 const MAX_WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Notifications to retry, for example because systemd's queue was full: the latest service state
@@ -197,7 +197,8 @@ pub(crate) fn send_descriptors(
     Ok(())
 }
 
-/// The socket that the previous process has left in the file descriptor store.
+/// The Unix socket that carries the previous process's client connections, as queued file
+/// descriptors. systemd keeps it in the file descriptor store during a restart.
 ///
 /// Dropping it closes the client connections still queued in it, and removes it from the store.
 /// Otherwise those clients would hang for as long as this process fails to start.
@@ -214,8 +215,8 @@ impl Drop for StoredSocket {
 /// Sockets that the service manager has bound, each with its name from `LISTEN_FDNAMES` if it has
 /// one.
 ///
-/// The sockets outlive this process, so that no connection is refused during a restart. They are
-/// therefore closed, never shut down.
+/// The sockets outlive this process, so that no connection is refused during a restart. Never call
+/// `shutdown()` on them: that would also disable the service manager's copy.
 #[derive(Debug, Default)]
 pub struct Inherited {
     pub tcp: Vec<(Option<String>, TcpListener)>,
@@ -277,8 +278,9 @@ impl Inherited {
         }
         if let Ok(Some(socket)) = passed.take_unix_datagram(index) {
             socket.set_nonblocking(true)?;
-            // Grow the kernel's descriptor table while the process has one thread. Later, each
-            // doubling would block for about 15 ms while the inherited connections are paused.
+            // Grow the kernel's descriptor table now, by briefly opening a high descriptor. Once
+            // the process has several threads, each doubling of the table blocks for about 15 ms,
+            // which would delay resuming the inherited connections.
             let _ = rustix::io::fcntl_dupfd_cloexec(&socket, 4095);
             self.stored = Some(StoredSocket(socket));
             return Ok(());

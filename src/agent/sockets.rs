@@ -1,8 +1,8 @@
 //! Obtains the agent's sockets: uses those inherited from systemd, and binds the rest.
 //!
-//! Inherited sockets are matched by name, else by address. A configured address that this machine
-//! does not have yet is bound all the same, and served once the machine has the address. An
-//! address of the proxy whose family this machine lacks is skipped.
+//! Inherited sockets are matched by their systemd name, or else by address. A configured address is
+//! bound even if this machine does not have it yet. The proxy skips addresses of an IP family that
+//! this machine lacks.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -55,9 +55,9 @@ const PROXY: &str = "--listen (`listen:`)";
 const ADMIN: &str = "--admin (`admin:`)";
 const GOSSIP: &str = "--gossip-listen (`gossip-listen:`)";
 
-/// Returns the proxy's listeners. If systemd passed in sockets, only explicitly configured
-/// addresses that those do not cover are bound. A bind failure then adds a message to `unbound`
-/// instead of returning an error.
+/// Returns the proxy's listeners: the sockets from systemd, plus any other configured addresses. If
+/// systemd passed in sockets, default addresses are not bound, and a bind failure only adds a
+/// message to `unbound`.
 pub(super) fn proxy(
     config: &Config,
     inherited: &mut Inherited,

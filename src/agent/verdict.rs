@@ -141,7 +141,7 @@ impl AdminBackend {
     }
 }
 
-/// The agent's own view of whether each redirect, and the steering of pods, works.
+/// Whether the redirects and the protection of pods work, as far as the agent can tell.
 fn paths(config: &Config, conditions: &Conditions) -> Paths {
     let mut paths = Paths::default();
     for redirect in &conditions.redirects {

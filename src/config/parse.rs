@@ -298,8 +298,8 @@ pub(super) fn log_format(text: &str) -> Result<LogFormat, InvalidValue> {
 
 /// Validates a log filter. Requires ASCII, because `EnvFilter` panics on some other characters.
 pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
-    // Require a bare word to be a log level. `EnvFilter` would treat a typo such as `infoo` as a
-    // module name, and log nothing.
+    // A part without `=` must be a log level. Otherwise `EnvFilter` would treat a typo such as
+    // `infoo` as a module name, and log nothing.
     let has_level = |part: &str| part.contains('=') || part.parse::<tracing::Level>().is_ok();
     if text.is_ascii() && text.split(',').all(has_level) && EnvFilter::builder().parse(text).is_ok()
     {

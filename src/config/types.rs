@@ -81,7 +81,7 @@ impl Config {
             && self.probe_token == other.probe_token
     }
 
-    /// The first setting whose change a running agent cannot apply.
+    /// Returns the name of a setting that differs in `new` and needs a restart, if there is one.
     pub(crate) fn needs_restart(&self, new: &Config) -> Option<&'static str> {
         let gossip = |config: &Config| config.gossip.as_ref().map(|gossip| gossip.listen);
         let advertise = |config: &Config| config.gossip.as_ref()?.advertise;

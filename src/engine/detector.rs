@@ -12,16 +12,16 @@
 //! | degraded | 5 of the last 10 intervals were late, including the last | was good in 29 of the last 30 | connections with HTTP/2 |
 //! | cut off | neither a ping nor a dial was acknowledged in 7 intervals | is not needed | connections with HTTP/2 that have received nothing meanwhile |
 //!
-//! An apiserver's etcd check takes 2 s to fail, so the code waits only 2.5 s more to reach 4.5 s.
-//! An eviction repeats every second while its condition holds. New connections avoid such an
-//! endpoint sooner.
+//! The 4.5 s without etcd consist of the 2 s that an apiserver's etcd check takes to fail, plus
+//! `ETCD_SKEW`. An eviction repeats every second while its condition holds. New connections avoid a
+//! failing endpoint even before the eviction.
 //!
 //! A client with HTTP/2 reconnects and resumes its watches. Other clients, such as `kubectl exec`,
 //! lose their work, so they are evicted only from an endpoint that serves nothing.
 //!
-//! With client-go's defaults, a leader loses its lease about 10 s after its apiserver fails. The
-//! first ping follows the fault within a second, so a dead endpoint is left after 4.6 to 5.6 s. A
-//! pause of 3 s, as in a live migration, makes at most four intervals late, and evicts nothing.
+//! With client-go's defaults, a leader loses its lease about 10 s after its apiserver fails.
+//! Connections to a dead endpoint are reset after about 5 s, in time to renew the lease. A pause of
+//! 3 s, as in a live migration, is too short to cause an eviction.
 //!
 //! docs/design/decisions/0022-one-failure-detector.md has the alternatives and the measurements.
 
@@ -38,15 +38,16 @@ const FAULT_INTERVALS: u32 = 5;
 /// seconds. This keeps clients from bouncing between overloaded apiservers.
 const FAULTLESS_INTERVALS: u32 = 30;
 /// Connections are reset once their endpoint has been unreachable for this many seconds, even
-/// without a failover target. TCP would not retransmit again until 12.6 s, too late for a leader's
-/// lease, whereas a new connection works as soon as the network recovers.
+/// without a failover target. By then, TCP's backoff delays the next retransmission until after a
+/// leader has lost its lease, whereas a new connection works as soon as the network recovers.
 const CUT_OFF_INTERVALS: u32 = 7;
 /// A load balancer is assumed to drop an unreachable apiserver within this many seconds.
 const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
 /// When an endpoint stops answering, connections that received data within this time are not reset,
 /// because they still work. It is slightly shorter than the time to detect the failure.
 const QUIET_TIME: Duration = Duration::from_millis(4_500);
-/// The maximum time between two apiservers reporting the same recovery of etcd.
+/// When etcd recovers, one apiserver may report it up to this much later than another. The detector
+/// waits this long, so that it does not mistake the delay for a fault.
 pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
 
 /// The outcome of pinging one endpoint for one second.
@@ -195,8 +196,9 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         all.filter(move |other| other.is_reference && other.history.is_good_for(intervals))
     };
 
-    // Pings through a load balancer reach only one backend. If an apiserver is silent too, it may
-    // be that backend, so the load balancer is not declared dead while it still sends TCP ACKs.
+    // Pings through a load balancer reach only one backend. If an apiserver does not answer direct
+    // pings either, it may be that backend, and the others may still work. In that case, do not
+    // declare the load balancer dead while it still sends TCP ACKs.
     let may_be_backend = |other: &&Evidence| {
         !other.is_load_balancer
             && other.history.unanswered > 0

@@ -17,11 +17,11 @@ pub enum Event {
     /// The deadline that [`Engine::next_deadline`](super::Engine::next_deadline) gave has come.
     Wake,
     Configured(Configuration),
-    /// The CA, the server name or the token of probes has changed.
+    /// The CA, TLS server name or bearer token that probes use has changed.
     TrustChanged,
-    /// This agent's own listen addresses, which must never become upstreams. Send this before any
-    /// event that offers one of them as an endpoint. For a wildcard listener, it is enough to list
-    /// the addresses that are offered.
+    /// The addresses at which this agent listens. They are never used as upstreams, or the proxy
+    /// would connect to itself. Send this before any event that names one of them as an endpoint.
+    /// For a wildcard listener, it is enough to list the addresses that such events name.
     OwnListeners(BTreeSet<Endpoint>),
     /// The apiserver addresses that an earlier run of the agent saved.
     Cached(Vec<Endpoint>),
@@ -39,7 +39,7 @@ pub enum Event {
     /// The proxy failed to connect a client to this endpoint. Any client can provoke such a
     /// failure, so it only triggers a probe and does not change the endpoint's health.
     ClientFailed(Endpoint),
-    /// This node's own established connections, by endpoint.
+    /// The number of established connections from this node to each endpoint.
     Connections(BTreeMap<Endpoint, u32>),
     /// The proxy has carried out an [`Effect::Reset`].
     ResetFinished(ResetResult),
@@ -87,7 +87,8 @@ pub struct Configuration {
 pub struct Configured {
     pub endpoint: Endpoint,
     pub source: Source,
-    /// The name that the certificate must cover, if it is not the cluster's usual name.
+    /// The name that the certificate must cover, if it differs from the cluster-wide TLS server
+    /// name.
     pub server_name: Option<String>,
 }
 
@@ -96,7 +97,7 @@ pub struct Configured {
 pub struct MemberRecord {
     /// The state of the node's own apiserver; [`None`] before the node's first probe.
     pub status: Option<ApiserverState>,
-    /// How that apiserver's last probe failed; empty unless it is not ready.
+    /// Why the apiserver is not ready, according to its last probe; otherwise empty.
     pub reason: String,
     /// The addresses at which other nodes reach that apiserver.
     pub endpoints: Vec<Endpoint>,
@@ -120,7 +121,8 @@ impl Role {
     }
 }
 
-/// An apiserver's state according to `/readyz`. Each control-plane node gossips that of its own.
+/// An apiserver's state according to `/readyz`. Each control-plane node gossips this state for its
+/// local apiserver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ApiserverState {
@@ -131,8 +133,9 @@ pub enum ApiserverState {
     WithoutEtcd,
     /// The apiserver refuses connections, or does not answer.
     Down,
-    /// The apiserver answers probes with 401 or 403. This is a separate state so that gossip
-    /// announces when a starting apiserver goes from 403 to 200.
+    /// The apiserver answers probes with 401 or 403, as it may while it starts. This is distinct
+    /// from `Ready`, so that other nodes see a change in gossip once the apiserver answers with
+    /// 200.
     ReadinessUnknown,
 }
 
@@ -150,7 +153,7 @@ pub struct Observation {
     pub rtt: Option<Duration>,
     /// The endpoint's health state at that node.
     pub state: HealthState,
-    /// The node's own established connections to the endpoint.
+    /// The number of established connections from that node to the endpoint.
     pub connections: u32,
 }
 
@@ -159,7 +162,7 @@ pub struct Observation {
 pub struct LocalHealth {
     /// The state of this node's own apiserver; [`None`] on workers, and before the first probe.
     pub apiserver: Option<ApiserverState>,
-    /// How that apiserver's last probe failed; empty unless it is not ready.
+    /// Why the apiserver is not ready, according to its last probe; otherwise empty.
     pub reason: String,
     /// The nearest endpoint first, and those that are `down` last.
     pub observations: Vec<Observation>,
@@ -171,7 +174,8 @@ pub enum PingOrder {
     /// Open a connection. It replaces the current connection once its handshake has succeeded.
     Connect(ProbeRequest),
     Ping,
-    /// Report [`PingEvent::Acknowledged`] if the outstanding ping or ClientHello has a TCP ACK.
+    /// Report [`PingEvent::Acknowledged`] if the server's kernel has acknowledged the unanswered
+    /// ping or ClientHello at the TCP level.
     CheckAck,
     /// Test the network with a bare TCP connection, and report [`PingEvent::PathWorks`] or
     /// [`PingEvent::DialRefused`].
@@ -216,7 +220,7 @@ pub enum Certificate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeRequest {
     pub endpoint: Endpoint,
-    /// The name that the certificate must cover; [`None`] for the cluster's usual name.
+    /// The name that the certificate must cover; [`None`] for the cluster-wide TLS server name.
     pub server_name: Option<String>,
     pub limits: ProbeLimits,
 }
@@ -226,14 +230,15 @@ pub struct ProbeRequest {
 pub struct ProbeLimits {
     /// From the first SYN to the established connection.
     pub dial: Duration,
-    /// From there to the end of the TLS handshake.
+    /// From the established TCP connection to the end of the TLS handshake.
     pub handshake: Duration,
-    /// From the request to the head of the answer.
+    /// From sending the request to receiving the response headers.
     pub answer: Duration,
 }
 
 impl ProbeLimits {
-    /// The timeouts of probes. The answer gets 5 s, because `/readyz` has two etcd checks of 2 s.
+    /// The timeouts of probes. The answer gets 5 s, because `/readyz` runs two etcd checks that can
+    /// take 2 s each.
     pub(crate) const OF_PROBES: ProbeLimits = ProbeLimits {
         dial: super::policy::DIAL_TIMEOUT,
         handshake: Duration::from_secs(3),

@@ -25,7 +25,7 @@ pub struct Explanation {
     pub rtt_ms: Option<f64>,
     /// The median round trip that peers report.
     pub peer_rtt_ms: Option<f64>,
-    /// This node's own connections.
+    /// The number of connections from this node to the endpoint.
     pub connections: u32,
     /// Whether the endpoint may receive new connections.
     pub eligible: bool,

@@ -1,11 +1,11 @@
 //! Computes the set of endpoints from the configuration, the Service `kubernetes`, gossip, and the
 //! addresses remembered from earlier gossip.
 //!
-//! If the Service lists any apiservers, discovered addresses that it omits are *last resorts*: they
-//! get clients only while all other endpoints fail. Such an address can pass every check and still
-//! be harmful, like an apiserver with an emptied etcd or an attacker's relay. A low rank would not
-//! suffice, because the proxy falls back to every ranked upstream. Last resorts are still
-//! monitored, because they may be the only way to find a replaced control plane.
+//! If that Service lists any apiservers, discovered addresses that it omits are *last resorts*:
+//! they get clients only while all other endpoints fail. Such an address can pass every check and
+//! still be harmful, like an apiserver with an emptied etcd or an attacker's relay. Last resorts
+//! are still monitored: after all control-plane nodes were replaced, they may be the only
+//! apiservers left.
 
 use std::collections::{BTreeMap, BTreeSet};
 

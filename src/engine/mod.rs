@@ -13,7 +13,9 @@
 //! | [`pinger`], [`detector`] | when the connections of an endpoint are evicted |
 //! | [`monitor`], [`readiness`] | the health state of an endpoint, and when it is probed |
 //! | [`latency`], [`selection`] | where new connections go |
-//! | [`moves`], [`pods`], [`publishing`] | what follows for working connections, for pods, and for gossip |
+//! | [`moves`] | when working connections are moved to a better endpoint |
+//! | [`pods`] | which apiservers pods use |
+//! | [`publishing`] | what this node gossips |
 //!
 //! [`redirect`], [`sweep`], [`ownership`] and [`verdict`] are pure too, but are not part of
 //! [`Engine`]: the agent and the root service call them directly.
@@ -75,7 +77,7 @@ pub struct EngineSettings {
     pub discovers: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
-    /// The node's shared timer phase, to which ping intervals are aligned.
+    /// When this node's periodic timers fire. Pings use the same times, to save wake-ups.
     pub(crate) tick: Tick,
 }
 
@@ -346,8 +348,8 @@ impl Engine {
             monitor.pinger.record(interval, is_offline);
         }
 
-        // Let waiting clients retry if an endpoint answers, or if the handshake rate limit prevents
-        // this node from checking it.
+        // Let the clients in the proxy's wait queue retry if an endpoint answers. Also do so if the
+        // rate limit blocks probes of an endpoint, because it may have recovered unnoticed.
         let may_work = |one: &Monitor| one.is_answering() || !one.has_token(now, 1);
         if self.monitors.values().any(may_work) {
             self.effects.push(Effect::ReleaseClients);
@@ -389,7 +391,8 @@ impl Engine {
             }
         }
 
-        // An outage lasts until an endpoint answers, so adding a dead endpoint logs no new outage.
+        // End an outage only when an endpoint answers. A newly added endpoint is not `Down` at
+        // first, even if it is dead, and would otherwise make the log show two outages.
         let all = || self.monitors.values();
         match self.outage_began {
             None if all().len() > 0 && all().all(|one| one.state() == HealthState::Down) => {
@@ -409,7 +412,8 @@ impl Engine {
     fn update_routing(&mut self) {
         let mut eligible = Vec::from_iter(self.monitors.values());
         eligible.retain(|one| one.retired.is_none());
-        // Use apiservers that the Service `kubernetes` omits only if all other endpoints fail.
+        // An apiserver that is not an endpoint of the Service `kubernetes` is a last resort. Use it
+        // only if all other endpoints fail.
         let has_failed =
             |one: &Monitor| matches!(one.state(), HealthState::NotReady | HealthState::Down);
         if !eligible
@@ -484,8 +488,8 @@ impl Engine {
         self.find_reference(&evidence);
     }
 
-    /// Probes the unready apiservers when an endpoint is silent and there is no failover target.
-    /// Without gossip, one of them may have become ready unnoticed.
+    /// Looks for a failover target, if an endpoint stops answering pings and there is none. Probes
+    /// the unready apiservers, because without gossip, one may have become ready unnoticed.
     fn find_reference(&mut self, evidence: &[Evidence]) {
         let is_silent = |one: &Evidence| one.history.unanswered() > 0;
         let has_reference = (evidence.iter()).any(|one| one.is_reference && !is_silent(one));
@@ -545,8 +549,9 @@ impl Engine {
         let has_redirect = self.inputs.configuration.has_redirect;
         let mut to_leave = BTreeMap::new();
         for one in self.monitors.values().filter(|_| has_target) {
-            // Leave an apiserver that the Service `kubernetes` omits only if it is ready. Otherwise
-            // it may be shutting down, and will close its connections itself.
+            // Move clients off an apiserver that is not an endpoint of the Service `kubernetes`,
+            // but only if it is ready. An unready one may be shutting down, and will then close its
+            // connections itself.
             if one.entry.is_last_resort && one.state() == HealthState::Ready
                 || one.entry.is_load_balancer() && has_redirect
                 || self.left_out.contains_key(&one.endpoint)

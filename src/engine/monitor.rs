@@ -1,4 +1,5 @@
-//! Tracks one endpoint's pings and probes, and derives its health state from them.
+//! Derives one endpoint's health state from *pings* (HTTP/2 PING frames on a long-lived connection)
+//! and *probes* (requests for `/readyz`, each on a new connection).
 //!
 //! | state | if |
 //! |---|---|
@@ -11,8 +12,8 @@
 //! A health state affects new connections only. The [detector](super::detector) decides about
 //! established connections.
 //!
-//! Every probe and every new ping connection costs the apiserver a TLS handshake, so a shared token
-//! bucket limits them to ten a minute.
+//! Every probe and every new ping connection costs the apiserver a TLS handshake, so one token
+//! bucket per endpoint limits the rate of both.
 
 use std::time::Duration;
 
@@ -180,7 +181,8 @@ impl Monitor {
         self.readiness.state() == Some(ApiserverState::ReadinessUnknown)
     }
 
-    /// Whether this node's own connections reach an apiserver of this cluster, ready or not.
+    /// Whether this node can connect to the endpoint, and has verified its certificate. The
+    /// apiserver need not be ready.
     pub(super) fn is_answering(&self) -> bool {
         self.is_verified() && self.failures() == 0 && self.state() != HealthState::Down
     }
@@ -202,9 +204,9 @@ impl Monitor {
     /// The input for the failure detector. `has_loss` means that a ping was retransmitted recently.
     pub(super) fn evidence(&self, now: Moment, has_loss: bool) -> Evidence {
         let is_load_balancer = self.entry.is_load_balancer();
-        // Pings to the local apiserver cross no network, so they prove little. It counts as a
-        // failover target only if `/readyz` confirms it and there is no packet loss, which could be
-        // on this node's own link.
+        // Pings to the local apiserver stay on this machine, so they succeed even if this node's
+        // network link is faulty. That apiserver is therefore a failover target only if `/readyz`
+        // succeeds and pings to other endpoints show no packet loss.
         let is_unproven = self.entry.is_local() && (self.is_readiness_unknown() || has_loss);
         let is_ready = self.is_ready() && !is_unproven;
         Evidence {
@@ -267,7 +269,8 @@ impl Monitor {
 
     /// Requests an immediate probe, subject to the handshake rate limit.
     pub(super) fn trigger_probe(&mut self) {
-        // Skip this while a ping is overdue, or all nodes would probe at once on recovery.
+        // Do not queue a probe while a ping is overdue. Otherwise all nodes would send their queued
+        // probes together when the apiserver recovers.
         if self.pending_probes == 0 && self.pinger.history.unanswered() == 0 {
             self.next_probe = Moment::START;
         }
@@ -289,8 +292,9 @@ impl Monitor {
         context: Context,
         effects: &mut Vec<Effect>,
     ) {
-        // An overloaded apiserver gets no probe until its pings have been in time for a while. Otherwise
-        // all nodes would probe whenever it answers a ping, and their handshakes would make clients time out.
+        // Postpone probes of an overloaded apiserver until it has answered pings promptly for a
+        // while. Otherwise all nodes would probe at its first answer, and their TLS handshakes
+        // would overload it again.
         if self.pinger.is_waiting_for_process() {
             self.calm_at = now + 4 * RETRY_DELAY + MAX_RETRY_DELAY.mul_f64(self.jitter.next());
         }
@@ -454,7 +458,8 @@ impl Monitor {
             self.readiness.record_other_failed_check();
         }
         self.record_readiness(now, probe.sent, state);
-        // If gossip does not report this state, probe sooner to confirm the fault or see it end.
+        // If gossip does not report this apiserver's readiness, only probes can confirm the fault
+        // or detect the recovery, so send the next one sooner.
         if state != ApiserverState::Ready && !self.readiness.is_reported() {
             let pause = now.since(self.readiness.since()).max(4 * RETRY_DELAY);
             self.next_probe = self.next_probe.min(now + pause);
@@ -479,7 +484,8 @@ impl Monitor {
             self.refilled = self.refilled - TIME_PER_HANDSHAKE;
         }
         match outcome {
-            // Discard the old readiness, because a restarted apiserver is not ready at first.
+            // The apiserver may be restarting. Mark it as down, so that it does not count as ready
+            // as soon as its port opens again.
             Refused => self.record_readiness(now, sent, ApiserverState::Down),
             // Keep trusting a configured endpoint: it may be a load balancer that briefly serves a
             // plaintext error page.

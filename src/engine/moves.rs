@@ -1,14 +1,14 @@
-//! Resets working HTTP/2 connections so that they reconnect directly to a ready apiserver. This
-//! applies to connections to the load balancer, to an apiserver that the Service `kubernetes`
-//! omits, or to an address that is no longer allowed. They would otherwise stay there for hours.
+//! Resets working HTTP/2 connections so that their clients reconnect to a better endpoint. For
+//! example, it moves clients off the load balancer, or off an apiserver that the Service
+//! `kubernetes` no longer lists. They would otherwise stay there for hours.
 //!
 //! The engine asks the proxy for one reset at a time, so there is nothing to cancel if the
 //! apiservers fail midway.
 //!
-//! The proxy tries to reset between requests, but cannot read them. It treats a connection as idle
-//! if the upstream sent last and both sides have paused. A watch event can be mistaken for the
-//! response to a slow request, which then fails. Connections without HTTP/2, such as
-//! `kubectl exec`, cannot resume, and are never moved.
+//! The proxy tries to reset between requests, but cannot see them inside TLS. It treats a
+//! connection as idle if the upstream sent last and both sides have paused. If those last bytes
+//! were a watch event, a request may still be pending, and the reset makes it fail. Connections
+//! without HTTP/2, such as `kubectl exec`, cannot resume, and are never moved.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,16 +17,16 @@ use super::event::{ResetOrder, ResetResult};
 use super::jitter::Jitter;
 use super::{Effect, Endpoint, Moment};
 
-/// How long a better apiserver must be available before connections are moved to it. By then it has
-/// proved stable, and an apiserver that left the Service only to shut down is gone.
+/// How long a better apiserver must be available before connections are moved to it. The delay also
+/// lets an apiserver that is shutting down close its connections itself.
 const DELAY: Duration = Duration::from_secs(60);
 /// The resets of one endpoint's connections are spread over this period.
 const SPREAD: Duration = Duration::from_secs(240);
 /// The minimum time between two reset requests to the proxy for one endpoint.
 const ORDER_INTERVAL: Duration = Duration::from_millis(50);
-/// A client counts as idle if it has its response and has sent nothing for this long. That fits
-/// between a leader's lease renewals (2 s), and spares watches in their first second, whose end
-/// would make client-go relist.
+/// A client counts as idle if it has its response and has sent nothing for this long. The value
+/// must be below 2 s, because a leader renews its lease that often. It must be at least 1 s,
+/// because client-go relists if a watch ends sooner.
 const CLIENT_PAUSE: Duration = Duration::from_secs(1);
 /// If no connection becomes idle within this time, one is reset even in the middle of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,8 +64,8 @@ impl Moves {
         self.running.values().map(|one| one.next_order).min()
     }
 
-    /// Requests the resets that are due. `to_leave` maps each endpoint that clients should leave to
-    /// its number of connections.
+    /// Requests the resets that are due. `to_leave` holds the endpoints to drain, each with its
+    /// number of connections.
     pub(super) fn update(
         &mut self,
         now: Moment,
@@ -74,8 +74,8 @@ impl Moves {
     ) {
         self.wanted_since
             .retain(|one, _| to_leave.contains_key(one));
-        // Drop finished moves after a pause, so that the loop below starts over for new
-        // connections.
+        // Forget an endpoint shortly after it is drained, so that the loop below drains it again if
+        // new connections have arrived.
         self.running.retain(|endpoint, running| {
             to_leave.get(endpoint) > Some(&0) && !(running.is_complete && now >= running.next_order)
         });

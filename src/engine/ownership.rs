@@ -61,7 +61,8 @@ impl Redirected {
         routing: &Routing,
         names_of: impl Fn(Endpoint) -> BTreeSet<String>,
     ) -> Owner {
-        // A client that did not dial a redirected address chose the agent's listener on purpose.
+        // The client wants this cluster if it asks for the cluster's host, or if it dialled the
+        // agent's listener instead of a redirected address.
         if self.is_named_by(addressee) || !self.addresses.contains(&destination) {
             return Owner::Cluster;
         }
@@ -103,7 +104,8 @@ impl Redirected {
         }
     }
 
-    /// Whether the ClientHello's SNI, or its absence, matches the host in the setting `redirect`.
+    /// Whether the client asks for the host in the setting `redirect`. If that host is an IP
+    /// address, a ClientHello without SNI matches.
     fn is_named_by(&self, addressee: &Addressee) -> bool {
         match (addressee, &self.name) {
             (Addressee::Named(name), Some(own)) => name == own.trim_end_matches('.'),

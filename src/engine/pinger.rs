@@ -1,4 +1,5 @@
-//! Pings one endpoint, and turns the answers into [`Interval`]s for the [detector](super::detector).
+//! Pings one endpoint, and gives the [detector](super::detector) one outcome per second: an
+//! [`Interval`].
 //!
 //! A ping is an HTTP/2 PING frame on a connection that carries nothing else. It needs no
 //! credentials, writes no audit line, and costs an apiserver about 50 µs. Every node can therefore
@@ -7,13 +8,13 @@
 //! - One ping is outstanding at a time, so an overloaded apiserver gets fewer pings.
 //! - A ping is late after 0.5 s plus the path's round trip, or if the kernel retransmits it.
 //! - The ClientHello of a new connection counts as that connection's first ping.
-//! - While a ping has no ack, each interval makes a bare TCP dial. The kernel's backoff would
-//!   otherwise stretch a gap of 3 s to more than 6 s.
+//! - While TCP has not acknowledged a ping, the agent opens a *test connection* every second. That
+//!   detects the end of a network outage sooner than TCP's retransmissions, which back off.
 //! - One ping a second measures packet loss too slowly. After a retransmitted ping was answered, all
 //!   apiservers get four pings in each of the next five intervals.
 //!
-//! A ping's waiting time is the sum of the [scheduled delays](PingSchedule), not clock time. If
-//! this node is paused, its pings therefore do not count as late.
+//! A ping's waiting time is counted in [timer steps](PingSchedule), not read from the clock. So a
+//! stall of this agent does not make its pings late.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use super::{Moment, Tick};
 const LATE_AFTER: Duration = Duration::from_millis(500);
 /// The time between the engine's wake-ups (*steps*) within a one-second ping interval.
 const STEP: Duration = Duration::from_millis(128);
-/// The number of wake-ups per second that can send a ping. One more evaluates the answers.
+/// The number of steps per interval that can send a ping. A final step then evaluates the answers.
 const PING_STEPS: u32 = 4;
 /// After a retransmission, the ping rate is raised for this many seconds to measure packet loss.
 const FAST_INTERVALS: u32 = 5;
@@ -59,7 +60,7 @@ pub(super) struct PingSchedule {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     number: u32,
-    /// The scheduled time since the previous wake-up. It excludes any stall of the agent itself.
+    /// The planned delay since the previous wake-up. The real delay is longer if the agent stalled.
     elapsed: Duration,
     is_fast: bool,
 }
@@ -85,8 +86,8 @@ impl PingSchedule {
         self.due
     }
 
-    /// Advances the ping timer if it is due. `path_rtt`, the longest RTT of any endpoint that has
-    /// yet to answer, delays the final wake-up so that distant endpoints have time to answer.
+    /// Advances the ping timer if it is due. `path_rtt` is the longest RTT among the endpoints that
+    /// have yet to answer. It is added to the wait before the final step, to give them time.
     pub(super) fn take_step(&mut self, now: Moment, path_rtt: Duration) -> Option<Step> {
         if now < self.due {
             return None;
@@ -141,8 +142,8 @@ pub(super) struct Pinger {
     outstanding: Option<Ping>,
     /// `Good` or `Late`, for the answers in the current ping interval; `None` if there were none.
     answers: Option<Interval>,
-    /// The network RTT: that of the last TCP handshake, or of a faster ping since. Slow pings never
-    /// raise it, or a slow apiserver would extend its own deadline.
+    /// The RTT of the last TCP handshake, lowered by any faster ping. Pings never raise this value,
+    /// because a slow apiserver would then get ever more time to answer.
     path_rtt: Duration,
 }
 
@@ -161,11 +162,11 @@ struct Ping {
     /// Reconnect instead of waiting: the network works again, but TCP's next retransmission is far
     /// off.
     is_abandoned: bool,
-    /// The ping was outstanding while this node had no network.
+    /// The ping was outstanding while this node could reach no remote endpoint.
     spans_gap: bool,
     /// The ping has already been recorded as overdue.
     is_counted: bool,
-    /// The ping was sent before the current one-second interval, so it can make this one late too.
+    /// The ping was already outstanding when the current interval began.
     spans_interval: bool,
 }
 
@@ -183,7 +184,7 @@ impl Pinger {
         (self.outstanding.as_ref()).is_some_and(|ping| ping.is_counted && ping.is_acknowledged)
     }
 
-    /// The path's round trip, if a ping is outstanding.
+    /// The network RTT to the endpoint, if a ping is outstanding.
     pub(super) fn awaited_rtt(&self) -> Option<Duration> {
         self.outstanding.as_ref().map(|_| self.path_rtt)
     }
@@ -209,7 +210,7 @@ impl Pinger {
             self.outstanding = Some(Ping::default());
             orders.push(PingOrder::Ping);
         } else if self.history.is_unreachable() && step.number == 0 {
-            // The previous agent process found the endpoint unreachable. Dial to detect a recovery.
+            // The endpoint was unreachable before the agent restarted. Dial to detect a recovery.
             orders.push(PingOrder::Dial);
         }
         orders
@@ -234,8 +235,8 @@ impl Pinger {
             None => match self.connection {
                 Some(connection) if connection.has_http2 => answers,
                 Some(_) => answers.or(Some(Interval::Good)),
-                // The endpoint did not answer the previous agent process, and is still not
-                // connected.
+                // The endpoint was silent before the agent restarted, and no connection has
+                // succeeded since.
                 None if self.history.unanswered() > 0 => Some(Interval::Unreachable),
                 None => Some(Interval::Unmeasured),
             },
@@ -261,8 +262,9 @@ impl Pinger {
         };
         match &self.outstanding {
             Some(ping) if ping.is_counted && ping.is_acknowledged => {
-                // Do not renew the connection to a hung apiserver, where handshakes would pile up.
-                // Renew on schedule during an overload, or all nodes would later renew at once.
+                // Do not reconnect to a hung apiserver, where handshakes would pile up. If it is
+                // only overloaded, keep to the schedule, so that nodes do not all reconnect when it
+                // recovers.
                 let is_hung = self.history.unanswered() > OVERLOAD_INTERVALS;
                 ping.is_abandoned || has_other_backend || now >= connection.replace_at && !is_hung
             }
@@ -295,8 +297,8 @@ impl Pinger {
         } else {
             HTTP1_CONNECTION_LIFETIME
         };
-        // After an apiserver restart or a network outage, all nodes connect at once. The first
-        // lifetime gets more jitter, so that their renewals are not synchronised.
+        // After an apiserver restart or a network outage, all nodes connect at once. Give such a
+        // connection's lifetime more jitter, so that they do not also reconnect at once.
         let is_renewal = self.connection.is_some_and(|old| now >= old.replace_at);
         let spread = if has_http2 && !is_renewal { 0.75 } else { 0.2 };
         self.is_connecting = false;
@@ -327,8 +329,8 @@ impl Pinger {
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
         if ping.is_counted {
-            // An overdue answer also marks the current ping interval as late, but only if the
-            // apiserver caused the delay rather than TCP retransmission.
+            // An earlier interval has recorded this ping as overdue. Mark the current interval as
+            // late too, unless packet loss caused the delay.
             if ping.spans_interval && ping.is_acknowledged && !was_retransmitted {
                 self.answers = Some(Interval::Late);
             }
@@ -356,8 +358,9 @@ impl Pinger {
         }
     }
 
-    /// Handles a refused dial. A firewall can refuse dials too, so a refusal counts as a working
-    /// path only after a network outage of this node, or if no ping is outstanding.
+    /// Handles a refused test connection. The refusal may come from a firewall, so it does not
+    /// always show that the endpoint's host is reachable. Assume so only if this node was offline
+    /// while the ping waited, or if no ping is outstanding.
     pub(super) fn handle_refusal(&mut self, random: f64) {
         if self.outstanding.as_ref().is_none_or(|ping| ping.spans_gap) {
             self.handle_path_works(random);

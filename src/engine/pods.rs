@@ -53,8 +53,9 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
             );
         }
     }
-    // Without a healthy target, pods are left alone. The exception is a network outage of this
-    // node, after which new connections recover sooner than old ones.
+    // Leave pods alone if there is no healthy apiserver to move them to. But if this node has lost
+    // its network, still reset their connections: when the network returns, new connections work
+    // sooner than stalled ones.
     if orders.avoided.is_empty() || orders.targets.is_empty() && !is_cut_off {
         return PodOrders::default();
     }

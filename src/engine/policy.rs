@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// Each node pings each endpoint at this interval. Other periodic work shares its wake-up.
+/// How often each node pings each endpoint.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 // New connections: replays, which resend a client's ClientHello to another upstream.
@@ -37,8 +37,8 @@ pub(crate) const MAX_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// A dial always gets this many round trips before the next upstream is tried, even beyond
 /// [`MAX_ATTEMPT_DELAY`], so that a distant endpoint has time to connect.
 pub(crate) const MIN_ATTEMPT_DELAY_ROUND_TRIPS: f64 = 1.5;
-/// How often the proxy redials a load balancer that refuses or closes a client's connection. Four
-/// redials reach the last live apiserver of five behind a round-robin balancer.
+/// How many times the proxy redials a load balancer that refuses or closes a client's connection.
+/// With round robin, this is enough to skip four dead apiservers.
 pub(crate) const MAX_LOAD_BALANCER_REDIALS: u32 = 4;
 /// First-byte timeout in round trips: if the upstream has sent nothing by then, the ClientHello is
 /// replayed to another upstream.
@@ -51,8 +51,9 @@ pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// [`MAX_FIRST_BYTE_TIMEOUT`].
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 
-/// The percentage of `max-connections` available to redirected connections that are only forwarded
-/// to their original destination. The rest is reserved for this cluster's clients.
+/// The percentage of `max-connections` for passthrough connections, which the proxy forwards to
+/// their original destination instead of choosing an apiserver. The rest is reserved for this
+/// cluster's clients.
 pub(crate) const MAX_PASSTHROUGH_USAGE: usize = 25;
 
 // The wait queue, which holds clients while no upstream works.
@@ -66,9 +67,10 @@ pub(crate) const MAX_WAITING_CLIENTS: usize = 1024;
 
 // Established connections.
 
-/// The idle time before a TCP keepalive is sent to a client. Keepalives distinguish a closed client
-/// from a half-closed one, and reveal within 8 s that a firewall has cut an idle connection.
-/// `TCP_USER_TIMEOUT` is not set, because a client may stop reading indefinitely.
+/// The idle time before a TCP keepalive is sent to a client. Keepalives reveal whether a client
+/// that sent a FIN is gone or still reading, and whether a firewall has cut an idle connection.
+/// `TCP_USER_TIMEOUT` is not set, because it would disconnect a client that has only paused
+/// reading.
 pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 
 // The cluster.
@@ -120,7 +122,8 @@ pub(crate) const MAX_OBSERVATIONS: usize = 16;
 
 /// How often the agent sends the heartbeat that keeps a redirect's firewall rule active.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// The kernel ends a redirect this long after its last heartbeat, so two heartbeats may be missing.
+/// The kernel deactivates a redirect this long after the last heartbeat. This spans several
+/// heartbeats, so that a single late one does no harm.
 pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
 /// Caps the backoff between failing heartbeats, so that a redirect resumes within this time once
 /// its rules are restored.
@@ -132,11 +135,12 @@ pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
 /// are reset after this time instead of [`REDIRECT_HOLD_DOWN`]. The short wait gives the load
 /// balancer a chance to recover.
 pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
-/// The maximum number of connections that bypass the agent and are reset in one socket scan. It is
-/// low because they still work, and each client may reconnect with many handshakes.
+/// Each socket scan resets at most this many connections that bypass the agent. The limit is low
+/// because these connections still work, and each reset may cause many new TLS handshakes.
 pub(crate) const MAX_BYPASS_RESETS: usize = 10;
-/// The maximum number of broken redirected connections that are reset in one socket scan. Each
-/// reset needs a TCP challenge ACK, and Linux 5.10 may send only 500 of those a second.
+/// Each socket scan resets at most this many connections that no longer reach the agent. A reset
+/// relies on provoking a challenge ACK (RFC 5961) from the client's socket, and Linux 5.10 can
+/// limit those to 500 a second.
 pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// How often the root service tests the redirect by connecting as a client. Each check may cost a
 /// DNS query. After three missed checks, the node no longer counts as protected.
@@ -147,8 +151,8 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 // Pods.
 
-/// During a fault, the root service refreshes each pod's rules and checks its connections this
-/// often. It also does so at once when the agent's instructions change.
+/// While an apiserver is failing, the root service refreshes each pod's firewall rules and checks
+/// the pod's connections at this interval. New instructions from the agent are applied at once.
 pub(crate) const POD_VISIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum length of the gossiped text that explains why an apiserver is not ready.

@@ -3,8 +3,8 @@
 //! | change | published | reason |
 //! |---|---|---|
 //! | the status of this node's own apiserver | [`MIN_STATUS_INTERVAL`] after the last such change | each change is a signed record, which is pushed to all nodes |
-//! | the health state of an endpoint | at once | gossip limits the rate of Reports and pushes |
-//! | a number of connections; a round trip, considerably | [`NUMBERS_INTERVAL`] after the last publication | these numbers change all the time |
+//! | the health state of an endpoint | at once | gossip applies a rate limit itself |
+//! | a connection count, or a large change in a round trip | [`NUMBERS_INTERVAL`] after the last publication | these numbers change all the time |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +61,8 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
     });
     let observe = |one: &&Monitor| Observation {
         endpoint: one.tag,
-        // Omit the RTT to the local apiserver, because it would mislead other nodes.
+        // Omit the RTT to the local apiserver: other nodes estimate their RTT from this value, and
+        // would think that the apiserver is near them.
         rtt: one.latency.own_estimate().filter(|_| !one.entry.is_local()),
         state: one.state(),
         connections: one.connections,
@@ -78,8 +79,10 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
     }
 }
 
-/// Whether the health state of an endpoint has changed. A newly listed endpoint counts only if
-/// `is_complete`, because latency noise changes which endpoints a truncated list contains.
+/// Whether the health state of an endpoint has changed since `last`.
+///
+/// `is_complete` says that `health` lists all endpoints, and not just the nearest. Only then does a
+/// new entry count as a change, because which endpoints are nearest varies with latency noise.
 fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool) -> bool {
     health.observations.iter().any(|observation| {
         let previous = last
@@ -92,7 +95,7 @@ fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool)
 
 fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
     let differs = |one: f64, two: f64| one.max(two) > one.min(two) * CHANGE_FACTOR;
-    // An unmeasured round trip differs from every measured round trip.
+    // Treat a missing round trip as huge, so that the first measurement counts as a change.
     let seconds = |observation: &Observation| {
         observation
             .rtt
@@ -104,8 +107,7 @@ fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
                 .iter()
                 .find(|previous| previous.endpoint == observation.endpoint)
                 .is_none_or(|previous| {
-                    // Publish any change of the count, because most nodes have only a few
-                    // connections.
+                    // Most nodes have few connections, so even a difference of one matters.
                     observation.connections != previous.connections
                         || differs(seconds(observation), seconds(previous))
                 })

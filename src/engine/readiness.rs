@@ -11,8 +11,8 @@ use super::Moment;
 use super::detector::ETCD_SKEW;
 use super::event::ApiserverState;
 
-/// How long `/readyz` may still pass on one apiserver after another first reports an etcd outage.
-/// The etcd check takes 2 s to fail, and its cached result is served meanwhile.
+/// When etcd fails for all apiservers, how much later one may report it than another. `/readyz`
+/// keeps returning a cached success while its etcd check waits for a timeout.
 const STALE_ANSWER_TIME: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
@@ -58,8 +58,9 @@ impl Readiness {
 
     /// Records the result of a probe of a remote apiserver. `sent` is when the probe began.
     pub(super) fn record_probe(&mut self, now: Moment, sent: Moment, state: ApiserverState) {
-        // A probe overrides the gossiped status only if it is newer and contradicts it. The
-        // apiserver's own node has more detail, and may have a token that this node lacks.
+        // A probe overrides the gossiped status only if it is newer and contradicts it. Otherwise
+        // prefer gossip: the node that runs the apiserver may see details of `/readyz` that this
+        // node has no token to read.
         let adds_nothing = match self.state {
             Some(ApiserverState::Ready) => !state.is_failing(),
             Some(known) => known.is_failing() && state != ApiserverState::Ready,
@@ -106,8 +107,9 @@ impl Readiness {
         }
     }
 
-    /// The period in which the apiserver is known to have failed its etcd check. It excludes the
-    /// start of the fault, when other apiservers may still serve cached results.
+    /// The period in which the apiserver is known to have failed its etcd check. The start of the
+    /// fault is left out: if all apiservers have lost etcd, the others may still look ready then,
+    /// which would cause a useless failover.
     pub(super) fn without_etcd(&self, now: Moment) -> Option<RangeInclusive<Moment>> {
         if self.state != Some(ApiserverState::WithoutEtcd) {
             None

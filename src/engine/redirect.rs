@@ -1,16 +1,19 @@
-//! Decides when the agent sends heartbeats. Without them, the kernel stops redirecting clients.
+//! Decides when the agent sends *heartbeats*: packets that keep the redirect's nftables rules
+//! active. Without heartbeats, the redirect expires, and clients connect to the load balancer.
 //!
 //! This state machine is separate from [`Engine`](super::Engine). `src/agent/heartbeat.rs` drives
 //! it.
 //!
-//! The agent stops the heartbeats while no apiserver answers directly, or at its connection limit,
-//! because the load balancer may still work. If that is down too, clients first wait at the agent,
-//! which hides a short outage. An address of this node is never redirected, because health checks
-//! of a VIP must reach the real server.
+//! The agent stops the heartbeats when it reaches no apiserver directly, or is at its connection
+//! limit, because the load balancer may still work. If the load balancer is down too, the
+//! heartbeats continue for a while, so that clients can wait out a short outage at the agent. An
+//! address of this node is never redirected, because health checks of a VIP must reach the real
+//! server.
 //!
-//! A *hold-down* follows any expiry. The redirect is *stable* when the hold-down is over, and only
-//! then does the root service reset the connections that went past the agent ([`super::sweep`]).
-//! New connections use the agent during a hold-down, unless the agent itself has failed its clients.
+//! Each interruption of the redirect starts a waiting period, the *hold-down*. After it, the
+//! redirect is *stable*, and the root service resets the connections that bypassed the agent
+//! ([`super::sweep`]). New connections are redirected during a hold-down, unless the agent crashed
+//! or reached its connection limit.
 
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +51,7 @@ pub(crate) struct Situation<'a> {
     /// Whether the agent listens at the redirect's target address. If not, the redirect must pause,
     /// because any local user could bind that address.
     pub(crate) has_listener: bool,
-    /// This node has the redirected address itself.
+    /// Whether the redirected address is assigned to this node, as on the holder of a VIP.
     pub(crate) is_local: bool,
     pub(crate) routing: &'a Routing,
     /// How much of `max-connections` is in use, in percent.
@@ -68,7 +71,7 @@ pub(crate) struct HeartbeatSchedule {
     has_expired: bool,
     /// When the redirect was last interrupted. `None` once the waiting period after that is over.
     held_since: Option<Moment>,
-    /// If set, heartbeats also stop during that waiting period, and this state is reported.
+    /// If set, no heartbeats are sent until `held_since` is cleared. Holds the state to report.
     pause: Option<RedirectState>,
     /// When the load balancer last answered.
     fail_open_path_worked: Moment,
@@ -129,8 +132,8 @@ impl HeartbeatSchedule {
             (self.last_arrival, self.has_expired) = (Some(sent), false);
             return;
         }
-        // Clients may have bypassed the agent, so restart the wait before their connections are
-        // reset.
+        // Clients may have bypassed the agent. Restart the waiting period, so that their
+        // connections are not reset until the redirect works reliably.
         if self.last_arrival.is_some() {
             self.held_since = Some(sent);
         }
@@ -153,7 +156,8 @@ impl HeartbeatSchedule {
             && (!self.has_expired || reason.is_some())
         {
             self.has_expired = true;
-            // Do not restart the wait if the wait itself stopped the heartbeats.
+            // An expiry caused only by `self.pause` must not restart the waiting period, or the
+            // pause would prolong itself.
             if self.pause.is_none() || reason.is_some() {
                 self.held_since = Some(now);
             }
@@ -179,8 +183,9 @@ impl HeartbeatSchedule {
         routing.is_available(self.load_balancer)
     }
 
-    /// Whether clients should wait at the agent because the load balancer is down too. This is
-    /// limited in time, because a firewall may be blocking only the agent's connections.
+    /// Whether to keep redirecting while neither an apiserver nor the load balancer answers. Ends
+    /// after `CLIENT_WAIT_TIMEOUT`, because a firewall may be blocking only the agent, while
+    /// clients could reach the load balancer.
     fn hides_outage(&self, now: Moment, routing: &Routing) -> bool {
         let is_short = (self.apiserver_answered).is_some_and(|at| now < at + CLIENT_WAIT_TIMEOUT);
         is_short && !self.has_fail_open_path(routing)

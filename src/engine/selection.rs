@@ -103,8 +103,9 @@ impl Upstream {
         is_load_balancer(&self.sources)
     }
 
-    /// How long the proxy waits for this upstream before it also dials a load balancer. Direct
-    /// connections fail over better, so a short stall must not divert a client.
+    /// How long the proxy waits for this upstream before it also dials a load balancer. The wait is
+    /// worthwhile, because the agent cannot tell which apiserver serves a connection through a load
+    /// balancer, which makes failover less reliable.
     pub(crate) fn head_start(&self) -> Option<Duration> {
         (self.state == HealthState::Ready && !self.is_load_balancer())
             .then_some(policy::MAX_ATTEMPT_DELAY)
@@ -210,10 +211,10 @@ pub(super) struct Candidate {
     pub(super) is_answering: bool,
     pub(super) sources: Vec<Source>,
     pub(super) rtt: Option<Duration>,
-    /// The round trip from this node's own samples alone. Only this one sets the timeouts of
-    /// clients, because other nodes may report any value.
+    /// The round trip as measured by this node. Timeouts are based on this instead of `rtt`, which
+    /// can include untrusted values from peers.
     pub(super) own_rtt: Option<Duration>,
-    /// The distance in the last ranking, if the endpoint had the same state then.
+    /// The distance in the previous ranking, unless the health state has changed since.
     pub(super) last_distance: Distance,
 }
 
@@ -246,7 +247,8 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     let (Some(rtt), Some((lowest, last_of_nearest))) = (candidate.rtt, nearest) else {
         return candidate.class;
     };
-    // Hysteresis applies only if the nearest endpoint was already measured in the last ranking.
+    // An endpoint that was near gets the more generous limit, so that noise does not flip its rank.
+    // That earlier rank counts only if the nearest endpoint was already measured then.
     let was_near =
         candidate.last_distance == Distance::Near && last_of_nearest != Distance::Unmeasured;
     let band = band(lowest);

@@ -16,9 +16,10 @@ use super::policy::{
 };
 use super::time::Moment;
 
-/// A socket is forcibly destroyed only after this many attempts to reset it. The first may fail,
-/// because a reset needs a challenge ACK, and Linux sends none within 500 ms of answering a
-/// keepalive (`tcp_invalid_ratelimit`).
+/// After this many failed TCP resets, the kernel is asked to destroy the socket. One attempt is not
+/// enough: a reset relies on provoking an ACK from the socket (see `root::redirect::reset`), and
+/// Linux suppresses that ACK for 500 ms after it has answered a keepalive
+/// (`tcp_invalid_ratelimit`).
 const RESETS_PER_ABORT: u32 = 2;
 
 /// Identifies a client's socket.
@@ -79,7 +80,7 @@ pub(crate) enum Phase {
     Stable,
 }
 
-/// What the root service sees of one redirected address.
+/// The result of one socket scan: the connections to one redirected address.
 #[derive(Clone, Default)]
 pub(crate) struct Scan {
     pub(crate) phase: Phase,
@@ -93,8 +94,8 @@ pub(crate) struct Scan {
 pub(crate) struct Orders {
     pub(crate) reset_lost: Vec<Inode>,
     pub(crate) reset_bypassing: Vec<Inode>,
-    /// Pending connections whose NAT entry is to be removed, so that their next SYN goes to the
-    /// original destination.
+    /// Sockets that are still connecting. Their NAT entries must be removed, so that their next SYN
+    /// goes to the original destination.
     pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
@@ -136,7 +137,8 @@ impl Retries {
         if pause < self.backoff {
             return false;
         }
-        // The last reset has helped if no connection bypassed the redirect for twice the backoff.
+        // If no reset was needed for twice the backoff, the last one helped: start the backoff
+        // over.
         let has_helped = pause >= 2 * self.backoff;
         self.backoff = if has_helped {
             REDIRECT_HOLD_DOWN
@@ -154,18 +156,20 @@ pub(crate) struct Sweep {
     connections: BTreeMap<Inode, Connection>,
     scanned_at: Moment,
     phase: Phase,
-    /// When a scan last found a new phase, repaired rules, or a connection with a new problem.
+    /// When a scan last noticed a change: the redirect's `Phase` differed, the firewall rules had
+    /// been repaired, or a connection had become lost or unredirectable.
     changed_at: Moment,
     /// The total time in `Phase::Active` since the redirect was last in `Phase::Stable`.
     unstable: Duration,
     retries: Retries,
-    /// The rules were missing or wrong at some time since the last scan.
+    /// Whether the firewall rules had to be repaired since the last scan.
     pub(crate) was_repaired: bool,
 }
 
 impl Sweep {
-    /// Whether to scan the sockets now. Scans can be rare while `phase` is unchanged, because a
-    /// fault that cuts clients off from the agent almost always makes the redirect expire too.
+    /// Whether to scan the sockets now. `phase` is the redirect's current state. While it stays the
+    /// same, rare scans are enough: a fault that cuts clients off from the agent almost always
+    /// deactivates the redirect too.
     pub(crate) fn needs_scan(&self, now: Moment, phase: Phase) -> bool {
         phase != self.phase
             || self.was_repaired
@@ -183,8 +187,7 @@ impl Sweep {
         })
     }
 
-    /// Whether the redirect has been active for twice the usual wait without reaching
-    /// `Phase::Stable`.
+    /// Whether the redirect is taking too long to get from `Phase::Active` to `Phase::Stable`.
     pub(crate) fn is_overdue(&self) -> bool {
         self.unstable >= 2 * REDIRECT_HOLD_DOWN
     }
@@ -198,8 +201,9 @@ impl Sweep {
         if scan.phase != self.phase || self.was_repaired {
             self.changed_at = now;
         }
-        // Remove the NAT entries of pending connections once the redirect has expired. Otherwise
-        // conntrack would keep redirecting their retransmitted SYNs, possibly into a firewall.
+        // Once the redirect is inactive, remove the NAT entries of sockets that are still
+        // connecting. Otherwise their retransmitted SYNs would still go to the agent's port, which
+        // a firewall may be blocking.
         if scan.phase == Phase::Inactive {
             orders.release.clone_from(&scan.dials);
         }
@@ -253,7 +257,8 @@ impl Sweep {
         orders
     }
 
-    /// Whether enough resets have been tried to destroy the socket forcibly if it is still open.
+    /// Whether TCP resets have been tried often enough that the kernel may now be asked to destroy
+    /// the socket.
     pub(crate) fn may_abort(&self, inode: Inode) -> bool {
         let known = self.connections.get(&inode);
         known.is_some_and(|known| known.attempts >= RESETS_PER_ABORT)
@@ -289,8 +294,9 @@ impl Sweep {
             (ClientPath::Nowhere, _) | (_, Some(State::Served | State::Lost)) => State::Lost,
             (ClientPath::Elsewhere, _) => State::Unredirectable,
             (_, Some(state)) => state,
-            // After a flush of the rules and conntrack, a broken redirected connection looks
-            // untracked, so reset it. At worst, this resets a direct connection early.
+            // If another program has flushed the firewall rules and conntrack, redirected
+            // connections are broken and untracked. A direct connection can look the same, but it
+            // would be reset later anyway.
             (ClientPath::Untracked, None) if self.was_repaired && self.phase != Phase::Inactive => {
                 State::Lost
             }

@@ -53,10 +53,10 @@ impl AddAssign<Duration> for Moment {
     }
 }
 
-/// The phase to which all of a node's periodic timers are aligned, given as the time of one tick.
+/// The reference time from which all of a node's periodic timers count their intervals.
 ///
-/// Waking up costs more CPU than most of the work, so all periodic work waits for a tick, and shares
-/// the wake-up. Each node has a random phase. Timeouts never wait for a tick.
+/// This makes the timers fire together and share one wake-up, which costs more CPU than most of
+/// their work. Each node picks the time at random. Timeouts are not aligned to it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tick(pub(crate) Moment);
 

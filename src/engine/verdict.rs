@@ -19,7 +19,8 @@ use super::explain::Explanation;
 use super::policy::PATH_CHECK_INTERVAL;
 use super::selection::is_load_balancer;
 
-/// A command fails only if the node stays unprotected for this long, so brief stalls are ignored.
+/// How long the node must stay unprotected before a CLI command fails. This keeps a brief stall
+/// from failing the command.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 
 /// How well a node is protected, from best to worst.
@@ -28,7 +29,8 @@ pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 pub enum Level {
     /// The covered clients keep the API if the load balancer or an apiserver fails.
     Protected,
-    /// The protection is incomplete, is unconfirmed, or may not survive the next change.
+    /// The protection is incomplete, has not been tested recently, or is at risk, for example
+    /// because the node cannot discover new apiservers.
     Degraded,
     /// Clients gain nothing from prismesh.
     Unprotected,
@@ -242,7 +244,8 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
         LastPathCheck::Made { age, paths } if *age < 3 * PATH_CHECK_INTERVAL => {
             (Some(age.as_secs_f64()), paths.findings())
         }
-        // Only degraded: the redirect rules keep working without the root service.
+        // The node is degraded, not unprotected: the redirect keeps working without the root
+        // service.
         LastPathCheck::Missing | LastPathCheck::Made { .. } => (
             None,
             vec![Finding::degraded(
@@ -331,8 +334,8 @@ fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
 
 fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
     let Finding { reason, remedy, .. } = facts.without_gossip.as_ref()?;
-    // Broken gossip degrades the node only if it cannot learn of new apiservers from the Service
-    // `kubernetes` either.
+    // Without gossip, the node stays protected as long as it can discover new apiservers from the
+    // Service `kubernetes`.
     let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
     let (level, effect) = if facts.endpoints.iter().any(is_listed) {
         (Level::Protected, "lost etcd is noticed later")
@@ -340,7 +343,7 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
         (Level::Degraded, "new apiservers stay unknown")
     };
 
-    // If all remote apiservers are down too, do not blame UDP or the gossip keys.
+    // If all remote apiservers are down too, the cause is probably not specific to gossip.
     let mut remote = Vec::from_iter(facts.endpoints);
     remote.retain(|one| !is_load_balancer(&one.sources) && !one.sources.contains(&Source::Local));
     let remedy = if !remote.is_empty() && remote.iter().all(|one| one.state == HealthState::Down) {

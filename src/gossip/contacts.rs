@@ -15,13 +15,13 @@ use super::peers::Sighting;
 use crate::engine::policy::SILENT_MEMBER_TIME;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
-/// The longest time between reports. It keeps NAT mappings alive, some of which expire after 30 s,
-/// so that control-plane nodes can still push updates to this node.
+/// The longest time between reports. Some NAT mappings expire after 30 s without traffic, and
+/// control-plane nodes could then no longer push updates to this node.
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
-/// The target rate of reports at each control-plane node. The report interval grows with the
-/// cluster to keep this rate, from `MIN_INTERVAL` to `MAX_INTERVAL`.
+/// How many reports a control-plane node should receive per second. To stay near this rate, nodes
+/// in larger clusters report less often.
 const REPORTS_PER_SECOND: u32 = 250;
-/// How often a report is sent, once a second, before this node gives up on an answer.
+/// How many times an unanswered report is sent. The attempts are one second apart.
 const ATTEMPTS: u8 = 5;
 /// The maximum number of peer addresses to track. Seeds are added even beyond it.
 const MAX_CONTACTS: usize = 64;
@@ -174,8 +174,8 @@ impl Contacts {
         (self.seeds.as_ref()).is_some_and(|seeds| seeds.contains(&address))
     }
 
-    /// Sends the next periodic reports early. Large clusters add jitter, because all nodes notice a
-    /// fault at the same moment.
+    /// Schedules the next periodic reports early. Adds jitter in large clusters, so that nodes that
+    /// notice the same fault do not all report at once.
     pub(super) fn report_soon(&mut self, now: Instant) {
         let earliest = now.max(self.last_round + self.interval / 5);
         let spread = (self.interval.saturating_sub(MIN_INTERVAL) / 5).mul_f64(rand::random());
@@ -188,8 +188,8 @@ impl Contacts {
         for question in self.all.values_mut().flat_map(|one| &mut one.question) {
             question.is_due = true;
         }
-        // When a control-plane node goes silent, retry the addresses that were set aside as
-        // duplicates. The node may have lost a VIP, and still answer at its own address.
+        // When a control-plane node goes silent, retry the `Alias` addresses. The silent address
+        // may be a VIP that has moved, while the node still answers at another address.
         let live_count = self.live(now).count();
         for contact in self.all.values_mut() {
             if live_count < self.live_count && matches!(contact.identity, Identity::Alias) {
@@ -253,8 +253,8 @@ impl Contacts {
         Some(*address)
     }
 
-    /// The address of the live node that sent this unsolicited update, if the update is new. Such
-    /// an update has no nonce and could be a replay, so it cannot revive a silent node.
+    /// The address of the node that sent this unsolicited update; [`None`] if the update is old or
+    /// the node is not live. The update could be a replay, so it is no proof that its sender is up.
     pub(super) fn updated_by(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
         let member = self.live(now).find(|one| {
             one.sighting.record.instance == push.record.instance && one.serial < push.serial
@@ -313,8 +313,9 @@ impl Contacts {
         let Some(contact) = self.all.get_mut(&from) else {
             return;
         };
-        // Report again with a new nonce if the sender is stopping, or if an older answer may be in
-        // flight and would overwrite this update.
+        // If the sender is stopping, report again so that it learns this node's address after its
+        // restart. If a report is pending, change its nonce so that a stale answer cannot overwrite
+        // this update.
         if push.is_last || contact.question.is_some() {
             contact.question = Some(Question {
                 nonce: rand::random(),
@@ -327,8 +328,7 @@ impl Contacts {
         }
     }
 
-    /// Contacts the control-plane nodes that `update` lists and the sender's previous update did
-    /// not.
+    /// Contacts the control-plane nodes that the sender has newly listed in `update`.
     fn follow_members(&mut self, now: Instant, from: SocketAddr, update: &Update) {
         let known = self.all.get(&from).and_then(Contact::member);
         let before = known.map(|one| one.sighting.record.members.clone());

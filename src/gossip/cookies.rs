@@ -1,4 +1,5 @@
-//! Protects gossip *requests* (reports and chitchat messages) against replay and address spoofing.
+//! Protects gossip *requests* against replay and address spoofing. A request is a node's report of
+//! its state, or a message of the membership library chitchat.
 //!
 //! ```text
 //! request:  cookie 16 | sequence number 8 | body
@@ -25,7 +26,8 @@ use super::stats::DropReason;
 const COOKIE_LIFETIME: Duration = Duration::from_mins(10);
 const MAX_RECEIVERS: usize = 256;
 
-/// The anti-replay prefix of a request. A retry, the reply that issues a new cookie, is only this.
+/// The anti-replay header of a request. A retry (the reply that issues a new cookie) consists of
+/// this header alone.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Header {
     cookie: Cookie,
@@ -85,8 +87,9 @@ impl Issuer {
     pub(super) fn has_cookie(&self, now: Instant, from: SocketAddr, request: Header) -> bool {
         let Cookie { issued, tag } = request.cookie;
         let hash = self.hash_of(issued, from);
-        // Reject a cookie that is older than the last one accepted from this sender. A sender can
-        // hold two if it reaches this node at two addresses.
+        // A sender that reaches this node at two addresses holds two cookies. Once it has used the
+        // newer one, treat the older one as expired, so that it is replaced. Otherwise `admit`
+        // would drop every request with the older cookie as a replay.
         let newest = self.admitted.get(&from).map_or(0, |(issued, _)| *issued);
         issued >= self.oldest(now).max(newest) && hash.verify_truncated_left(&tag).is_ok()
     }

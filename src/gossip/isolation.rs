@@ -103,8 +103,8 @@ impl IsolationWatch {
             }
         }
 
-        // Check for workers first: behind one-to-one NAT, control-plane nodes mistake themselves
-        // for workers, and a silent address may just be this node's own public address.
+        // Report workers first, because they may be misconfigured control-plane nodes: behind NAT,
+        // a node does not have its apiserver's address, and so runs as a worker.
         let (mut observation, remedy) = if !workers.is_empty() {
             let mut observation = format!("only workers answer: {}", name_some(&workers));
             if !silent.is_empty() {

@@ -1,8 +1,8 @@
 //! Control-plane nodes find each other with the gossip library chitchat, which spreads their
 //! addresses and heartbeats.
 //!
-//! They do not use chitchat's key-value store, so each message fits into one datagram. If chitchat
-//! fails, new control-plane nodes are only discovered later.
+//! They do not use chitchat's key-value store, so each message fits into one datagram. A failure of
+//! chitchat merely delays the discovery of new control-plane nodes.
 
 use std::future::ready;
 use std::net::SocketAddr;
@@ -120,12 +120,13 @@ impl Drop for Membership {
     }
 }
 
-/// Decodes a chitchat message. Rejects key-value data, because 20 bytes can decompress to 64 KiB.
+/// Decodes a chitchat message. Rejects key-value data, which prismesh never sends, because 20
+/// crafted bytes of it can decompress to 64 KiB. The layout, with sizes in bytes in parentheses:
 ///
 /// ```text
-/// SYN:      magic 2 | version 1 | 0 | digest | cluster
-/// SYN-ACK:  magic 2 | version 1 | 1 | digest | blocks of values | 0
-/// digest:   count 2 | for each member: id | heartbeat and versions 24
+/// SYN:      magic (2) | version (1) | 0 | digest | cluster
+/// SYN-ACK:  magic (2) | version (1) | 1 | digest | blocks of values | 0
+/// digest:   count (2) | for each member: id | heartbeat and versions (24)
 /// ```
 pub(super) fn decode(mut message: &[u8]) -> Option<ChitchatMessage> {
     let ([.., kind], mut rest) = message.split_first_chunk::<4>()?;

@@ -4,7 +4,8 @@
 //!
 //! - Append a field to [`Record`], which is the last field of its messages, or to [`Referral`]. An older
 //!   build ignores the field. A newer build reads a missing field as zero, `false`, `None` or empty.
-//! - Append a variant to the list of a [`Code`]. An older build reads it as `None`.
+//! - Append a variant to `ALL` of an enum that implements [`Code`]. An older build reads it as
+//!   `None`.
 //!
 //! Give each new string or list a length limit in [`Record::is_valid`]. Never raise an existing
 //! limit, because older builds would drop the record.
@@ -57,7 +58,8 @@ pub struct Record {
     )]
     pub observations: Vec<Observation>,
 
-    // Only control-plane nodes fill the next four fields. They are trusted only if signed.
+    // Only control-plane nodes set the fields from `endpoints` to `reason`. Receivers trust these
+    // fields only in a signed message.
     /// Where other nodes reach the node's apiserver.
     pub endpoints: Vec<Endpoint>,
     /// [`None`] before the node's first probe of its apiserver.
@@ -105,7 +107,7 @@ pub(super) struct Referral {
     pub(super) members: Vec<SocketAddr>,
 }
 
-/// The round trip to an endpoint, in five bytes.
+/// An endpoint's tag and the round-trip time (RTT) to that endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RoundTrip {
     endpoint: [u8; 4],
@@ -134,7 +136,8 @@ impl Record {
 }
 
 impl RoundTrip {
-    /// RTTs are encoded in steps of 6% from 10 µs, so that one byte covers up to 27 s.
+    /// RTTs are encoded on a scale that starts at 10 µs and grows by 6% per step, so that one byte
+    /// covers up to 27 s.
     const FIRST_STEP_S: f64 = 10e-6;
     const STEP_FACTOR: f64 = 1.06;
 

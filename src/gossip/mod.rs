@@ -105,8 +105,8 @@ impl Gossip {
         self.change(|protocol, now| protocol.set_keyring(now, keyring));
     }
 
-    /// Ends gossip. A control-plane node first asks all nodes to report again, because the agent that
-    /// replaces this one can push only to nodes that have reported to it.
+    /// Stops gossip. A control-plane node first asks all nodes to send a new report. Otherwise the
+    /// restarted agent would not know their addresses yet, and could not push updates to them.
     pub(crate) async fn leave(&self) {
         self.running.abort();
         self.task.protocol.lock().push_last(Instant::now());

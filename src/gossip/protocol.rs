@@ -19,8 +19,8 @@ use crate::engine::event::{MemberRecord, Role};
 use crate::engine::{Endpoint, EndpointTag};
 use crate::support::text::list;
 
-/// How often an unsolicited update is resent, once a second, because receivers do not acknowledge
-/// it.
+/// How many times a control-plane node resends a change of its state, one second apart. Receivers
+/// send no acknowledgement, so a lost datagram cannot be detected.
 const PUSH_REPEATS: u8 = 2;
 
 pub(crate) struct GossipSettings {
@@ -218,7 +218,8 @@ impl GossipProtocol {
         self.push(now, true);
     }
 
-    /// Adds the anti-replay header to a report or a chitchat message, and queues it for sending.
+    /// Adds the anti-replay header to `body`, and queues it for sending. `body` is a report of this
+    /// node's state, or a message of the membership library chitchat.
     pub(super) fn request(&mut self, to: SocketAddr, kind: Kind, body: Vec<u8>) {
         let plaintext = self.jar.request(to, kind, body);
         self.queue(to, kind, &plaintext);
@@ -303,14 +304,16 @@ impl GossipProtocol {
         let report = message::decode::<Report>(body).filter(|report| report.record.is_valid());
         let report = report.ok_or(DropReason::Malformed)?;
         let nonce = report.nonce;
-        // This node has received its own report, as when it is its own seed. Mark that address.
+        // This node has sent the report to itself, for example because it is one of the seeds.
+        // Remember that the destination address is not another node.
         if report.record.instance == self.own.instance {
             let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
             self.contacts.mark_alias(contact);
             return Ok(None);
         }
         if !self.own.is_control_plane() {
-            // Contact the sender too: if this worker is its only seed, no other node knows it yet.
+            // Add a control-plane sender to this worker's contacts. If this worker is the sender's
+            // only seed, no other node can introduce the sender.
             if report.record.is_control_plane() {
                 self.contacts.add(now, [&from]);
             }

@@ -1,4 +1,4 @@
-//! The nodes that report to this control-plane node.
+//! The nodes that periodically send their state (a *report*) to this control-plane node.
 //!
 //! All workers share one key, so any worker can forge a report. Reports therefore affect only who
 //! is sent updates, what `status --cluster` shows, and the initial RTT estimates of other nodes.

@@ -192,8 +192,8 @@ impl Task {
         };
 
         let (now, mut protocol) = (Instant::now(), self.protocol.lock());
-        // Introduce chitchat to each live control-plane node that it does not know. This replaces
-        // chitchat's own seeds, and reconnects the nodes after a long partition.
+        // Tell chitchat about each live control-plane node that it does not know. This way it needs
+        // no seed list, and finds the other nodes again after a long partition.
         for member in protocol.contacts.live(now) {
             if !members.contains(&member.sighting.address) {
                 chitchat.contact(member.sighting.address);

@@ -1,8 +1,9 @@
 //! The known addresses of one name, and when to look the name up again.
 //!
 //! A DNS answer can be partial: servers rotate through subsets, and an A or AAAA query can fail
-//! alone. Dropping a missing address at once would lose its health history, so it is kept for three
-//! TTLs, and at least for [`MAX_TTL`]. A failed look-up never removes an address.
+//! alone. An address that is missing from an answer is therefore kept, so that the agent does not
+//! forget its health. It expires after three TTLs or [`MAX_TTL`], whichever is longer. A failed
+//! look-up never removes an address.
 
 use std::cmp::Reverse;
 use std::io;

@@ -28,8 +28,8 @@ type Dialled = (Box<dyn Stream>, Duration);
 /// `DialTimedOut`, or the outcome of the last dial to fail.
 pub async fn dial(net: &dyn Net, request: &ProbeRequest) -> Result<Dialled, ProbeOutcome> {
     let limit = request.limits.dial;
-    // Start all dials in the first half of the timeout, instead of waiting a second for the kernel
-    // to retransmit a lost SYN.
+    // The kernel takes a second to retransmit a lost SYN, so start further dials while the first is
+    // pending. They all start in the first half of the timeout, to leave them time to connect.
     let dials = dial_repeatedly(net, request.endpoint, limit / 2 / MAX_DIALS);
     let dialled = within(limit, dials)
         .await

@@ -5,9 +5,9 @@
 //! from the start. If the endpoint refuses the token too, probes alternate between anonymous and
 //! authenticated. That detects when either works again, without doubling the requests.
 //!
-//! An apiserver looks a service account's token up in its informers, so the token also works while
-//! etcd is lost. Only the first use on each day (UTC) waits for etcd, to label the token's Secret.
-//! Such probes time out, which counts as not ready. See `patchSecretWithLastUsedDate` in
+//! The token also works while etcd is down, because an apiserver validates it from a cache. The
+//! exception is the first use each day (UTC), when the apiserver writes the date to the token's
+//! Secret. Without etcd, that probe times out. See `patchSecretWithLastUsedDate` in
 //! <https://github.com/kubernetes/kubernetes/blob/v1.34.0/pkg/serviceaccount/legacy.go>.
 
 use std::collections::BTreeMap;
@@ -52,8 +52,8 @@ impl Refusals {
 
     pub(super) fn record_with_token(&mut self, endpoint: Endpoint, status: StatusCode) {
         if let Some(refusal) = self.0.get_mut(&endpoint) {
-            // A starting apiserver answers 403 until it has loaded its RBAC roles. So a 403 counts
-            // against the token only if the anonymous probe also got a 403.
+            // A 403 after an anonymous 401 means that the token was accepted. The apiserver may
+            // just be starting, and not have loaded its RBAC roles yet.
             refusal.is_token_refused =
                 status == StatusCode::UNAUTHORIZED || status == refusal.status;
         }

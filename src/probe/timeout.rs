@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-/// A timeout is split into this many steps, so that even a CPU-starved agent polls the future this
-/// often before giving up. Most probes finish within the first step.
+/// A timeout is split into this many steps. Each step polls the future at least once, even if the
+/// agent is starved of CPU. Most probes finish within the first step.
 const STEPS: u32 = 8;
 
 /// Awaits `work`. Returns [`None`] after `limit`, extended by this process's scheduling delays.

@@ -30,7 +30,7 @@ use crate::world::WallClock;
 #[derive(Clone)]
 pub struct Trust {
     client_config: ClientConfig,
-    /// Without a CA, every certificate is accepted if its key has signed the handshake.
+    /// Without a CA, any certificate is accepted, provided that the server has its private key.
     ca: Option<Arc<CaBundle>>,
     provider: Arc<CryptoProvider>,
     server_name: ServerName<'static>,
@@ -166,8 +166,8 @@ impl Trust {
         lenient.connector(protocols)
     }
 
-    /// Describes the first expired or not yet valid certificate in `chain`. If all are valid,
-    /// checks the CA certificates too, unless the chain verifies with a currently valid one.
+    /// Describes the first expired or not yet valid certificate in `chain`, or else in the CA file.
+    /// The CA file is ignored if another, valid certificate in it verifies the chain.
     pub(super) fn validity_problem(&self, chain: &Chain) -> Option<String> {
         let now = time_of_day(&*self.wall);
         let first = |certificates: &Chain| {
@@ -283,8 +283,7 @@ impl TimeProvider for WallTime {
     }
 }
 
-/// The current Unix time. A clock before 1970 is clamped to 1970, where certificates are equally
-/// not yet valid.
+/// The current Unix time, or 0 if the clock is set before 1970.
 fn time_of_day(wall: &dyn WallClock) -> UnixTime {
     UnixTime::since_unix_epoch(wall.now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }

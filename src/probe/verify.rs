@@ -190,11 +190,11 @@ fn verify_bundled(
 /// Calls `verify_at(now)`. If that fails on a certificate's dates, retries with other times.
 /// Returns true if the chain is valid only at another time.
 ///
-/// If the validities of a chain's certificates overlap, the overlap ends when the first certificate
-/// expires. It is therefore enough to try each certificate's `notAfter`.
+/// It is enough to try each certificate's `notAfter`: if all certificates are ever valid at the
+/// same time, they are all valid at the earliest `notAfter`.
 ///
 /// # Errors
-/// No time makes the chain valid. Other errors take priority over those about the validity period.
+/// The chain is invalid at every time that was tried.
 fn verify_ignoring_validity(
     verify_at: impl Fn(UnixTime) -> Result<(), Error>,
     now: UnixTime,

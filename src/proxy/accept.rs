@@ -57,9 +57,9 @@ impl AcceptLoop {
             if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if self.shared.clients.is_full() {
-                // At the connection limit, the next accept evicts a client that has sent no
-                // ClientHello. Yield first, so that new connections' tasks can read theirs, and
-                // evicted ones can close their sockets.
+                // At the connection limit, the next accept drops a client whose ClientHello has not
+                // been read. Yield first, so that waiting ClientHellos are read, and the sockets of
+                // dropped clients are closed.
                 tokio::task::yield_now().await;
             }
         }

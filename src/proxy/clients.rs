@@ -87,7 +87,7 @@ impl Clients {
     }
 
     /// Admits a new client. At the connection limit, makes room by evicting the oldest client that
-    /// still owes a ClientHello, or returns [`None`] if there is no such client.
+    /// has not sent a complete ClientHello, or returns [`None`] if there is no such client.
     pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
         let mut table = self.table.lock();
         if self.is_full() {

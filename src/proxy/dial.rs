@@ -172,7 +172,8 @@ impl<'n> Dials<'n> {
         expired
     }
 
-    /// Removes the dials for which `keep` is false. Returns them, except those that had timed out.
+    /// Removes the dials for which `keep` is false. Returns the removed dials that had not timed
+    /// out.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Dial<'n>) -> bool) -> Vec<Dial<'n>> {
         self.late.retain(&mut keep);
         self.in_flight.extract_if(.., |dial| !keep(dial)).collect()

@@ -58,7 +58,7 @@ pub(crate) struct Route {
 }
 
 impl Connection {
-    /// A client without an upstream, which has sent these bytes so far.
+    /// A connection that has no upstream yet. `sent` is what the client has sent so far.
     pub(super) fn of_client(stream: Box<dyn Stream>, sent: Vec<u8>) -> Connection {
         Connection {
             client: Side::new(stream, sent),

@@ -70,8 +70,8 @@ mod wait_queue;
 
 /// How long the agent keeps serving clients after it is asked to stop.
 ///
-/// The agent also accepts new clients meanwhile. A kubelet's connections never end by themselves,
-/// so rejecting new clients would be an outage of this length.
+/// The agent also accepts new clients meanwhile. kubelet keeps its connections open, so the drain
+/// usually takes this whole time, which is too long to reject new clients.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for connections to close after a reset was requested.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

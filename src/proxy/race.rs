@@ -69,7 +69,7 @@ pub(super) struct ClientContext<'a> {
     pub(super) client: &'a mut Box<dyn Stream>,
     pub(super) buffer: &'a mut ReplayBuffer,
     pub(super) replays: u32,
-    /// When a client that is queued for lack of a working upstream is disconnected.
+    /// The time at which the client is disconnected if it is still waiting for a working upstream.
     pub(super) wait_deadline: Instant,
 }
 
@@ -373,8 +373,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         if is_hopeless || !buffer.is_replayable() {
             return Some(outcome);
         }
-        // If the newest attempt has closed, dial another upstream. Any older pending attempt has
-        // already timed out, or its upstream is `down`.
+        // If the newest attempt has closed, dial another upstream without waiting for older
+        // attempts: their answers are already overdue, or their upstreams are `down`.
         self.wants_connection |= is_newest || !self.attempts.iter().any(Attempt::is_pending);
         self.attempt_failed(attempt.candidate);
         None
@@ -478,8 +478,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     }
 
     /// Dials another upstream if the client is waiting only for `down` upstreams and a healthier
-    /// one is untried. An unanswered connection stays open, unless its upstream was removed, or is
-    /// `down` and would hold up another upstream's TLS alert.
+    /// one is untried. Closes unanswered connections to upstreams that were removed. Those to
+    /// `down` upstreams are closed only if a TLS alert has arrived, because the client gets that
+    /// alert only once nothing is pending.
     fn pass_down_upstreams(&mut self, routing: &Routing) {
         let mut others = routing
             .upstreams

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::engine::policy::{CONNECTIONS_PER_REPLAY_TOKEN, MAX_REPLAY_TOKENS};
 
-/// The token bucket's level. Each new connection adds 1, and resending a ClientHello costs
-/// `CONNECTIONS_PER_REPLAY_TOKEN`.
+/// The bucket's level, in fractions of a token. Each new connection adds one fraction. A replay
+/// costs a whole token, which is `CONNECTIONS_PER_REPLAY_TOKEN` fractions.
 #[derive(Debug)]
 pub(super) struct ReplayBudget(AtomicU32);
 

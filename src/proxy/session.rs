@@ -133,8 +133,8 @@ async fn establish(
 ) -> Option<Established> {
     if let Some((upstream, route)) = upstream {
         if route.is_passthrough {
-            // Ignore the result: a connection inherited across a restart is kept even above the
-            // limit.
+            // Ignore the result: a connection inherited from the previous agent process is kept
+            // even if it exceeds the limit on passthrough connections.
             permit.mark_passthrough();
         }
         return Some(Established::new(shared, Pair::new(client, upstream), route));
@@ -228,8 +228,9 @@ async fn find_upstream(
         permit.protect();
         return race.await;
     }
-    // Without a ClientHello, keep the timeout and leave the client evictable until an upstream
-    // answers. Otherwise one stray byte would be enough to hold a connection slot.
+    // The client does not speak TLS. Until an upstream answers, it can still time out or be reset
+    // to make room for another. Otherwise sending one byte would be enough to hold a connection
+    // slot.
     timeout_at(hello_deadline, race)
         .await
         .unwrap_or_else(|_| reject(shared, RejectReason::Silent))
@@ -239,8 +240,8 @@ async fn find_upstream(
 async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> Found {
     let (mut slot, mut dials) = (None, Dials::new(&*shared.net));
     loop {
-        // Read the queue's wake-up counter before dialling, so that `slot.wait` can detect a
-        // wake-up that happens in the meantime.
+        // Queued clients are woken periodically to try again. Read the number of wake-ups before
+        // dialling, so that `slot.wait` does not miss one that happens during the dials.
         let releases = shared.wait_queue.releases();
         match Race::new(shared, &mut context, &mut dials).run().await {
             RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner)),

@@ -89,8 +89,8 @@ impl ClusterOptions {
     }
 }
 
-/// Whether an apiserver has been unready for `CONFIRMATION_TIME`, so that the command need not wait
-/// to confirm the fault. The view records no duration for other problems.
+/// Whether an apiserver has already been unready for `CONFIRMATION_TIME`. If so, the command
+/// reports at once, instead of waiting to see whether the fault is brief.
 fn has_lasting_fault(view: &ClusterView) -> bool {
     let has_lasted = |one: &Apiserver| one.since_s >= CONFIRMATION_TIME.as_secs();
     view.apiservers

@@ -11,7 +11,7 @@ use crate::engine::verdict::Finding;
 
 /// The account that the packages create.
 const ACCOUNT: &str = "prismesh";
-/// The UID of the container image, which many other images use too.
+/// The default UID of prismesh's container image. Many other images use it too.
 const IMAGE_USER: u32 = 65_532;
 
 /// The UID and GID of the `prismesh` account.
@@ -23,7 +23,8 @@ pub(crate) fn service_account() -> anyhow::Result<(u32, u32)> {
 }
 
 /// Fails if other programs probably share this UID. The firewall rules identify the agent by its
-/// UID, so such programs would bypass the redirect, and could keep it active for a dead agent.
+/// UID, so such programs would bypass the redirect. They could also send the heartbeats that keep
+/// the redirect active, even if the agent is dead.
 pub(crate) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
     const NOBODY: u32 = 65_534;
     let accounts = entries("/etc/passwd");

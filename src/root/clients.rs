@@ -149,8 +149,8 @@ pub(crate) fn kubelet_file() -> PathBuf {
     kubelet_path("--kubeconfig", usual.unwrap_or(KUBELET_KUBECONFIGS[0]))
 }
 
-/// The path of kube-proxy's kubeconfig in its ConfigMap volume. Use this file only for reports and
-/// checks, never as the input of a change.
+/// The path of kube-proxy's kubeconfig in its ConfigMap volume. Use this file only for diagnostics.
+/// Do not configure the node from it.
 pub(crate) fn kube_proxy_file() -> Option<PathBuf> {
     Some(kube_proxy_pod()?.1)
 }
@@ -191,8 +191,8 @@ pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
     id(one).is_some_and(|one| Some(one) == id(other))
 }
 
-/// Whether a Go program with this value of `NO_PROXY` connects directly. Go does not resolve a name
-/// for that decision.
+/// Whether a Go program with this value of `NO_PROXY` bypasses its HTTP proxy for this server. As
+/// in Go, a host name is not resolved, so it never matches an IP address in the list.
 fn is_exempt(HostPort { host, port }: &HostPort, no_proxy: &str) -> bool {
     let list = format!("localhost,127.0.0.0/8,::1,{no_proxy}").to_lowercase();
     list.split(',').enumerate().any(|(position, entry)| {
@@ -207,7 +207,8 @@ fn is_exempt(HostPort { host, port }: &HostPort, no_proxy: &str) -> bool {
                             .parse()
                             .is_ok_and(|network: IpNet| network.contains(ip))
                 }
-                // Subdomains of `localhost` are not exempt by default.
+                // An entry also matches its subdomains, except for the built-in `localhost` at
+                // position 0.
                 Host::Name(name) => {
                     name == entry || position > 0 && name.ends_with(&format!(".{domain}"))
                 }

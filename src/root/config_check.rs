@@ -20,7 +20,8 @@ pub(crate) fn check(options: ConfigOptions) -> Result<(), Failure> {
     print(&settings.to_commented_yaml())
 }
 
-/// Reads a file as the root service would, if this node has that service, and otherwise as `run` would.
+/// Reads the settings as the root service would. Reads them as `prismesh run` would if the node has
+/// no root service, the caller is not root, or flags are given.
 async fn read(sources: &Sources) -> Result<Settings> {
     let is_managed =
         geteuid().is_root() && File::Agent.exists() && sources.flags == Settings::default();
@@ -30,8 +31,8 @@ async fn read(sources: &Sources) -> Result<Settings> {
     };
     let node = reconcile::node().await?;
     let (operator, node) = if file == AGENT_FILE || file == OPERATOR_FILE {
-        // Check the operator's config file in both cases: the agent's config is generated from that
-        // file, and is always valid.
+        // Check `OPERATOR_FILE` even if asked for `AGENT_FILE`, which is generated from it and is
+        // always valid.
         let observed = reconcile::observe(node).await;
         (observed.operator?.0, observed.node)
     } else {

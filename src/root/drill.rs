@@ -57,8 +57,8 @@ struct Report {
     failure: Option<String>,
     /// The load balancer addresses that the drill blocked.
     addresses: Vec<SocketAddr>,
-    /// Findings from before the drill that limit the node's protection, or what the drill can
-    /// verify.
+    /// Problems found before the drill: gaps in the node's protection, and reasons why the result
+    /// may be inconclusive.
     findings: Vec<Finding>,
     /// The new connections that got an answer from the API.
     connections: u32,
@@ -208,8 +208,8 @@ impl LeaseReader {
             None => Kubeconfig::read(&kubelet_file())?,
         };
         kubeconfig.server = host.clone();
-        // Ask the API for the Node's name, which may differ from the hostname. In a pod that gives
-        // no name, but the Helm chart has set `config.node` correctly.
+        // Ask the API for the Node's name, which may differ from the hostname. The lookup gives no
+        // name when the drill runs in a pod; there, the Helm chart sets `config.node`.
         let node = Client::new(&kubeconfig, &[])?.node_name().await;
         Ok(LeaseReader {
             kubeconfig,

@@ -24,8 +24,8 @@ pub(super) const ADMIN_KUBECONFIGS: &[&str] = &[
     "/var/snap/microk8s/current/credentials/client.config",
 ];
 
-/// Where installers keep the cluster's CA. If the kubeconfig embeds the CA, a node counts as having
-/// left the cluster only when this file is gone too. A missing kubeconfig is not enough: k0s, for
+/// Where installers keep the cluster's CA. Used to detect that a node has left the cluster: both
+/// its kubeconfig and its CA file are then gone. A missing kubeconfig is not enough: k0s, for
 /// example, loses its kubeconfig in `/run` at each reboot.
 pub(super) const CA_FILES: &[&str] = &[
     "/etc/kubernetes/pki/ca.crt",

@@ -1,7 +1,7 @@
 //! The root service's directory. Only root writes there, and the agent reads only [`File::Agent`].
 //!
-//! Everything that the service learns from the operator or from the API is stored here first. A
-//! reconcile of the service therefore needs no network, also after a reboot during an outage.
+//! Everything that the service learns from the operator or from the API is stored here first, so
+//! that the service can configure the node while the API is unreachable, even after a reboot.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions, Permissions, TryLockError};
@@ -22,8 +22,8 @@ use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
 use crate::world::real::{Files, Place};
 
 pub(super) const DIRECTORY: &str = "/var/lib/prismesh-root";
-/// How long to wait for a file lock. A reconcile holds the lock for milliseconds; the timeout keeps
-/// a frozen root service from blocking the agent's start.
+/// How long to wait for a file lock, which is normally held for milliseconds. Without a timeout, a
+/// frozen root service could keep the agent from starting.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,9 +31,9 @@ pub(crate) enum File {
     /// The saved options of `prismesh enable` ([`Enrolment`]). The node is enabled if this file
     /// exists.
     Enrolment,
-    /// The last valid content of the cluster's Secret.
+    /// The last valid content of the Secret that holds the gossip keys.
     Secret,
-    /// The apiservers and the endpoint, as last learned: see `root::cluster`.
+    /// The last known apiserver addresses and control-plane endpoint: see `root::cluster`.
     Cluster,
     /// Exists once the node has joined. Holds the path of the node's CA file.
     Joined,
@@ -43,8 +43,8 @@ pub(crate) enum File {
     NeedsToken,
     /// The last DNS answer for the load balancer's name: see `root::service::hosts`.
     LastAnswer,
-    /// The key that decrypts the signing keyring. Only the Helm chart's control-plane pods have
-    /// this file.
+    /// The key that decrypts the signing keyring, which is stored encrypted in a Secret. Only the
+    /// Helm chart's control-plane pods have this file.
     SealingKey,
     /// The last valid content of the operator's config file.
     Accepted,
@@ -55,8 +55,8 @@ pub(crate) enum File {
 }
 
 impl File {
-    /// The files to delete when the node leaves its cluster. [`File::Joined`] is last, so that the
-    /// next reconcile completes an interrupted removal.
+    /// The files to delete when the node leaves its cluster. [`File::Joined`] is last: as long as
+    /// it exists, the root service notices that the node has left, and retries the deletion.
     pub(super) const LEARNED: [File; 7] = [
         File::Cluster,
         File::Secret,
@@ -128,7 +128,8 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Creates the directory if it is missing. Files get the agent's `group`.
+    /// Takes the write lock, after creating the state directory if it is missing. `group` is the
+    /// agent's GID, which becomes the group of the written files.
     pub(super) async fn lock(group: u32) -> Result<Writer> {
         if fs::create_dir(DIRECTORY).is_ok() {
             fs::set_permissions(DIRECTORY, Permissions::from_mode(0o755))?;

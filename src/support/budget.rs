@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::mutex::Mutex;
 
-/// Work is charged at this multiple of its duration, which limits it to a fifth of the thread.
+/// Work may use at most `1 / PRICE` of the thread's time.
 const PRICE: u32 = 5;
-/// The burst allowance. Divided by `PRICE`, it permits 0.2 s of work without throttling, enough for
-/// a control-plane node to send a gossip update to 5,000 workers.
+/// Allows a burst of `CREDIT / PRICE` of work without throttling. That is enough for a
+/// control-plane node to send a gossip update to 5,000 workers.
 const CREDIT: Duration = Duration::from_secs(1);
 /// The longest throttling delay. Without a cap, a suspension of the process would count as work and
 /// cause a long delay.

@@ -1,7 +1,7 @@
-//! The rate limit of the log, for the agent and the root service.
+//! Rate-limits the logs of the agent and the root service.
 //!
-//! Each statement in the code has its own token bucket. A single fault is therefore logged in full,
-//! and a state that flaps costs a line a minute without hiding messages of other kinds.
+//! Each log statement has a separate token bucket. A short burst of messages is logged in full. A
+//! statement that keeps firing is limited to one line a minute, and does not suppress the others.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -74,8 +74,8 @@ impl Clock {
         }
     }
 
-    /// Sets the phase of periodic timers, so that one of their shared wake-ups ([`Tick`]) falls on
-    /// `at`. `at` must not precede the clock's start.
+    /// Shifts the schedule that periodic timers share ([`Tick`]), so that one wake-up falls on
+    /// `at`, which must not precede the clock's start.
     #[must_use]
     pub fn with_tick(mut self, at: Instant) -> Clock {
         self.tick = Tick(self.moment(at));

@@ -153,8 +153,8 @@ async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
         assert!(healthz(&clients).await.ends_with("ok\n"));
         assert!(asked.elapsed() <= 2 * cost, "{:?}", asked.elapsed());
         flood.join_all().await;
-        // 200 requests of 20 ms are 4 s of work. At a fifth of the thread's time, they take 20 s,
-        // less 1 s for the initial burst allowance.
+        // 200 requests of 20 ms are 4 s of work. Limited to a fifth of the thread's time, they take
+        // 20 s, or slightly less because the first few are not throttled.
         let took = begun.elapsed().as_secs();
         assert!((18..=20).contains(&took), "{took} s for {request}");
     }

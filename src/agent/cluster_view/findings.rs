@@ -57,8 +57,9 @@ impl<'a> Findings<'a> {
                 Trait::ControlPlaneAway
             });
         }
-        // Only readiness is compared: in a large cluster, a failed apiserver is `down` for some
-        // nodes and `suspect` for the nodes that have not probed it yet.
+        // Compare only whether nodes consider an apiserver ready. Exact states would show false
+        // disagreements: a failed apiserver is `down` for some nodes, but still `suspect` for those
+        // that have not probed it yet.
         let names_all = record.observations.len() < MAX_OBSERVATIONS;
         let votes = (states.iter().enumerate()).filter_map(|(place, state)| {
             match (self.columns[place].kind, state) {

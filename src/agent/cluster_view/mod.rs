@@ -105,7 +105,8 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     if !known.iter().any(is_listed) {
         return;
     }
-    // Ignore addresses that a live node now uses, so that the node it replaced is hidden.
+    // A new node may reuse a deleted node's address. Ignore the addresses of live nodes, or the
+    // deleted node's apiserver would still seem to respond.
     let live = nodes.iter().filter(|node| node.away.is_none());
     let taken: Vec<Endpoint> = live
         .flat_map(|node| node.record.endpoints.clone())
@@ -172,7 +173,8 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
         ColumnKind::LoadBalancer,
         from(Source::LoadBalancer).collect(),
     );
-    // Show an address that is known only from the on-disk cache only if it gets new connections.
+    // Addresses from other sources, such as the on-disk cache, get a column only while they receive
+    // new connections.
     let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
     for endpoint in from(Source::Static)
         .chain(from(Source::Service))

@@ -5,7 +5,7 @@
 //! rotating a line rotates every key that depends on it:
 //!
 //! ```text
-//! secret ──┬── control-plane secret  chitchat among control-plane nodes
+//! secret ──┬── control-plane secret  gossip among control-plane nodes
 //!          ├── signing seed          Ed25519; its verifying key ──┐
 //!          └── group secret          all other datagrams ─────────┴── verify-only part (64 bytes)
 //! ```

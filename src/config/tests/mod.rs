@@ -1,4 +1,4 @@
-//! Tests of the whole path from sources to a valid configuration, with files in memory.
+//! Tests of reading, merging and validating the configuration, with files in memory.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! Which endpoints there are, and which of them get clients.
+//! Tests of which endpoints the engine knows, and which of them get client connections.
 
 use super::*;
 

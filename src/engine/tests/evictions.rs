@@ -91,8 +91,8 @@ fn a_gap_in_the_network_does_not_delay_the_next_failover() {
 
 #[test]
 fn the_apiserver_that_returns_last_after_a_gap_is_not_dead() {
-    // `Rejecting` is an apiserver that closed its port during the network outage, and whose
-    // connections are still in TCP backoff.
+    // After a network outage, apiserver 1 answers later than apiserver 2. With `Rejecting`, it has
+    // closed its port meanwhile, and its open connections still wait for a TCP retransmission.
     for (late, lasts) in [(Server::Silent, secs(3)), (Server::Rejecting, secs(20))] {
         let mut node = Harness::new(&[1, 2]);
         node.is_cut_off = true;
@@ -162,7 +162,8 @@ fn without_http2_a_hang_is_still_found() {
     assert!(node.first_eviction().is_some());
 }
 
-/// Any local user can provoke handshake failures, so they must not cause load or a failover.
+/// Any local user can make client connections fail. Such failures must cause neither a flood of
+/// health probes nor a failover.
 #[test]
 fn failures_of_clients_cause_few_handshakes_and_no_eviction() {
     let mut node = Harness::new(&[1, 2]);

@@ -48,7 +48,7 @@ struct Harness {
     is_cut_off: bool,
     /// Future events, with their delivery times.
     queue: Vec<(Moment, Event)>,
-    /// The answers that an endpoint sends when it works again.
+    /// Ping replies that are held back until their endpoint recovers.
     postponed: Vec<(Endpoint, PingEvent)>,
     effects: Vec<(Moment, Effect)>,
 }

@@ -1,7 +1,9 @@
 //! Encrypts datagrams with XChaCha20-Poly1305, and signs updates with Ed25519.
 //!
+//! The layout, with sizes in bytes. Only updates have a signature.
+//!
 //! ```text
-//! format 1 | kind 1 | key id 4 | nonce 24 | encrypted: message, signature 64 of an update | tag 16
+//! format (1) | kind (1) | key id (4) | nonce (24) | encrypted: message, signature (64) | tag (16)
 //! ```
 //!
 //! Messages of the membership library chitchat use a key that only control-plane nodes have. All

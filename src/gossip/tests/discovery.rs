@@ -292,8 +292,9 @@ async fn an_isolated_node_says_what_it_has_observed() {
     within(secs(15), || cases[1].0.gossip.isolation().is_none()).await;
 }
 
-/// Behind one-to-one NAT, no node has an apiserver's public address on an interface, so all run as
-/// workers. Host 3 stands for node 1's own public address, which it cannot reach.
+/// Behind one-to-one NAT, a control-plane node does not recognise its apiserver's public address as
+/// local, so it runs as a worker. Node 1's seed 3 represents such an address, which is unreachable
+/// from the node itself.
 #[tokio::test(crate = "lab::virtual_time")]
 async fn behind_one_to_one_nat_each_node_names_the_setting_apiservers() {
     let lan = Lan::new();

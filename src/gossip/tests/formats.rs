@@ -35,8 +35,8 @@ fn datagrams(release: &Path) -> Vec<Opened> {
     all
 }
 
-/// Decodes a message from an earlier release, and checks that re-encoding it at most appends bytes.
-/// Otherwise that release could not read this build's messages.
+/// Decodes a message from an earlier release, and encodes it again. The result must begin with the
+/// original bytes, or that release could not read this build's messages.
 fn decode_both_ways<T: serde::Serialize + serde::de::DeserializeOwned>(stored: &[u8]) -> T {
     let message = decode(stored).unwrap();
     assert!(encode(&message).starts_with(stored));

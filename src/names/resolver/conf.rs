@@ -71,8 +71,7 @@ impl Conf {
                     .map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS));
             }
             ("use-vc", _) => self.use_vc = true,
-            // Ignore other options: this resolver has fixed timeouts and attempts, uses one socket
-            // per query, and does not need `rotate`.
+            // This resolver ignores other options, such as `timeout`, `attempts` and `rotate`.
             _ => {}
         }
     }

@@ -19,7 +19,7 @@ use super::conf::Conf;
 use crate::world::address::wildcard_for;
 
 /// Queries the name servers in order, each with the timeout `limit`, and returns the first answer
-/// (empty for NXDOMAIN). With split-horizon DNS, only the first server may know the name.
+/// (empty for NXDOMAIN). The order matters, because later servers may not know an internal name.
 pub(super) async fn ask(conf: &Conf, query: Query, limit: Duration) -> io::Result<Vec<Record>> {
     let mut request = Message::query();
     request.metadata.recursion_desired = true;
@@ -78,8 +78,8 @@ async fn over_udp(
     if !answer.metadata.truncation {
         return Ok(answer);
     }
-    // Fall back to the truncated answer if TCP fails. Go accepts larger UDP answers, so Go clients
-    // may work on a network that blocks DNS over TCP.
+    // If TCP fails, use the truncated answer instead of reporting a DNS failure. Go clients such as
+    // kubelet accept larger UDP answers, so they may still resolve the name without TCP.
     Ok(over_tcp(server, request, limit).await.unwrap_or(answer))
 }
 

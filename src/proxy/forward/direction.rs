@@ -142,8 +142,8 @@ impl Direction {
             State::Splicing(pipe) => {
                 while let Some(sink) = socket_of(ends.sink).filter(|_| !pipe.is_empty()) {
                     let count = ends.count_written(ready!(pipe.poll_drain(cx, sink)))?;
-                    // Charge tokio's cooperative scheduling budget per chunk instead of per call,
-                    // so that a bulk transfer yields to other connections after about 2 MiB.
+                    // tokio makes a task yield after a fixed number of I/O operations. Count each
+                    // chunk as one, so that a large transfer does not starve other connections.
                     for _ in 0..count / CHUNK {
                         ready!(poll_proceed(cx)).made_progress();
                     }

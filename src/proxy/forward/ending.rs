@@ -30,8 +30,9 @@ pub(super) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until the proxy checks again whether the last bytes of a connection are acknowledged. The
 /// time doubles with each check.
 pub(super) const MIN_END_CHECK_INTERVAL: Duration = Duration::from_millis(4);
-/// Maximum interval between checks of a closing or blocked connection. Well below the failover
-/// time, so that the proxy sees an upstream's close first, and lets the client finish reading.
+/// Maximum interval between checks of a closing or blocked connection. The proxy must notice that
+/// an upstream has closed before failover resets the connection. Otherwise the client would lose
+/// the bytes that it has not read yet.
 pub(super) const MAX_END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How [`forward`](super::forward) ended.

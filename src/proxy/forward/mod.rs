@@ -144,7 +144,8 @@ impl Pair {
                 },
                 to_upstream.end(),
             );
-            // Discard last, so that forwarding gets tokio's cooperative scheduling budget first.
+            // Discard undeliverable bytes only after forwarding. tokio limits a task's I/O per
+            // poll, so discarding first could starve the direction that still works.
             to_upstream.discard_if_undeliverable(cx, client);
             to_client.discard_if_undeliverable(cx, upstream);
             ending.poll(cx, [to_upstream, to_client], [upstream, client], stats)

@@ -65,7 +65,8 @@ pub(super) async fn load_balancer(
     Ok(true)
 }
 
-/// Fails if the setting `redirect` has none of the addresses of kubelet's server.
+/// Fails if the `redirect` setting and the server in kubelet's kubeconfig resolve to different
+/// addresses, with none in common. kubelet would then bypass the agent.
 pub(super) async fn setting_covers_kubelet(
     setting: &str,
     kubelet: &HostPort,
@@ -91,8 +92,8 @@ pub(super) async fn setting_covers_kubelet(
     ))
 }
 
-/// Fails if none of these apiservers answers, or if a client of `endpoint` that expects a certificate for
-/// `name` would reject one of them.
+/// Fails if no apiserver answers at `addresses`, or if an apiserver's certificate is not valid for
+/// `name`. Clients of `endpoint` expect that name, so a redirect would break them.
 pub(super) async fn apiservers(
     ca: &[u8],
     endpoint: &HostPort,

@@ -34,7 +34,7 @@ pub(super) enum Location {
     Listener,
     Loopback,
     OwnApiserver,
-    /// Another address of this node, such as a VIP that the node holds now.
+    /// An address of this node that is none of the above, such as a VIP that the node holds now.
     OwnAddress,
     Remote,
 }

@@ -1,7 +1,8 @@
 //! What a node knows of its cluster: the apiservers, its own role, and the endpoint to redirect.
 //!
 //! `enable` and the root service work this out in the same way, from kubelet's kubeconfig and the API.
-//! What cannot be read keeps its last value, and the result is kept on disk for an outage.
+//! If a value cannot be read, the last known one is used. The result is saved to disk, so that it
+//! is available during an API outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -42,14 +43,15 @@ pub(crate) struct Cluster {
     /// The actual endpoints of the Service `kubernetes`. Set only if `listed` comes from the
     /// setting `service-endpoints` instead.
     pub(crate) overridden_list: Option<BTreeSet<SocketAddr>>,
-    /// Apiservers that the Service no longer lists, each with the minutes since it was last listed
-    /// or answered.
+    /// Apiservers that the Service `kubernetes` no longer lists, each with the minutes since it was
+    /// last listed or last answered a check.
     pub(crate) departed: BTreeMap<SocketAddr, u32>,
     /// This node's apiserver; [`None`] on a worker. Stays set while the apiserver is down.
     pub(crate) own_apiserver: Option<SocketAddr>,
     pub(crate) cluster_ip: Option<SocketAddr>,
     pub(crate) endpoint: ClusterEndpoint,
-    /// kubelet's `tls-server-name` when the endpoint was checked.
+    /// The `tls-server-name` in kubelet's kubeconfig. If it changes, the apiservers' certificates
+    /// are checked again.
     pub(crate) tls_server_name: Option<String>,
 }
 
@@ -71,8 +73,9 @@ impl Cluster {
         Ok(serde_json::to_vec_pretty(self)?)
     }
 
-    /// All apiservers that the Service lists or has recently listed. They are sorted, so that the
-    /// gossip seeds derived from them do not change when the Service drops an apiserver.
+    /// The current and recent endpoints of the Service `kubernetes`. They are sorted, so that the
+    /// gossip seeds derived from them keep their order when an apiserver moves from `listed` to
+    /// `departed`.
     pub(crate) fn apiservers(&self) -> Vec<SocketAddr> {
         let all = self.listed.iter().chain(self.departed.keys());
         Vec::from_iter(BTreeSet::from_iter(all.copied()))
@@ -92,9 +95,9 @@ impl Cluster {
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
     }
 
-    /// Finds this node's apiserver among the Service's endpoints. A change of that address restarts
-    /// the agent, so a new address, which may be forged, replaces the old one only if an apiserver
-    /// answers there.
+    /// Finds this node's apiserver among the endpoints of the Service `kubernetes`. A new address
+    /// replaces the old one only if an apiserver answers there. Otherwise a forged endpoint could
+    /// restart the agent, as every change of this address does.
     async fn find_own_apiserver(&mut self, ca: &[u8]) {
         let known = self.own_apiserver.filter(|own| is_own_address(*own));
         let listed = self.listed.iter().copied().find(|one| is_own_address(*one));
@@ -104,8 +107,9 @@ impl Cluster {
         };
     }
 
-    /// Updates the apiserver list from the Service, or from `service-endpoints` if that is set. The
-    /// gossip seeds and the node's role derive from this list.
+    /// Updates the apiserver addresses from `listed`, the endpoints of the Service `kubernetes`,
+    /// unless the setting `service-endpoints` overrides them. These addresses determine the gossip
+    /// seeds and the node's role.
     fn follow_list(&mut self, listed: &BTreeSet<SocketAddr>, operator: &Settings) {
         if let Some(given) = &operator.service_endpoints {
             self.set_listed(&given.iter().flat_map(|address| address.parse()).collect());
@@ -117,8 +121,9 @@ impl Cluster {
         }
     }
 
-    /// Fails unless the Service leads pods to the apiservers that the agent monitors. No setting of
-    /// prismesh changes where pods connect.
+    /// Fails if the setting `service-endpoints` omits an endpoint of the Service `kubernetes`, or
+    /// is used while that Service has none. Pods connect to the Service's endpoints regardless of
+    /// the setting, so they would not be protected.
     pub(crate) fn check_pods(&self) -> Result<(), Finding> {
         match &self.overridden_list {
             Some(real) if real.is_empty() || !real.is_subset(&self.listed) => {
@@ -146,9 +151,9 @@ impl Cluster {
         }
     }
 
-    /// Ages the apiservers that the Service no longer lists, and forgets those that stay
-    /// unresponsive. Call it once a minute while the API answers. Counting calls instead of reading
-    /// a clock keeps an outage or a clock jump from expiring an address.
+    /// Adds a minute to each apiserver in `departed`, and forgets those that have been unresponsive
+    /// for too long. Call this once a minute while the API answers. It counts calls instead of
+    /// reading a clock, so that an outage or a clock jump cannot expire an address.
     pub(crate) async fn count_minute(&mut self, ca: &[u8]) {
         self.age(async |address| checks::is_apiserver(ca, address).await)
             .await;
@@ -175,8 +180,8 @@ impl Cluster {
             operator,
             objects,
         } = inputs;
-        // Refuse OpenShift, unless a redirect is already configured: the API group by which we
-        // detect OpenShift can also be installed in other clusters.
+        // Refuse OpenShift, but keep a redirect that is already configured. The detection can be
+        // wrong, because it relies on an API group that other clusters can install too.
         if objects.is_openshift && self.endpoint.redirect().is_none() && operator.redirect.is_none()
         {
             let reason = "this is OpenShift, whose apiservers have another certificate and CA for each name, and whose \
@@ -224,9 +229,10 @@ impl Cluster {
     ) -> Option<LocatedServer> {
         if let Some(server) = inputs.objects.kube_proxy_server() {
             let kube_proxy = self.locate(server, inputs.operator).await;
-            // If kube-proxy uses the agent's listener, other clients may still need a redirect, so
-            // fall through to `cluster-info`. The exception is `--no-redirect` on a host
-            // installation; a pod cannot see which server kubelet uses.
+            // If kube-proxy connects directly to the agent, other clients may still need a
+            // redirect, so look for their address in `cluster-info`. `--no-redirect` makes that
+            // unnecessary, except when prismesh runs in a pod, which cannot see where kubelet
+            // connects.
             let points_all = inputs.enrolment.choices.no_redirect && !inputs.enrolment.is_pod();
             if kube_proxy.1 != Location::Listener || points_all {
                 return Some(kube_proxy);
@@ -236,8 +242,9 @@ impl Cluster {
             .objects
             .cluster_info_server()
             .or(self.endpoint.server())?;
-        // With a local proxy, ignore a server that is an apiserver's own address: kubespray writes
-        // the first apiserver into `cluster-info`, but no client uses that address.
+        // If kubelet uses a proxy on loopback, ignore an address that belongs to an apiserver.
+        // kubespray writes its first apiserver into `cluster-info`, but no client uses that
+        // address.
         if has_local_proxy
             && resolve(&server)
                 .await
@@ -270,7 +277,7 @@ impl Cluster {
         (server, location)
     }
 
-    /// Checks a server before it is redirected for the first time.
+    /// Decides whether connections to `server` may be redirected to the agent.
     async fn approve(
         &self,
         server: &HostPort,
@@ -279,9 +286,9 @@ impl Cluster {
         let (addresses, apiservers) = (resolve(server).await, self.apiservers());
         let operator = inputs.operator;
         let relies_on_list = operator.static_endpoints.is_none();
-        // A Service that lists only the endpoint suggests a hosted control plane, so look for
-        // evidence of the opposite. Gossip keys in the Secret are such evidence, because only a
-        // control-plane node can create them.
+        // If the Service `kubernetes` has `server` as its only endpoint, the control plane may be
+        // hosted, which is unsupported. Look for signs that it is self-managed. One is a Secret
+        // with gossip keys, because only a control-plane node can create them.
         let is_self_managed = self.own_apiserver.is_some()
             || operator.service_endpoints.is_some()
             || matches!(
@@ -326,8 +333,8 @@ impl Cluster {
             }
             let has_answered =
                 checks::load_balancer(&inputs.kubeconfig.ca, server, &addresses).await?;
-            // Tolerate an unreachable load balancer, so that `enable` works during an outage,
-            // unless an earlier check has rejected the endpoint.
+            // Tolerate an unreachable load balancer, so that `prismesh enable` works during an
+            // outage. But an outage must not turn an earlier refusal into an approval.
             if !has_answered && matches!(self.endpoint, ClusterEndpoint::Refused { .. }) {
                 let reason =
                     format!("the load balancer {server} does not answer, and cannot be checked");
@@ -404,8 +411,8 @@ mod tests {
             service_endpoints: Some(vec![at(1).to_string(), at(2).to_string()]),
             ..Settings::default()
         };
-        // Host 10 is the load balancer. The empty list stands for k0s, whose EndpointSlice has
-        // another name.
+        // Columns: the endpoints of the Service `kubernetes`, and whether pods are protected. Host
+        // 10 is the load balancer.
         let table: [(&[u8], bool); 4] = [
             (&[10], false),
             (&[], false),

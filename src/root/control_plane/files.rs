@@ -111,8 +111,8 @@ impl ControlPlaneFiles {
         }
         let mut journal = self.read_journal()?;
         for program in Program::ALL {
-            // Give a DNS name only to kubelet. A static pod has its own copy of /etc/hosts, so it
-            // would miss the entry that prismesh adds there during a DNS outage.
+            // If the endpoint is a DNS name, point only kubelet at it. Static pods get a copy of
+            // `/etc/hosts`, so they would miss the entry that prismesh adds during a DNS outage.
             let endpoint = endpoint
                 .filter(|one| program == Program::Kubelet || matches!(one.host, Host::Ip(_)));
             let entry = journal.pointed.remove(&program);
@@ -190,7 +190,7 @@ impl ControlPlaneFiles {
     }
 }
 
-/// The server that a file should have, and the file's new entry in the journal.
+/// Returns the `server` that a kubeconfig should have, and the kubeconfig's new journal entry.
 fn choose(
     file: &ClientFile,
     entry: Option<Entry>,

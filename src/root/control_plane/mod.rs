@@ -1,9 +1,10 @@
-//! `enable --control-plane`: lets kubelet, kube-scheduler and kube-controller-manager outlast their
-//! own node's apiserver.
+//! `enable --control-plane`: keeps kubelet, kube-scheduler and kube-controller-manager (the
+//! *programs*) working when the apiserver on their node fails.
 //!
-//! kubeadm gives these programs the address of that apiserver. No redirect can cover this address,
-//! because the certificates of other apiservers lack it. So their `server` becomes the cluster's
-//! endpoint, which is redirected. With the agent's listener as the server, they would not fail open.
+//! kubeadm points the programs at that apiserver's address. It cannot be redirected, because the
+//! other apiservers' certificates are not valid for it. This module therefore sets `server` in the
+//! programs' kubeconfigs to the cluster's endpoint, which is redirected. Unlike the agent's
+//! address, that endpoint still works if the agent fails.
 //!
 //! Only CLI commands edit the kubeconfigs. If an edit is reverted, the root service only reports
 //! it.
@@ -30,8 +31,8 @@ pub(crate) fn changes(endpoint: Option<&HostPort>) -> Result<Vec<String>> {
     Ok(files().plan(endpoint)?.paths())
 }
 
-/// Sets the server to `endpoint`, and restarts the programs. Returns the changed paths. After a
-/// failure, the files are as before.
+/// Sets `server` in the programs' kubeconfigs to `endpoint`, and restarts the programs. Returns the
+/// changed paths. On failure, the edits are rolled back.
 pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>> {
     let files = files();
     ensure!(
@@ -42,7 +43,8 @@ pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>>
     if plan.programs().is_empty() {
         return Ok(Vec::new());
     }
-    // A node that holds the VIP passes this check: its redirect begins when the VIP moves away.
+    // The node that holds the VIP passes this check, although it is not redirected until the VIP
+    // moves away.
     let mut redirects = status.redirects.iter();
     ensure!(
         redirects.any(|one| one.state.is_as_intended()),
@@ -57,8 +59,8 @@ pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>>
     files.apply(plan, Program::restart)
 }
 
-/// Gives the files their earlier servers, and restarts the programs. Needs neither the agent nor
-/// the API. Returns the changed paths.
+/// Restores the original `server` in each kubeconfig, and restarts the programs. Needs neither the
+/// agent nor the API. Returns the changed paths.
 pub(crate) fn restore() -> Result<Vec<String>> {
     let files = files();
     files.apply(files.plan(None)?, Program::restart)

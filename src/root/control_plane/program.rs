@@ -22,8 +22,8 @@ pub(super) enum Program {
 }
 
 impl Program {
-    /// In restart order. kubelet is last, because a restarted kubelet starts the two static pods
-    /// without a crash-loop backoff.
+    /// In restart order. kubelet is last, because restarting it clears the crash-loop backoff that
+    /// could delay the scheduler and the controller manager.
     pub(super) const ALL: [Program; 3] = [
         Program::Scheduler,
         Program::ControllerManager,

@@ -40,7 +40,7 @@ pub(super) async fn certificates_and_clock(
     {
         server_names.insert(*addr, None);
     }
-    // Configured endpoints come last, so that their server names win.
+    // Insert these last, so that a configured TLS server name replaces the `None` from above.
     for endpoint in config.load_balancers.iter().chain(&config.static_endpoints) {
         let addrs = resolve(&endpoint.address).await;
         if addrs.is_empty() {

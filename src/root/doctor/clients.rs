@@ -67,7 +67,7 @@ async fn can_use_agent(
     Outcome::Success(format!("{server}, which is the agent's listener"))
 }
 
-/// Names the programs whose connections to a redirected address do not end at the agent.
+/// Reports the programs whose connections to a redirected address bypass the agent.
 pub(super) fn bypass(status: &Status) -> Outcome {
     let addresses: Vec<_> = status.active_redirects().map(|one| one.address).collect();
     if addresses.is_empty() {

@@ -1,5 +1,6 @@
-//! `prismesh doctor`: prints the node's verdict, and adds the checks that no service makes, because
-//! they are expensive or need root. It changes nothing. `docs/reference/DOCTOR.md` explains each check.
+//! `prismesh doctor`: prints the node's verdict, and runs further checks that do not run in the
+//! background because they are expensive or need root. It changes nothing.
+//! `docs/reference/DOCTOR.md` explains each check.
 
 use std::sync::Arc;
 
@@ -136,8 +137,9 @@ async fn load(sources: &Sources) -> anyhow::Result<(Config, Trust)> {
     Ok((config, trust))
 }
 
-/// Asks for the status over the Unix socket, and falls back to the admin port. An agent without a
-/// root service has no socket, and the socket's path for a DaemonSet is known only in the pod.
+/// Gets the agent's status over its Unix socket, or else from the admin port. The fallback is for a
+/// standalone agent, which has no such socket, and for an agent in a pod when `doctor` runs outside
+/// that pod.
 async fn ask_agent(sources: &Sources, config: Option<&Config>) -> Result<Status, Failure> {
     if let Some(config) = config
         && let Ok(status) = super::status::ask(config).await

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// Each text says what the check has observed.
+/// The result of one check of `prismesh doctor`, with a message that says what it observed.
 #[derive(Clone, Serialize)]
 #[serde(tag = "result", content = "detail", rename_all = "lowercase")]
 pub(super) enum Outcome {

@@ -28,7 +28,7 @@ pub(super) fn turn_off() -> Result<()> {
     hosts::remove()
 }
 
-/// Prints the last line, whose first word tools such as Ansible read.
+/// Prints the command's last line. Tools such as Ansible parse its first word to detect a change.
 pub(super) fn report(changed: &[String], is_dry_run: bool) -> Result<(), Failure> {
     if changed.is_empty() {
         print("unchanged: this node is enabled already\n")

@@ -62,8 +62,8 @@ impl Options {
             return command::report(&changed, true);
         }
 
-        // Without `--control-plane`, point the control-plane components back at the local apiserver
-        // first, because the steps below may remove the redirect.
+        // Undo any earlier `--control-plane` if it no longer applies. Do this first, because the
+        // edited kubeconfigs rely on the redirect, which the steps below may remove.
         if plan.control_plane_server().is_none() {
             control_plane::restore()?;
         }

@@ -27,7 +27,7 @@ pub(super) struct Plan {
     pub(super) node: Enrolment,
     operator: Settings,
     kubeconfig: Kubeconfig,
-    /// Has an administrator's credentials, if any were found.
+    /// The API client. It uses an administrator's credentials, if any were found.
     client: Client,
     objects: Objects,
     cluster: Cluster,
@@ -46,8 +46,8 @@ impl Plan {
             "{OPERATOR_FILE} names a keyring, but an enabled node takes its keys from the cluster's Secret. \
              Remove the setting `keyring` to go on"
         );
-        // Allow root, because systemd owns the listening sockets. The agent's account may not exist
-        // yet.
+        // A listener that belongs to root or to the agent's account is not another agent: systemd
+        // opens our agent's sockets as root. The account may not exist yet.
         check_no_other_agent(
             &operator,
             &[0, Account::of_agent().unwrap_or_default().user],
@@ -153,7 +153,8 @@ impl Plan {
         self.changed_files().await.map(drop)
     }
 
-    /// Creates or repairs the objects in the API, if the credentials allow that. Returns what changed.
+    /// Creates or repairs prismesh's Secret and RBAC roles, if the credentials allow that. Returns
+    /// what changed.
     pub(super) async fn publish(&mut self, options: &Options) -> Result<Vec<String>> {
         let mut changed = Vec::new();
         if !self.client.may_create_roles(NAMESPACE).await? {

@@ -44,8 +44,8 @@ pub(super) async fn wait() -> Result<Verdict> {
     Ok(agent_status().await?.verdict)
 }
 
-/// Whether the verdict is final: it has no findings, and gossip, if enabled, has found a peer. A
-/// control-plane node needs no peer, because it may be the cluster's first node.
+/// Whether `enable` can stop waiting: the verdict lists no problems, and gossip, if enabled, has
+/// found a peer. A control-plane node needs no peer, because it may be the cluster's first node.
 fn is_complete(status: &Status) -> bool {
     status.verdict.findings.is_empty()
         && (status.is_control_plane()

@@ -19,7 +19,7 @@ use crate::root::kubernetes::objects::{NAME, NAMESPACE};
 use crate::root::kubernetes::{Client, Stored, is_refused};
 use crate::root::state::Enrolment;
 
-/// Maximum attempts to write the Secret when writes conflict with other control-plane nodes.
+/// Maximum attempts to write the keyring Secret, which other nodes may be writing concurrently.
 const MAX_WRITES: usize = 8;
 /// The name of the ServiceAccount for the agents' health probes, and of its token Secret. The
 /// account has no role bindings.
@@ -49,7 +49,8 @@ pub(super) struct Publisher<'a> {
 }
 
 impl Publisher<'_> {
-    /// Creates or repairs the Secret. Returns the Secret, and whether it has changed.
+    /// Creates or repairs the Secret that holds the gossip keyring. Returns the Secret, and whether
+    /// it has changed.
     ///
     /// Nodes can be enabled concurrently: the first write wins, and the other nodes adopt its keys.
     pub(super) async fn secret(&self) -> Result<(Secret, bool)> {
@@ -117,7 +118,8 @@ impl Publisher<'_> {
             .insert("kubernetes.io/service-account.name".into(), PROBE.into());
         let mut results = vec![self.create(account).await?, self.create(token).await?];
 
-        // `default` is last: a node that may read the EndpointSlice then has all its RBAC permissions.
+        // Create the roles in `default` last. A node that can read the EndpointSlice there can then
+        // rely on having all its other permissions too.
         for namespace in ["kube-public", NAMESPACE, "default"] {
             for reader in [Reader::BootstrapToken, Reader::Kubelet] {
                 let (role, binding) = reader.role(namespace);
@@ -155,8 +157,8 @@ impl Publisher<'_> {
 #[derive(Clone, Copy, PartialEq)]
 enum Reader {
     Kubelet,
-    /// A joining node. It may neither watch nor read the probe token, because that access would
-    /// outlive the bootstrap token.
+    /// A joining node. It may not open watches, and may not read the token for health probes,
+    /// because both would keep working after the bootstrap token expires.
     BootstrapToken,
 }
 

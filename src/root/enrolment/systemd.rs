@@ -1,4 +1,4 @@
-//! Starts and stops the units.
+//! Starts and stops prismesh's systemd units.
 
 use std::process::{Command, Stdio};
 
@@ -12,7 +12,7 @@ pub(super) fn is_active(unit: &str) -> bool {
     systemctl(&["is-active", unit]).is_ok()
 }
 
-/// Whether the agent starts with the machine. The agent's unit starts the other two units.
+/// Whether the agent starts at boot. Its unit also starts `SOCKET` and `ROOT_SERVICE`.
 pub(super) fn is_enabled() -> bool {
     systemctl(&["is-enabled", AGENT]).is_ok()
 }

@@ -36,8 +36,8 @@ pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
         return Some(format!("this node has heard only {known} of {size} nodes"));
     }
     let own = (!status.keys.is_empty() && status.keys != keys).then_some(status.node.as_str());
-    // Also wait for a peer that seems dead while its apiserver answers: its gossip may be
-    // unreadable only because it has missed a rotation step.
+    // Also wait for a peer that seems dead although its apiserver answers. It may have missed a
+    // rotation step, and be gossiping with a key that this node does not have.
     let is_behind = |peer: &&PeerStatus| {
         (peer.alive || status.answering_endpoint(peer).is_some()) && peer.keys != keys
     };

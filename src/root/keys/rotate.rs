@@ -59,8 +59,8 @@ impl Rotate {
         let shared = store::repaired(&secret, &key)?.context(store::remedy(node))?;
         let mut current = shared.keyring(Some(&key))?;
 
-        // Several keys mean that a rotation was interrupted. Step 1 drops all of them but the
-        // primary key, so first wait until every node uses that key.
+        // If the keyring has several keys, an earlier rotation was interrupted. Step 1 below keeps
+        // only the primary one of them, so first wait until every node uses that key.
         if current.keys().len() > 1 {
             print("An earlier rotation was interrupted. Its key is replaced too.\n")?;
             self.wait_for_nodes(&current.key_ids()).await?;

@@ -90,12 +90,11 @@ impl Shared {
         })
     }
 
-    /// Computes the correct content of the Secret. `own` is this node's cluster name and signing
-    /// keyring, used if the Secret is unusable. [`None`] if neither has keys.
+    /// Computes the correct content of the Secret. If the Secret is unusable, falls back to `own`,
+    /// this node's cluster name and signing keyring. Returns [`None`] if that is missing too.
     ///
     /// # Errors
-    /// This node cannot decrypt the Secret's signing keyring, and has no signing keyring of its
-    /// own.
+    /// This node cannot decrypt the Secret's signing keyring, and `own` is `None`.
     pub(crate) fn repaired(
         secret: &Secret,
         key: &SealingKey,
@@ -136,7 +135,7 @@ impl Shared {
     }
 }
 
-/// A missing key counts as empty.
+/// The value of `key` in the Secret's `data`; empty if there is no such entry.
 fn bytes<'a>(secret: &'a Secret, key: &str) -> &'a [u8] {
     match secret.data.as_ref().and_then(|data| data.get(key)) {
         Some(ByteString(value)) => value,
@@ -264,8 +263,8 @@ mod tests {
                 (&shared.cluster, &shared.verify_only),
                 (&correct.cluster, &correct.verify_only)
             );
-            // A valid keyring must not be re-encrypted: the new nonce would trigger every node's
-            // watch.
+            // A valid keyring must not be re-encrypted: that would change the Secret, and send a
+            // needless watch event to every node.
             assert_eq!(shared == correct, number < 2);
         }
         assert!(Shared::repaired(&other.to_secret(), &key(b'a'), None).is_err());

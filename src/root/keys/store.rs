@@ -89,15 +89,15 @@ pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>
         }
         return Ok(None);
     };
-    // On a control-plane node, reject a Secret that does not decrypt. The node's good copy is
-    // needed to repair a forged Secret.
+    // On a control-plane node, reject a Secret that cannot be decrypted. It may be forged, and must
+    // not overwrite the keys from which this node can repair the Secret.
     if signing_keyring().is_some() {
         shared.keyring(sealing_key(node)?.as_ref())?;
     }
     Ok(Some(shared))
 }
 
-/// The keyring that the agent has now, if that is a signing keyring.
+/// The agent's current keyring, if it can sign gossip records. A worker's keyring cannot.
 pub(crate) fn signing_keyring() -> Option<Keyring> {
     let agent = read_settings(&File::Agent.path()).ok()?;
     Keyring::parse_for(agent.keyring_data?.as_bytes(), true).ok()

@@ -101,7 +101,8 @@ impl Client {
             .is_ok()
     }
 
-    /// The name of the node, if the credentials are a kubelet's and the API says so.
+    /// Asks the API which node the credentials belong to; [`None`] if they are not a kubelet's, or
+    /// if the request fails.
     pub(crate) async fn node_name(&self) -> Option<String> {
         let review = Api::all(self.kube.clone())
             .create(&PostParams::default(), &SelfSubjectReview::default())

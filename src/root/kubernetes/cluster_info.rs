@@ -18,8 +18,9 @@ use crate::config::HostPort;
 use crate::probe::Trust;
 use crate::world::real;
 
-/// A kubeconfig with a bootstrap token. As `kubeadm join` does, it trusts the published CA if the hash
-/// of its public key is one of `pins`. The token goes only to a server that this CA has signed.
+/// Builds a kubeconfig from a bootstrap token. Like `kubeadm join`, trusts the CA in `cluster-info`
+/// only if the hash of its public key is in `pins`. The token is sent only to servers with a
+/// certificate from that CA.
 pub(crate) async fn discover(
     server: &HostPort,
     apiservers: &[SocketAddr],

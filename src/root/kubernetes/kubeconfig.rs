@@ -79,7 +79,7 @@ impl Kubeconfig {
         Ok(self.clone())
     }
 
-    /// The name that the server's certificate must cover instead of the server's own name.
+    /// The kubeconfig's `tls-server-name`: the name to verify in the server's certificate.
     pub(crate) fn tls_server_name(&self) -> Option<String> {
         self.config
             .tls_server_name
@@ -110,7 +110,7 @@ impl Kubeconfig {
 
     fn parse(path: &Path) -> Result<Kubeconfig> {
         let file = match kube::config::Kubeconfig::read_from(path) {
-            // The parser's message quotes the file, which may hold a private key.
+            // Hide the parser's message: it quotes the file, which may hold a private key.
             Err(KubeconfigError::Parse(_)) => bail!("it is not a kubeconfig"),
             read => read?,
         };

@@ -1,4 +1,5 @@
-//! Root's access to the Kubernetes API. The agent never uses it.
+//! Access to the Kubernetes API for the root service and for commands that run as root. The agent
+//! does not use this module.
 
 mod client;
 pub(super) mod cluster_info;

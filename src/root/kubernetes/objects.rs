@@ -21,7 +21,8 @@ use super::kubeconfig::host_port;
 use crate::config::HostPort;
 use crate::root::state::ApiAccess;
 
-/// The namespace and name of the Secret with the gossip keys. The Helm chart uses its own instead.
+/// The namespace and name of the Secret with the gossip keys, unless prismesh is installed with
+/// Helm.
 pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const NAME: &str = "prismesh";
 /// The range of a watch's random timeout, in seconds. The jitter spreads the nodes' reconnects.
@@ -54,8 +55,8 @@ impl Objects {
     pub(crate) async fn fetch(client: &Client, access: &ApiAccess) -> Result<Objects> {
         let slice: Option<EndpointSlice> = get(&client.api("default"), "kubernetes").await?;
         let listed = match &slice {
-            // No EndpointSlice has this name, so read the Endpoints. k0s may write only the
-            // Endpoints, whose mirrored slice has a random name.
+            // The EndpointSlice `kubernetes` does not exist, so read the Endpoints object. k0s may
+            // write only that object, which Kubernetes mirrors to a slice with a random name.
             Some(slice) if slice.metadata.name.is_none() => {
                 let endpoints = get(&client.api("default"), "kubernetes").await?;
                 addresses_in_endpoints(&endpoints.unwrap_or_default())
@@ -136,8 +137,8 @@ impl Objects {
         server_in(self.kube_proxy.as_ref()?)
     }
 
-    /// The server in `cluster-info`. [`None`] if the node may not read kube-proxy's ConfigMap,
-    /// because the server in that ConfigMap would take priority.
+    /// The API address in the ConfigMap `cluster-info`. [`None`] if RBAC forbids reading
+    /// kube-proxy's ConfigMap, which takes priority and might hold a different address.
     pub(crate) fn cluster_info_server(&self) -> Option<HostPort> {
         self.kube_proxy.as_ref()?;
         server_in(self.cluster_info.as_ref()?)
@@ -187,8 +188,8 @@ where
         .fields(&format!("metadata.name={name}"))
         .timeout(rand::random_range(WATCH_SECONDS))
         .disable_bookmarks();
-    // Without a resource version the watch begins with the latest object. With "0", an apiserver that
-    // has lost etcd could bring back old keys.
+    // An empty resource version starts the watch at the latest state. "0" would let an apiserver
+    // that has lost etcd answer from its stale cache, for example with old gossip keys.
     let events = api.watch(&parameters, "").await.map_err(explain)?;
     let changes = events
         .map_err(explain)

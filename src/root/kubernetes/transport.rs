@@ -29,8 +29,8 @@ use crate::world::real::socket_for_any_mtu;
 
 /// A name that every apiserver's certificate covers, and a load balancer's normally does not.
 pub(crate) const APISERVER_NAME: &str = "kubernetes.default.svc";
-/// The timeout for response headers, and the HTTP/2 keepalive interval and timeout. Connecting may
-/// take half as long. The pings keep common load balancers from closing an idle watch.
+/// The timeout for response headers and for HTTP/2 pings. It is also the interval between pings,
+/// which keep load balancers from closing an idle watch.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size limit of a response body, with room for the largest Secret (1 MiB before base64). A watch
 /// that reaches the limit is restarted.

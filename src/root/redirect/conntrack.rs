@@ -37,7 +37,7 @@ struct Entry {
     is_open: bool,
 }
 
-/// Looks up the peer socket's local and remote address after NAT; [`None`] without a conntrack
+/// The connection's addresses as the other end sees them, after NAT; [`None`] without a conntrack
 /// entry.
 pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
     Ok(find(socket)?.map(|entry| entry.other_end))

@@ -12,8 +12,8 @@ use super::rules::{BEFORE_FIREWALL, LOOPBACK, tcp};
 
 const CUT: &str = "cut";
 
-/// A rule that drops traffic to these addresses until this value is dropped. If the process is
-/// killed, a timeout in the kernel ends the block.
+/// A guard that blocks traffic to these addresses while it exists. If the process is killed, a
+/// timeout in the kernel unblocks them.
 pub(crate) struct Cut(Vec<SocketAddr>);
 
 impl Cut {

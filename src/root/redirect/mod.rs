@@ -36,11 +36,12 @@ const FAMILIES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::UNSPECIFIED),
     IpAddr::V6(Ipv6Addr::UNSPECIFIED),
 ];
-/// Maximum number of sockets to list in one pod, or on the node before its rules are restored. A
-/// longer scan would delay the failover of pods.
+/// Limits the sockets listed when scanning a pod, or when cleaning up the node's conntrack entries.
+/// A longer scan would delay the failover of pods.
 const MAX_SOCKETS: usize = 1024;
 
-/// What a reconcile has done to the rules, in ascending order of importance.
+/// How `Loader::load` changed the rules. If the IPv4 and IPv6 results differ, the later variant is
+/// reported.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RulesChange {
     None,
@@ -49,8 +50,7 @@ pub(crate) enum RulesChange {
     Repaired,
 }
 
-/// Loads the nftables rules, and restores them if another program changes them. The first load
-/// always writes the rules, because there is no snapshot to compare with yet.
+/// Loads the nftables rules, and restores them if another program changes them.
 #[derive(Default)]
 pub(crate) struct Loader {
     /// For each address family, the last loaded table and its snapshot as read back from the
@@ -66,8 +66,8 @@ impl Loader {
         &self.host_redirects
     }
 
-    /// Makes the kernel's rules fit the configuration of an agent that runs as `user`. `names` has
-    /// the addresses of the load balancer's name, if any are known.
+    /// Updates the nftables rules to match `config`. `user` is the agent's UID. `names` holds the
+    /// DNS results for the load balancer, if there are any.
     pub(crate) fn load(
         &mut self,
         config: &Config,
@@ -134,9 +134,9 @@ impl Loader {
         Ok(change)
     }
 
-    /// Deletes the conntrack entries of unanswered SYN packets. While the rules were missing, a
-    /// retransmitted SYN may have reached the load balancer; the stale NAT entry would break that
-    /// connection once the rules are restored.
+    /// Deletes the conntrack entries of connections whose SYN was redirected but never answered.
+    /// While the rules were missing, a retransmitted SYN may have connected to the load balancer
+    /// instead. With the rules restored, the old entry would divert that connection and break it.
     fn forget_unanswered_dials(&self) -> std::io::Result<()> {
         let addresses: Vec<_> = self.host_redirects.keys().copied().collect();
         for socket in Socket::at_most(MAX_SOCKETS, &[], &addresses)? {
@@ -149,14 +149,13 @@ impl Loader {
     }
 }
 
-/// Whether an agent may still be serving redirected connections. Checks its listeners too, because
-/// an agent can let the redirect expire and keep its established connections.
+/// Whether an agent may still be serving redirected connections. A bound listener counts even if
+/// the redirect is inactive, because established connections outlive the redirect.
 pub(crate) fn is_in_use(config: &Config) -> bool {
     config.listen.iter().any(is_bound) || !elements(rules::ACTIVE).is_empty()
 }
 
-/// Whether the rules can safely switch to `listeners`: either no redirect is active, or all of them
-/// are already bound.
+/// Whether the redirect can switch to `listeners` without sending clients to a closed port.
 pub(crate) fn can_move_to(listeners: &[Listen]) -> bool {
     elements(rules::ACTIVE).is_empty() || listeners.iter().all(is_bound)
 }
@@ -183,8 +182,8 @@ fn is_bound(listener: &Listen) -> bool {
     !listening_users(listener.addr).is_empty()
 }
 
-/// The programs whose connections to these addresses leave the node without passing the agent. Only a
-/// command can find them, because the service lacks `CAP_SYS_PTRACE`.
+/// The programs whose connections to these addresses bypass the agent. Works only in CLI commands:
+/// finding a socket's process needs `CAP_SYS_PTRACE`, which the root service lacks.
 pub(crate) fn bypassing_programs(addresses: &[SocketAddr]) -> Result<BTreeSet<Holder>> {
     let mut sockets = BTreeMap::new();
     for socket in Socket::all(&[], addresses)? {
@@ -198,7 +197,7 @@ pub(crate) fn bypassing_programs(addresses: &[SocketAddr]) -> Result<BTreeSet<Ho
     Ok(programs)
 }
 
-/// The kernel's rules and sets, for a bug report.
+/// Describes prismesh's nftables tables as they are in the kernel, for a bug report.
 pub(crate) fn describe() -> Result<String> {
     let mut text = String::new();
     for family in FAMILIES {

@@ -1,11 +1,11 @@
 //! Resets the connections of other programs.
 //!
-//! After `ECONNRESET`, client-go resumes its watches. After the `ECONNABORTED` of `SOCK_DESTROY`,
-//! every informer lists again, so that is only the last resort.
+//! A TCP reset (RST) is preferred, because client-go then resumes its watches. Closing the socket
+//! with `SOCK_DESTROY` is the last resort, because it makes every informer relist.
 //!
-//! A RST needs the socket's sequence number, which only its packets show. So an nftables rule
-//! answers the socket's packets with a RST, and a SYN spoofed from the server makes the socket send
-//! a packet at once: the challenge ACK of RFC 5961, section 4.
+//! A socket accepts a RST only with the right sequence number, which must be taken from one of its
+//! packets. So this module sends the socket a SYN, spoofed from the server. The socket replies with
+//! a challenge ACK (RFC 5961, section 4), and an nftables rule answers that with a RST.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,8 +22,10 @@ use crate::world::real::sock_diag::Socket;
 /// immediate.
 const RESET_TIME: Duration = Duration::from_millis(100);
 
-/// Ends these connections, and returns the sockets that remain open. The rules of `table` must reset
-/// the clients in `set`. Blocks the thread.
+/// Ends these connections, and returns the sockets that remain open. Blocks the thread.
+///
+/// `set` names an nftables set in `table`. A rule must answer packets from the addresses in that
+/// set with a RST.
 pub(super) fn reset<'a>(
     table: &Table,
     set: &str,

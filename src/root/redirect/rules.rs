@@ -17,16 +17,17 @@ use crate::config::redirect::Redirect;
 use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, HEARTBEAT_EXPIRY};
 use crate::world::real::netlink::octets;
 
-/// The set of addresses that are redirected now. An element expires unless the agent's heartbeat
-/// packets renew it, so the redirect fails open.
+/// The nftables set of addresses that are redirected now. An element expires unless the agent's
+/// heartbeats renew it, so clients return to the load balancer if the agent fails.
 pub(super) const ACTIVE: &str = "active";
-/// The set of addresses whose redirect has been up long enough (normally 30 s) that connections
-/// that bypass the agent may be reset.
+/// The nftables set of addresses that have been redirected for a while (normally 30 s). The root
+/// service may reset connections to these addresses that still bypass the agent.
 pub(super) const STABLE: &str = "stable";
-/// The set of client addresses whose NAT entry was recently restored after a conntrack flush.
+/// The nftables set of client addresses whose NAT entry was recently restored after a conntrack
+/// flush.
 pub(super) const RESTORED: &str = "restored";
-/// How long the rules remember an idle redirected connection. Longer than an apiserver's keepalive
-/// (3 minutes) and than TCP's longest probe interval, so an open connection is not forgotten.
+/// How long the rules remember a redirected connection after its last packet. An open connection
+/// never expires, because even an idle one carries a TCP keepalive at least every 3 minutes.
 const CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Chain priority before conntrack, and before the `raw` table of iptables (-300).
@@ -46,12 +47,12 @@ pub(super) const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
 /// The conntrack status bits `IPS_SRC_NAT | IPS_DST_NAT`.
 const TRANSLATED: [u8; 4] = 0x30_u32.to_ne_bytes();
 
-/// The set of the clients whose connection to this address is redirected.
+/// The name of the nftables set of clients that have a redirected connection to `address`.
 pub(super) fn clients_of(address: SocketAddr) -> String {
     format!("clients_{}", address.ip()).replace(['.', ':'], "_")
 }
 
-/// The set of the clients whose connection to this address the root service is resetting.
+/// The name of the nftables set of clients whose connection to `address` is being reset.
 pub(super) fn resets_of(address: SocketAddr) -> String {
     format!("resets_{}", address.ip()).replace(['.', ':'], "_")
 }
@@ -61,8 +62,8 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table 
     let mut table = Table::new(family);
     table.set(ACTIVE, SetKey::Ip, HEARTBEAT_EXPIRY);
     table.set(STABLE, SetKey::Ip, HEARTBEAT_EXPIRY);
-    // After a conntrack flush, keepalives restore every NAT entry within this timeout. The set
-    // stays non-empty meanwhile, so the root service counts the flush only once.
+    // The root service reports a conntrack flush when this set becomes non-empty. Idle connections
+    // are restored only at their next keepalive, so a shorter timeout could report one flush twice.
     table.set(RESTORED, SetKey::Ip, 2 * CLIENT_KEEPALIVE_IDLE);
     table.chain("first-output", ("filter", Hook::Output, FIRST));
     table.chain("early-output", ("filter", Hook::Output, AFTER_CONNTRACK));
@@ -100,17 +101,18 @@ pub(super) fn tcp(table: &Table) -> Rule {
     table.any_packet().is(Field::Protocol, &TCP)
 }
 
-/// Narrows a rule for TCP to the packets that a client sends on a connection to this address.
+/// Restricts the rule `tcp` to the packets that a client sends on a connection to `address`.
 ///
-/// A test of the TCP flags must come before this one. `nft` omits the protocol from a rule that tests
-/// the flags, and cannot parse a port before it knows the protocol.
+/// Add any match on TCP flags before calling this. Otherwise `nft list ruleset` prints the port
+/// before anything that implies TCP, and `nft` cannot load that output again.
 pub(super) fn to(tcp: Rule, address: SocketAddr) -> Rule {
     tcp.is(Field::Destination, &octets(address.ip()))
         .is(Field::DestinationPort, &address.port().to_be_bytes())
         .is(Field::Direction, &[ConntrackDirection::Original as u8])
 }
 
-/// The TCP packets that have this address in their headers, whatever conntrack knows.
+/// Starts a rule that matches TCP packets whose source or destination (`side`) is `address`. The
+/// rule reads the packet's headers, so it works without a conntrack entry.
 pub(super) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> Rule {
     (table
         .any_packet()
@@ -119,9 +121,10 @@ pub(super) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> R
     .is(Field::Port(side), &address.port().to_be_bytes())
 }
 
-/// Adds the rules that redirect clients of `address` to `listener`. A set remembers the redirected
-/// connections. After `conntrack -F`, their next packet in either direction restores the NAT entry,
-/// even if the redirect has expired meanwhile.
+/// Adds the rules that redirect clients of `address` to `listener`.
+///
+/// Redirected connections are recorded in an nftables set, so that they survive `conntrack -F`: a
+/// connection's next packet restores its NAT entry, even if the redirect has expired meanwhile.
 fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
     let (clients, resets) = (&clients_of(address), &resets_of(address));
     table.set(clients, SetKey::Socket, CLIENT_TIMEOUT);
@@ -129,8 +132,8 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
     let client = packets(table, Destination, address);
     let syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
 
-    // Exempt the agent's own connections, and loopback traffic: if the VIP has just moved to this
-    // node, its health checks must reach the real server.
+    // Do not redirect connections that the agent makes. Skip loopback traffic too: if the VIP has
+    // just moved to this node, local health checks of the VIP must not be answered via the agent.
     let rule = (syn.clone().found_in(Field::Ip(Destination), ACTIVE))
         .differs(Field::User, user)
         .differs(Field::OutputInterface, &LOOPBACK)
@@ -139,7 +142,8 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
 
     let rule = syn.change(clients, SetOperation::Delete, Field::Socket(Source));
     table.add("early-output", "a port is used anew", &rule);
-    // Match both directions: after a flush, conntrack treats the first sender as the client.
+    // Conntrack normally records the agent as the server. After a conntrack flush, it records the
+    // agent as the client if the agent sends the first packet.
     for agent in [Field::Server, Field::Client] {
         let rule = (client.clone().has_bit(Field::Status, &TRANSLATED, true))
             .is(agent, &octets(listener.ip()))

@@ -203,8 +203,8 @@ impl Sweeper {
         Ok(scan)
     }
 
-    /// Finds where a client's connection ends. This needs conntrack, because NAT changes the source
-    /// port if two connections would collide.
+    /// Finds out whether a client's connection reaches the agent. Matching sockets by address is
+    /// not enough, because NAT may have changed the source port, so this asks conntrack.
     fn path_of(
         &self,
         client: &Socket,
@@ -257,7 +257,8 @@ fn phase_of(address: SocketAddr, path_works: bool) -> Phase {
 
 fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
     if scan.phase == Phase::Inactive {
-        // Add no finding: the verdict already says why all programs bypass the agent.
+        // The verdict already reports the inactive redirect, which makes all programs bypass the
+        // agent.
         None
     } else if sweep.is_overdue() && !orders.waiting.is_empty() {
         about(

@@ -15,13 +15,13 @@ use crate::report::output::print_error;
 use crate::root::user::Account;
 use crate::world::real::Link;
 
-/// Size limit of a message from the agent: twice the 8 KiB that the largest report needs (four
-/// lists of 32 IPv6 addresses).
+/// Size limit of a message from the agent. The largest valid message takes about half of it.
 const MAX_REPORT_BYTES: usize = 16 << 10;
 /// The pause after each message from the agent, so that a flood cannot starve other tasks.
 const AGENT_PAUSE: Duration = Duration::from_millis(5);
 
-/// Sends the service's report, and passes the agent's reports to `received`.
+/// Stays connected to the agent: sends it the root service's `problems`, and publishes the agent's
+/// reports in `received`.
 pub(super) async fn run(
     agent: Account,
     problems: &Problems,
@@ -36,8 +36,8 @@ pub(super) async fn run(
             .map(|config| config.state_dir.clone());
         if let Some(state_dir) = state_dir {
             match Link::connect(&state_dir, agent.user, MAX_REPORT_BYTES).await {
-                // Ignore errors and reconnect. The agent reports a broken connection itself, and
-                // its last request to steer pods expires.
+                // Ignore errors and reconnect. That is safe: the agent reports the lost connection,
+                // and pods are no longer steered once the agent's last request expires.
                 Ok(link) => _ = exchange_reports(link, problems, received).await,
                 // The agent is not running. Retry without logging.
                 Err(error)

@@ -1,7 +1,7 @@
 //! Computes the config file that the root service generates for the agent. This module does no I/O.
 //!
-//! One rule covers all failures: a file whose inputs are wrong or missing keeps its content. A
-//! mistake therefore changes nothing for the agent, now or after a reboot.
+//! If an input is invalid or missing, the files generated from it stay unchanged. So the agent
+//! keeps its last working configuration, even after a reboot.
 
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStringExt as _;
@@ -32,7 +32,7 @@ pub(crate) enum Node {
         last_ca: Option<String>,
     },
     Member(Box<MemberNode>),
-    /// Enabled, but the node has left its cluster, and knows no other cluster yet.
+    /// prismesh is enabled, but the node has left its cluster and has not joined another.
     Outside,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct MemberNode {
     pub(crate) ca_file: Option<PathBuf>,
     pub(crate) choices: Choices,
     pub(crate) probe_token: Option<Vec<u8>>,
-    /// [`None`] while the cluster has no keys.
+    /// The content of the Secret that holds the gossip keys; [`None`] until the keys exist.
     pub(crate) secret: Option<Shared>,
     /// The key that decrypts the signing keyring in the Secret; [`None`] on a worker.
     pub(crate) sealing_key: Result<Option<SealingKey>>,
@@ -237,8 +237,8 @@ impl MemberNode {
     fn problem_of_role(&self, settings: &Settings) -> Option<Error> {
         const REMEDY: &str = "give `prismesh enable` the apiserver's --service-account-signing-key-file as \
                               --service-account-key, or give this node the chart's controlPlaneLabel";
-        // Report nothing on a worker. `own_apiserver` can be stale if a control-plane node has
-        // rejoined as a worker, so check that the Service still lists that address.
+        // Report nothing on a worker. A former control-plane node can still have `own_apiserver`
+        // set, so check that the Service `kubernetes` lists that address.
         let is_listed = self
             .cluster
             .own_apiserver
@@ -330,7 +330,7 @@ mod tests {
     }
 
     impl Desired {
-        /// The new content of a file, `kept` or `removed`.
+        /// The new content of a file, or else the word "kept" or "removed".
         fn text(&self, wanted: File) -> String {
             match self.files.iter().find(|(file, _)| *file == wanted) {
                 Some((_, Some(content))) => String::from_utf8(content.clone()).unwrap(),

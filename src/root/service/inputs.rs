@@ -1,8 +1,8 @@
-//! Tells a reconcile whether it has to read its files again.
+//! Tells the root service's reconcile loop whether its input files have changed.
 //!
-//! Parsing the kubeconfig, the settings and the keys would be most of an idle service's CPU time. So
-//! each reconcile only compares the metadata of the usual files. Other files, such as a kubeconfig's `exec`
-//! program, are read again every [`MAX_AGE`].
+//! Parsing the kubeconfig, the settings and the keys would be most of an idle service's CPU time.
+//! So the loop only compares the metadata of these files. It also rereads everything after
+//! [`MAX_AGE`], to notice changes elsewhere, such as in a kubeconfig's `exec` program.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

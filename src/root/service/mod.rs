@@ -112,7 +112,8 @@ impl Service {
 async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     match Enrolment::read() {
         Ok(Some(node)) => watch::run(&node, agent, problems, reloads).await,
-        // A manually configured agent needs no API watch. The reconcile loop reports a read error.
+        // Without saved options, the agent is configured manually and needs no API watch. If they
+        // cannot be read, the reconcile loop reports the error.
         Ok(None) | Err(_) => pending().await,
     }
 }
@@ -121,7 +122,7 @@ async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> In
 /// cluster state.
 fn assess(node: &Enrolment, problems: &Problems) {
     let cluster = Cluster::last_known();
-    // An empty cluster state means that the API has not been read yet, or that the node has left.
+    // The state is empty before the API is first read, and after the node has left its cluster.
     let finding = if cluster != Cluster::default() {
         cluster
             .endpoint
@@ -164,8 +165,8 @@ async fn keep_reconciling(
             let before = InputSnapshot::of_reconcile();
             let (written, config) = (reconcile::write_files(agent).await, agent_config().await);
             problems.update(Topic::Files, &written);
-            // Cache the file metadata only on success, so that the next reconcile retries a
-            // failure.
+            // Remember the state of the input files only on success, so that a failure is retried
+            // even if they do not change.
             inputs = (written.is_ok() && config.is_ok()).then_some(before);
             reloaded.send_replace(config.ok());
         }

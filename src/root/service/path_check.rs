@@ -42,8 +42,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
     let mut certificate = Certificate::new();
     let mut pod_trial: Option<Result<(), Finding>> = None;
     loop {
-        // Wait for a reconcile, so that a hung reconcile loop shows in the verdict as a stale
-        // check.
+        // Check only after a pass of the root service's reconcile loop. If that loop hangs, the
+        // checks stop too, and the verdict reports that they are overdue.
         problems.next_reconcile().await;
         let Some(config) = reloads.borrow().clone() else {
             continue;
@@ -71,8 +71,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         }
         paths.control_plane = control_plane::coverage(&covered);
         if let Some(cluster_ip) = config.steer_pods {
-            // Repeat the self-test for `--pods` only until it passes. Each run creates a network
-            // namespace, and neither privileges nor the kernel change afterwards.
+            // Test whether this node supports `--pods`, but stop after the first success: each test
+            // creates a network namespace, and the required privileges and kernel features stay.
             if pod_trial.as_ref().is_none_or(Result::is_err) {
                 pod_trial = Some(pods::try_out(cluster_ip).await);
             }

@@ -51,7 +51,8 @@ impl PodOptions {
     /// pod.
     ///
     /// # Errors
-    /// Fails without changing the node if another agent, such as the package's, already runs there.
+    /// Fails without changing the node if it already runs another agent, such as one installed from
+    /// the deb or rpm.
     pub(super) async fn enrol(&self, agent: Account) -> Result<()> {
         let Some(secret) = self.secret.clone() else {
             return Ok(());

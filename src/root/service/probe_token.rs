@@ -1,8 +1,8 @@
 //! Gives the agent a ServiceAccount token for its health probes, but only while an apiserver
 //! refuses anonymous probes.
 //!
-//! The agent's report only triggers a check. The service asks the apiservers itself, because an agent
-//! that was taken over could lie to get the token.
+//! When the agent reports a refused probe, the root service confirms that by probing the apiservers
+//! itself, because a compromised agent could lie to get the token.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport
         if !File::NeedsToken.exists() {
             let _ = reports.wait_for(|report| report.is_probe_refused).await;
         }
-        // Ignore errors: the next check retries, and the reconcile reports failed writes.
+        // Ignore errors, because this loop tries again.
         let _ = check(agent).await;
         // Back off while apiservers refuse anonymous probes, because that rarely changes.
         pause = if File::NeedsToken.exists() {

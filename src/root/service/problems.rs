@@ -89,13 +89,14 @@ impl Problems {
         self.pods.set(pods);
     }
 
-    /// Whether a client of the load balancer reached an apiserver through the agent at the last check.
+    /// Whether, at the last check, a test connection to the load balancer's address reached an
+    /// apiserver through the agent.
     pub(super) fn path_works(&self) -> bool {
         let check = self.check.borrow();
         (check.as_ref()).is_some_and(|check| check.paths.host.iter().any(Result::is_ok))
     }
 
-    /// Sends the report to the agent. To be called after each reconcile.
+    /// Reports the root service's status and problems to the agent. Call it after each reconcile.
     pub(super) fn publish(&self) {
         self.update_report();
         self.reconcile_ended.notify_one();

@@ -165,7 +165,7 @@ pub(crate) async fn operator_settings(path: &str, text: &[u8], node: &Node) -> R
     let mut settings = Settings::from_yaml(path.as_ref(), text)?;
     match node {
         Node::ConfiguredByHand { .. } => settings.add_default_ca(&real::Files).await,
-        // Ignore the operator's keyring: only the keys in the cluster's Secret are rotated.
+        // Use the keys in the cluster's Secret. A keyring file would miss key rotations.
         Node::Member(_) => settings.keyring = None,
         // The node has left its cluster. Do not read the CA, keyring and token files, which may be
         // deleted.
@@ -180,8 +180,8 @@ async fn read_operator_file(accepted: Option<&[u8]>) -> Result<Vec<u8>> {
     if text.is_empty() || accepted == Some(&text) {
         return Ok(text);
     }
-    // This file controls the nftables rules, so only root may write it. Pods skip the check: their
-    // volume has mode 1777, but is mounted read-only.
+    // This file controls the nftables rules, so only root may write it. Skip the check when
+    // prismesh runs in a pod: the volume looks world-writable there, but is mounted read-only.
     if !matches!(Enrolment::read(), Ok(Some(node)) if node.is_pod()) {
         check_only_root_can_write(OPERATOR_FILE.as_ref()).await?;
     }

@@ -1,9 +1,9 @@
 //! Watches the Kubernetes API, and saves the cluster state, the gossip keys and the probe token to
 //! files.
 //!
-//! A *session* reads all objects, and then watches them for 20 to 30 minutes. So a change arrives at
-//! once, and an idle node makes no other request. Without the RBAC permissions to watch, a session ends after the
-//! reads, and the next session begins within a minute.
+//! A *session* reads the API objects that prismesh needs, and then watches them for 20 to 30
+//! minutes. If RBAC forbids watching, the session ends after the reads, and the next one begins
+//! within a minute.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -31,8 +31,8 @@ use crate::root::state::{self, ApiAccess, Enrolment, File, Writer};
 use crate::root::user::Account;
 use crate::support::text::list;
 
-/// How often the stored cluster state is recomputed without a watch event.
-/// [`Cluster::count_minute`] requires one minute.
+/// How often the stored cluster state is recomputed without a watch event. This must be one minute,
+/// because [`Cluster::count_minute`] measures time by counting its calls.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(super) async fn run(
@@ -103,8 +103,8 @@ impl Watcher<'_> {
                 Err(_) => Ok(()),
             };
             if let Err(error) = ended {
-                // Use the longest backoff after a 403. Events of the permitted watches reset the
-                // backoff, so one forbidden watch would otherwise cause a retry every second.
+                // Use the longest backoff after a 403. If only one watch is forbidden, events from
+                // the others keep resetting the backoff, which would cause a retry every second.
                 if is_refused(&error, StatusCode::FORBIDDEN) {
                     backoff = Backoff(RETRY_INTERVAL);
                 }
@@ -121,8 +121,9 @@ impl Watcher<'_> {
     }
 
     async fn report_failure(&self, error: anyhow::Error, backoff: &Backoff) {
-        // Watches break routinely, when an apiserver fails or the redirect starts. So only log the
-        // error, unless it persists, is a 401, or the API has never been read.
+        // Watches break routinely, when an apiserver fails or the redirect starts. So the error
+        // affects the node's verdict only if it persists, if it is a 401, or if the API has never
+        // been read.
         let is_first = !File::Cluster.exists();
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
         if is_first || is_refusal || backoff.0 >= RETRY_INTERVAL {
@@ -130,7 +131,8 @@ impl Watcher<'_> {
         } else {
             print_error(&format!("{error:#}"));
         }
-        // Store an empty cluster, so that the pod's agent can start and report the failure.
+        // In the Helm chart's pod, save an empty cluster state so that the agent can start and
+        // report the failure.
         if is_first
             && self.node.is_pod()
             && let Ok(writer) = Writer::lock(self.agent.group).await
@@ -145,8 +147,9 @@ impl Watcher<'_> {
             .update(Topic::Rbac, &self.check_rbac(&objects));
         self.repair_secret(&client, &objects).await;
         self.store(kubeconfig, &client, &objects).await?;
-        // Poll instead of watching if RBAC forbids watches, or if this client bypasses the agent:
-        // its watch would not fail over from an apiserver that loses etcd.
+        // End the session if RBAC forbids watches; the caller then polls. Do the same if the client
+        // bypasses the agent, because nothing would move its watch off an apiserver that loses
+        // etcd.
         if !objects.has_rbac() || client.bypasses_agent {
             return Ok(());
         }
@@ -154,8 +157,8 @@ impl Watcher<'_> {
         let mut changes = pin!(objects.watch(&client, &self.node.access).await?);
         let began = Instant::now();
         loop {
-            // Back off rechecking an endpoint that was rejected for redirection: the result rarely
-            // changes, and each check costs several TLS handshakes.
+            // If the cluster's API address cannot be redirected, recheck it less and less often:
+            // the result rarely changes, and each check costs several TLS handshakes.
             if matches!(
                 Cluster::last_known().endpoint,
                 ClusterEndpoint::Refused { .. }
@@ -181,9 +184,9 @@ impl Watcher<'_> {
 
     /// Reads all objects, and returns them with the client that has read them.
     ///
-    /// Requests normally pass through the agent, which uses the last known apiserver list, so a
-    /// wrong list could prevent its own correction. If the response fails, is late or omits a known
-    /// apiserver, this function asks the load balancer directly and prefers its response.
+    /// Requests normally pass through the agent. If the agent's list of apiservers is wrong, they
+    /// may never reach an apiserver that has the right list. So if the read fails, is slow or omits
+    /// a known apiserver, this function asks the load balancer directly and prefers its response.
     async fn fetch(&self, kubeconfig: &Kubeconfig) -> Result<(Client, Objects)> {
         let (known, access) = (Cluster::last_known(), &self.node.access);
         let (own, apiservers) = (kubeconfig.clone(), known.apiservers());
@@ -258,8 +261,8 @@ impl Watcher<'_> {
         ))
     }
 
-    /// Fills or repairs the Secrets with the keys. Does nothing except in the Helm chart's
-    /// control-plane pods.
+    /// Restores the Secrets that hold the gossip keys if they are empty or damaged. Only the Helm
+    /// chart's control-plane pods do this.
     async fn repair_secret(&self, client: &Client, objects: &Objects) {
         let (
             ApiAccess::Pod {
@@ -271,9 +274,8 @@ impl Watcher<'_> {
             return;
         };
         let repair = async {
-            // Also refill the Secret with the key that encrypts the signing keyring. If it stayed
-            // empty, the next pod would generate a different key, and could not decrypt the
-            // keyring.
+            // The sealing key, which encrypts the signing keyring, has a separate Secret. Restore
+            // that too, or the next pod would generate a new key that cannot decrypt the keyring.
             pod::fetch_sealing_key(client, self.node, self.agent).await?;
             pod::fill_secret(client, self.node, secret).await
         };
@@ -289,8 +291,8 @@ impl Watcher<'_> {
         client: &Client,
         objects: &Objects,
     ) -> Result<()> {
-        // Prefer the validated copy of the operator's config. A pod has none before its first
-        // reconcile.
+        // Prefer the last valid copy of the operator's config file. In a new pod, that copy does
+        // not exist yet.
         let operator = if File::Accepted.exists() {
             state::read_settings(&File::Accepted.path())?
         } else {
@@ -321,8 +323,7 @@ impl Watcher<'_> {
                 list(&cluster.listed)
             ));
         }
-        // If the API has no probe token, keep the saved token. The agent reports it if apiservers
-        // reject it.
+        // If the API has no token for `/readyz` probes, keep the saved one, which may still work.
         if let Some(token) = objects.probe_token() {
             writer.write(File::ProbeToken, Some(&token))?;
         }

@@ -35,9 +35,9 @@ impl Link {
                 .recursive(true)
                 .mode(0o700)
                 .create(&directory)?;
-            // Open up the directory and socket modes for the root service, which lacks
-            // CAP_DAC_OVERRIDE. It enters the directory with CAP_DAC_READ_SEARCH or, in the Helm
-            // chart, as a member of the agent's group.
+            // The root service lacks `CAP_DAC_OVERRIDE`, so make the socket writable by anyone who
+            // can enter the directory. The root service enters with `CAP_DAC_READ_SEARCH` or, in
+            // the Helm chart, as a member of the agent's group.
             let mode = directory.metadata()?.mode() | GROUP_MAY_SEARCH;
             let _ = fs::set_permissions(&directory, Permissions::from_mode(mode));
             let _ = fs::remove_file(&path);

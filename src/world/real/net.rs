@@ -27,11 +27,11 @@ use crate::engine::policy::CLIENT_KEEPALIVE_IDLE;
 use crate::world::address::wildcard_for;
 use crate::world::{AckState, BoxFuture, Listener, Net, Stream};
 
-/// TCP keepalive idle time and interval for upstream connections. A client's own keepalives reach
-/// only the agent, so the agent sends its own, at Go's default interval.
+/// TCP keepalive idle time and interval for upstream connections; the same as Go's default. The
+/// agent must send keepalives because those of clients do not pass through a proxy.
 const UPSTREAM_KEEPALIVE: Duration = Duration::from_secs(15);
-/// Unanswered keepalive probes before the kernel drops a client connection. Chosen to detect a dead
-/// client in one minute; the kernel's defaults (9 probes, 75 s apart) take twelve.
+/// The number of unanswered keepalive probes after which the kernel drops a client connection.
+/// Chosen to detect a dead client in one minute, instead of 12 minutes with the kernel's defaults.
 const CLIENT_KEEPALIVE_PROBES: u32 = 14;
 
 /// Connections that the kernel queues before they are accepted. The kernel limits this to
@@ -54,8 +54,9 @@ impl Net for RealNet {
     }
 }
 
-/// Binds a source port before connecting. Linux picks such ports apart from those that `connect`
-/// picks, so clients are unlikely to reuse this connection's port and conntrack entry.
+/// Connects from a source port that clients are unlikely to use next, so that they do not inherit
+/// this connection's conntrack entry. This works because Linux prefers different ports for `bind`,
+/// which is used here, than for a plain `connect`.
 pub(crate) async fn dial_from_own_port(to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     let socket = upstream_socket(to)?;
     // Ignore a failure: if `bind` finds no free port, `connect` can still share a port in use.
@@ -98,8 +99,9 @@ async fn dial(socket: TcpSocket, to: SocketAddr) -> io::Result<Box<dyn Stream>> 
     connected(stream, to)
 }
 
-/// `EADDRNOTAVAIL` means either no source address for `to`, or port exhaustion. Maps port
-/// exhaustion, which any local user can cause, to `EADDRINUSE`, so that the endpoint is not blamed.
+/// Reports a lack of free source ports as `EADDRINUSE`, so that this local problem does not count
+/// against the endpoint's health. The kernel's `EADDRNOTAVAIL` is ambiguous: it can also mean that
+/// this node has no source address from which to reach `to`.
 fn dial_error(error: io::Error, to: SocketAddr) -> io::Error {
     if error.kind() == io::ErrorKind::AddrNotAvailable && has_route(to) {
         return io::Error::from_raw_os_error(libc::EADDRINUSE);
@@ -229,8 +231,8 @@ pub(crate) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
 /// Reads a new connection once, and sends `answer` if the bytes begin with `request`. Returns
 /// whether the answer was sent. `MSG_MORE` puts the answer and the FIN into one packet.
 ///
-/// If no data has arrived, waits until `grace` after the TCP handshake. Time in the accept queue
-/// counts, so the waits for several silent connections do not add up.
+/// If no data has arrived, waits until the connection is `grace` old. Its age includes the time in
+/// the accept queue, so the waits for several silent connections do not add up.
 pub(crate) async fn answer_at_once(
     socket: &TcpStream,
     grace: Duration,

@@ -208,8 +208,7 @@ pub(super) fn link_owners(path: &Path) -> io::Result<BTreeSet<u32>> {
         Ok(())
     });
     match followed {
-        // `NotFound` is harmless: no symlink can follow a missing component, so `owners` is
-        // complete.
+        // Ignore `NotFound`: the rest of the path does not exist, so it contains no more symlinks.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(owners),
     }

@@ -69,8 +69,8 @@ pub(crate) fn is_client_of(pid: i32, is_server: impl Fn(SocketAddr) -> bool) -> 
 /// The UID of the local process that accepted this TCP connection; [`None`] if none has yet. An
 /// accepted socket belongs to the user that called `accept`, not the one that bound the port.
 pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
-    // Prefer sock_diag to scanning /proc/net/tcp. Any user can slow that scan down by opening many
-    // sockets, until the peer times out.
+    // Ask the kernel for this one socket (`sock_diag`). Scanning `/proc/net/tcp` is only the
+    // fallback, because any user can make it slow by opening many sockets.
     ask_for_peer_user(own, peer).unwrap_or_else(|_| peer_user_in_table(own, peer))
 }
 

@@ -7,11 +7,11 @@ use tokio::time::Instant;
 
 use crate::world::{Clock, WallClock};
 
-/// The clock that aligns all periodic timers, so that an idle agent wakes less often. Its phase is
-/// random.
+/// The clock that makes periodic timers fire together, so that an idle agent wakes less often. The
+/// shared schedule starts at a random offset.
 ///
 /// tokio's timer wheel has 64 ms slots, counted from the runtime's start, and a timer in the middle
-/// of a slot costs two wake-ups. The phase is therefore set 1 ms before a slot boundary. This works
+/// of a slot costs two wake-ups. The offset therefore falls 1 ms before a slot boundary. This works
 /// only if `TICKS` is first used right after the runtime starts.
 pub(crate) static TICKS: LazyLock<Clock> = LazyLock::new(|| {
     Clock::start()

@@ -295,7 +295,8 @@ fn a_control_plane_node_that_is_silent_and_unlisted_leaves_the_view() {
     cluster.set_state(1, Down);
     let away = "No gossip from 1 node of the control plane [cp-2]";
     let problems = ["cp-2 is down: the reason []", away];
-    // The node stays in the view while the Service's list is unknown or still includes it.
+    // cp-2 stays in the view while the endpoints of the Service `kubernetes` are unknown, or still
+    // include its apiserver.
     cluster.check(false, &problems);
     for known in &mut cluster.known {
         known.sources.push(Source::Service);

@@ -152,7 +152,8 @@ impl Table {
     }
 
     /// Loads this table, and replaces the elements of `set`. Unlike [`Table::apply`], this does not
-    /// read the existing table, so a pod cannot exhaust our memory by filling it.
+    /// read the existing table, which a malicious pod could make large enough to exhaust our
+    /// memory.
     pub(super) fn overwrite(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
         let all_rules = attributes().text(NFTA_RULE_TABLE, self.name);
         transaction(&[
@@ -232,8 +233,8 @@ impl Table {
         Ok(text)
     }
 
-    /// Makes the kernel's table equal to this table. A table without rules is removed. Returns false
-    /// if there was nothing to remove.
+    /// Makes the kernel's table match this definition, or removes it if the definition has no
+    /// rules. Returns false only if the table was to be removed and did not exist.
     pub(super) fn apply(&self) -> io::Result<bool> {
         let table = attributes().text(NFTA_TABLE_NAME, self.name);
         let delete = self.message(NFT_MSG_DELTABLE, 0, &table);
@@ -244,8 +245,9 @@ impl Table {
             (false, false) => transaction(&[&create, &content])?,
             (true, true) => self.remove()?,
             (true, false) => {
-                // Update in place, which keeps the set elements and so the redirect. Recreate the
-                // table if the set declarations differ, or if another program has added chains.
+                // Prefer an update in place: recreating the table empties its nftables sets, which
+                // interrupts the redirect. Recreate it only if the update fails, or leaves
+                // something extra, such as another program's chains.
                 let is_updated = transaction(&[&create, &self.removals()?, &content]).is_ok();
                 if !is_updated || self.snapshot()?.is_none() {
                     transaction(&[&delete, &create, &content])?;

@@ -39,9 +39,9 @@ pub(crate) enum Field {
     TcpFlags,
     Ip(HeaderSide),
     Port(HeaderSide),
-    /// The address and the port together, as the key of a set.
+    /// The address and the port together, for use as a key in an nftables set.
     Socket(HeaderSide),
-    /// The index of the interface through which the packet was routed before any translation.
+    /// The index of the outgoing interface, as chosen by routing before NAT.
     OutputInterface,
     Direction,
     /// The status bits of the connection.

@@ -40,8 +40,8 @@ mod rules;
 /// During a fault, the root service looks for new pods at this interval, which is shorter than a
 /// container's startup.
 pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
-/// Burst size of the rate limit on resetting one pod's connections, whatever the agent requests.
-/// Each batch of resets takes a token, and each [`RETRY_INTERVAL`] adds one.
+/// How many times in quick succession the root service may reset one pod's connections. After that,
+/// it may do so once per [`RETRY_INTERVAL`], however often the agent asks.
 const MAX_POD_RESET_ROUNDS: u32 = 6;
 
 /// What the root service found and did when it last entered a pod's network namespace.
@@ -62,7 +62,7 @@ pub(crate) struct VisitOutcome {
 /// The root service's state for one pod's network namespace.
 #[derive(Clone)]
 pub(crate) struct Pod {
-    /// The name of the namespace; [`None`] for the programs in the node's own network.
+    /// The name of the network namespace; [`None`] for the host network, which is treated as a pod.
     name: Option<String>,
     pub(crate) outcome: VisitOutcome,
     /// Whether our nftables table may exist in the namespace. True until a check shows otherwise.
@@ -137,8 +137,7 @@ impl Pod {
 
         // A pod without an address may still be setting up its network, so it is rechecked sooner.
         let may_be_starting = self.outcome.address.is_none();
-        // Recheck transient warnings sooner. For example, conntrack relearns connections after a
-        // flush.
+        // These problems are often temporary, so check again sooner to clear the warning.
         let warning_may_pass = self.outcome.has_unknown_apiserver
             || matches!(self.outcome.obstacle, Some(Obstacle::Failed(_)));
         match (self.has_work(plan), may_be_starting) {
@@ -149,8 +148,8 @@ impl Pod {
         }
     }
 
-    /// Whether the pod must be checked frequently: the Service still lists an apiserver that should
-    /// be avoided, or the pod is still connected to such an apiserver.
+    /// Whether the pod must be checked frequently: an apiserver that pods should avoid is still an
+    /// endpoint of the Service `kubernetes`, or the pod is still connected to such an apiserver.
     fn has_work(&self, plan: &SteeringPlan) -> bool {
         plan.is_urgent() || !self.outcome.connected_to.is_empty()
     }
@@ -311,14 +310,14 @@ impl Pod {
         if !self.has_table {
             return Ok(());
         }
-        // In a pod, removing the table would end NAT for established connections, so check for
-        // those first. On the node, kube-proxy's rules keep NAT active.
+        // The kernel applies NAT only while the namespace has NAT rules. In a pod, keep the table
+        // until no connection needs NAT. The host network has kube-proxy's NAT rules anyway.
         if self.name.is_some() {
             if !was_steered && plan.is_urgent() {
                 return Ok(());
             }
-            // Ignore errors, which occur if the pod has changed the table: any remaining elements
-            // expire.
+            // Empty the nftables set of steered destinations. This can fail if the pod has changed
+            // the table, which is harmless because the set's elements expire.
             let _ = table.fill(rules::STEERED, &[]);
             // Match by port only: a socket that needs the NAT may have dialled an apiserver that
             // has since been removed from `plan.apiservers`.
@@ -343,8 +342,8 @@ impl Pod {
         Ok(())
     }
 
-    /// Deletes the conntrack entries of pending connects to avoided apiservers, so that the
-    /// retransmitted SYN is steered instead of following the first SYN.
+    /// Deletes the conntrack entries of unanswered connection attempts to apiservers that pods
+    /// should avoid. Otherwise the retransmitted SYN would go to the same apiserver as the first.
     fn release_dials(&self, plan: &SteeringPlan, connections: &[Connection]) -> io::Result<()> {
         for Connection { socket, apiserver } in connections {
             let tuple = [socket.local, socket.remote];
@@ -395,8 +394,8 @@ impl Pod {
         doomed.truncate(MAX_LOST_RESETS);
 
         if !self.outcome.is_steered {
-            // Load the table, because a reset needs its rules. `STEERED` stays empty, so no new
-            // connection is rerouted.
+            // Resetting connections needs the rules in this table. Leave the set `STEERED` empty,
+            // so that no new connection is rerouted.
             self.has_table = true;
             rules::table(plan.cluster_ip, plan.cluster_ip, None).overwrite(rules::STEERED, &[])?;
         }

@@ -39,7 +39,7 @@ pub(crate) fn names() -> io::Result<BTreeSet<String>> {
     Ok(names)
 }
 
-/// containerd's names begin with `cni-`, and those of CRI-O are UUIDs.
+/// Whether a network namespace is named like a pod's: `cni-*` (containerd) or a UUID (CRI-O).
 fn is_of_pod(name: &str) -> bool {
     let is_hex = |part: &str| part.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_uuid = name.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && name.split('-').all(is_hex);

@@ -25,8 +25,8 @@ pub(crate) enum Obstacle {
     Failed(String),
 }
 
-/// Why this namespace cannot be steered, if anything prevents it. Sends no packet, because a
-/// network policy may log each packet that it drops.
+/// Why the pod in this network namespace cannot be protected; `None` if it can. Sends no packet,
+/// because a network policy may log each packet that it drops.
 pub(super) fn obstacle(cluster_ip: SocketAddr) -> io::Result<Option<Obstacle>> {
     let legacy = match cluster_ip {
         SocketAddr::V4(_) => "/proc/thread-self/net/ip_tables_names",

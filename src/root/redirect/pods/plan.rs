@@ -9,9 +9,9 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SteeringPlan {
     pub(crate) cluster_ip: SocketAddr,
-    /// The addresses that the Service lists, or has listed within the last hour.
+    /// The endpoints of the Service `kubernetes`, including those removed within the last hour.
     pub(crate) apiservers: Vec<SocketAddr>,
-    /// The addresses to which the Service leads new connections now.
+    /// The current endpoints of the Service `kubernetes`.
     pub(crate) listed: BTreeSet<SocketAddr>,
     pub(crate) avoided: BTreeSet<SocketAddr>,
     /// The ready apiservers in `listed`, to which pods may be steered. If there are none, only
@@ -38,7 +38,8 @@ impl SteeringPlan {
         self.is_urgent() && !self.targets.is_empty()
     }
 
-    /// Whether the Service still sends new connections to an apiserver that pods should avoid.
+    /// Whether an apiserver that pods should avoid is still an endpoint of the Service
+    /// `kubernetes`, and so still gets new connections.
     pub(crate) fn is_urgent(&self) -> bool {
         !self.avoided.is_disjoint(&self.listed)
     }

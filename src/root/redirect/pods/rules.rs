@@ -1,5 +1,7 @@
-//! The rules that steer the connections of one network namespace. `nft list table ip prismesh-pods`
-//! shows them there. They match nothing once the elements of [`STEERED`] have expired.
+//! The nftables rules that *steer* pods: they send new API connections to a ready apiserver.
+//!
+//! Each network namespace has its own copy, shown by `nft list table ip prismesh-pods`. Steering
+//! ends when the addresses in [`STEERED`] expire.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,12 +11,13 @@ use super::super::reset::send_syn;
 use super::super::rules::{BEFORE_NAT, FIRST, SYN, packets, tcp, to};
 use crate::root::STEERING_EXPIRY;
 
-/// The set of destinations whose new connections are sent to a ready apiserver by DNAT.
+/// The nftables set of destinations whose new connections are sent to a ready apiserver by DNAT.
 pub(super) const STEERED: &str = "steered";
-/// The local and the remote addresses of the sockets that the root service is resetting.
+/// The nftables sets with the client and server addresses of the connections to reset.
 pub(super) const CLIENTS: &str = "reset_clients";
 pub(super) const SERVERS: &str = "reset_servers";
-/// Chain priority after a service mesh's NAT (-100), so that steering never bypasses its proxy.
+/// A chain priority that runs after a service mesh's NAT rules (-100), so that connections still go
+/// through the mesh's proxy.
 const AFTER_NAT: i32 = -90;
 /// The destination port of the packets that `renew` sends. No real connection uses port 0.
 const RENEWAL_PORT: u16 = 0;
@@ -40,7 +43,8 @@ pub(super) fn table(
     let priority = node_source.map_or(AFTER_NAT, |_| BEFORE_NAT);
     table.chain("nat-output", ("nat", Hook::Output, priority));
 
-    // Match only SYNs: if this table activates conntrack, established connections look new too.
+    // Match only SYNs. If loading this table turns conntrack on, established connections also look
+    // new to the kernel, and DNAT would break them.
     let syn = tcp(&table).has_bit(Field::TcpFlags, &SYN, true);
     let rule = (syn.found_in(Field::Socket(Destination), STEERED)).translate(Destination, target);
     table.add(
@@ -49,8 +53,9 @@ pub(super) fn table(
         &rule,
     );
 
-    // SNAT is needed because the kernel chose the source address for the ClusterIP; with IPVS, that
-    // is the ClusterIP itself. The UID match excludes forwarded packets.
+    // With IPVS, a connection from the host to the ClusterIP also has the ClusterIP as its source,
+    // to which the apiserver cannot reply. Replace the source with the node's address. The UID
+    // match limits this to local sockets, because forwarded packets have no UID.
     if let Some(source) = node_source {
         table.chain("nat-postrouting", ("nat", Hook::Postrouting, BEFORE_NAT));
         let syn = packets(&table, Destination, target).has_bit(Field::TcpFlags, &SYN, true);
@@ -66,8 +71,8 @@ pub(super) fn table(
         .drop();
     table.add("first-output", "the steering is renewed", &rule);
 
-    // Answer the packets of a connection that is being reset with a RST, and exempt that RST from
-    // NAT. See `reset.rs`.
+    // Reset the connections in `CLIENTS` and `SERVERS` by answering their packets with a RST.
+    // Exempt the RST from NAT, so that it reaches the client unchanged. See `../reset.rs`.
     let of_reset = |client, server| {
         (tcp(&table).found_in(Field::Socket(client), CLIENTS))
             .found_in(Field::Socket(server), SERVERS)
@@ -85,11 +90,11 @@ pub(super) fn table(
     table
 }
 
-/// Restarts the timeout of an element of [`STEERED`], and returns false if the element is gone. `own` is
-/// an address of this namespace.
+/// Restarts the timeout of `destination` in [`STEERED`]. Returns false if it is no longer there.
+/// `own` is any local address in the current network namespace.
 ///
-/// The renewal uses a packet, because each nftables transaction makes a running `iptables-restore`
-/// start over. In a large cluster, kube-proxy would then never finish.
+/// This sends a packet that makes a rule update the set. Updating the set directly would make a
+/// running `iptables-restore` start over, so that kube-proxy might never finish in a large cluster.
 pub(super) fn renew(destination: SocketAddr, own: IpAddr) -> bool {
     // Sending is expected to fail, because the renewal rule drops the packet.
     let _ = send_syn(destination, SocketAddr::new(own, RENEWAL_PORT));

@@ -1,7 +1,8 @@
 //! Distinguishes real DNS answers from those that only repeat prismesh's entry in `/etc/hosts`.
 //!
-//! A local forwarder, such as systemd-resolved or dnsmasq, reads that file itself, and then *echoes*
-//! our entry. Such a server is recognised because it also resolves the entry's [`MARK`].
+//! A local forwarder, such as systemd-resolved or dnsmasq, reads that file itself, and then
+//! *echoes* our entry. To recognise such a server, this module looks up [`MARK`], a host alias that
+//! exists only in our entry.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use crate::names::address_for;
 
-/// The host alias that marks prismesh's lines. Unlike a comment, it survives reformatting, and
-/// resolving it reveals a DNS forwarder that serves `/etc/hosts`. Real name servers do not resolve
-/// `.test` (RFC 6761, section 6.2).
+/// The host alias that marks prismesh's lines. Unlike a comment, an alias survives tools that
+/// reformat the file. It also shows whether a DNS server answers from `/etc/hosts`, because real
+/// name servers never resolve `.test` (RFC 6761, section 6.2).
 pub(super) const MARK: &str = "prismesh-fallback.test";
 const COMMENT: &str = "# added by prismesh until DNS answers";
 /// Marks that prismesh had to add a newline before its entry, so that removal can undo that too.
@@ -66,8 +66,8 @@ pub(super) fn next_edit(text: &[u8], entry: &str) -> Option<Edit> {
         if is_ours(line) {
             ends_with_our_newline |= line.ends_with(ADDED_NEWLINE.as_bytes());
         } else {
-            // Keep the newline that prismesh added if another line follows, or two lines would
-            // merge.
+            // Another line follows prismesh's entry, so keep any newline that was added before the
+            // entry. Otherwise the lines before and after the entry would merge.
             ends_with_our_newline = false;
             rest.extend(line);
         }

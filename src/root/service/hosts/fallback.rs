@@ -31,8 +31,8 @@ pub(super) struct Fallback {
 struct LastAnswer {
     name: String,
     addresses: Vec<IpAddr>,
-    /// Whether the local DNS forwarder's upstream servers also resolved the name. With split DNS
-    /// they may never do so, and their failure then indicates no outage.
+    /// Whether the servers behind the node's DNS forwarder, such as dnsmasq, also resolved the
+    /// name. If they did not, as with split DNS, a failed lookup there is no sign of an outage.
     is_known_upstream: bool,
 }
 
@@ -58,10 +58,12 @@ impl Fallback {
         self.due <= Instant::now()
     }
 
-    /// Resolves the name, and adds or removes its entry in `/etc/hosts` accordingly.
+    /// Resolves the load balancer's name, and adds or removes its entry in `/etc/hosts`
+    /// accordingly.
     ///
     /// # Errors
-    /// Returns a finding while clients depend on the entry, or an error if file access fails.
+    /// Fails if file access fails. Also returns a `Finding`, to report the node as degraded, while
+    /// the name resolves only because of the entry.
     pub(super) async fn update(&mut self, file: &HostsFile, agent: Account) -> Result<()> {
         let begin = Instant::now();
         self.due = begin + MAX_RETRY_DELAY;
@@ -97,8 +99,8 @@ impl Fallback {
             }
         };
 
-        // Restart the outage timer while the node has no route, as early in a boot. DNS is not at
-        // fault then, and a hosts entry would not help.
+        // Do not count time as a DNS outage while the node has no route to the load balancer, for
+        // example during boot. An entry in `/etc/hosts` would not help then.
         let lacks_route = |ip: &IpAddr| !has_route((*ip, 443).into());
         if !self.last.addresses.is_empty() && self.last.addresses.iter().all(lacks_route) {
             self.outage = None;

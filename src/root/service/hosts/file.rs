@@ -39,15 +39,16 @@ impl HostsFile {
     /// Replaces prismesh's lines by `entry`, which may be empty. Writes nothing if they already
     /// match.
     ///
-    /// Ends the process if only a restart makes the file writable again.
+    /// Exits the process if another program has replaced the file, because the root service must
+    /// restart to mount the new one.
     pub(super) fn set_entry(&self, entry: &str) -> Result<()> {
         for _ in 0..MAX_EDITS {
             let version = version();
             let text = read()?;
             let edit = next_edit(&text, entry);
-            // The service's bind mount of this file goes stale when a program such as `sed -i`
-            // replaces the file. Restart even if the entry is correct, to be able to remove it
-            // later.
+            // When a program such as `sed -i` replaces the file, the root service's bind mount
+            // still points to the old one. Restart to mount the new file. Do so even if the entry
+            // is correct, because otherwise it could not be removed later.
             if (edit.is_some() || !entry.is_empty())
                 && version.is_some()
                 && self.was_writable
@@ -72,7 +73,7 @@ impl HostsFile {
     }
 }
 
-/// A missing file is empty.
+/// Reads `/etc/hosts`, and treats a missing file as empty.
 pub(super) fn read() -> Result<Vec<u8>> {
     let mut text = Vec::new();
     match open_regular(PATH.as_ref(), 0).and_then(|mut file| file.read_to_end(&mut text)) {
@@ -89,8 +90,8 @@ pub(super) fn version() -> Option<Version> {
     Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
 }
 
-/// Whether writes reach the node's hosts file. A link count of 0 means that the bind mount is
-/// stale.
+/// Whether writes reach the node's hosts file. A link count of 0 means that the file was replaced,
+/// and this process still has the deleted one mounted.
 fn is_writable() -> bool {
     access(PATH, Access::WRITE_OK).is_ok() && fs::metadata(PATH).is_ok_and(|file| file.nlink() > 0)
 }
@@ -115,8 +116,8 @@ fn shrink(old: &[u8], new: &[u8], read: Option<Version>) -> io::Result<()> {
         return Ok(());
     }
     if same < new.len() {
-        // Move the lines that follow our entry up. Pad the rest with spaces, so that the file is
-        // valid even before it is truncated.
+        // Overwrite prismesh's entry with the lines after it. Pad the rest with spaces, so that the
+        // file is valid even before it is truncated.
         let mut tail = new[same..].to_vec();
         tail.resize(old.len() - same - 1, b' ');
         tail.push(b'\n');

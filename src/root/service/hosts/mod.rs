@@ -1,4 +1,4 @@
-//! Keeps the redirected name in `/etc/hosts` while DNS does not resolve it.
+//! Keeps the load balancer's name in `/etc/hosts` while DNS does not resolve it.
 //!
 //! Deleting a cloud load balancer also deletes its DNS name. Clients then fail before they send a
 //! packet that could be redirected. With the last known addresses, they reach the agent again.

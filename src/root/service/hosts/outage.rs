@@ -1,8 +1,9 @@
 //! Decides whether a name needs its fallback entry in `/etc/hosts` during a DNS outage. No I/O.
 //!
-//! A local DNS forwarder may answer from ("echo") that entry, which hides whether DNS has
-//! recovered. A *trial* removes the entry to find out. A failed trial costs clients a few seconds,
-//! so trials are rare, and none runs while the upstream servers are known to fail.
+//! A local DNS forwarder may itself read `/etc/hosts`, and answer with that entry. Such an *echo*
+//! hides whether DNS has recovered, so a *trial* removes the entry to find out. If DNS is still
+//! down, clients cannot resolve the name for a few seconds. Trials are therefore rare, and none
+//! runs while the upstream DNS servers are known to fail.
 
 use std::time::Duration;
 
@@ -53,8 +54,8 @@ impl Outage {
             // The DNS forwarder still serves the removed entry, so clients work. Leave the entry
             // out.
             _ if !has_entry => return false,
-            // Upstream DNS works, so remove the entry. If that has failed before, wait `MAX_TTL`
-            // for the forwarder's negative cache to expire.
+            // Upstream DNS works, so remove the entry. If an earlier removal broke lookups, the
+            // forwarder may have cached that failure, so wait `MAX_TTL` first.
             Symptom::EchoOfLiveName => self.trials == 0 || age >= MAX_TTL,
             Symptom::Echo => age >= MAX_TTL * (1 << self.trials.min(MAX_DOUBLINGS)),
         };
@@ -65,8 +66,8 @@ impl Outage {
         !is_trial_due
     }
 
-    /// When to query DNS again. The delay grows with the outage, because all nodes query the same
-    /// servers.
+    /// When to query DNS again. The delay grows as the outage goes on, so that the cluster's nodes
+    /// do not overload the DNS servers.
     pub(super) fn next_lookup(&self, now: Instant) -> Instant {
         now + ((now - self.since) / 2).min(MAX_RETRY_DELAY)
     }

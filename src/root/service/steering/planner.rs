@@ -19,8 +19,8 @@ use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::is_own_address;
 
-/// Burst size of the rate limit on plan changes, each of which makes the root service enter every
-/// pod's namespace. One token is added per [`POD_SEARCH_INTERVAL`].
+/// How many plan changes are allowed in a burst. After that, one is allowed per
+/// [`POD_SEARCH_INTERVAL`], because each change must be applied in every pod's network namespace.
 const MAX_PLAN_CHANGES: u32 = 12;
 
 pub(super) struct Planner {
@@ -62,8 +62,8 @@ impl Planner {
         self.expiry.send_replace(Instant::now() + validity);
     }
 
-    /// Recomputes the plan from the agent's last request, unless that has expired. Call it after
-    /// each event, and at the latest after [`Planner::time_to_next_update`].
+    /// Recomputes the plan from the agent's last request. An expired request counts as empty. Call
+    /// this after each event, and at the latest after [`Planner::time_to_next_update`].
     pub(super) fn update(&mut self) {
         if Instant::now() >= *self.expiry.borrow() {
             self.orders = PodOrders::default();
@@ -94,9 +94,9 @@ impl Planner {
         let evicted = orders.evicted.iter().map(|(one, time)| (one.addr(), *time));
         plan.evicted = evicted.collect();
         plan.evicted.retain(|one, _| plan.avoided.contains(one));
-        // Leave `hostNetwork` pods alone while this node's own apiserver fails, so that kube-vip
-        // notices the fault. Check that here too, because an agent without the signing keyring does
-        // not know that its node has an apiserver.
+        // Leave `hostNetwork` pods alone while this node's apiserver fails, so that kube-vip
+        // notices the fault. Do not rely only on the agent to ask for this: without the signing
+        // keyring, it acts as a worker and does not know that the apiserver is local.
         plan.skips_host_network =
             orders.skips_host_network || plan.avoided.iter().copied().any(is_own_address);
         plan

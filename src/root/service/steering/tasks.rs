@@ -1,4 +1,5 @@
-//! Runs one task per pod to apply the steering plan, so that a slow pod delays no other pod.
+//! Runs one task per pod to steer its API connections away from failed apiservers, so that a slow
+//! pod delays no other pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use crate::report::output::print_error;
 use crate::root::redirect::pods::{self, POD_SEARCH_INTERVAL, Pod, SteeringPlan, VisitOutcome};
 use crate::world::real::netlink;
 
-/// The name of a pod's namespace; [`None`] for the node's own namespace.
+/// The name of a pod's network namespace; [`None`] for the host network.
 type Name = Option<String>;
 
 pub(super) struct Tasks {
@@ -136,8 +137,8 @@ impl Task {
     }
 }
 
-/// Names a pod by its IP address, because the root service may not read pod names from the API.
-/// `kubectl get pods -A -o wide` maps addresses to names.
+/// Identifies a pod by its IP address, because the root service has no permission to read pods from
+/// the API. `kubectl get pods -A -o wide` maps addresses to names.
 fn describe(name: &Name, address: Option<IpAddr>) -> String {
     match (name, address) {
         (None, _) => "the pods in the node's network".to_owned(),
