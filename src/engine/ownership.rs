@@ -21,8 +21,8 @@ pub(crate) enum Addressee {
     Named(String),
     /// A ClientHello without a server name, as clients of an IP address send (RFC 6066, section 3).
     Unnamed,
-    /// The client wants the address that it dialled: it sent no readable ClientHello, or offered
-    /// [`DIRECT_PROTOCOL`].
+    /// The client must reach the exact address that it dialled, not an apiserver of our choice. It
+    /// sent no readable ClientHello, or offered [`DIRECT_PROTOCOL`] by ALPN.
     #[default]
     Destination,
 }

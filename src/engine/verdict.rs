@@ -174,7 +174,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) check: LastPathCheck,
     /// The load balancer's address if this node holds it itself, as with a VIP.
     pub(crate) held_address: Option<SocketAddr>,
-    /// Why gossip does not work although it is configured. [`judge`] decides the level.
+    /// Why gossip does not work although it is configured. [`judge`] sets the severity.
     pub(crate) without_gossip: Option<Finding>,
 }
 

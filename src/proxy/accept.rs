@@ -57,9 +57,8 @@ impl AcceptLoop {
             if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if self.shared.clients.is_full() {
-                // At the connection limit, the next accept drops a client whose ClientHello has not
-                // been read. Yield first, so that waiting ClientHellos are read, and the sockets of
-                // dropped clients are closed.
+                // At the connection limit, a new client displaces an earlier client whose
+                // ClientHello has not been read. Yield, so that earlier clients get their turn.
                 tokio::task::yield_now().await;
             }
         }

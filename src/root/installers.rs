@@ -46,8 +46,8 @@ pub(super) const SERVICE_ACCOUNT_KEYS: &[&str] = &[
     "/var/snap/microk8s/current/certs/serviceaccount.key",
 ];
 
-/// DNS suffixes that identify a hosted control plane. A Kubernetes version with `-eks-` or `-gke`
-/// would not, because the providers' self-managed distributions have such versions too.
+/// DNS suffixes that identify a hosted control plane. We cannot use the Kubernetes version for
+/// that, because self-managed distributions also have versions with `-eks-` or `-gke`.
 pub(super) const HOSTED_DOMAINS: &[&str] = &[".eks.amazonaws.com", ".azmk8s.io", ".gke.goog"];
 
 pub(super) fn first_existing(paths: &[&'static str]) -> Option<&'static Path> {

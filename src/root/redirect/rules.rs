@@ -164,7 +164,7 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
         .translate(Source, address);
     table.add("nat-postrouting", "the agent restores a translation", &rule);
 
-    // Answer the packets of a connection that is being reset with a RST, and exempt that RST from
+    // To reset a connection, these rules answer its packets with a RST, and exempt that RST from
     // NAT. See `reset.rs`.
     let rule = client.found_in(Field::Socket(Source), resets).reset();
     table.add(

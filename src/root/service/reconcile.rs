@@ -138,9 +138,9 @@ pub(crate) async fn observe(node: Node) -> Observed {
     }
 }
 
-/// Parses the operator's last valid settings. If a CA, keyring or token file that they name has
-/// become unusable, reuses the copy in the agent's config, so that other updates still reach the
-/// agent.
+/// Parses the last valid `config.yaml`. If it names a CA, keyring or token file that has become
+/// unusable, keeps that file's last good content. A broken file therefore does not stop the agent
+/// from learning of new apiservers.
 async fn accepted_settings(text: &[u8], node: &Node) -> Result<Settings> {
     if let Ok(settings) = operator_settings(OPERATOR_FILE, text, node).await
         && agent_settings(settings.clone(), node).is_ok()

@@ -22,12 +22,12 @@ const MAX_DOUBLINGS: u32 = 4;
 pub(super) enum Symptom {
     /// The lookup gave NXDOMAIN, an empty answer, an error or a timeout.
     NoAddress,
-    /// A local forwarder answers from our hosts entry, and the state of upstream DNS is unknown.
+    /// A local DNS server, such as dnsmasq, has only repeated the entry that prismesh wrote to
+    /// `/etc/hosts`. Whether upstream DNS resolves the name is unknown.
     Echo,
-    /// A local forwarder answers from our hosts entry, and upstream DNS no longer resolves the
-    /// name.
+    /// The answer came from our entry in `/etc/hosts`, and upstream DNS does not resolve the name.
     EchoOfDeadName,
-    /// A local forwarder answers from our hosts entry, and upstream DNS resolves the name.
+    /// The answer came from our entry in `/etc/hosts`, and upstream DNS resolves the name.
     EchoOfLiveName,
 }
 
