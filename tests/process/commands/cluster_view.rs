@@ -179,7 +179,7 @@ const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)><script>alert(2)</script
 
 /// Lets 5,000 more workers report to `cp-1`, each every 20 s, until the result is dropped. Some of them
 /// disagree, and one has a hostile name.
-fn add_workers(env: &TestEnv, cluster: &Cluster) -> Result<AbortOnDropHandle<Result<()>>> {
+fn add_workers(env: &TestEnv, cluster: &Cluster) -> Result<AbortOnDropHandle<()>> {
     let keyring = read_keyring(&cluster.lab.keyring())?;
     let mut workers = Vec::new();
     for number in 0..5_000_u16 {
@@ -213,7 +213,8 @@ fn add_workers(env: &TestEnv, cluster: &Cluster) -> Result<AbortOnDropHandle<Res
         loop {
             for worker in &mut workers {
                 pace.tick().await;
-                worker.report(&cipher, to).await?;
+                // Like a real worker, it repairs a lost report with the next one.
+                let _ = worker.report(&cipher, to).await;
             }
         }
     })))
