@@ -49,7 +49,8 @@ pub enum Unavailable {
     HealthTimedOut,
     #[error("no upstream answers")]
     NoUpstream,
-    /// The node has not protected its clients yet. Contains the text of the verdict.
+    /// The node has not yet been protected since the agent started. Contains the text of the node's
+    /// verdict, which says why.
     #[error("{0}")]
     NotYetProtected(String),
     #[error("gossip does not run on this node")]

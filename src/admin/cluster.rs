@@ -115,7 +115,8 @@ pub(crate) struct ClusterFinding {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FindingKind {
     Problem,
-    /// A node may be missing. This is a problem unless `--nodes` equals the number of live nodes.
+    /// A node may be missing, for example because a worker has gone silent. This is a problem
+    /// unless the expected node count (`--nodes`) equals the number of live nodes.
     Absence,
     /// Information only: it does not affect `all_right`.
     Note,
@@ -142,14 +143,14 @@ impl ClusterFinding {
     }
 }
 
-/// A group of nodes.
+/// The nodes to which something applies, such as a finding: their number, and some of their names.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Nodes {
     pub count: usize,
     /// Up to `MAX_NAMES` of the nodes' names, in alphabetical order.
     pub names: Vec<String>,
-    /// Whether any node is in this group because of a worker's report. Such reports are unsigned,
-    /// and could be forged.
+    /// Whether any node is in this group only on the strength of what a worker has gossiped.
+    /// Workers' messages are unsigned, and could be forged.
     pub reported: bool,
 }
 

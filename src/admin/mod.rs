@@ -62,15 +62,18 @@ use quota::Quota;
 use server::{HttpResponse, Server, method_not_allowed, respond, text};
 pub(crate) use status::{PeerStatus, Status};
 
-/// How often the connection quota is reset. The health result that is served to over-quota liveness
-/// checks is cached for the same time.
+/// How often the admin port's connection quota is reset. A liveness check that exceeds the quota
+/// still gets an answer, from a health result that is cached for this long.
 const QUOTA_INTERVAL: Duration = Duration::from_millis(100);
-/// How long after its TCP handshake an over-quota connection may take to send its request. Kept
-/// short, because other connections pile up in the accept queue (4,096 entries) meanwhile.
+/// How long after its TCP handshake a connection beyond the admin port's rate limit may take to
+/// send its request. The accept loop itself waits for that request, so this is short: new
+/// connections pile up in the accept queue (4,096 entries) meanwhile.
 const REQUEST_GRACE: Duration = Duration::from_millis(30);
-/// The accept loop yields to other tasks after this many over-quota connections.
+/// While connections arrive faster than the rate limit (`Quota`) allows, the accept loop yields to
+/// other tasks once per this many connections.
 const BATCH: u64 = 8;
-/// After this many polls, a connection is polled at most once per `POLL_INTERVAL`.
+/// After a connection's future has been polled this many times, it is polled at most once per
+/// `POLL_INTERVAL`, so that a client that trickles bytes cannot hog the thread.
 const UNPACED_POLLS: u8 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum size of a request's head in bytes.
@@ -186,8 +189,8 @@ const HELP: &str = "prismesh: /healthz (the agent works), /readyz (it serves cli
 /// The path, the content type and the content.
 type PageFile = (&'static str, &'static str, &'static str);
 
-/// The static files of the cluster web page. They hold no cluster data, so they are served without
-/// checking the request's `Host` header.
+/// The static files of the cluster web page. They hold no cluster data, so they are exempt from the
+/// check of the `Host` header that guards against DNS rebinding.
 const PAGE: [PageFile; 3] = [
     ("/cluster", "text/html", include_str!("page/cluster.html")),
     ("/cluster.css", "text/css", include_str!("page/cluster.css")),

@@ -18,8 +18,9 @@ pub(super) struct Quota {
 }
 
 impl Quota {
-    /// Counts a connection, and returns whether to serve it. Each source address's first connection
-    /// uses a separate quota, so that a flood from a few addresses cannot block a metrics scrape.
+    /// Counts a connection, and returns whether to serve it. The first connection from each address
+    /// is served even if the quota is used up, for up to `MAX_CONNECTIONS` addresses. A flood from
+    /// a few addresses therefore cannot block a metrics scrape.
     pub(super) fn admits(&mut self, from: IpAddr) -> bool {
         let connections = &mut self.connections[usize::from(from.is_loopback())];
         *connections += 1;

@@ -21,7 +21,7 @@ const WRONG_HOST: &str = "the request's Host does not name this agent: use an ad
 
 pub(super) type HttpResponse = Response<Full<Bytes>>;
 
-/// What all connections share.
+/// The state that all connections to the admin port share.
 pub(super) struct Server {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) address: SocketAddr,

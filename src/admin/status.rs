@@ -164,7 +164,7 @@ impl fmt::Display for PodStatus {
 pub(crate) struct PeerStatus {
     pub name: String,
     pub role: Role,
-    /// The address of the node's gossip.
+    /// The UDP address from which the node gossips.
     pub address: SocketAddr,
     pub alive: bool,
     /// Seconds since the last gossip from the node; [`None`] while it is alive.

@@ -118,7 +118,7 @@ impl Conditions {
     }
 }
 
-/// Access to all parts of a running agent.
+/// Handles to the parts of a running agent, from which it answers requests to the admin port.
 pub(super) struct AdminBackend {
     pub(super) addresses: BoundAddresses,
     pub(super) world: World,

@@ -55,7 +55,7 @@ pub(super) struct EngineStatus {
     pub(super) notes: Vec<String>,
 }
 
-/// The queues from which the driver receives.
+/// The input channels of the driver, which is the task that feeds events to the policy engine.
 pub(super) struct DriverQueues {
     /// The results of probes and pings.
     pub(super) checks: mpsc::Receiver<Event>,

@@ -83,8 +83,9 @@ impl Sender {
         // kernel caps it at twice `net.core.wmem_max`, by default enough for 70,000 connections.
         set_socket_send_buffer_size(&socket, 1 << 24)?;
         service_manager::store(carrier).await?;
-        // systemd rejects a descriptor by closing it, asynchronously since version 254. So wait,
-        // and then test the socket with an empty datagram.
+        // If systemd refuses to store `carrier`, it closes it, and since version 254 it does so
+        // asynchronously. So wait, and then send an empty datagram, which fails if `carrier` is
+        // closed.
         tokio::time::sleep(CLOSE_DELAY).await;
         socket.send(&[]).map_err(|_| {
             io::Error::other("the unit has no file descriptor store (FileDescriptorStoreMax=)")
@@ -167,8 +168,8 @@ fn receive_descriptors(carrier: &StoredSocket, header: &mut [u8]) -> Vec<OwnedFd
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     loop {
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        // Once the header has arrived, discard all payload, so that extra data from a newer release
-        // cannot overwrite `header`.
+        // Only the first message carries the 8-byte header. Read no data from later messages: a
+        // newer release might send some, and it would overwrite `header`.
         let length = if descriptors.is_empty() { 8 } else { 0 };
         let bytes = &mut [IoSliceMut::new(&mut header[..length])];
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;

@@ -34,13 +34,15 @@ use crate::world::address::covers;
 use crate::world::real::{self, RealNet};
 use crate::world::{BoxFuture, DISK_TIMEOUT, Listener, Net, Store as _, Stream};
 
-/// The timeout of a heartbeat. It is short, because a redirected heartbeat never leaves the node.
+/// How long a heartbeat may take to arrive at the agent's own listener. The time is short, because
+/// the nftables rules route the heartbeat back without it leaving the node.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
 /// A crash marker in the state directory: written at startup, and emptied at a clean shutdown.
 const RUNNING_FILE: &str = "running";
 
 pub(super) struct Heartbeat {
-    /// Whether a redirect has ever been configured. If not, accepts and dials skip locking `state`.
+    /// Whether a redirect has ever been configured. If not, the agent accepts and dials connections
+    /// without locking `state`.
     is_used: AtomicBool,
     state: Mutex<State>,
 }
@@ -51,7 +53,8 @@ struct State {
     listeners: Vec<SocketAddr>,
     /// The addresses that the configuration redirects.
     redirected: BTreeSet<SocketAddr>,
-    /// The heartbeats that are under way, by their destination.
+    /// The heartbeats that were sent but have not yet come back to a listener, by the address
+    /// dialled. The channel signals the arrival.
     expected: BTreeMap<SocketAddr, oneshot::Sender<()>>,
     last_arrival: Option<Instant>,
     is_stopping: bool,
@@ -72,8 +75,8 @@ impl Heartbeat {
         Box::new(ClientListener(listener, self.clone()))
     }
 
-    /// Sends the heartbeats, and publishes the state of each redirect. `reloads` changes with each
-    /// reload of the configuration.
+    /// Sends the heartbeats that keep the nftables redirect active, and publishes the state of each
+    /// redirected address. `reloads` signals each reload of the configuration.
     pub(super) async fn run(
         &self,
         backend: Arc<AdminBackend>,
@@ -90,8 +93,9 @@ impl Heartbeat {
             let config = backend.config.load_full();
             self.is_used.fetch_or(config.redirect.is_some(), Relaxed);
             if let Some(file) = marker.take_if(|_| config.redirect.is_some()) {
-                // Write the crash marker in the background. After a restart, a slow disk could
-                // otherwise delay the first heartbeat until the redirect expires.
+                // Write the file that tells the next agent process of a crash; a clean shutdown
+                // empties it. Write in the background: after a restart, a slow disk could otherwise
+                // delay the first heartbeat until the redirect expires.
                 let backend = backend.clone();
                 tokio::spawn(async move { backend.store.write(&file, b"yes\n").await });
             }
@@ -131,13 +135,14 @@ impl Heartbeat {
         }
     }
 
-    /// Stops sending heartbeats, and waits for the redirect to expire, after which the kernel sends
-    /// no new clients to this agent.
+    /// Stops sending the heartbeats that keep the redirect active, and waits for the redirect to
+    /// expire. After that, the kernel redirects no new connections to this agent.
     pub(super) async fn stop(&self) {
         self.state.lock().is_stopping = true;
         let last_arrival = self.state.lock().last_arrival;
         if let Some(last) = last_arrival {
-            // Wait one extra interval, because a heartbeat in flight may still renew the redirect.
+            // The redirect expires `HEARTBEAT_EXPIRY` after the last heartbeat. Wait one interval
+            // longer, because a heartbeat that was sent after `last` may still be on its way.
             sleep_until(last + HEARTBEAT_INTERVAL + HEARTBEAT_EXPIRY).await;
         }
     }
@@ -206,8 +211,11 @@ impl Heartbeat {
         stream.write_all(&[0]).await
     }
 
-    /// Whether an accepted connection is a heartbeat, judged by its destination before NAT. The
-    /// source port cannot identify a heartbeat, because NAT may change it.
+    /// Whether an accepted connection is one of the agent's own heartbeats rather than a client. If
+    /// `send` is waiting for this heartbeat, also tells it of the arrival.
+    ///
+    /// The destination before NAT identifies a heartbeat. The source port cannot, because NAT may
+    /// change it.
     fn takes(&self, stream: &dyn Stream) -> bool {
         let Some(to) = stream.original_destination() else {
             return false;
@@ -223,10 +231,11 @@ impl Heartbeat {
     }
 }
 
-/// Keeps the agent's source ports apart from those of clients when it dials a redirected address. A
-/// client that reused such a port would match the agent's old conntrack entry, and so bypass the
-/// redirect. The agent calls `bind` first, because Linux picks different ports for `bind` than for
-/// `connect`.
+/// Dials a redirected address from a source port that clients are unlikely to use.
+///
+/// The agent's own connections are not redirected. A client that later reused the same port would
+/// match the agent's old conntrack entry, and so bypass the redirect too. The agent therefore gets
+/// its port from `bind`, for which Linux prefers other ports than for a client's plain `connect`.
 impl Net for Heartbeat {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         RealNet.listen(addr)

@@ -34,7 +34,8 @@ pub(super) struct Learnt {
 }
 
 impl Learnt {
-    /// Compares the cluster name and the CA. One shared certificate suffices, to allow CA rotation.
+    /// Whether the cluster names are equal and the CAs match. To allow CA rotation, the CAs need to
+    /// share only one certificate. An unknown CA matches any other.
     fn is_of_same_cluster(&self, other: &Learnt) -> bool {
         let is_unknown = self.ca.is_empty() || other.ca.is_empty();
         self.cluster == other.cluster && (is_unknown || !self.ca.is_disjoint(&other.ca))
@@ -103,8 +104,8 @@ mod tests {
     use crate::agent::state_files::LEARNT;
     use crate::world::testing::{Disk, released_samples};
 
-    /// Loads `file` as an agent with these CA fingerprints. Returns the number of apiservers
-    /// restored.
+    /// Starts from the saved addresses in `file`, as an agent whose CA has the fingerprints `ca`.
+    /// Returns the number of apiservers restored.
     async fn restored(file: &[u8], ca: &[&str]) -> usize {
         let disk = Arc::new(Disk::default());
         disk.put(LEARNT, file.to_vec());

@@ -34,7 +34,7 @@ pub(crate) fn start() -> &'static Log {
     LOG.get_or_init(|| Log::to(io::stderr().as_fd().try_clone_to_owned()))
 }
 
-/// Lines that the log of the process has dropped so far.
+/// The number of log lines that this process has dropped instead of writing them.
 pub(crate) fn dropped() -> u64 {
     LOG.get().map_or(0, Log::dropped)
 }
@@ -56,7 +56,8 @@ impl Log {
     fn to(stream: io::Result<OwnedFd>) -> Log {
         let (queue, messages) = sync_channel(QUEUE_CAPACITY);
         let dropped = Arc::new(AtomicU64::new(0));
-        // Without the thread, the queue is closed, and `line` counts each line as dropped.
+        // If there is no stream or the thread cannot start, the queue's receiver is dropped. `line`
+        // then counts each line as dropped.
         if let Ok(stream) = stream {
             let dropped = Arc::clone(&dropped);
             let _ = std::thread::Builder::new()

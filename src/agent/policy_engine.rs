@@ -10,7 +10,8 @@ use crate::engine::{Effect, Engine, Event, Moment};
 pub trait PolicyEngine: Send {
     fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect>;
 
-    /// A decorator with timers of its own may ask to be woken earlier than the engine.
+    /// When the engine next needs to be woken. A decorator with timers of its own may return an
+    /// earlier time.
     fn next_deadline(&self) -> Moment {
         self.inner().next_deadline()
     }

@@ -176,7 +176,8 @@ struct Process<'a> {
     reload_requested: Notify,
 }
 
-/// The configuration's sources, and what was found when they were last loaded.
+/// The state that is kept between reloads of the configuration: where the configuration comes from,
+/// and the result of applying it last time.
 struct FileState {
     sources: Sources,
     /// The settings that are in force.
@@ -251,7 +252,8 @@ impl Process<'_> {
         std::future::pending::<()>().await;
     }
 
-    /// Reloads periodically and at SIGHUP. Completes when the agent has to restart.
+    /// Reloads the configuration periodically and at SIGHUP. Completes when a change needs a
+    /// restart of the agent.
     async fn follow_files(&self, mut state: FileState) -> Stop {
         loop {
             let due = self.world.clock.next_tick(CHECK_INTERVAL);

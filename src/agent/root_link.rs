@@ -139,8 +139,9 @@ async fn exchange_reports(
         link.send(&own).await?;
         let repetition = Instant::now() + POD_VISIT_INTERVAL;
         loop {
-            // While pods must avoid an apiserver, resend the report periodically. Otherwise the
-            // root service assumes that the agent has frozen, and stops steering pods.
+            // While pods must avoid an apiserver, resend `own` periodically. Otherwise the root
+            // service assumes that the agent has frozen, and stops diverting pods from that
+            // apiserver.
             let has_orders =
                 !own.orders.avoided.is_empty() && backend.config.load().steer_pods.is_some();
             tokio::select! {

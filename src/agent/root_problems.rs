@@ -1,8 +1,9 @@
-//! The report that the root service sends to the agent.
+//! The report that the root service sends to the agent: the problems it has found, and the result
+//! of its last test that redirected clients reach the agent.
 //!
-//! The agent keeps the last report while the service is frozen or stopped. So that stale results
-//! can be detected, the report records when, and for which configuration, the service last checked
-//! that clients reach the agent.
+//! The agent keeps the last report while the service is frozen or stopped. The report therefore
+//! says when, and for which configuration, the test ran, so that the agent can detect a stale
+//! result.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ pub(crate) struct RootReport {
     pub(crate) check: Option<PathCheck>,
     #[serde(default)]
     pub(crate) counts: Counts,
-    /// [`None`] without the setting `steer-pods`.
+    /// Counts of this node's pods by state; [`None`] without the setting `steer-pods`.
     #[serde(default)]
     pub(crate) pods: Option<PodStatus>,
 }
@@ -84,7 +85,8 @@ pub(crate) struct PathCheck {
 }
 
 impl PathCheck {
-    /// Stamps the results in `paths` with the current uptime; [`None`] if `/proc` is unreadable.
+    /// Wraps the results of a connectivity check, `paths`, with the machine's uptime as their
+    /// timestamp; [`None`] if `/proc` is unreadable.
     pub(crate) fn new(config: &Config, paths: Paths) -> Option<PathCheck> {
         Some(PathCheck {
             at: uptime()?,
@@ -118,8 +120,9 @@ pub(super) fn has_root_service(config: &Config) -> bool {
     config.needs_root_service() || config.is_managed()
 }
 
-/// A key made of the settings that select which clients are protected. It is stored with a check's
-/// result, so that changing these settings invalidates the result.
+/// Joins the settings `cluster`, `redirect` and `steer-pods` into one string. The root service
+/// stores the string with each check that clients reach the agent, so that the agent can ignore a
+/// check made with other settings.
 fn subject(config: &Config) -> String {
     let mut words = vec![config.cluster.clone()];
     words.extend(config.redirect.as_ref().map(ToString::to_string));

@@ -12,8 +12,9 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
             .enable_all()
             .build()
     };
-    // `TICKS` must record the runtime's start time precisely, to align periodic timers with tokio's
-    // timer wheel. The first build is slowed by page faults, so discard it and build again.
+    // `TICKS` reads the clock at its first use. That must be right after the runtime starts, to
+    // align periodic timers with tokio's timer wheel. Page faults slow down the first call of
+    // `build`, so discard that runtime and create a second one.
     drop(build());
     build()
         .inspect(|_| _ = *real::TICKS)

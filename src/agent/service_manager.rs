@@ -38,8 +38,9 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a notification that could not be sent is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum time between watchdog notifications. It is short, so that the agent can stall for
-/// most of `WatchdogSec` without being killed, even just before a notification is due.
+/// The maximum time between notifications to systemd's watchdog, which kills the agent
+/// `WatchdogSec` after the last one. A short interval lets the agent survive longer stalls: with
+/// `WatchdogSec=5`, at least 4.5 s, even if the stall begins just before a notification is due.
 const MAX_WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Notifications to retry, for example because systemd's queue was full: the latest service state
@@ -100,7 +101,7 @@ pub(crate) async fn feed_watchdog() {
 }
 
 fn notify_watchdog() {
-    // The next notification follows soon, so a lost notification is not repeated.
+    // Do not retry a failed send, because the next watchdog notification follows soon.
     let _ = send(&message(&[NotifyState::Watchdog]));
 }
 
@@ -133,8 +134,8 @@ pub(crate) async fn store(socket: UnixDatagram) -> io::Result<()> {
     }
     let (mut closed, barrier) = tokio::net::UnixStream::pair()?;
     let storing = async move {
-        // Clear the store first: it holds only one socket, and an earlier removal may have been
-        // lost.
+        // Empty systemd's file descriptor store first. It has room for only one socket, and an
+        // earlier request to remove the old socket may have been lost.
         send_patiently(REMOVE_STORED, &[]).await?;
         send_patiently(STORE, &[socket.as_fd()]).await?;
         // The service manager closes this descriptor after it has handled all earlier messages.
@@ -200,8 +201,9 @@ pub(crate) fn send_descriptors(
 /// The Unix socket that carries the previous process's client connections, as queued file
 /// descriptors. systemd keeps it in the file descriptor store during a restart.
 ///
-/// Dropping it closes the client connections still queued in it, and removes it from the store.
-/// Otherwise those clients would hang for as long as this process fails to start.
+/// Dropping this value closes the connections that are still queued, and removes the socket from
+/// the store. Otherwise, if the agent kept failing to start, systemd would hold those connections
+/// open and their clients would hang.
 #[derive(Debug)]
 pub struct StoredSocket(pub(crate) UnixDatagram);
 
@@ -299,8 +301,8 @@ impl Inherited {
         Ok(())
     }
 
-    /// Removes and returns the listeners with this name, and those without a known name that are
-    /// bound to one of these addresses.
+    /// Removes and returns the inherited listeners that systemd has named `name`. A listener whose
+    /// name is none of `proxy`, `admin` and `gossip` is taken if it is bound to one of `addrs`.
     pub(crate) fn take_tcp(&mut self, name: &str, addrs: &[SocketAddr]) -> Vec<TcpListener> {
         take(&mut self.tcp, name, addrs, TcpListener::local_addr)
     }

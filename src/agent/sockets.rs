@@ -55,9 +55,11 @@ const PROXY: &str = "--listen (`listen:`)";
 const ADMIN: &str = "--admin (`admin:`)";
 const GOSSIP: &str = "--gossip-listen (`gossip-listen:`)";
 
-/// Returns the proxy's listeners: the sockets from systemd, plus any other configured addresses. If
-/// systemd passed in sockets, default addresses are not bound, and a bind failure only adds a
-/// message to `unbound`.
+/// Returns the proxy's listeners: the sockets inherited from systemd, and new sockets for the other
+/// configured addresses.
+///
+/// With an inherited socket, the proxy can already serve clients. The default addresses are then
+/// not bound, and a failure to bind a configured address is only recorded in `unbound`.
 pub(super) fn proxy(
     config: &Config,
     inherited: &mut Inherited,
@@ -100,7 +102,8 @@ pub(super) fn proxy(
         }
     }
     if listeners.is_empty() {
-        // All addresses were skipped, so bind the first one even if the machine lacks it.
+        // The loop above has skipped every address. Try the first configured address again, this
+        // time even if the machine does not have it yet.
         listeners.push(listener(
             bind_even_if_missing(configured[0], PROXY, RealListener::bind_with),
             configured[0],
@@ -156,8 +159,8 @@ pub(super) fn gossip(
     })?))
 }
 
-/// Binds `addr`, even if it is not assigned to this machine yet. Passing `true` to `bind` permits
-/// such a non-local address.
+/// Binds `addr`, even if it is not assigned to this machine yet. The second parameter of the
+/// function `bind` says whether to permit such a non-local address.
 fn bind_even_if_missing<S>(
     addr: SocketAddr,
     setting: &str,

@@ -107,8 +107,9 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let command = match Cli::try_parse_from(args) {
         Ok(cli) => cli.command,
         Err(error) => {
-            // Release the sockets inherited from systemd. Otherwise a wrong flag in the unit would
-            // leave the previous agent's connections hanging.
+            // During a restart, systemd holds the previous agent's client connections. Take and
+            // drop them, so that a wrong flag in the unit resets the clients instead of leaving
+            // them hanging.
             drop(crate::agent::service_manager::inherited());
             // clap also returns `--help` and `--version` as errors. Ignore a failure to print.
             let _ = error.print();

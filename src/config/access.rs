@@ -27,7 +27,8 @@ pub(crate) fn secret(path: &Path, access: &Access, user: u32) -> Result<(), Inva
             ANY_BY_GROUP
         };
     if mode & forbidden != 0 {
-        // Suggest 640 if root owns the file, because prismesh then needs group read permission.
+        // If root owns the file and prismesh runs as another user, prismesh can read it only
+        // through the group, so suggest 640.
         let wanted = if owner == user { "600" } else { "640" };
         let path = path.display();
         return Err(InvalidValue::new(

@@ -205,7 +205,8 @@ impl Settings {
         keys
     }
 
-    /// Where the value of a setting comes from, if it has a value.
+    /// Where the value of the setting `key` comes from, such as a flag or a line of the file. The
+    /// result is meaningless for a setting that has no value.
     pub(crate) fn origin(&self, key: &str) -> &Origin {
         self.origins.get(key).unwrap_or(&Origin::Found)
     }

@@ -1,4 +1,4 @@
-//! A valid configuration.
+//! `Config`, the agent's configuration after validation, and the types of its fields.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -37,11 +37,12 @@ const FAULT_INTERVALS: u32 = 5;
 /// Clients leave a slow apiserver only for one whose pings have been almost faultless for this many
 /// seconds. This keeps clients from bouncing between overloaded apiservers.
 const FAULTLESS_INTERVALS: u32 = 30;
-/// Connections are reset once their endpoint has been unreachable for this many seconds, even
-/// without a failover target. By then, TCP's backoff delays the next retransmission until after a
-/// leader has lost its lease, whereas a new connection works as soon as the network recovers.
+/// Connections are reset once their endpoint has been unreachable for this many seconds, even if no
+/// other apiserver works. By then, TCP has backed off so far that a leader would lose its lease
+/// before the next retransmission. A new connection works as soon as the network recovers.
 const CUT_OFF_INTERVALS: u32 = 7;
-/// A load balancer is assumed to drop an unreachable apiserver within this many seconds.
+/// A load balancer is assumed to stop using an unreachable apiserver within this many seconds.
+/// After that, the apiserver no longer explains why pings through the load balancer go unanswered.
 const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
 /// When an endpoint stops answering, connections that received data within this time are not reset,
 /// because they still work. It is slightly shorter than the time to detect the failure.
@@ -53,11 +54,12 @@ pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
 /// The outcome of pinging one endpoint for one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Interval {
-    /// All answers arrived in time.
+    /// All pings in this second were answered in time.
     Good,
     /// An answer was late, or the kernel had to retransmit a ping.
     Late,
-    /// A ping is overdue. The endpoint's kernel has acknowledged it, so the process is at fault.
+    /// The answer to a ping is overdue, although a TCP ACK shows that the ping has arrived. So the
+    /// network works, and the server process is at fault.
     Unanswered,
     /// A ping is overdue and has no TCP ACK, and a test connection did not succeed either.
     Unreachable,
@@ -70,10 +72,11 @@ pub(super) enum Interval {
 /// An endpoint's recent ping outcomes, one per one-second interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// One bit for each interval. Bit 0 is the newest interval.
+    /// Bit masks of the last 32 intervals, with the newest in bit 0. A bit is set in `good` if all
+    /// answers arrived in time, and in `late` if an answer was late or missing.
     good: u32,
     late: u32,
-    /// The number of intervals for which the current ping has been overdue.
+    /// For how many one-second intervals the current ping has been overdue.
     unanswered: u32,
     /// The number of consecutive [`Interval::Unreachable`] outcomes, up to the newest.
     unreachable: u32,
@@ -105,7 +108,8 @@ impl History {
         }
     }
 
-    /// Clears the counts of unanswered intervals, after an answer or a closed connection.
+    /// Resets the counts of how many seconds the endpoint has left a ping unanswered. Called when
+    /// the endpoint responds to a ping or a dial, or when the ping connection closes.
     pub(super) fn end_silence(&mut self) {
         (self.unanswered, self.unreachable) = (0, 0);
     }
@@ -126,7 +130,8 @@ impl History {
         (self.late & ((1 << intervals) - 1)).count_ones()
     }
 
-    /// Whether the newest interval was good, and at most one of the last `intervals` was not.
+    /// Whether the pings were answered in time in the newest one-second interval, and in all but at
+    /// most one of the last `intervals`.
     fn is_good_for(&self, intervals: u32) -> bool {
         let good = (self.good & ((1 << intervals) - 1)).count_ones();
         self.newest == Some(Interval::Good) && good + 1 >= intervals
@@ -140,9 +145,9 @@ pub(super) struct Evidence {
     pub(super) is_load_balancer: bool,
     /// The endpoint is a possible failover target: a ready apiserver that may get new connections.
     pub(super) is_reference: bool,
-    /// The period in which the apiserver is known to have passed its check of etcd.
+    /// The period in which the apiserver is known to have passed the etcd check of its `/readyz`.
     pub(super) with_etcd: Option<RangeInclusive<Moment>>,
-    /// The period in which the apiserver is known to have failed that check.
+    /// The period in which the apiserver is known to have failed the etcd check of its `/readyz`.
     pub(super) without_etcd: Option<RangeInclusive<Moment>>,
 }
 
@@ -152,7 +157,8 @@ pub struct Eviction {
     pub reason: ResetReason,
     /// Reset the connections with HTTP/2 that have received nothing for this time.
     pub quiet_time_of_http2: Duration,
-    /// The same for all other connections; [`None`] if they stay.
+    /// Reset the connections without HTTP/2 that have received nothing for this time; [`None`] if
+    /// they stay open.
     pub quiet_time_of_others: Option<Duration>,
 }
 
@@ -163,7 +169,8 @@ pub enum ResetReason {
     WithoutEtcd,
     Degraded,
     CutOff,
-    /// The connection works, but is reset to move it to a better path: see [`moves`](super::moves).
+    /// The connection works, but is reset so that its client reconnects to a better endpoint, for
+    /// example to an apiserver instead of the load balancer. See [`moves`](super::moves).
     Moved,
 }
 
@@ -196,9 +203,10 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         all.filter(move |other| other.is_reference && other.history.is_good_for(intervals))
     };
 
-    // Pings through a load balancer reach only one backend. If an apiserver does not answer direct
-    // pings either, it may be that backend, and the others may still work. In that case, do not
-    // declare the load balancer dead while it still sends TCP ACKs.
+    // All pings through a load balancer go to one of the apiservers behind it. If an apiserver also
+    // fails to answer direct pings, the load balancer's silence may be due to that apiserver alone,
+    // while its connections to the other apiservers work. In that case, do not declare the load
+    // balancer dead while it still sends TCP ACKs.
     let may_be_backend = |other: &&Evidence| {
         !other.is_load_balancer
             && other.history.unanswered > 0

@@ -59,9 +59,9 @@ pub enum Effect {
     UpdatePodOrders(PodOrders),
     /// An endpoint may work again: let the clients that are waiting for an upstream retry.
     ReleaseClients,
-    /// Pass this to gossip, in place of what was published before.
+    /// Gossip this view of the apiservers' health to other nodes. It replaces the previous view.
     Publish(LocalHealth),
-    /// Keep these addresses for the next start.
+    /// Save these apiserver addresses to disk, for the agent's next start.
     SaveEndpoints(BTreeSet<Endpoint>),
     /// The endpoint was removed: close its ping connection, and drop its counters.
     ForgetEndpoint(Endpoint),
@@ -99,7 +99,7 @@ pub struct MemberRecord {
     pub status: Option<ApiserverState>,
     /// Why the apiserver is not ready, according to its last probe; otherwise empty.
     pub reason: String,
-    /// The addresses at which other nodes reach that apiserver.
+    /// The addresses at which other nodes reach this control-plane node's apiserver.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -129,13 +129,14 @@ pub enum ApiserverState {
     Ready,
     /// The apiserver answers that it is not ready, for example because it is about to stop.
     NotReady,
-    /// The apiserver's check of etcd fails. A node reports this once that has lasted for 4.5 s.
+    /// The etcd check in the apiserver's `/readyz` fails. The apiserver's node gossips this state
+    /// only after the check has failed for 4.5 s, and `NotReady` until then.
     WithoutEtcd,
     /// The apiserver refuses connections, or does not answer.
     Down,
-    /// The apiserver answers probes with 401 or 403, as it may while it starts. This is distinct
-    /// from `Ready`, so that other nodes see a change in gossip once the apiserver answers with
-    /// 200.
+    /// The apiserver answers probes with 401 or 403, as it may while it starts. If this counted as
+    /// `Ready`, the gossiped state would not change when the apiserver begins to answer 200, and
+    /// other nodes would miss that moment.
     ReadinessUnknown,
 }
 
@@ -151,9 +152,9 @@ pub struct Observation {
     pub endpoint: EndpointTag,
     /// The round trip from the node's own samples; [`None`] before there are any.
     pub rtt: Option<Duration>,
-    /// The endpoint's health state at that node.
+    /// The endpoint's health, as the observing node sees it.
     pub state: HealthState,
-    /// The number of established connections from that node to the endpoint.
+    /// The number of established connections from the observing node to the endpoint.
     pub connections: u32,
 }
 
@@ -164,7 +165,8 @@ pub struct LocalHealth {
     pub apiserver: Option<ApiserverState>,
     /// Why the apiserver is not ready, according to its last probe; otherwise empty.
     pub reason: String,
-    /// The nearest endpoint first, and those that are `down` last.
+    /// What this node sees of each endpoint. Sorted by round trip, with endpoints that are `down`
+    /// last.
     pub observations: Vec<Observation>,
 }
 
@@ -202,7 +204,7 @@ pub enum PingEvent {
     Acknowledged,
     PathWorks,
     DialRefused,
-    /// The current connection has ended.
+    /// The endpoint's current ping connection has ended.
     Closed,
 }
 
@@ -210,7 +212,8 @@ pub enum PingEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Certificate {
     Valid,
-    /// Only the validity period is wrong. This node's clock may be the cause.
+    /// The certificate is acceptable, except that it is outside its validity period. This node's
+    /// clock may be the cause.
     Expired,
     /// The endpoint is not an apiserver of this cluster.
     Rejected,
@@ -330,7 +333,8 @@ pub struct ResetResult {
     pub endpoint: Endpoint,
     pub reason: ResetReason,
     pub reset: u32,
-    /// The number of connections left open. `ResetOrder::Move` counts only HTTP/2 connections.
+    /// The number of connections left open. After a `ResetOrder::Move`, this includes only HTTP/2
+    /// connections.
     pub spared: u32,
 }
 
@@ -342,7 +346,7 @@ pub enum LeftOut {
     TooMany,
 }
 
-/// A change that is logged once.
+/// A change of state that the agent writes to its log, once, when the change happens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     EndpointAdded {
@@ -366,13 +370,14 @@ pub enum Notice {
     BestChanged {
         /// The best upstreams, all equally good; empty if no endpoint is eligible.
         endpoints: Vec<Endpoint>,
-        /// Their common rank.
+        /// The rank that all of `endpoints` share.
         score: Option<Score>,
     },
     EvictionBegan {
         endpoint: Endpoint,
         reason: ResetReason,
-        /// All connections of the proxy to the endpoint.
+        /// How many connections the proxy has to the endpoint, including those that will not be
+        /// reset.
         connections: u32,
         /// Nothing is reset, because the configuration has turned evictions off.
         is_dry_run: bool,
@@ -393,11 +398,12 @@ pub enum Notice {
 pub struct PodOrders {
     /// New connections must avoid these apiservers. Empty while all are healthy.
     pub avoided: BTreeSet<Endpoint>,
-    /// Steer new connections to these apiservers. Empty if this node is cut off from all of them.
+    /// The apiservers to which the root service should send pods' new connections instead. Empty if
+    /// this node can reach none.
     pub targets: BTreeSet<Endpoint>,
     /// For each of these apiservers, reset the connections that have been silent for the given
     /// time.
     pub evicted: BTreeMap<Endpoint, Duration>,
-    /// Neither steer nor reset the pods with `hostNetwork`.
+    /// If true, the root service neither diverts nor resets the connections of `hostNetwork` pods.
     pub skips_host_network: bool,
 }

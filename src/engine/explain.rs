@@ -65,7 +65,8 @@ impl Explanation {
         self.eligible && self.state != HealthState::Down
     }
 
-    /// `best` is the best score of all endpoints.
+    /// Describes the endpoint that `monitor` tracks. `best` is the best score among all endpoints;
+    /// the endpoint is marked as best if it has that score.
     pub(super) fn of(monitor: &Monitor, best: Option<Score>) -> Explanation {
         let reason = if !monitor.is_answering() || monitor.score.is_some() {
             health(monitor)

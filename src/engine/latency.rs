@@ -17,8 +17,9 @@ const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 const STEP_FACTOR: f64 = 1.4;
 /// In the blended estimate, the peer-reported RTT weighs as much as this many local samples.
 const PEER_RTT_WEIGHT: f64 = 2.0;
-/// The peer-reported RTT is clamped between this fraction and 100% of this node's own estimate.
-/// This limits how far a false report can lower the estimate.
+/// Before the RTT that peers report is blended with this node's own measurement, it is clamped to
+/// between 50% (this value) and 100% of that measurement. This limits how far a lying peer can
+/// lower the estimate.
 const MIN_PEER_RTT_SHARE: f64 = 0.5;
 /// Once this node has taken this many samples, it ignores the peer-reported RTT.
 const STABLE_SAMPLES: u32 = 8;

@@ -41,12 +41,13 @@ pub(super) struct Entry {
     pub(super) sources: Vec<Source>,
     /// The name that the certificate must cover, if it is not the cluster's usual name.
     pub(super) server_name: Option<String>,
-    /// The apiserver's current or recent backend addresses in the Service `kubernetes`.
+    /// The addresses under which the Service `kubernetes` lists this apiserver, or did so recently.
+    /// For this node's own apiserver, they can include its advertised addresses.
     pub(super) service_addresses: Vec<Endpoint>,
     pub(super) is_last_resort: bool,
     /// The apiserver's state as its own node gossips it; `None` while that node is silent.
     pub(super) status: Option<ApiserverState>,
-    /// The reason that came with `status`.
+    /// Why the apiserver is not ready, as its own node gossips it together with `status`.
     pub(super) reason: String,
 }
 

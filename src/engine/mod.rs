@@ -90,7 +90,7 @@ pub struct Engine {
     inputs: EndpointInputs,
     monitors: BTreeMap<Endpoint, Monitor>,
     left_out: BTreeMap<Endpoint, (Source, LeftOut)>,
-    /// The median round trips that peers report.
+    /// For each endpoint, the median RTT that other nodes have measured, as learnt through gossip.
     peer_rtts: BTreeMap<EndpointTag, Duration>,
     schedule: PingSchedule,
     routing: Routing,
@@ -126,8 +126,9 @@ impl Engine {
         }
     }
 
-    /// Handles one event, and returns what the driver must do, in order. If `now` is earlier than
-    /// at the last event, that event's time is used.
+    /// Handles one event, and returns the effects that the caller must carry out, in order. The
+    /// engine's time never goes back: if `now` is before the previous event's time, that time is
+    /// used.
     pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
         self.now = self.now.max(now);
         self.apply(event);
@@ -220,7 +221,9 @@ impl Engine {
         }
     }
 
-    /// Applies `change` to the inputs, and adds, updates or retires monitors to match.
+    /// Applies `change` to the inputs, and recomputes the set of endpoints. Each new endpoint gets
+    /// a `Monitor` that tracks its health. An endpoint that has left the set is marked as retired,
+    /// and gets no new connections.
     fn change(&mut self, change: impl FnOnce(&mut EndpointInputs)) {
         change(&mut self.inputs);
         let membership = self.inputs.membership();
@@ -256,7 +259,8 @@ impl Engine {
         self.left_out = membership.left_out;
     }
 
-    /// The monitor of an endpoint, which is created if the endpoint is new.
+    /// Returns the `Monitor` that tracks the health of `endpoint`, and creates it if the endpoint
+    /// is new.
     fn monitor(&mut self, endpoint: Endpoint, entry: &Entry) -> &mut Monitor {
         self.monitors.entry(endpoint).or_insert_with(|| {
             // In gossip, identify the local apiserver by the address that other nodes use for it.
@@ -348,8 +352,9 @@ impl Engine {
             monitor.pinger.record(interval, is_offline);
         }
 
-        // Let the clients in the proxy's wait queue retry if an endpoint answers. Also do so if the
-        // rate limit blocks probes of an endpoint, because it may have recovered unnoticed.
+        // Let the clients in the proxy's wait queue retry if an endpoint answers. Also let them
+        // retry if an endpoint has used up its rate limit for handshakes: the engine cannot probe
+        // that endpoint now, and so would not notice its recovery.
         let may_work = |one: &Monitor| one.is_answering() || !one.has_token(now, 1);
         if self.monitors.values().any(may_work) {
             self.effects.push(Effect::ReleaseClients);
@@ -391,8 +396,9 @@ impl Engine {
             }
         }
 
-        // End an outage only when an endpoint answers. A newly added endpoint is not `Down` at
-        // first, even if it is dead, and would otherwise make the log show two outages.
+        // An outage begins when all endpoints are `Down`, but ends only when one answers. A newly
+        // added endpoint is not `Down` at first, even if it is dead. If that ended the outage, the
+        // log would show two outages instead of one.
         let all = || self.monitors.values();
         match self.outage_began {
             None if all().len() > 0 && all().all(|one| one.state() == HealthState::Down) => {
@@ -488,8 +494,9 @@ impl Engine {
         self.find_reference(&evidence);
     }
 
-    /// Looks for a failover target, if an endpoint stops answering pings and there is none. Probes
-    /// the unready apiservers, because without gossip, one may have become ready unnoticed.
+    /// If an endpoint stops answering pings and there is no ready apiserver to fail over to, probes
+    /// the apiservers that were last seen as not ready. One of them may have recovered unnoticed.
+    /// Skips those whose readiness gossip reports.
     fn find_reference(&mut self, evidence: &[Evidence]) {
         let is_silent = |one: &Evidence| one.history.unanswered() > 0;
         let has_reference = (evidence.iter()).any(|one| one.is_reference && !is_silent(one));
@@ -503,8 +510,9 @@ impl Engine {
         }
     }
 
-    /// When an apiserver loses etcd, probes a healthy apiserver to learn whether that one still
-    /// reaches etcd. This is needed only without gossip.
+    /// When an apiserver loses etcd, probes another, ready apiserver to learn whether failing over
+    /// would help. The probe is skipped if such an apiserver is known to have reached etcd since
+    /// the fault began, as it usually is with gossip.
     fn probe_reference(&mut self, evidence: &[Evidence]) {
         let faults = evidence.iter().filter(|one| !one.is_load_balancer);
         let Some(since) = faults
@@ -549,9 +557,9 @@ impl Engine {
         let has_redirect = self.inputs.configuration.has_redirect;
         let mut to_leave = BTreeMap::new();
         for one in self.monitors.values().filter(|_| has_target) {
-            // Move clients off an apiserver that is not an endpoint of the Service `kubernetes`,
-            // but only if it is ready. An unready one may be shutting down, and will then close its
-            // connections itself.
+            // Move clients off a last resort (an apiserver that the Service `kubernetes` does not
+            // list), but only if it is ready. An apiserver that is not ready may be shutting down,
+            // and will then close its connections itself.
             if one.entry.is_last_resort && one.state() == HealthState::Ready
                 || one.entry.is_load_balancer() && has_redirect
                 || self.left_out.contains_key(&one.endpoint)

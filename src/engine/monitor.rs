@@ -32,21 +32,23 @@ use super::{Endpoint, EndpointTag, Moment};
 
 const MAX_HANDSHAKE_BURST: u32 = 5;
 const TIME_PER_HANDSHAKE: Duration = Duration::from_secs(12);
-/// The time between two probes of an apiserver whose node does not report that it is ready.
+/// The normal time between two probes of an endpoint's `/readyz`. It applies unless
+/// `RARE_PROBE_INTERVAL` does, for example when no gossip arrives from the apiserver's node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The probe interval while the apiserver's node reports it as ready. These probes only verify that
-/// new connections work.
+/// The probe interval while the apiserver's own node gossips that it is ready. Gossip would
+/// announce a change, so these probes only verify that new connections work.
 const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
 /// The base delay for retries. Other short delays are multiples of it.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Caps the retry backoff for a failed endpoint. The backoff grows with the outage, so that the
-/// nodes do not all reconnect at once when an apiserver recovers.
+/// Caps the retry backoff for a failed endpoint. The backoff is random and grows with the length of
+/// the outage. That spreads the nodes' retries, so that they do not all reconnect at once when an
+/// apiserver recovers.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// The maximum number of concurrent probes of this node's own apiserver. Probes overlap because a
 /// failing etcd check can block `/readyz` for 4 s.
 const MAX_OWN_PROBES: u32 = 10;
 
-/// What a monitor needs to know about the other endpoints.
+/// Facts about all endpoints together, which a `Monitor` needs because it tracks only one.
 #[derive(Clone, Copy)]
 pub(super) struct Context {
     pub(super) has_answering_endpoint: bool,
@@ -71,7 +73,7 @@ pub(super) struct Monitor {
     /// How `/readyz` failed when it last did, for messages.
     pub(super) readyz_failure: String,
     pub(super) latency: Latency,
-    /// [`None`] before the first handshake.
+    /// What the endpoint's certificate has shown about it; [`None`] before the first TLS handshake.
     pub(super) certificate: Option<Certificate>,
     pub(super) failure: Option<FailureStreak>,
     /// Set while the failure detector wants this endpoint's connections reset.
@@ -83,15 +85,18 @@ pub(super) struct Monitor {
     pub(super) score: Option<Score>,
     last_probe: Option<Moment>,
     next_probe: Moment,
-    /// The apiserver counts as overloaded until this time, which is jittered to spread out probes.
+    /// After an overdue ping, the apiserver counts as overloaded until this time, and its probes
+    /// are postponed. The time is jittered, so that nodes do not all resume probing at once.
     calm_at: Moment,
     pending_probes: u32,
-    /// When the token bucket for handshakes is full again.
+    /// The token bucket that limits TLS handshakes with this endpoint, stored as the time at which
+    /// it is full again. Each handshake moves this time `TIME_PER_HANDSHAKE` later.
     refilled: Moment,
     jitter: Jitter,
 }
 
-/// Consecutive new connections that have failed.
+/// A run of consecutive failures of this agent's probes of an endpoint, or of its attempts to open
+/// a ping connection.
 #[derive(Debug)]
 pub(super) struct FailureStreak {
     /// How the last connection failed.
@@ -193,7 +198,8 @@ impl Monitor {
         self.is_verified() || self.entry.is_configured() && !self.is_rejected()
     }
 
-    /// Whether a ping, probe or retry is pending, so that the engine must wake again this second.
+    /// Whether a ping, a probe of the local apiserver or a retry is pending. If no endpoint is
+    /// busy, the engine skips its remaining wake-ups in this second, to save CPU.
     pub(super) fn is_busy(&self, context: Context) -> bool {
         let probes_own_apiserver =
             self.entry.is_local() && (self.pending_probes > 0 || self.readiness.is_checking_etcd());
@@ -224,8 +230,9 @@ impl Monitor {
     pub(super) fn candidate(&self) -> Candidate {
         let state = self.state();
         let is_readiness_unknown = state == HealthState::Ready && self.is_readiness_unknown();
-        // An endpoint that ranked as near last time keeps that rank more easily (hysteresis). Skip
-        // this after a change of state, and while the RTT still depends on peers' reports.
+        // Use the previous score for hysteresis: an endpoint that counted as near may have a
+        // slightly higher RTT and still count as near. Ignore that score if the endpoint's state
+        // has changed, or while its RTT estimate still includes the values that peers report.
         let last = self.score.filter(|last| {
             (last.state, last.is_readiness_unknown) == (state, is_readiness_unknown)
                 && self.latency.is_stable()
@@ -267,7 +274,8 @@ impl Monitor {
         self.readiness.state()
     }
 
-    /// Requests an immediate probe, subject to the handshake rate limit.
+    /// Makes the next probe due at once. The limit on the rate of TLS handshakes can still delay
+    /// it.
     pub(super) fn trigger_probe(&mut self) {
         // Do not queue a probe while a ping is overdue. Otherwise all nodes would send their queued
         // probes together when the apiserver recovers.
@@ -307,8 +315,9 @@ impl Monitor {
                 return;
             }
         }
-        // If pings through a load balancer go unanswered, reconnect to reach another backend. Wait
-        // longer if all apiservers may be overloaded, because reconnecting would not help.
+        // If pings through a load balancer go unanswered, reconnect, because the new connection may
+        // lead to another apiserver. Wait longer if no apiserver is both ready and free of
+        // overload, because reconnecting would not help then.
         let patience = if context.has_calm_apiserver {
             1
         } else {
@@ -321,7 +330,8 @@ impl Monitor {
             let order = PingOrder::Connect(self.request(ProbeLimits::OF_PINGS));
             effects.push(Effect::Ping(self.endpoint, order));
         }
-        // Probes leave one rate-limit token for the ping connection, which failover depends on.
+        // Probes and ping connections share one token bucket for TLS handshakes. A probe leaves one
+        // token in it, so that the ping connection, which failover depends on, can be reopened.
         if self.is_probe_due(now, context) && self.take_token(now, 1) {
             self.pending_probes += 1;
             self.last_probe = Some(now);
@@ -371,8 +381,9 @@ impl Monitor {
         }
     }
 
-    /// Whether the handshake rate limiter has more than `reserve` tokens left. The local apiserver
-    /// is never limited, because this node probes it on behalf of the whole cluster.
+    /// Whether the token bucket that limits TLS handshakes with this endpoint has more than
+    /// `reserve` tokens left. Handshakes with the node's own apiserver use no tokens, because this
+    /// node probes that apiserver on behalf of the whole cluster.
     pub(super) fn has_token(&self, now: Moment, reserve: u32) -> bool {
         self.refilled.since(now) <= (MAX_HANDSHAKE_BURST - reserve - 1) * TIME_PER_HANDSHAKE
     }
@@ -431,7 +442,8 @@ impl Monitor {
         let (code, certificate) = match probe.outcome.clone() {
             ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
             ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),
-            // Ignore the timeout during an overload, which the pings already track.
+            // Do not count a handshake timeout against a remote apiserver that is overloaded. Its
+            // late pings already show the overload.
             ProbeOutcome::HandshakeTimedOut if !self.is_calm(now) && !self.entry.is_local() => {
                 return;
             }
@@ -487,8 +499,8 @@ impl Monitor {
             // The apiserver may be restarting. Mark it as down, so that it does not count as ready
             // as soon as its port opens again.
             Refused => self.record_readiness(now, sent, ApiserverState::Down),
-            // Keep trusting a configured endpoint: it may be a load balancer that briefly serves a
-            // plaintext error page.
+            // Do not reject a configured endpoint for answering without TLS: it may be a load
+            // balancer that briefly serves a plaintext error page.
             NotTls if self.entry.is_configured() => {}
             NotTls | ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) => {
                 self.certificate = Some(Certificate::Rejected);

@@ -20,20 +20,23 @@ use super::{Effect, Endpoint, Moment};
 /// How long a better apiserver must be available before connections are moved to it. The delay also
 /// lets an apiserver that is shutting down close its connections itself.
 const DELAY: Duration = Duration::from_secs(60);
-/// The resets of one endpoint's connections are spread over this period.
+/// The resets that move clients off one endpoint are spread over this period.
 const SPREAD: Duration = Duration::from_secs(240);
 /// The minimum time between two reset requests to the proxy for one endpoint.
 const ORDER_INTERVAL: Duration = Duration::from_millis(50);
-/// A client counts as idle if it has its response and has sent nothing for this long. The value
-/// must be below 2 s, because a leader renews its lease that often. It must be at least 1 s,
-/// because client-go relists if a watch ends sooner.
+/// A connection counts as idle, and may be reset, if its client has received a response and has
+/// sent nothing for this long. The value must be below 2 s: a leader renews its lease that often,
+/// and would otherwise never be idle. It must be at least 1 s, because client-go lists all objects
+/// again if a watch ends within its first second.
 const CLIENT_PAUSE: Duration = Duration::from_secs(1);
-/// If no connection becomes idle within this time, one is reset even in the middle of a request.
+/// How long a reset that is due waits for a connection to become idle. After that, the proxy resets
+/// a connection even in the middle of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Moves {
-    /// For each endpoint, since when its connections have needed to move.
+    /// For each endpoint that clients should leave, the time when that became so. The resets of its
+    /// connections start `DELAY` later.
     wanted_since: BTreeMap<Endpoint, Moment>,
     running: BTreeMap<Endpoint, Move>,
     jitter: Jitter,
@@ -44,7 +47,8 @@ pub(super) struct Moves {
 struct Move {
     /// The proxy has reported that no HTTP/2 connections remain.
     is_complete: bool,
-    /// When the next connection should be reset.
+    /// When the next connection is due to be reset. The reset waits up to `TIMEOUT` longer for a
+    /// connection to become idle.
     turn: Moment,
     /// The time between two resets.
     gap: Duration,
@@ -64,8 +68,8 @@ impl Moves {
         self.running.values().map(|one| one.next_order).min()
     }
 
-    /// Requests the resets that are due. `to_leave` holds the endpoints to drain, each with its
-    /// number of connections.
+    /// Asks the proxy for the resets that are due. `to_leave` holds the endpoints that clients
+    /// should be moved off, each with its number of connections.
     pub(super) fn update(
         &mut self,
         now: Moment,
@@ -74,8 +78,9 @@ impl Moves {
     ) {
         self.wanted_since
             .retain(|one, _| to_leave.contains_key(one));
-        // Forget an endpoint shortly after it is drained, so that the loop below drains it again if
-        // new connections have arrived.
+        // Forget a move when its endpoint has no connections left to move, or shortly after the
+        // proxy has reported that no HTTP/2 connections remain. If new connections have arrived
+        // since then, the loop below starts a new move.
         self.running.retain(|endpoint, running| {
             to_leave.get(endpoint) > Some(&0) && !(running.is_complete && now >= running.next_order)
         });
@@ -97,8 +102,9 @@ impl Moves {
             });
             if now >= running.next_order {
                 running.next_order = now + ORDER_INTERVAL;
-                // The required idle time shrinks as the timeout nears, so that even a busy client
-                // is moved between two requests.
+                // The proxy resets only a connection that has been idle for `pause`. Shrink `pause`
+                // from `CLIENT_PAUSE` to zero over `TIMEOUT`, so that even a busy client is likely
+                // to be reset between two requests rather than during one.
                 let patience = (running.turn + TIMEOUT).since(now);
                 let pause = CLIENT_PAUSE.mul_f64(patience.div_duration_f64(TIMEOUT));
                 effects.push(Effect::Reset(endpoint, ResetOrder::Move { pause }));

@@ -77,8 +77,8 @@ impl Redirected {
                     || dialled.is_some_and(|one| one.sources != [Source::LoadBalancer])
             }
             Addressee::Named(name) => {
-                // Any apiserver may get the connection, so all their certificates must cover the
-                // name.
+                // The proxy may send the connection to any apiserver, so every apiserver's
+                // certificate must cover the name that the client asked for (SNI).
                 let worst = upstreams
                     .iter()
                     .filter(|one| !one.is_load_balancer())
@@ -88,8 +88,9 @@ impl Redirected {
                     .min();
                 match worst {
                     Some(Coverage::Exact) => false,
-                    // A wildcard may also match another cluster's name, so forward the client to
-                    // its original destination unless that is down.
+                    // The name matches only a wildcard, so it may belong to another cluster.
+                    // Forward the client to its original destination, unless that destination is
+                    // down.
                     Some(Coverage::Wildcard) => {
                         dialled.is_none_or(|one| one.state != HealthState::Down)
                     }
@@ -115,7 +116,7 @@ impl Redirected {
     }
 }
 
-/// How a certificate covers a name; the worst first.
+/// How well a certificate matches a hostname. The variants are ordered from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Coverage {
     Missing,
@@ -160,7 +161,8 @@ mod tests {
         Addressee::Named(name.to_owned())
     }
 
-    /// Host 4 is a configured apiserver that `routing()` omits. Host 9 is not redirected.
+    /// The redirected addresses for these tests. Host 4 is a configured apiserver that is missing
+    /// from `routing()`. Host 9 is left out, as an address that is not redirected.
     fn redirected(name: Option<&str>) -> Redirected {
         Redirected {
             name: name.map(str::to_owned),

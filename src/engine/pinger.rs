@@ -27,7 +27,8 @@ use super::{Moment, Tick};
 const LATE_AFTER: Duration = Duration::from_millis(500);
 /// The time between the engine's wake-ups (*steps*) within a one-second ping interval.
 const STEP: Duration = Duration::from_millis(128);
-/// The number of steps per interval that can send a ping. A final step then evaluates the answers.
+/// The number of wake-ups in each one-second interval at which a ping can be sent. One more wake-up
+/// then evaluates the answers.
 const PING_STEPS: u32 = 4;
 /// After a retransmission, the ping rate is raised for this many seconds to measure packet loss.
 const FAST_INTERVALS: u32 = 5;
@@ -39,8 +40,9 @@ const HTTP1_CONNECTION_LIFETIME: Duration = Duration::from_secs(20);
 /// An apiserver that answers no ping for more than this many seconds counts as hung, not
 /// overloaded.
 pub(super) const OVERLOAD_INTERVALS: u32 = 10;
-/// Once a ping has waited this long, reconnecting detects a recovery sooner than TCP's next
-/// retransmission would.
+/// If a ping has waited this long when the network recovers, the ping connection may be replaced.
+/// TCP has backed off so far by then that a new connection gets an answer sooner than the ping's
+/// next retransmission.
 const MAX_BACKOFF: Duration = Duration::from_secs(7);
 
 /// The ping timer that all endpoints share. It divides each one-second interval into *steps*:
@@ -48,10 +50,11 @@ const MAX_BACKOFF: Duration = Duration::from_secs(7);
 #[derive(Debug)]
 pub(super) struct PingSchedule {
     tick: Tick,
-    /// The number of the next step. Step 0 opens an interval.
+    /// The number of the next wake-up within the one-second interval. Step 0 starts an interval.
     step: u32,
     due: Moment,
-    /// When `due` was set.
+    /// When `due` was set. The difference is the planned delay, which excludes any stall of the
+    /// agent.
     planned_at: Moment,
     fast_intervals: u32,
 }
@@ -87,7 +90,8 @@ impl PingSchedule {
     }
 
     /// Advances the ping timer if it is due. `path_rtt` is the longest RTT among the endpoints that
-    /// have yet to answer. It is added to the wait before the final step, to give them time.
+    /// have yet to answer a ping. It delays the interval's last wake-up, which evaluates the
+    /// answers, so that distant endpoints have time to answer.
     pub(super) fn take_step(&mut self, now: Moment, path_rtt: Duration) -> Option<Step> {
         if now < self.due {
             return None;
@@ -110,8 +114,9 @@ impl PingSchedule {
         Some(step)
     }
 
-    /// Ends the one-second ping interval without its remaining wake-ups, to save CPU when nothing
-    /// is pending. Returns whether it did so.
+    /// Ends the current one-second ping interval now, and skips its remaining wake-ups to save CPU.
+    /// Call this only if nothing is pending. Returns false if no interval is open, or while extra
+    /// pings measure packet loss.
     pub(super) fn close_early(&mut self, now: Moment) -> bool {
         let may_close = self.step > 0 && self.fast_intervals == 0;
         if may_close {
@@ -140,7 +145,8 @@ pub(super) struct Pinger {
     /// A new connection is under way.
     pub(super) is_connecting: bool,
     outstanding: Option<Ping>,
-    /// `Good` or `Late`, for the answers in the current ping interval; `None` if there were none.
+    /// How pings were answered in the current one-second interval: `Late` if any answer was late,
+    /// otherwise `Good`. `None` if no answer has been counted yet.
     answers: Option<Interval>,
     /// The RTT of the last TCP handshake, lowered by any faster ping. Pings never raise this value,
     /// because a slow apiserver would then get ever more time to answer.
@@ -157,14 +163,16 @@ struct Connection {
 struct Ping {
     waited: Duration,
     is_acknowledged: bool,
-    /// The latest test connection succeeded, so the network works.
+    /// While this ping had no TCP ACK, the agent dialled the endpoint to test the network, and the
+    /// latest such dial got through.
     path_works: bool,
-    /// Reconnect instead of waiting: the network works again, but TCP's next retransmission is far
-    /// off.
+    /// The agent should open a new connection instead of waiting for this ping's answer. The
+    /// network works again, but TCP has backed off and will not retransmit soon.
     is_abandoned: bool,
-    /// The ping was outstanding while this node could reach no remote endpoint.
+    /// While this ping was waiting for its answer, this node was offline for a time: it could reach
+    /// no remote endpoint.
     spans_gap: bool,
-    /// The ping has already been recorded as overdue.
+    /// The ping was overdue at the end of at least one ping interval.
     is_counted: bool,
     /// The ping was already outstanding when the current interval began.
     spans_interval: bool,
@@ -210,7 +218,8 @@ impl Pinger {
             self.outstanding = Some(Ping::default());
             orders.push(PingOrder::Ping);
         } else if self.history.is_unreachable() && step.number == 0 {
-            // The endpoint was unreachable before the agent restarted. Dial to detect a recovery.
+            // There is no connection to ping on, and the history, inherited across an agent
+            // restart, says that the endpoint is unreachable. Dial it to detect a recovery.
             orders.push(PingOrder::Dial);
         }
         orders
@@ -262,8 +271,10 @@ impl Pinger {
         };
         match &self.outstanding {
             Some(ping) if ping.is_counted && ping.is_acknowledged => {
-                // Do not reconnect to a hung apiserver, where handshakes would pile up. If it is
-                // only overloaded, keep to the schedule, so that nodes do not all reconnect when it
+                // The endpoint's kernel has acknowledged the ping, but the process has not
+                // answered. If the apiserver hangs, do not replace the connection, because
+                // handshakes would pile up there. If it is only overloaded, still replace the
+                // connection at `replace_at`. Otherwise all nodes would do so at once when it
                 // recovers.
                 let is_hung = self.history.unanswered() > OVERLOAD_INTERVALS;
                 ping.is_abandoned || has_other_backend || now >= connection.replace_at && !is_hung
@@ -297,8 +308,9 @@ impl Pinger {
         } else {
             HTTP1_CONNECTION_LIFETIME
         };
-        // After an apiserver restart or a network outage, all nodes connect at once. Give such a
-        // connection's lifetime more jitter, so that they do not also reconnect at once.
+        // If this is not a scheduled renewal, the apiserver may have restarted or the network
+        // recovered, and then all nodes connect at once. Jitter the lifetime more in that case, so
+        // that the nodes do not also renew their connections at once.
         let is_renewal = self.connection.is_some_and(|old| now >= old.replace_at);
         let spread = if has_http2 && !is_renewal { 0.75 } else { 0.2 };
         self.is_connecting = false;
@@ -329,8 +341,9 @@ impl Pinger {
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
         if ping.is_counted {
-            // An earlier interval has recorded this ping as overdue. Mark the current interval as
-            // late too, unless packet loss caused the delay.
+            // An earlier interval has already recorded this ping as overdue. If the wait continued
+            // into the current interval, mark that as late too, but only if the server was slow:
+            // the ping has a TCP ACK, and was not retransmitted.
             if ping.spans_interval && ping.is_acknowledged && !was_retransmitted {
                 self.answers = Some(Interval::Late);
             }
@@ -350,25 +363,29 @@ impl Pinger {
         }
     }
 
-    /// Called when the network recovers. If a ping was delivered but is long unanswered, requests a
-    /// new connection, because the answer may be stuck in the server's TCP backoff.
+    /// Called when a test connection to any endpoint succeeds, which may mean that a network outage
+    /// has ended. If the server's kernel acknowledged a ping but no answer has come for
+    /// `MAX_BACKOFF`, requests a new connection: the answer may be waiting for the server's next
+    /// TCP retransmission.
     pub(super) fn handle_end_of_gap(&mut self) {
         if let Some(ping) = &mut self.outstanding {
             ping.is_abandoned |= ping.is_acknowledged && ping.waited >= MAX_BACKOFF;
         }
     }
 
-    /// Handles a refused test connection. The refusal may come from a firewall, so it does not
-    /// always show that the endpoint's host is reachable. Assume so only if this node was offline
-    /// while the ping waited, or if no ping is outstanding.
+    /// Handles the refusal of a TCP connection that was opened to test the network. The refusal may
+    /// come from a firewall instead of the endpoint's host. It therefore counts as a working
+    /// network only if no ping is outstanding, or if this node could reach no remote endpoint at
+    /// some time while the ping waited.
     pub(super) fn handle_refusal(&mut self, random: f64) {
         if self.outstanding.as_ref().is_none_or(|ping| ping.spans_gap) {
             self.handle_path_works(random);
         }
     }
 
-    /// Handles a test connection that got through. If a ping is stuck in TCP backoff, `random` (0
-    /// to 1) decides whether to reconnect now, so that nodes do not all do so at once.
+    /// Handles a successful TCP dial that tested whether the endpoint is reachable. If a ping is
+    /// still waiting for TCP to retransmit it, `random` (0 to 1) decides whether to reconnect now,
+    /// so that the nodes do not all reconnect at once.
     pub(super) fn handle_path_works(&mut self, random: f64) {
         if self.outstanding.is_none() && self.history.is_unreachable() {
             self.history.end_silence();

@@ -10,7 +10,8 @@ use super::Endpoint;
 use super::event::{HealthState, PodOrders, ResetReason};
 use super::monitor::Monitor;
 
-/// Computes how to steer pods. If `evicts` is false, their established connections are left alone.
+/// Computes which apiservers this node's pods should use and avoid, and which of their connections
+/// to reset. If `evicts` is false, established connections are left alone.
 pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> PodOrders {
     let mut apiservers = Vec::from_iter(monitors.values());
     apiservers.retain(|one| !one.entry.service_addresses.is_empty());
@@ -38,9 +39,10 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
             }
             _ => {
                 orders.avoided.extend(addresses);
-                // If the local apiserver fails, do not protect `hostNetwork` pods: kube-vip must
-                // lose its lease for the VIP to move. Do this even if the node does not seem to
-                // hold the VIP, so that a former holder cannot win the lease back.
+                // If this node's own apiserver fails, do not fail over its `hostNetwork` pods.
+                // kube-vip is such a pod, and the VIP moves to another node only if kube-vip loses
+                // its lease. Do this even if the node does not seem to hold the VIP, so that a
+                // former holder cannot win the lease back.
                 orders.skips_host_network |= apiserver.entry.is_local();
             }
         }

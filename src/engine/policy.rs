@@ -15,14 +15,15 @@ pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const MAX_REPLAY_BYTES: usize = 16 * 1024;
 /// The burst size of the token bucket that limits resending ClientHellos to another upstream.
 pub(crate) const MAX_REPLAY_TOKENS: u32 = 10;
-/// The bucket gains one token per this many new connections, which caps the extra handshakes at
-/// 10%.
+/// The proxy earns the right to resend one ClientHello per this many new connections. In the long
+/// run, that caps the extra handshakes at 10%.
 pub(crate) const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 
 // New connections: dials.
 
-/// Minimum time before a dial counts as failed; the dial continues while its client waits. The
-/// kernel repeats a lost SYN after 1 s, so one lost packet is no failure.
+/// The minimum time after which an unanswered dial counts as failed. Even then, the proxy keeps the
+/// dial open while its client waits. The kernel resends a lost SYN after 1 s, so a single lost
+/// packet does not fail a dial.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Round trips before a dial counts as failed, if that is longer than [`DIAL_TIMEOUT`].
 pub(crate) const DIAL_TIMEOUT_ROUND_TRIPS: u32 = 4;
@@ -34,8 +35,9 @@ pub(crate) const MIN_ATTEMPT_DELAY: Duration = Duration::from_millis(10);
 /// The maximum wait before dialling the next upstream in parallel, also used while the round trip
 /// is unknown. RFC 8305 recommends 250 ms.
 pub(crate) const MAX_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// A dial always gets this many round trips before the next upstream is tried, even beyond
-/// [`MAX_ATTEMPT_DELAY`], so that a distant endpoint has time to connect.
+/// The proxy always waits at least this many round trips before it dials the next upstream in
+/// parallel, even if that exceeds [`MAX_ATTEMPT_DELAY`]. This gives a distant endpoint time to
+/// connect.
 pub(crate) const MIN_ATTEMPT_DELAY_ROUND_TRIPS: f64 = 1.5;
 /// How many times the proxy redials a load balancer that refuses or closes a client's connection.
 /// With round robin, this is enough to skip four dead apiservers.
@@ -43,9 +45,11 @@ pub(crate) const MAX_LOAD_BALANCER_REDIALS: u32 = 4;
 /// First-byte timeout in round trips: if the upstream has sent nothing by then, the ClientHello is
 /// replayed to another upstream.
 pub(crate) const FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 10;
-/// Minimum first-byte timeout. However near an apiserver is, its TLS handshake takes CPU time.
+/// The shortest time that the proxy waits for an upstream's first byte. Even a very near apiserver
+/// needs CPU time for the TLS handshake.
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum first-byte timeout, and the timeout while the round trip is unknown.
+/// The longest time that the proxy normally waits for an upstream's first byte. It also applies
+/// while the round trip is unknown.
 pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An upstream always gets this many round trips to send its first byte, even beyond
 /// [`MAX_FIRST_BYTE_TIMEOUT`].
@@ -99,10 +103,10 @@ pub(crate) const MIN_BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
 /// near up to 25 ms, not 30 ms.
 pub(crate) const MAX_BAND_ENTER_SLACK: Duration = Duration::from_millis(5);
 /// An endpoint whose RTT exceeds the lowest by at most this fraction always ranks as near, because
-/// jitter grows with distance.
+/// jitter grows with distance: if the lowest RTT is 100 ms, the limit is 110 ms, not 105 ms.
 pub(crate) const BAND_ENTER_SHARE: f64 = 0.1;
-/// An endpoint stops ranking as near above this multiple of the lowest RTT, within the limits
-/// below.
+/// An endpoint stops ranking as near when its RTT exceeds this multiple of the lowest RTT. The next
+/// three constants bound the resulting margin.
 pub(crate) const BAND_LEAVE_FACTOR: f64 = 2.0;
 /// An endpoint that ranks as near keeps that rank while it is within this margin of the lowest RTT.
 pub(crate) const MIN_BAND_LEAVE_SLACK: Duration = Duration::from_millis(2);
@@ -113,7 +117,7 @@ pub(crate) const MAX_BAND_LEAVE_SLACK: Duration = Duration::from_millis(9);
 /// With only a fixed margin, jitter would make distant apiservers keep swapping ranks.
 pub(crate) const BAND_LEAVE_SHARE: f64 = 0.2;
 
-// What this node publishes.
+// What this node gossips.
 
 /// A node gossips its measurements of at most this many endpoints, so that they fit in a datagram.
 pub(crate) const MAX_OBSERVATIONS: usize = 16;
@@ -122,25 +126,26 @@ pub(crate) const MAX_OBSERVATIONS: usize = 16;
 
 /// How often the agent sends the heartbeat that keeps a redirect's firewall rule active.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// The kernel deactivates a redirect this long after the last heartbeat. This spans several
-/// heartbeats, so that a single late one does no harm.
+/// The kernel deactivates a redirect this long after the agent's last heartbeat, a local TCP
+/// connection that renews the firewall rule. The time covers four heartbeats, so that a single late
+/// one does no harm.
 pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
-/// Caps the backoff between failing heartbeats, so that a redirect resumes within this time once
-/// its rules are restored.
+/// Caps the agent's backoff between failing heartbeats, so that the redirect is active again within
+/// this time after missing nftables rules are restored.
 pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
 /// After the redirect was interrupted, connections that bypassed the agent are not reset for this
 /// long. Most end by themselves meanwhile, and a flapping redirect causes no resets.
 pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
-/// While the load balancer is down, connections that bypassed the agent are broken anyway, so they
-/// are reset after this time instead of [`REDIRECT_HOLD_DOWN`]. The short wait gives the load
-/// balancer a chance to recover.
+/// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer is down: connections that bypassed the
+/// agent are then broken anyway, so they are reset sooner. The short wait gives the load balancer a
+/// chance to recover.
 pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
 /// Each socket scan resets at most this many connections that bypass the agent. The limit is low
 /// because these connections still work, and each reset may cause many new TLS handshakes.
 pub(crate) const MAX_BYPASS_RESETS: usize = 10;
-/// Each socket scan resets at most this many connections that no longer reach the agent. A reset
-/// relies on provoking a challenge ACK (RFC 5961) from the client's socket, and Linux 5.10 can
-/// limit those to 500 a second.
+/// Each socket scan resets at most this many redirected connections that no longer reach the agent.
+/// To learn the sequence number for a RST, the root service makes the client's socket send a
+/// challenge ACK (RFC 5961), and Linux 5.10 can limit those to 500 a second.
 pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// How often the root service tests the redirect by connecting as a client. Each check may cost a
 /// DNS query. After three missed checks, the node no longer counts as protected.

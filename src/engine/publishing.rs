@@ -16,7 +16,8 @@ use super::{Endpoint, Moment};
 
 const MIN_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const NUMBERS_INTERVAL: Duration = Duration::from_secs(10);
-/// A new round trip is worth gossiping if it differs from the last one by more than this factor.
+/// A measured round-trip time is gossiped again only if it differs from the last gossiped value by
+/// more than this factor.
 const CHANGE_FACTOR: f64 = 1.5;
 
 #[derive(Debug, Default)]
@@ -24,12 +25,13 @@ pub(super) struct HealthPublisher {
     published: LocalHealth,
     /// The earliest time to publish the next change of the local apiserver's state.
     status_due: Moment,
-    /// The earliest time to publish new round trips and connection counts.
+    /// The earliest time to gossip a change that affects only round trips and connection counts.
     numbers_due: Moment,
 }
 
 impl HealthPublisher {
-    /// What has to be published now, if anything.
+    /// Returns this node's view of the apiservers' health if it should be gossiped now: it has
+    /// changed enough, and the rate limits allow it.
     pub(super) fn update(
         &mut self,
         now: Moment,
@@ -79,10 +81,11 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
     }
 }
 
-/// Whether the health state of an endpoint has changed since `last`.
+/// Whether any endpoint has a different health state in `health` than in `last`.
 ///
-/// `is_complete` says that `health` lists all endpoints, and not just the nearest. Only then does a
-/// new entry count as a change, because which endpoints are nearest varies with latency noise.
+/// `is_complete` says that `health` lists all endpoints, and not just the nearest. Only then does
+/// an endpoint that `last` lacks count as a change. In a truncated list, latency noise alone makes
+/// endpoints come and go.
 fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool) -> bool {
     health.observations.iter().any(|observation| {
         let previous = last
@@ -107,7 +110,8 @@ fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
                 .iter()
                 .find(|previous| previous.endpoint == observation.endpoint)
                 .is_none_or(|previous| {
-                    // Most nodes have few connections, so even a difference of one matters.
+                    // Publish any change in the number of connections: most nodes have few, so even
+                    // one matters.
                     observation.connections != previous.connections
                         || differs(seconds(observation), seconds(previous))
                 })

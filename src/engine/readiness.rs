@@ -11,15 +11,16 @@ use super::Moment;
 use super::detector::ETCD_SKEW;
 use super::event::ApiserverState;
 
-/// When etcd fails for all apiservers, how much later one may report it than another. `/readyz`
-/// keeps returning a cached success while its etcd check waits for a timeout.
+/// If all apiservers lose etcd at once, some may still look ready for this long after the first has
+/// reported the fault. The cause is that `/readyz` keeps returning a cached success while its etcd
+/// check waits for a timeout.
 const STALE_ANSWER_TIME: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     /// [`None`] until a probe or gossip has given a result.
     state: Option<ApiserverState>,
-    /// When this node learnt of `state`.
+    /// When `state` took its current value.
     since: Moment,
     /// When a probe or a gossiped change last confirmed `state`.
     confirmed: Moment,
@@ -38,7 +39,8 @@ impl Readiness {
         self.since
     }
 
-    /// Whether the apiserver's own node gossips this same state, and so would announce a change.
+    /// Whether the node that runs this apiserver gossips the same state as `self.state`. If so,
+    /// this node can rely on gossip to hear of the next change.
     pub(super) fn is_reported(&self) -> bool {
         self.status.is_some() && self.status == self.state
     }
@@ -83,7 +85,9 @@ impl Readiness {
                     state = ApiserverState::NotReady;
                 }
             }
-            // Keep the etcd fault: a timeout or a 429 does not show that etcd has recovered.
+            // An earlier probe found that etcd had failed, and this probe failed in another way,
+            // such as a timeout or a 429. That does not show that etcd has recovered, so change
+            // nothing.
             ApiserverState::NotReady if self.is_checking_etcd() => return,
             _ => self.etcd_failed = None,
         }
@@ -95,21 +99,23 @@ impl Readiness {
         self.etcd_failed = None;
     }
 
-    /// The period in which the apiserver is known to have passed its check of etcd.
+    /// The period in which the apiserver is known to have reached etcd, because its `/readyz`
+    /// succeeded; [`None`] if it is not ready now.
     pub(super) fn with_etcd(&self, now: Moment) -> Option<RangeInclusive<Moment>> {
         if self.state != Some(ApiserverState::Ready) {
             None
         } else if self.is_reported() {
             Some(self.since..=now)
         } else {
-            // Without gossip, the state is known only for the moment of the last probe.
+            // The apiserver's node does not gossip its state, so this node knows only that etcd
+            // worked at the moment of the last probe.
             Some(self.confirmed..=self.confirmed)
         }
     }
 
-    /// The period in which the apiserver is known to have failed its etcd check. The start of the
-    /// fault is left out: if all apiservers have lost etcd, the others may still look ready then,
-    /// which would cause a useless failover.
+    /// The period in which the apiserver is known to have failed its etcd check. The fault's first
+    /// seconds are left out. If etcd fails for all apiservers, some notice it later than others and
+    /// still look ready, so counting those seconds would cause a useless failover.
     pub(super) fn without_etcd(&self, now: Moment) -> Option<RangeInclusive<Moment>> {
         if self.state != Some(ApiserverState::WithoutEtcd) {
             None

@@ -1,5 +1,6 @@
-//! Decides when the agent sends *heartbeats*: packets that keep the redirect's nftables rules
-//! active. Without heartbeats, the redirect expires, and clients connect to the load balancer.
+//! Decides when the agent sends *heartbeats*: TCP connections to the load balancer's address, which
+//! the redirect's nftables rules route back to the agent. Each heartbeat keeps the rules active for
+//! 2 seconds. Without heartbeats, the redirect expires, and clients connect to the load balancer.
 //!
 //! This state machine is separate from [`Engine`](super::Engine). `src/agent/heartbeat.rs` drives
 //! it.
@@ -23,7 +24,8 @@ use super::policy::{
 };
 use super::{Endpoint, Moment, Routing};
 
-/// In all states but `Active`, clients connect as they would without prismesh.
+/// Whether an address is redirected to the agent, or else why not. In all states but `Active`,
+/// clients connect as they would without prismesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RedirectState {
@@ -45,7 +47,8 @@ impl RedirectState {
     }
 }
 
-/// What the agent observes before each heartbeat.
+/// The facts from which the agent decides whether to send the next heartbeat, the connection that
+/// keeps the redirect active.
 pub(crate) struct Situation<'a> {
     pub(crate) is_stopping: bool,
     /// Whether the agent listens at the redirect's target address. If not, the redirect must pause,
@@ -58,20 +61,26 @@ pub(crate) struct Situation<'a> {
     pub(crate) usage: usize,
 }
 
-/// The schedule of the heartbeats for one redirected address.
+/// Decides when the agent sends heartbeats for one redirected address. Without heartbeats the
+/// redirect expires, and clients connect as they would without prismesh.
 pub(crate) struct HeartbeatSchedule {
     /// The redirected address.
     load_balancer: Endpoint,
     state: RedirectState,
-    /// The send times of the first and the last heartbeat in the current run of failures.
+    /// While heartbeats keep failing to reach the agent: when the first and the latest of the
+    /// failed heartbeats were sent.
     failures: Option<(Moment, Moment)>,
-    /// The send time of the last successful heartbeat.
+    /// When the agent last sent a heartbeat that arrived back at its listener, and so renewed the
+    /// redirect.
     last_arrival: Option<Moment>,
-    /// The redirect was active, and has expired.
+    /// Whether the redirect was active, but the last successful heartbeat is now at least
+    /// `HEARTBEAT_EXPIRY` old.
     has_expired: bool,
-    /// When the redirect was last interrupted. `None` once the waiting period after that is over.
+    /// When the redirect was last interrupted. For up to `REDIRECT_HOLD_DOWN` after that,
+    /// connections that bypass the agent are not reset. `None` once that wait is over.
     held_since: Option<Moment>,
-    /// If set, no heartbeats are sent until `held_since` is cleared. Holds the state to report.
+    /// Why the redirect is paused, as the state to report. While this is set, the agent sends no
+    /// heartbeats. The pause lasts until the waiting period that began at `held_since` is over.
     pause: Option<RedirectState>,
     /// When the load balancer last answered.
     fail_open_path_worked: Moment,
@@ -80,7 +89,8 @@ pub(crate) struct HeartbeatSchedule {
 }
 
 impl HeartbeatSchedule {
-    /// `has_crashed` says that the previous agent did not end in an orderly way.
+    /// `has_crashed` means that the previous agent process did not shut down cleanly. The redirect
+    /// then starts paused.
     pub(crate) fn new(load_balancer: Endpoint, has_crashed: bool) -> HeartbeatSchedule {
         HeartbeatSchedule {
             load_balancer,
@@ -104,12 +114,14 @@ impl HeartbeatSchedule {
         self.has_expired
     }
 
-    /// Whether the redirect has been up long enough to reset connections that bypass the agent.
+    /// Whether the waiting period after the redirect's last interruption is over. Only then may the
+    /// root service reset connections that bypass the agent.
     pub(crate) fn is_stable(&self) -> bool {
         self.held_since.is_none()
     }
 
-    /// To be called once in each [`HEARTBEAT_INTERVAL`]. Returns whether to send a heartbeat.
+    /// Returns whether to send a heartbeat now, which keeps the redirect active. Call this once in
+    /// each [`HEARTBEAT_INTERVAL`].
     pub(crate) fn handle_tick(&mut self, now: Moment, situation: &Situation<'_>) -> bool {
         if situation.routing.has_available_apiserver() {
             self.apiserver_answered = Some(now);
@@ -120,7 +132,8 @@ impl HeartbeatSchedule {
             (self.state, self.failures) = (state, None);
             return false;
         }
-        // Back off after failures: if the rules are missing, heartbeats hit the real load balancer.
+        // Back off after failed heartbeats. If the nftables rules are missing, each heartbeat goes
+        // to the real load balancer instead of back to the agent.
         self.failures.is_none_or(|(first, last)| {
             now.since(last) >= (last.since(first) / 2).min(MAX_HEARTBEAT_PAUSE)
         })
@@ -132,8 +145,9 @@ impl HeartbeatSchedule {
             (self.last_arrival, self.has_expired) = (Some(sent), false);
             return;
         }
-        // Clients may have bypassed the agent. Restart the waiting period, so that their
-        // connections are not reset until the redirect works reliably.
+        // The heartbeat did not reach the agent, so clients may have bypassed the agent too.
+        // Restart the hold-down, the period in which their connections are not reset, so that they
+        // are reset only once the redirect works reliably.
         if self.last_arrival.is_some() {
             self.held_since = Some(sent);
         }
@@ -149,21 +163,23 @@ impl HeartbeatSchedule {
     /// Updates the *hold-down*: the waiting period after an interruption of the redirect, during
     /// which connections that bypassed the agent are not yet reset.
     fn hold_down(&mut self, now: Moment, reason: Option<RedirectState>, routing: &Routing) {
-        // Start waiting only if an active redirect has expired. A heartbeat gap shorter than
-        // `HEARTBEAT_EXPIRY` affects no client.
+        // Start the hold-down only once the redirect has expired in the kernel. A gap between
+        // heartbeats that is shorter than `HEARTBEAT_EXPIRY` affects no client.
         if let Some(last) = self.last_arrival
             && now.since(last) >= HEARTBEAT_EXPIRY
             && (!self.has_expired || reason.is_some())
         {
             self.has_expired = true;
-            // An expiry caused only by `self.pause` must not restart the waiting period, or the
-            // pause would prolong itself.
+            // While `self.pause` is set, the agent sends no heartbeats, so the redirect expires.
+            // That alone must not restart the hold-down: the pause ends with the hold-down, and
+            // would prolong itself.
             if self.pause.is_none() || reason.is_some() {
                 self.held_since = Some(now);
             }
         }
-        // At the connection limit, stop redirecting for `REDIRECT_HOLD_DOWN`. Otherwise occasional
-        // heartbeats would keep sending clients to an agent that is almost always full.
+        // At the connection limit, pause the heartbeats that keep the redirect active, for up to
+        // `REDIRECT_HOLD_DOWN`. Otherwise each briefly free slot would allow a heartbeat, and
+        // clients would keep arriving at an agent that is almost always full.
         if reason == Some(RedirectState::NoCapacity) {
             (self.pause, self.held_since) = (reason, Some(now));
         }
@@ -183,9 +199,10 @@ impl HeartbeatSchedule {
         routing.is_available(self.load_balancer)
     }
 
-    /// Whether to keep redirecting while neither an apiserver nor the load balancer answers. Ends
-    /// after `CLIENT_WAIT_TIMEOUT`, because a firewall may be blocking only the agent, while
-    /// clients could reach the load balancer.
+    /// Whether to keep redirecting while neither an apiserver nor the load balancer answers, so
+    /// that clients wait in the agent's queue. This lasts at most `CLIENT_WAIT_TIMEOUT`: a firewall
+    /// may be blocking only the agent, and then clients could reach the load balancer without the
+    /// redirect.
     fn hides_outage(&self, now: Moment, routing: &Routing) -> bool {
         let is_short = (self.apiserver_answered).is_some_and(|at| now < at + CLIENT_WAIT_TIMEOUT);
         is_short && !self.has_fail_open_path(routing)
@@ -203,8 +220,9 @@ impl HeartbeatSchedule {
         {
             RedirectState::NoApiserver
         } else if situation.usage >= 100 && self.has_fail_open_path(situation.routing) {
-            // Pause only if the load balancer works. Otherwise even a full agent is better, because
-            // it admits a client whenever another leaves.
+            // The agent is at `max-connections`. Pause the redirect only if clients can use the
+            // load balancer instead. Otherwise even a full agent is better, because it admits a
+            // client whenever another leaves.
             RedirectState::NoCapacity
         } else {
             return None;

@@ -13,11 +13,13 @@ use super::policy;
 /// The ranked upstreams. The proxy reads this for each new connection.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Routing {
-    /// The best first. Upstreams of the same group are adjacent.
+    /// Sorted from best to worst. Equally good upstreams, which have the same `group`, are
+    /// adjacent.
     pub upstreams: Vec<Upstream>,
 }
 
-/// An endpoint as the proxy uses it.
+/// An endpoint to which the proxy may send clients, with its rank and the timeouts for connecting
+/// to it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Upstream {
     pub endpoint: Endpoint,
@@ -74,7 +76,8 @@ impl Routing {
         available.any(|upstream| !upstream.is_load_balancer())
     }
 
-    /// Whether the endpoint answers this node.
+    /// Whether the endpoint is in the routing, and this node can reach a verified apiserver there,
+    /// ready or not.
     pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
         (self.upstreams.iter()).any(|one| one.endpoint == endpoint && one.is_answering)
     }
@@ -103,9 +106,10 @@ impl Upstream {
         is_load_balancer(&self.sources)
     }
 
-    /// How long the proxy waits for this upstream before it also dials a load balancer. The wait is
-    /// worthwhile, because the agent cannot tell which apiserver serves a connection through a load
-    /// balancer, which makes failover less reliable.
+    /// How long the proxy waits for a dial to this upstream before it also dials a load balancer.
+    /// Only a ready apiserver gets this wait. A direct connection is worth waiting for: behind a
+    /// load balancer, the agent cannot tell which apiserver serves a connection, so failover is
+    /// less reliable.
     pub(crate) fn head_start(&self) -> Option<Duration> {
         (self.state == HealthState::Ready && !self.is_load_balancer())
             .then_some(policy::MAX_ATTEMPT_DELAY)
@@ -206,7 +210,8 @@ pub(crate) enum Distance {
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) endpoint: Endpoint,
-    /// The score with `distance` unset. RTTs are compared only among endpoints that tie on this.
+    /// The endpoint's score without regard to its round trip. The ranking compares RTTs only among
+    /// endpoints with the same `class`.
     pub(super) class: Score,
     pub(super) is_answering: bool,
     pub(super) sources: Vec<Source>,
@@ -214,7 +219,9 @@ pub(super) struct Candidate {
     /// The round trip as measured by this node. Timeouts are based on this instead of `rtt`, which
     /// can include untrusted values from peers.
     pub(super) own_rtt: Option<Duration>,
-    /// The distance in the previous ranking, unless the health state has changed since.
+    /// Whether the endpoint was near or far in the previous ranking, for hysteresis. `Unmeasured`
+    /// if its health state has changed since, or while its RTT still depends on the reports of
+    /// peers.
     pub(super) last_distance: Distance,
 }
 
@@ -247,8 +254,9 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     let (Some(rtt), Some((lowest, last_of_nearest))) = (candidate.rtt, nearest) else {
         return candidate.class;
     };
-    // An endpoint that was near gets the more generous limit, so that noise does not flip its rank.
-    // That earlier rank counts only if the nearest endpoint was already measured then.
+    // An endpoint that ranked as near last time gets the higher limit, so that noise does not flip
+    // its rank. The exception is when the nearest endpoint had no RTT last time, because that
+    // ranking did not compare the two.
     let was_near =
         candidate.last_distance == Distance::Near && last_of_nearest != Distance::Unmeasured;
     let band = band(lowest);

@@ -16,10 +16,10 @@ use super::policy::{
 };
 use super::time::Moment;
 
-/// After this many failed TCP resets, the kernel is asked to destroy the socket. One attempt is not
-/// enough: a reset relies on provoking an ACK from the socket (see `root::redirect::reset`), and
-/// Linux suppresses that ACK for 500 ms after it has answered a keepalive
-/// (`tcp_invalid_ratelimit`).
+/// After this many TCP resets have failed to end a connection, the root service asks the kernel to
+/// destroy the socket. A single reset can fail by bad timing: it has to provoke an ACK from the
+/// socket (see `root::redirect::reset`), and Linux suppresses that ACK for 500 ms after the socket
+/// has answered a keepalive (`tcp_invalid_ratelimit`).
 const RESETS_PER_ABORT: u32 = 2;
 
 /// Identifies a client's socket.
@@ -37,32 +37,33 @@ pub(crate) struct ClientSocket {
 pub(crate) enum ClientPath {
     /// The connection leads to the agent: both the client's and the agent's socket exist.
     Agent { client: End, agent: End },
-    /// The connection was redirected, and the agent's end is gone.
+    /// The connection was redirected to the agent, but the agent's socket no longer exists.
     Nowhere,
     /// conntrack knows the connection, and does not translate its destination.
     Direct,
     /// As `Direct`, but the SYN has no answer yet.
     Dialling,
-    /// Another program's rule has translated the destination.
+    /// Another program's NAT rule has changed the connection's destination.
     Elsewhere,
     /// The agent has no socket for the connection, and conntrack has no entry.
     Untracked,
 }
 
-/// The kernel's state of one end of a connection.
+/// The TCP state of one of the two sockets of a redirected connection: the client's or the agent's.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct End {
     /// The time since the last data or acknowledgement arrived.
     pub(crate) silence: Duration,
-    /// A keepalive or a zero-window probe has no answer.
+    /// Whether the kernel is waiting for the answer to a TCP keepalive or zero-window probe.
     pub(crate) is_probing: bool,
     pub(crate) has_unacknowledged: bool,
     pub(crate) has_unread: bool,
 }
 
 impl End {
-    /// Whether this end's packets no longer reach `peer`. A peer that merely stopped reading does
-    /// not count: it has unread data, and answers TCP probes.
+    /// Whether this end's packets no longer reach `peer`, the other end of the connection. False if
+    /// `peer` has merely stopped reading: its socket then has unread data, and still answers TCP
+    /// probes.
     fn cannot_reach(self, peer: End) -> bool {
         self.silence >= CLIENT_KEEPALIVE_IDLE
             && (self.is_probing || self.has_unacknowledged && !peer.has_unread)
@@ -76,7 +77,8 @@ pub(crate) enum Phase {
     Inactive,
     Active,
     /// The redirect has had no recent interruption, and a test connection through it has reached an
-    /// apiserver. Connections that bypass the agent may now be reset.
+    /// apiserver. The root service may now reset connections that bypass the agent, so that their
+    /// clients reconnect through it.
     Stable,
 }
 
@@ -94,13 +96,13 @@ pub(crate) struct Scan {
 pub(crate) struct Orders {
     pub(crate) reset_lost: Vec<Inode>,
     pub(crate) reset_bypassing: Vec<Inode>,
-    /// Sockets that are still connecting. Their NAT entries must be removed, so that their next SYN
-    /// goes to the original destination.
+    /// Sockets that are still connecting although the redirect has become inactive. Their NAT
+    /// entries must be removed, so that their next SYN goes to the original destination.
     pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
-    /// Connections that bypassed a working redirect. They are not reset, because their clients
-    /// would probably bypass it again.
+    /// Connections that bypass the agent although the redirect was working when they were opened.
+    /// They are not reset, because their clients would probably bypass the agent again.
     pub(crate) unredirectable: Vec<Inode>,
 }
 
@@ -137,8 +139,8 @@ impl Retries {
         if pause < self.backoff {
             return false;
         }
-        // If no reset was needed for twice the backoff, the last one helped: start the backoff
-        // over.
+        // If no reset was needed for twice the backoff, the previous reset has worked. Return to
+        // the shortest backoff.
         let has_helped = pause >= 2 * self.backoff;
         self.backoff = if has_helped {
             REDIRECT_HOLD_DOWN
@@ -157,9 +159,11 @@ pub(crate) struct Sweep {
     scanned_at: Moment,
     phase: Phase,
     /// When a scan last noticed a change: the redirect's `Phase` differed, the firewall rules had
-    /// been repaired, or a connection had become lost or unredirectable.
+    /// been repaired, or a connection newly appeared to be cut off from the agent or impossible to
+    /// redirect. Scans are frequent for `REDIRECT_HOLD_DOWN` after this time.
     changed_at: Moment,
-    /// The total time in `Phase::Active` since the redirect was last in `Phase::Stable`.
+    /// How long the redirect has been active without becoming `Phase::Stable`. Time in
+    /// `Phase::Inactive` neither counts nor clears the sum.
     unstable: Duration,
     retries: Retries,
     /// Whether the firewall rules had to be repaired since the last scan.
@@ -167,9 +171,10 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
-    /// Whether to scan the sockets now. `phase` is the redirect's current state. While it stays the
-    /// same, rare scans are enough: a fault that cuts clients off from the agent almost always
-    /// deactivates the redirect too.
+    /// Whether the root service should list the node's sockets now, to find connections to reset.
+    ///
+    /// `phase` is the redirect's current state. While that stays the same, rare scans are enough: a
+    /// fault that cuts clients off from the agent almost always deactivates the redirect too.
     pub(crate) fn needs_scan(&self, now: Moment, phase: Phase) -> bool {
         phase != self.phase
             || self.was_repaired
@@ -178,7 +183,8 @@ impl Sweep {
             || now.since(self.scanned_at) >= RETRY_INTERVAL
     }
 
-    /// Whether a connection is due for a reset, and has not already survived repeated resets.
+    /// Whether the next scan should run soon, because a connection is due for a reset. A connection
+    /// that has already survived `RESETS_PER_ABORT` resets does not count.
     pub(crate) fn is_urgent(&self) -> bool {
         self.connections.values().any(|known| {
             let is_due = known.state == State::Lost
@@ -187,7 +193,8 @@ impl Sweep {
         })
     }
 
-    /// Whether the redirect is taking too long to get from `Phase::Active` to `Phase::Stable`.
+    /// Whether the redirect has been active for twice `REDIRECT_HOLD_DOWN` without reaching
+    /// `Phase::Stable`, in which connections that bypass the agent may be reset.
     pub(crate) fn is_overdue(&self) -> bool {
         self.unstable >= 2 * REDIRECT_HOLD_DOWN
     }
@@ -213,8 +220,9 @@ impl Sweep {
             let known = self.connections.get(&inode);
             let before = known.map(|known| known.state);
             let mut state = self.state_of(scan, path, before);
-            // This connection bypassed the agent, and no foreign NAT rule explains it. The redirect
-            // probably lapsed briefly between two scans, so try a reset.
+            // The connection bypassed a redirect that seemed to work, yet no other program's NAT
+            // rule has diverted it. The redirect probably expired briefly between two scans. Reset
+            // the connection after all, so that its client reconnects through the agent.
             if scan.phase == Phase::Stable
                 && state == State::Unredirectable
                 && matches!(path, ClientPath::Direct)
@@ -264,10 +272,11 @@ impl Sweep {
         known.is_some_and(|known| known.attempts >= RESETS_PER_ABORT)
     }
 
-    /// Keeps the first `max` resets, and returns the others.
+    /// Sorts `resets` by priority, keeps the first `max` sockets, and counts a reset attempt for
+    /// each. Returns the other sockets, which must wait for a later scan.
     fn limit(&mut self, resets: &mut Vec<Inode>, max: usize, scan: &Scan) -> Vec<Inode> {
-        // Sockets that survived earlier resets go last, so that they do not use up the limit. Low
-        // user IDs go first, because kubelet runs as root.
+        // Sockets that survived repeated resets go last, so that they do not use up `max` in every
+        // scan. Otherwise sort by user ID, so that kubelet, which runs as root, is among the first.
         resets.sort_by_cached_key(|inode| {
             let aborts = self.connections[inode].attempts / RESETS_PER_ABORT;
             (aborts, scan.clients[inode].user)
@@ -294,9 +303,10 @@ impl Sweep {
             (ClientPath::Nowhere, _) | (_, Some(State::Served | State::Lost)) => State::Lost,
             (ClientPath::Elsewhere, _) => State::Unredirectable,
             (_, Some(state)) => state,
-            // If another program has flushed the firewall rules and conntrack, redirected
-            // connections are broken and untracked. A direct connection can look the same, but it
-            // would be reset later anyway.
+            // The rules were just repaired, so another program may have flushed conntrack too. That
+            // breaks redirected connections and leaves them untracked, so treat this one as lost.
+            // If it is really a direct connection, little harm is done: it would be reset later for
+            // bypassing the agent.
             (ClientPath::Untracked, None) if self.was_repaired && self.phase != Phase::Inactive => {
                 State::Lost
             }
@@ -356,7 +366,7 @@ mod tests {
 
     #[test]
     fn an_idle_node_scans_twice_a_minute_and_at_once_after_an_expiry() {
-        // The inactive case is a node that holds the VIP, and so is never redirected.
+        // `Phase::Inactive` stands for a node that holds the VIP, and so is never redirected.
         for (phase, path) in [
             (Phase::Stable, served()),
             (Phase::Inactive, ClientPath::Direct),

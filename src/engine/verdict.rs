@@ -27,7 +27,8 @@ pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
-    /// The covered clients keep the API if the load balancer or an apiserver fails.
+    /// The clients that prismesh covers can still reach the API if the load balancer or an
+    /// apiserver fails.
     Protected,
     /// The protection is incomplete, has not been tested recently, or is at risk, for example
     /// because the node cannot discover new apiservers.
@@ -92,10 +93,11 @@ pub(crate) struct Verdict {
     pub level: Level,
     /// The worst finding's reason, or the list of protected clients if there are no findings.
     pub reason: String,
-    /// The groups of clients that fail over.
+    /// The groups of clients that prismesh protects, such as "the node's programs" or "pods".
     pub covered: Vec<String>,
-    /// The groups of clients that do not fail over, each with the reason. They do not lower the
-    /// level, because the gap may be intended, as on the node that holds the VIP.
+    /// The groups of clients that do not fail over, each with the reason. These entries do not
+    /// affect `level`, because leaving clients out can be intended, as on the node that holds the
+    /// VIP.
     pub not_covered: Vec<String>,
     /// The worst first.
     pub findings: Vec<Finding>,
@@ -190,8 +192,9 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// One finding for each failed entry. The level is degraded if any `host` entry still works,
-    /// and unprotected otherwise. If `host` is empty, `pods` decides the level instead.
+    /// Returns a finding for each failed check in `host` and `pods`. All get the same level:
+    /// degraded if at least one redirected address in `host` still works, and unprotected
+    /// otherwise. If `host` is empty, the checks in `pods` decide the level in the same way.
     fn findings(&self) -> Vec<Finding> {
         let main = if self.host.is_empty() {
             &self.pods
@@ -216,7 +219,7 @@ pub(crate) enum LastPathCheck {
     /// There is no root service, and so no redirect to test: clients dial the agent directly.
     #[default]
     NotNeeded,
-    /// No check has been reported for the current configuration.
+    /// The root service has not reported a test of the redirect for the current configuration.
     Missing,
     Made {
         age: Duration,
@@ -244,7 +247,8 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
         LastPathCheck::Made { age, paths } if *age < 3 * PATH_CHECK_INTERVAL => {
             (Some(age.as_secs_f64()), paths.findings())
         }
-        // The node is degraded, not unprotected: the redirect keeps working without the root
+        // The root service has not tested the redirect recently, so it may be down. That makes the
+        // node only degraded, not unprotected, because the redirect keeps working without that
         // service.
         LastPathCheck::Missing | LastPathCheck::Made { .. } => (
             None,
@@ -254,7 +258,8 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
             )],
         ),
     };
-    // Report failed test connections only if nothing else explains why the node is unprotected.
+    // Add the findings of the root service's test connections only if no earlier finding already
+    // explains why the node is unprotected.
     if findings.iter().all(|one| one.level != Level::Unprotected) {
         findings.extend(of_check);
     }
@@ -288,8 +293,8 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     }
 }
 
-/// For each group of clients, whether it fails over. Empty until the root service has tested the
-/// redirect.
+/// Lists each group of clients, such as "pods", with `Ok` if failover covers it, or else with the
+/// reason why not. Empty until the root service has tested the redirect.
 fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
     let LastPathCheck::Made { paths: checked, .. } = &facts.check else {
         return Vec::new();
@@ -343,7 +348,8 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
         (Level::Degraded, "new apiservers stay unknown")
     };
 
-    // If all remote apiservers are down too, the cause is probably not specific to gossip.
+    // If the apiservers of all other nodes are down too, those nodes or the network have probably
+    // failed, and not just gossip. Point the operator there first.
     let mut remote = Vec::from_iter(facts.endpoints);
     remote.retain(|one| !is_load_balancer(&one.sources) && !one.sources.contains(&Source::Local));
     let remedy = if !remote.is_empty() && remote.iter().all(|one| one.state == HealthState::Down) {
@@ -358,7 +364,8 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
     ))
 }
 
-/// Warns if the load balancer is down, because the redirect hides that from local monitoring.
+/// Warns if the load balancer is down. Monitoring on this node would not notice, because its
+/// connections to the load balancer are redirected to the agent, and still work.
 fn judge_load_balancer(endpoints: &[Explanation]) -> Option<Finding> {
     let addresses = endpoints
         .iter()

@@ -15,7 +15,8 @@ use super::peers::Sighting;
 use crate::engine::policy::SILENT_MEMBER_TIME;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
-/// The longest time between reports. Some NAT mappings expire after 30 s without traffic, and
+/// The longest time between this node's periodic gossip messages (*reports*) to a control-plane
+/// node. Reports keep NAT mappings alive. Some mappings expire after 30 s without traffic, and
 /// control-plane nodes could then no longer push updates to this node.
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
 /// How many reports a control-plane node should receive per second. To stay near this rate, nodes
@@ -26,7 +27,8 @@ const ATTEMPTS: u8 = 5;
 /// The maximum number of peer addresses to track. Seeds are added even beyond it.
 const MAX_CONTACTS: usize = 64;
 
-/// The time between a worker's periodic reports, which grows with the cluster.
+/// How often a worker sends its state to each control-plane node: every 5 s in a small cluster, and
+/// up to every 20 s in a large one.
 pub(super) fn interval_for(cluster_size: u32) -> Duration {
     Duration::from_secs((cluster_size / REPORTS_PER_SECOND).into())
         .clamp(MIN_INTERVAL, MAX_INTERVAL)
@@ -47,7 +49,7 @@ pub(super) struct Contacts {
 
 struct Contact {
     identity: Identity,
-    /// The report that has no answer yet.
+    /// The gossip report that this node is sending to the contact, until the contact answers.
     question: Option<Question>,
     last_asked: Instant,
     /// When the address was added, or last answered as a control-plane node.
@@ -63,7 +65,7 @@ pub(super) enum Identity {
     ControlPlane(Box<Member>),
 }
 
-/// A control-plane node, as its last signed update describes it.
+/// What this node knows about a control-plane node, from the last signed message of that node.
 pub(super) struct Member {
     pub(super) sighting: Sighting,
     serial: u64,
@@ -74,7 +76,8 @@ pub(super) struct Member {
 struct Question {
     nonce: Nonce,
     attempts_left: u8,
-    /// Whether the report should be sent now. Set again every second, for retransmission.
+    /// Whether the report should be sent now. While it has no answer, this is set again every
+    /// second, so that the report is retransmitted.
     is_due: bool,
 }
 
@@ -91,7 +94,8 @@ impl Contact {
     }
 
     fn ask(&mut self, now: Instant, attempts: u8) {
-        // The previous report was never answered, so forget what kind of node this was.
+        // If this address never answered the previous report, forget that it was a worker or an
+        // alias. A control-plane node keeps its identity, which `tick` expires later.
         if self.question.is_some() && self.member().is_none() {
             self.identity = Identity::Unknown;
         }
@@ -174,22 +178,24 @@ impl Contacts {
         (self.seeds.as_ref()).is_some_and(|seeds| seeds.contains(&address))
     }
 
-    /// Schedules the next periodic reports early. Adds jitter in large clusters, so that nodes that
-    /// notice the same fault do not all report at once.
+    /// Brings forward this node's next periodic report to the control-plane nodes. Adds jitter in
+    /// large clusters, so that nodes that notice the same fault do not all report at once.
     pub(super) fn report_soon(&mut self, now: Instant) {
         let earliest = now.max(self.last_round + self.interval / 5);
         let spread = (self.interval.saturating_sub(MIN_INTERVAL) / 5).mul_f64(rand::random());
         self.next_round = self.next_round.min(earliest + spread);
     }
 
-    /// Schedules the retransmission of unanswered reports, and the periodic reports if they are
-    /// due. `interval` is the time between periodic reports from then on.
+    /// Marks unanswered reports for retransmission, and schedules the next round of periodic
+    /// reports if it is due. When a round starts, `interval` becomes the time until the following
+    /// round.
     pub(super) fn tick(&mut self, now: Instant, interval: Duration) {
         for question in self.all.values_mut().flat_map(|one| &mut one.question) {
             question.is_due = true;
         }
-        // When a control-plane node goes silent, retry the `Alias` addresses. The silent address
-        // may be a VIP that has moved, while the node still answers at another address.
+        // When a control-plane node goes silent, contact the second addresses of known nodes
+        // (`Alias`) again. The silent address may be a VIP that has moved, while the node still
+        // answers at its other address.
         let live_count = self.live(now).count();
         for contact in self.all.values_mut() {
             if live_count < self.live_count && matches!(contact.identity, Identity::Alias) {
@@ -228,7 +234,8 @@ impl Contacts {
         }
     }
 
-    /// The receiver and the nonce of each report that must be sent now.
+    /// Returns the destination and the nonce of each gossip report that must be sent now, and
+    /// counts one attempt for each.
     pub(super) fn take_due(&mut self) -> Vec<(SocketAddr, Nonce)> {
         let mut due = Vec::new();
         for (address, contact) in &mut self.all {
@@ -253,8 +260,9 @@ impl Contacts {
         Some(*address)
     }
 
-    /// The address of the node that sent this unsolicited update; [`None`] if the update is old or
-    /// the node is not live. The update could be a replay, so it is no proof that its sender is up.
+    /// The address of the control-plane node that sent this unsolicited update. [`None`] if the
+    /// update is no newer than that node's last one, or if the node is not already known to be
+    /// live. An attacker could replay such an update, so it cannot prove that its sender is up.
     pub(super) fn updated_by(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
         let member = self.live(now).find(|one| {
             one.sighting.record.instance == push.record.instance && one.serial < push.serial
@@ -270,8 +278,9 @@ impl Contacts {
                 contact.question = None;
             }
         }
-        // Accept suggested addresses only from seeds. Otherwise an attacker with a worker's key
-        // could send this node from one address to the next forever.
+        // A referral is a worker's unsigned list of control-plane addresses. Follow it only if it
+        // comes from a seed. Otherwise an attacker with a worker's key could send this node from
+        // one address to the next forever.
         if self.is_seed(from) {
             self.add(now, referral.members.iter().take(MAX_MEMBERS));
         }
@@ -283,7 +292,8 @@ impl Contacts {
         }
     }
 
-    /// Stores a control-plane node's answer to a report. The caller has verified the signature.
+    /// Stores the signed record with which a control-plane node has answered this node's periodic
+    /// message (its *report*). The caller has verified the signature.
     pub(super) fn handle_answer(&mut self, now: Instant, from: SocketAddr, answer: Update) {
         let is_known = self.live(now).any(|Member { sighting, .. }| {
             sighting.record.instance == answer.record.instance && sighting.address != from
@@ -313,9 +323,9 @@ impl Contacts {
         let Some(contact) = self.all.get_mut(&from) else {
             return;
         };
-        // If the sender is stopping, report again so that it learns this node's address after its
-        // restart. If a report is pending, change its nonce so that a stale answer cannot overwrite
-        // this update.
+        // Schedule a `Report` with a new nonce in two cases. If the sender is stopping, its next
+        // process needs the `Report` to learn this node's address. If a `Report` is still
+        // unanswered, the new nonce keeps a late answer with older data from overwriting `push`.
         if push.is_last || contact.question.is_some() {
             contact.question = Some(Question {
                 nonce: rand::random(),
@@ -328,14 +338,16 @@ impl Contacts {
         }
     }
 
-    /// Contacts the control-plane nodes that the sender has newly listed in `update`.
+    /// Contacts the control-plane nodes that the node at `from` lists in `update`, but did not list
+    /// in its previous update.
     fn follow_members(&mut self, now: Instant, from: SocketAddr, update: &Update) {
         let known = self.all.get(&from).and_then(Contact::member);
         let before = known.map(|one| one.sighting.record.members.clone());
         self.handle_members(now, &before.unwrap_or_default(), &update.record.members);
     }
 
-    /// Schedules a report to each control-plane node that is in `members` but was not in `before`.
+    /// Contacts each control-plane node that is in `members` but was not in `before`, by scheduling
+    /// a report (this node's periodic gossip message) to it.
     pub(super) fn handle_members(
         &mut self,
         now: Instant,
@@ -343,7 +355,8 @@ impl Contacts {
         members: &[SocketAddr],
     ) {
         for address in members.iter().filter(|one| !before.contains(one)) {
-            // Do not replace a report that is still being retried, because its answer may arrive.
+            // Start a new report only if no earlier one is still being retried. The answer to the
+            // earlier report may yet arrive.
             if let Some(contact) = self.all.get_mut(address)
                 && !contact.is_live(now)
                 && (contact.question.as_ref()).is_none_or(|open| open.attempts_left == 0)

@@ -26,8 +26,8 @@ use super::stats::DropReason;
 const COOKIE_LIFETIME: Duration = Duration::from_mins(10);
 const MAX_RECEIVERS: usize = 256;
 
-/// The anti-replay header of a request. A retry (the reply that issues a new cookie) consists of
-/// this header alone.
+/// The cookie and the sequence number at the start of a gossip request, which protect against
+/// replay. The reply that issues a new cookie, called a *retry*, consists of this header alone.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Header {
     cookie: Cookie,
@@ -38,7 +38,7 @@ pub(super) struct Header {
 struct Cookie {
     /// Microseconds since the issuer's start. No two cookies have the same value.
     issued: u64,
-    /// A keyed hash of `issued` and the address.
+    /// A keyed hash of `issued` and of the address to which the cookie was issued.
     tag: [u8; 8],
 }
 
@@ -68,8 +68,9 @@ pub(super) struct Issuer {
     hash: Hmac<Sha256>,
     started: Instant,
     last_issued: u64,
-    /// For each address, the cookie issue time and sequence number of its last accepted request.
-    /// The issue time is compared first, so a restarted sender may use a lower sequence number.
+    /// For each sender's address, the cookie's issue time and the sequence number of the last
+    /// accepted request. A request that is not newer is a replay. The issue time is compared first,
+    /// so a sender that has restarted and got a new cookie may use a lower sequence number.
     admitted: BTreeMap<SocketAddr, (u64, u64)>,
 }
 
@@ -87,9 +88,9 @@ impl Issuer {
     pub(super) fn has_cookie(&self, now: Instant, from: SocketAddr, request: Header) -> bool {
         let Cookie { issued, tag } = request.cookie;
         let hash = self.hash_of(issued, from);
-        // A sender that reaches this node at two addresses holds two cookies. Once it has used the
-        // newer one, treat the older one as expired, so that it is replaced. Otherwise `admit`
-        // would drop every request with the older cookie as a replay.
+        // A sender that reaches this node at two addresses holds two cookies. Once the sender has
+        // used the newer cookie, `admit` would drop every request with the older cookie as a
+        // replay. Treat the older cookie as expired instead, so that the sender is given a new one.
         let newest = self.admitted.get(&from).map_or(0, |(issued, _)| *issued);
         issued >= self.oldest(now).max(newest) && hash.verify_truncated_left(&tag).is_ok()
     }

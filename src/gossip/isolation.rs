@@ -17,7 +17,8 @@ use crate::support::text::list;
 
 /// A node is isolated after this time without a live peer.
 const ISOLATION_DELAY: Duration = Duration::from_secs(10);
-/// How long an error is quoted in the isolation warning. At most one error is logged in this time.
+/// How long the warning that this node has no gossip peer keeps quoting a failure to decrypt or
+/// send. At most one such failure is logged in this time.
 const ERROR_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_NAMED_ADDRESSES: usize = 3;
 
@@ -42,8 +43,8 @@ impl IsolationWatch {
     }
 
     pub(super) fn handle_unreadable(&mut self, now: Instant, from: SocketAddr, error: OpenError) {
-        // Ignore a datagram without a key ID, which is probably from another program. Also stay
-        // quiet if an error was recorded recently.
+        // Ignore a datagram without a key ID, which is probably from another program. To avoid
+        // flooding the log, also return if an error was recorded recently.
         let (Some(key), None) = (error.key, self.recent_error(now)) else {
             return;
         };
@@ -54,7 +55,8 @@ impl IsolationWatch {
                  another value of the setting `cluster`"
             ),
         };
-        // Log the error here, because the sender gets no reply and cannot diagnose it.
+        // The receiving node must log this error: the sender gets no reply, so it cannot tell what
+        // is wrong.
         warn!("{text}");
         self.error = Some((now, text));
     }
@@ -92,7 +94,8 @@ impl IsolationWatch {
         }
     }
 
-    /// Explains why this node has no peer; [`None`] for a control-plane node that knows no other.
+    /// Explains why this node is in contact with no control-plane node. Returns [`None`] if this is
+    /// itself a control-plane node and knows of no other node, which is not a fault.
     fn describe(&self, now: Instant, own: &Record, contacts: &Contacts) -> Option<Finding> {
         let (mut workers, mut silent) = (Vec::new(), Vec::new());
         for (address, identity) in contacts.identities() {
@@ -103,8 +106,9 @@ impl IsolationWatch {
             }
         }
 
-        // Report workers first, because they may be misconfigured control-plane nodes: behind NAT,
-        // a node does not have its apiserver's address, and so runs as a worker.
+        // If workers answer, say that first, because they may be misconfigured control-plane nodes.
+        // Behind NAT, the apiserver's address is on none of the node's interfaces, so the agent
+        // takes its node for a worker.
         let (mut observation, remedy) = if !workers.is_empty() {
             let mut observation = format!("only workers answer: {}", name_some(&workers));
             if !silent.is_empty() {

@@ -21,8 +21,9 @@ use crate::support::panics;
 use crate::world::BoxFuture;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// chitchat forgets a dead member after this time. The time is short, because each restart of an agent
-/// leaves a dead member behind, which makes all messages longer.
+/// The membership library chitchat forgets a dead node after this time. The time is short, because
+/// each restart of an agent leaves a dead entry behind, which makes all of chitchat's messages
+/// longer.
 const DEAD_MEMBER_TIME: Duration = Duration::from_secs(30);
 /// chitchat is restarted if it tracks more members than this, because it has no limit of its own.
 const MAX_KNOWN_MEMBERS: usize = 256;
@@ -52,7 +53,8 @@ impl Membership {
             listen_addr: address,
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig {
-                // A member counts as dead after about ten missed heartbeats.
+                // With this threshold, chitchat counts a control-plane node as dead after about ten
+                // gossip intervals without news from it.
                 phi_threshold: 12.0,
                 sampling_window_size: 100,
                 initial_interval: INTERVAL,

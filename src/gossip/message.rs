@@ -34,7 +34,8 @@ const MAX_DECODED_BYTES: usize = 16 << 10;
 /// Padding appended before decoding, so that fields that an older build omits decode as zero.
 const MISSING_FIELDS: [u8; 64] = [0; 64];
 
-/// Random bytes that tie an answer to one report.
+/// Random bytes in a `Report`. The answer repeats them, which shows that it belongs to that
+/// `Report`.
 pub(super) type Nonce = [u8; 8];
 
 /// What a node says about itself.
@@ -75,7 +76,7 @@ pub struct Record {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     pub nonce: Nonce,
-    /// The next report follows within this number of seconds.
+    /// The sender will send its next `Report` within this many seconds.
     pub interval_s: u8,
     pub record: Record,
 }
@@ -84,18 +85,18 @@ pub struct Report {
 /// when the state changes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Update {
-    /// The nonce of the report being answered; [`None`] if the update is unsolicited.
+    /// The nonce of the `Report` that this message answers; [`None`] if it is unsolicited.
     pub nonce: Option<Nonce>,
     /// Increases with each change that the sender pushes, so that receivers can ignore stale
     /// pushes.
     pub serial: u64,
-    /// The sender is stopping. Receivers must report again, so that the agent process that replaces
-    /// it learns their addresses.
+    /// The sending agent is stopping. Each receiver must send it a new `Report`, so that the
+    /// restarted agent learns the receiver's address.
     pub is_last: bool,
     /// The number of live nodes.
     pub cluster_size: u32,
-    /// The median RTT to each endpoint, as nodes near the receiver measure it. Empty if the update
-    /// is unsolicited.
+    /// The median RTT to each endpoint, as nodes near the receiver measure it. Empty unless this
+    /// `Update` answers a `Report`.
     pub round_trips: Vec<RoundTrip>,
     pub record: Record,
 }

@@ -105,8 +105,9 @@ impl Gossip {
         self.change(|protocol, now| protocol.set_keyring(now, keyring));
     }
 
-    /// Stops gossip. A control-plane node first asks all nodes to send a new report. Otherwise the
-    /// restarted agent would not know their addresses yet, and could not push updates to them.
+    /// Stops gossip. A control-plane node first asks all nodes to send it their state again, so
+    /// that its restarted agent learns their addresses early. That agent can push changes only to
+    /// nodes that it has heard from.
     pub(crate) async fn leave(&self) {
         self.running.abort();
         self.task.protocol.lock().push_last(Instant::now());

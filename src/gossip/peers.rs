@@ -27,7 +27,8 @@ pub(super) struct Sighting {
 }
 
 impl Sighting {
-    /// `next` is when the peer's next message is expected.
+    /// `next` is when the peer's next message is expected. The peer counts as live until `GRACE`
+    /// after that time.
     pub(super) fn new(
         now: Instant,
         next: Instant,

@@ -1,4 +1,5 @@
-//! The protocol as a state machine: datagrams and ticks go in, and datagrams come out.
+//! The gossip protocol as a state machine: received datagrams and timer ticks go in, and datagrams
+//! to send come out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +34,7 @@ pub(crate) struct GossipSettings {
     pub(crate) keyring: Keyring,
 }
 
-/// What gossip tells the agent.
+/// What gossip currently knows about the other nodes, for the rest of the agent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct News {
     /// The records of the other live control-plane nodes.
@@ -59,7 +60,8 @@ pub(super) struct GossipProtocol {
     cipher: Cipher,
     own: Record,
     started: Instant,
-    /// Whether records may name loopback addresses, as in a cluster on one machine.
+    /// Whether to accept loopback addresses for apiservers from gossip. True if this node itself
+    /// gossips on loopback, as in a cluster on one machine.
     allows_loopback: bool,
     /// A version number of `own`, incremented for each change that is pushed to other nodes.
     serial: u64,
@@ -304,16 +306,16 @@ impl GossipProtocol {
         let report = message::decode::<Report>(body).filter(|report| report.record.is_valid());
         let report = report.ok_or(DropReason::Malformed)?;
         let nonce = report.nonce;
-        // This node has sent the report to itself, for example because it is one of the seeds.
-        // Remember that the destination address is not another node.
+        // This node has received its own message, for example because it is one of the seeds. Mark
+        // the address to which it sent the message as an alias of this node.
         if report.record.instance == self.own.instance {
             let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
             self.contacts.mark_alias(contact);
             return Ok(None);
         }
         if !self.own.is_control_plane() {
-            // Add a control-plane sender to this worker's contacts. If this worker is the sender's
-            // only seed, no other node can introduce the sender.
+            // If the sender is a control-plane node, start contacting it. Its only seed may be this
+            // worker, and then no other node could tell this worker about it.
             if report.record.is_control_plane() {
                 self.contacts.add(now, [&from]);
             }

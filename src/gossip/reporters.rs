@@ -1,7 +1,8 @@
 //! The nodes that periodically send their state (a *report*) to this control-plane node.
 //!
-//! All workers share one key, so any worker can forge a report. Reports therefore affect only who
-//! is sent updates, what `status --cluster` shows, and the initial RTT estimates of other nodes.
+//! All workers share one key, so any worker can forge a report, and reports get little trust. They
+//! affect only which nodes are sent this node's signed state, what `status --cluster` shows, and
+//! the initial RTT estimates of other nodes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +21,7 @@ use crate::engine::event::HealthState;
 pub(super) const MAX_NODES: usize = 16_384;
 /// How long `status --cluster` still lists a worker that has gone silent.
 const AWAY_TIME: Duration = Duration::from_hours(1);
-/// The number of nodes that are sampled for a median RTT.
+/// The maximum number of nodes whose reported RTTs to an endpoint are combined into one median.
 const SAMPLE_SIZE: usize = 5;
 
 #[derive(Default)]
@@ -38,7 +39,8 @@ impl Reporters {
         if previous.is_none() && self.0.len() >= MAX_NODES {
             return Err(DropReason::TableFull);
         }
-        // Reports are unsigned, so clear the fields that are trusted only with a signature.
+        // A report is unsigned, so any worker could forge it. Drop the apiserver's addresses and
+        // state, and the list of control-plane nodes: these are trusted only in a signed message.
         let record = Record {
             endpoints: Vec::new(),
             status: None,
@@ -57,13 +59,15 @@ impl Reporters {
         (self.0).retain(|_, one| one.is_live(now) || !is_full && now < one.last + AWAY_TIME);
     }
 
-    /// The source and destination addresses for sending an update to each live node.
+    /// For each live node, the local source address and the destination to use when sending that
+    /// node an `Update`.
     pub(super) fn flows(&self, now: Instant) -> impl Iterator<Item = (Option<IpAddr>, SocketAddr)> {
         let live = self.0.values().filter(move |one| one.is_live(now));
         live.map(|one| (one.local_address, one.address))
     }
 
-    /// The reporting workers. Control-plane nodes are listed from their signed records instead.
+    /// The workers that have sent a report to this node. Control-plane nodes send reports too, but
+    /// are left out: reports are unsigned, and those nodes are known from their signed answers.
     pub(super) fn workers(&self) -> impl Iterator<Item = &Sighting> + Clone {
         self.0.values().filter(|one| !one.record.is_control_plane())
     }

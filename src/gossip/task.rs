@@ -150,7 +150,8 @@ impl Task {
         } in transmits
         {
             self.send(source, to, &datagram).await;
-            // Yield between datagrams, so that a push to 5,000 nodes does not stall the proxy.
+            // Yield between datagrams, so that sending to 5,000 nodes does not stall the proxy,
+            // which runs on the same thread.
             self.budget.pause().await;
         }
     }
@@ -167,8 +168,8 @@ impl Task {
         }
     }
 
-    /// Keeps the membership library chitchat running at this node's current address, and passes the
-    /// control-plane nodes that it finds to the protocol.
+    /// Starts chitchat, the library with which control-plane nodes find each other, and restarts it
+    /// if this node's address changes. Passes the nodes that chitchat has found to `self.protocol`.
     async fn follow_membership(
         &self,
         settings: &GossipSettings,

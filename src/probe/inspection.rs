@@ -38,8 +38,10 @@ pub(crate) struct Inspection {
 
 impl Trust {
     /// Checks the server's certificate and clock with an anonymous `GET /version`. `name` overrides
-    /// the configured server name. If the firewall redirects `addr` to the agent, the ALPN value
-    /// `DIRECT_PROTOCOL` makes the agent forward the request to `addr` anyway.
+    /// the configured server name.
+    ///
+    /// The request reaches `addr` even if that address is redirected to the agent: it offers the
+    /// ALPN value `DIRECT_PROTOCOL`, which tells the agent not to choose another server.
     ///
     /// # Errors
     /// The server did not answer.

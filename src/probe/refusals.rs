@@ -52,8 +52,9 @@ impl Refusals {
 
     pub(super) fn record_with_token(&mut self, endpoint: Endpoint, status: StatusCode) {
         if let Some(refusal) = self.0.get_mut(&endpoint) {
-            // A 403 after an anonymous 401 means that the token was accepted. The apiserver may
-            // just be starting, and not have loaded its RBAC roles yet.
+            // The token counts as refused if it gets a 401, or the same status as the anonymous
+            // probe. A 403 after an anonymous 401 shows that the token did authenticate: the
+            // apiserver may just be starting, and not have loaded its RBAC roles yet.
             refusal.is_token_refused =
                 status == StatusCode::UNAUTHORIZED || status == refusal.status;
         }

@@ -1,9 +1,9 @@
-//! A timeout that does not count this agent's own scheduling delay.
+//! A timeout that does not count the time in which this agent waits for the CPU.
 //!
-//! Each phase of a probe must be polled several times. If the agent is starved of CPU, a plain
-//! timeout expires first, and blames a healthy apiserver. Ignoring such timeouts would hide real
-//! faults. The timeout is therefore divided into steps, and a step that ends late postpones the
-//! remaining steps.
+//! Each phase of a probe, such as the TLS handshake, needs the agent to run several times. If the
+//! agent is starved of CPU, a plain timeout expires before that, and a healthy apiserver gets the
+//! blame. Ignoring all timeouts during starvation would hide real faults. The timeout is therefore
+//! divided into steps, and if the agent wakes late from a step, the remaining steps are postponed.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -20,7 +20,8 @@ pub(super) async fn within<T>(limit: Duration, work: impl Future<Output = T>) ->
     for step in 1..=STEPS {
         let passed = limit * step / STEPS;
         let result = timeout_at(begun + passed, &mut work).await;
-        // Extend the deadline by the scheduling delay. Up to half a step counts as normal jitter.
+        // If this task woke up late, postpone the remaining deadlines by that delay. Ignore the
+        // first half step of the delay, which is normal timer jitter.
         begun += begun.elapsed().saturating_sub(passed + limit / STEPS / 2);
         if let Ok(result) = result {
             return Some(result);

@@ -83,7 +83,8 @@ pub(super) fn not_after(chain: &Chain) -> Option<i64> {
 pub(super) struct Verifier {
     pub(super) ca: Option<Arc<CaBundle>>,
     pub(super) provider: Arc<CryptoProvider>,
-    /// Filled during the handshake.
+    /// The certificate chain that the server presented. Set during the TLS handshake, once the
+    /// chain has passed verification.
     pub(super) observed: Arc<Mutex<ObservedCertificate>>,
 }
 

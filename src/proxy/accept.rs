@@ -58,7 +58,8 @@ impl AcceptLoop {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if self.shared.clients.is_full() {
                 // At the connection limit, a new client displaces an earlier client whose
-                // ClientHello has not been read. Yield, so that earlier clients get their turn.
+                // ClientHello has not been read. Yield, so that the earlier clients' tasks can read
+                // their ClientHellos before the next client is accepted.
                 tokio::task::yield_now().await;
             }
         }

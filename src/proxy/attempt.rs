@@ -65,7 +65,7 @@ impl Attempt {
             .map(|sent_at| sent_at + self.candidate.first_byte_timeout)
     }
 
-    /// Sends the client's bytes, and reads the answer.
+    /// Sends the client's buffered bytes to the upstream, and reads the first bytes of its answer.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -91,8 +91,9 @@ impl Attempt {
         )
     }
 
-    /// Returns true if something was sent, or if sending failed. After a failure the stream is
-    /// still read: the upstream may have answered before it closed.
+    /// Writes the client's buffered bytes to the upstream. Returns true if something was sent, or
+    /// if sending failed. After a failure the stream is still read: the upstream may have answered
+    /// before it closed.
     fn forward(&mut self, cx: &mut Context<'_>, buffer: &ReplayBuffer) -> bool {
         let before = self.forwarded;
         while !buffer.bytes_from(self.forwarded).is_empty() {

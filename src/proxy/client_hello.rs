@@ -46,7 +46,7 @@ pub struct HelloParser {
     /// The current TLS record's header. Its first `in_header` bytes have arrived.
     header: [u8; RECORD_HEADER],
     in_header: usize,
-    /// Bytes of the current record that have not been read.
+    /// The number of bytes of the current TLS record that are still to be read.
     record_left: usize,
     message_header: [u8; MESSAGE_HEADER],
     in_message_header: usize,

@@ -27,8 +27,8 @@ pub(super) struct Clients {
     /// The number of established connections to each upstream. Upstreams without connections are
     /// left out.
     connections: watch::Sender<BTreeMap<Endpoint, u32>>,
-    /// Cancelled at shutdown, after the drain period. Each connection is then reset as soon as it
-    /// is [`DRAIN_MIN_CONNECTION_AGE`] old.
+    /// Cancelled at shutdown, when the proxy stops accepting clients. Each connection is then reset
+    /// as soon as it is [`DRAIN_MIN_CONNECTION_AGE`] old.
     pub(super) closing: CancellationToken,
     /// Cancelled after `closing`, to reset all remaining connections regardless of age.
     pub(super) reset_all: CancellationToken,
@@ -194,7 +194,8 @@ impl Clients {
             .collect()
     }
 
-    /// Drops the totals of the selected upstreams, unless they have established connections.
+    /// Drops the traffic counters of each upstream for which `is_selected` is true, unless that
+    /// upstream still has established connections.
     pub(super) fn drop_idle_totals(&self, is_selected: impl Fn(Endpoint) -> bool) {
         self.table
             .lock()
@@ -260,7 +261,8 @@ impl ConnectionPermit {
             () = self.evicted.cancelled() => return RejectReason::Evicted,
             () = clients.closing.cancelled() => {}
         }
-        // Boxed, so that the timer takes no memory until the agent stops.
+        // The timer is boxed, so that it does not enlarge every connection's task. It is allocated
+        // only when the agent stops.
         let _ = Box::pin(timeout_at(
             self.accepted_at + DRAIN_MIN_CONNECTION_AGE,
             clients.reset_all.cancelled(),

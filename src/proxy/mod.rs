@@ -70,8 +70,8 @@ mod wait_queue;
 
 /// How long the agent keeps serving clients after it is asked to stop.
 ///
-/// The agent also accepts new clients meanwhile. kubelet keeps its connections open, so the drain
-/// usually takes this whole time, which is too long to reject new clients.
+/// kubelet keeps its connections open, so the drain usually takes this whole time. Rejecting new
+/// clients for that long would be an outage, so the agent keeps accepting them meanwhile.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for connections to close after a reset was requested.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -176,7 +176,7 @@ impl Proxy {
             () = clients.all_closed() => {}
         }
         clients.reset_all.cancel();
-        // Connections that are still open after this end with the process.
+        // Ignore a timeout: any connection that is still open closes when the process exits.
         let _ = timeout(CLOSE_TIMEOUT, clients.all_closed()).await;
     }
 

@@ -20,8 +20,9 @@ pub(super) fn destination(shared: &ProxyState, client: &dyn Stream) -> Option<En
     client.original_destination().map(Endpoint::from)
 }
 
-/// Dials the client's original destination, unless the connection is meant for this cluster
-/// ([`None`]). Sends nothing, and is therefore cancel-safe.
+/// Dials the address that the client dialled before it was redirected. Returns [`None`] without
+/// dialling if the connection is meant for this cluster's API. Sends no data, and is therefore
+/// cancel-safe.
 pub(super) async fn dial(
     shared: &ProxyState,
     client: &dyn Stream,
@@ -47,9 +48,10 @@ pub(super) async fn dial(
 
 async fn owner(shared: &ProxyState, destination: Endpoint, addressee: &Addressee) -> Owner {
     let (mut redirected, mut routing) = (shared.redirected.subscribe(), shared.routing.clone());
-    // After a restart, the firewall keeps redirecting clients for up to `HEARTBEAT_EXPIRY`, perhaps
-    // before this process knows the cluster's addresses. Wait up to that long for the addresses, so
-    // that the connection is not misclassified.
+    // After an agent restart, the nftables rules keep redirecting clients for up to
+    // `HEARTBEAT_EXPIRY`, perhaps before the new process knows the cluster's addresses. Wait up to
+    // that long for the addresses, because they decide whether the connection is meant for this
+    // cluster or passes through to its original destination.
     let started = Moment::START + HEARTBEAT_EXPIRY;
     loop {
         {

@@ -56,7 +56,8 @@ pub(super) enum RaceOutcome {
     /// No upstream answered, so the client must wait in the queue.
     NoUpstreamLeft,
     ClientClosed,
-    /// The upstream closed the connection, and the client's bytes cannot be retried elsewhere.
+    /// The upstream closed the connection, and what the client has sent cannot be resent to another
+    /// upstream.
     UpstreamClosed,
     /// The upstream reset the connection, and the client's bytes cannot be retried elsewhere.
     UpstreamReset,
@@ -79,8 +80,9 @@ pub(super) struct Race<'a, 'c, 'n> {
     context: &'a mut ClientContext<'c>,
     /// Upstreams that are still to be dialled, in order.
     candidates: VecDeque<DialTarget>,
-    /// Upstreams already dialled for this client, each with its worst health state since then. The
-    /// state is used to detect a recovery, which allows another dial.
+    /// Upstreams already dialled for this client, each with its worst health state since that dial.
+    /// If an upstream was failing or unverified and now answers health checks, it may be dialled
+    /// again.
     tried: Vec<(Endpoint, HealthState)>,
     redials: u32,
     dials: &'a mut Dials<'n>,
@@ -96,7 +98,7 @@ enum RaceEvent<'n> {
     Dialled(Dial<'n>, io::Result<Box<dyn Stream>>),
     /// The number is the index in [`Race::attempts`].
     Attempt(usize, AttemptEvent),
-    /// The client sent something, or closed its side (`false`).
+    /// A read from the client has ended: `true` if it sent bytes, `false` if it closed its side.
     Client(io::Result<bool>),
     Handover,
     RoutingChanged,
@@ -155,8 +157,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.candidates.push_back(candidate);
     }
 
-    /// Queues a redial after a refusal, an early close or an answer that is not TLS, if the
-    /// upstream allows redials.
+    /// Queues another dial to an upstream that refused, closed early or did not answer with TLS.
+    /// Only a load balancer allows such redials, because it may pick another backend.
     fn attempt_failed(&mut self, candidate: DialTarget) {
         if self.redials < candidate.max_redials {
             self.redials += 1;
@@ -256,8 +258,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
                 return Some(RaceOutcome::ClientClosed);
             }
             RaceEvent::Client(Ok(_)) => self.keep_one_if_not_replayable(),
-            // On a restart, leave the choice of upstream to the new agent process. But if the
-            // client's bytes are unsafe to send twice, keep the upstream that is already connected.
+            // The agent is restarting: let the new agent process choose the upstream. But if the
+            // client has sent bytes that are unsafe to send twice (anything but a plain
+            // ClientHello), keep the upstream that is already connected.
             RaceEvent::Handover => {
                 let bound = self.attempts.iter().position(Attempt::is_pending);
                 return Some(
@@ -288,8 +291,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             self.shared.dial_finished(loser.candidate.endpoint, outcome);
             self.requeue(loser.candidate);
         }
-        // Mark the upstream as tried. It can still be among the candidates if this dial had timed
-        // out before it connected.
+        // Mark the upstream as tried, and remove it from the queue of upstreams to dial. It can be
+        // in that queue if this dial connected only after its timeout.
         let DialTarget {
             endpoint, state, ..
         } = dial.candidate;
@@ -350,14 +353,16 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             self.shared.report_failure(attempt.candidate.endpoint);
             self.attempt_failed(attempt.candidate);
         }
-        // Try another upstream unless one is still pending. If this answer was a TLS alert, it is
-        // kept, and reaches the client only if no upstream answers with a handshake.
+        // The answer is not a TLS handshake, so dial another upstream, unless another attempt is
+        // still waiting for its answer. A TLS alert is kept, and reaches the client only if no
+        // upstream answers with a handshake.
         self.wants_connection |= !self.attempts.iter().any(Attempt::is_pending);
         None
     }
 
-    /// Handles an upstream's close or reset. Returns `outcome` if the client's bytes cannot be
-    /// retried on another upstream.
+    /// Handles an upstream that has closed or reset its connection. Returns [`None`] if the
+    /// client's bytes can be resent to another upstream. Otherwise returns `outcome`, which ends
+    /// the race.
     fn handle_close(&mut self, index: usize, outcome: RaceOutcome) -> Option<RaceOutcome> {
         let is_newest = index + 1 == self.attempts.len();
         let attempt = self.attempts.remove(index);
@@ -456,8 +461,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.replay_if_late();
     }
 
-    /// Allows another dial to a tried upstream that was unverified, suspect or down, and now
-    /// answers health checks.
+    /// Lets this client dial an upstream a second time if the upstream has recovered: it was
+    /// unverified, suspect or down at some time since the first dial, and now answers health
+    /// checks.
     fn allow_recovered(&mut self, routing: &Routing) {
         let Race {
             tried,
@@ -477,10 +483,12 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         });
     }
 
-    /// Dials another upstream if the client is waiting only for `down` upstreams and a healthier
-    /// one is untried. Closes unanswered connections to upstreams that were removed. Those to
-    /// `down` upstreams are closed only if a TLS alert has arrived, because the client gets that
-    /// alert only once nothing is pending.
+    /// Stops a client from waiting for failed upstreams, if an untried upstream is not `down`.
+    ///
+    /// Dials another upstream if all pending attempts are to `down` upstreams, and closes the
+    /// pending attempts to upstreams that have left the routing. Attempts to `down` upstreams
+    /// normally stay open. They are closed if another upstream has answered with a TLS alert,
+    /// because the proxy holds that alert back from the client while any attempt is pending.
     fn pass_down_upstreams(&mut self, routing: &Routing) {
         let mut others = routing
             .upstreams
@@ -504,7 +512,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             .attempts
             .iter()
             .all(|attempt| !attempt.is_pending() || is_down(attempt));
-        // With no upstream connection yet (`before == 0`), dialling is already under way.
+        // Dial another upstream if the client waits only for `down` ones. If no upstream had
+        // connected yet (`before == 0`), dialling is already under way.
         self.wants_connection |= all_are_down && before > 0;
     }
 

@@ -31,7 +31,8 @@ impl ReplayBudget {
             });
     }
 
-    /// Takes one token. Returns false if there is none.
+    /// Takes the token needed to resend one ClientHello to another upstream. Returns false if there
+    /// is none.
     pub(super) fn try_take(&self) -> bool {
         let less = |parts: u32| parts.checked_sub(CONNECTIONS_PER_REPLAY_TOKEN);
         self.0

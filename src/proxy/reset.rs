@@ -46,11 +46,13 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
     });
 }
 
-/// Resets the connections whose upstream has been silent for long enough. Returns their number.
+/// Resets each connection that has received nothing from its upstream for the quiet time that
+/// `eviction` specifies. Returns the number of resets.
 async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Moment) -> u32 {
     let mut evicted = Vec::from_iter(connections.iter().filter(|one| {
-        // An agent restart clears the statistics. Treat a connection that has received nothing
-        // since then as quiet, so that the restart does not delay failover.
+        // An agent restart clears the time at which a connection last received data. If it has
+        // received nothing since, assume that it has been silent for long enough, so that the
+        // restart does not delay failover.
         let is_quiet = |time| one.to_client() == 0 || now.since(one.last_from_upstream()) >= time;
         if one.is_http2 {
             is_quiet(eviction.quiet_time_of_http2)

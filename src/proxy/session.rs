@@ -25,7 +25,7 @@ use crate::engine::{Endpoint, policy};
 use crate::world::Stream;
 
 /// Time for a client to send a complete ClientHello, counted from accept. A client that does not
-/// speak TLS must have received an answer by then.
+/// speak TLS is rejected unless an upstream answers it within this time.
 pub(super) const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Found = Result<Server, Hangup>;
@@ -74,7 +74,8 @@ pub(super) async fn serve(
         reason = reset_requested => {
             shared.stats.count_rejection(reason);
             stats.request_reset(None);
-            // `forward` owns the sockets, and must run once more to reset them.
+            // `request_reset` only signals the `forwarding` future, which owns the sockets. Await
+            // that future, so that it resets them.
             forwarding.await;
         }
     }
@@ -228,9 +229,9 @@ async fn find_upstream(
         permit.protect();
         return race.await;
     }
-    // The client does not speak TLS. Until an upstream answers, it can still time out or be reset
-    // to make room for another. Otherwise sending one byte would be enough to hold a connection
-    // slot.
+    // The client does not speak TLS. Until an upstream answers, keep the ClientHello deadline, and
+    // let the proxy reset this client to make room for another. Otherwise sending one byte would be
+    // enough to hold a connection slot.
     timeout_at(hello_deadline, race)
         .await
         .unwrap_or_else(|_| reject(shared, RejectReason::Silent))

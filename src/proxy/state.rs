@@ -1,4 +1,4 @@
-//! The state of the proxy.
+//! The state that all connection tasks of the proxy share.
 
 use std::sync::Arc;
 

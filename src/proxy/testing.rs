@@ -31,7 +31,7 @@ pub(super) enum Behaviour {
     AnswersAfter(Duration),
     /// Accepts the connection after a delay, then answers and echoes.
     ConnectsAfter(Duration),
-    /// Echoes from the first byte.
+    /// Echoes everything, including the ClientHello, without sending a handshake record first.
     Echoes,
     /// Accepts and sends nothing.
     Silent,

@@ -83,8 +83,8 @@ impl WaitQueue {
         self.start_batches(&mut state);
     }
 
-    /// Spawns the task that wakes released clients in batches, unless that task is already running
-    /// or no client is released.
+    /// Spawns the task that wakes the clients in `state.released`, a batch at a time. Does nothing
+    /// if that task is already running, or if there are no such clients.
     fn start_batches(self: &Arc<WaitQueue>, state: &mut State) {
         if !state.is_releasing && !state.released.is_empty() {
             state.is_releasing = true;
@@ -116,9 +116,11 @@ impl WaitQueue {
 }
 
 impl QueueSlot {
-    /// Waits until the client may retry. `releases` is the value of `WaitQueue::releases` from
-    /// before the client's last try. If it has changed, the client missed a wake-up, and joins the
-    /// next batch. Cancel-safe.
+    /// Waits until the client may try the upstreams again. Cancel-safe.
+    ///
+    /// `releases` is the count of wake-ups (`WaitQueue::releases`) from before the client's last
+    /// try. If the count has grown since, the client has missed a wake-up, and is woken without
+    /// waiting for another.
     pub(super) async fn wait(&self, releases: u64) {
         let queue = &self.0;
         let (sender, released) = oneshot::channel();

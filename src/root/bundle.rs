@@ -118,7 +118,8 @@ async fn journal(filter: &str) -> Result<String, Failure> {
 /// The prefixes of the secrets to redact. The bundle includes no secret file, but an error message
 /// may quote a secret that an operator has pasted in place of a path.
 async fn secrets(sources: &Sources) -> Vec<String> {
-    // Gossip keys, PEM, PEM in base64, and JSON web tokens.
+    // How secrets begin: the two kinds of gossip key, PEM, base64-encoded PEM, and a JSON web
+    // token.
     const KNOWN: [&str; 5] = [
         "prismesh-full-1",
         "prismesh-reader-1",

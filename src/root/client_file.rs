@@ -66,8 +66,8 @@ impl ClientFile {
             .ok()
     }
 
-    /// Resolves the kubeconfig's server, and returns its first address that reaches one of
-    /// `listeners`.
+    /// Resolves the kubeconfig's `server`, and returns the first address whose connections would
+    /// arrive at one of `listeners`. [`None`] if the kubeconfig does not point at them.
     pub(crate) async fn find_server(&self, listeners: &[SocketAddr]) -> Option<SocketAddr> {
         let servers = resolve(&self.address()?).await;
         servers

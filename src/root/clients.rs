@@ -149,8 +149,8 @@ pub(crate) fn kubelet_file() -> PathBuf {
     kubelet_path("--kubeconfig", usual.unwrap_or(KUBELET_KUBECONFIGS[0]))
 }
 
-/// The path of kube-proxy's kubeconfig in its ConfigMap volume. Use this file only for diagnostics.
-/// Do not configure the node from it.
+/// The host path of kube-proxy's kubeconfig, in the ConfigMap volume of its pod. Use this file only
+/// to check where kube-proxy connects, never to configure the node.
 pub(crate) fn kube_proxy_file() -> Option<PathBuf> {
     Some(kube_proxy_pod()?.1)
 }
@@ -207,8 +207,8 @@ fn is_exempt(HostPort { host, port }: &HostPort, no_proxy: &str) -> bool {
                             .parse()
                             .is_ok_and(|network: IpNet| network.contains(ip))
                 }
-                // An entry also matches its subdomains, except for the built-in `localhost` at
-                // position 0.
+                // `example.com` also matches `api.example.com`. Only the built-in entry
+                // `localhost`, at position 0 of `list`, matches no subdomains.
                 Host::Name(name) => {
                     name == entry || position > 0 && name.ends_with(&format!(".{domain}"))
                 }

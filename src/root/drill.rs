@@ -217,8 +217,8 @@ impl LeaseReader {
         })
     }
 
-    /// The time of the last renewal, in milliseconds since 1970 by this node's clock. Each call makes
-    /// a new connection.
+    /// When kubelet last renewed this node's Lease, in milliseconds since 1970 by this node's
+    /// clock. Each call makes a new connection to the API.
     async fn renewal(&self) -> Result<u64> {
         let leases = Client::new(&self.kubeconfig, &[])?.api::<Lease>("kube-node-lease");
         let Ok(lease) = timeout(CHECK_TIMEOUT, leases.get(&self.node)).await else {

@@ -32,8 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Roughly how often the root service rechecks the apiserver certificate and each pod's network
 /// namespace while nothing is failing.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
-/// The rules that steer a pod away from a failing apiserver expire after this time, unless the root
-/// service renews them. The agent's steering requests expire after the same time.
+/// The nftables rules that send a pod's new connections away from a failing apiserver stop applying
+/// after this time, unless the root service renews them. The root service also discards the agent's
+/// request for such rules once it is this old.
 const STEERING_EXPIRY: Duration = Duration::from_secs(3);
 
 /// Runs blocking work on a new thread, which ends with the work. Unlike a thread of tokio's pool, it

@@ -35,7 +35,8 @@ pub(crate) enum File {
     Secret,
     /// The last known apiserver addresses and control-plane endpoint: see `root::cluster`.
     Cluster,
-    /// Exists once the node has joined. Holds the path of the node's CA file.
+    /// Exists once the node has joined the Kubernetes cluster. Holds the path of the node's CA
+    /// file.
     Joined,
     /// The token with which the agent probes apiservers that refuse anonymous requests.
     ProbeToken,
@@ -50,7 +51,7 @@ pub(crate) enum File {
     Accepted,
     /// The validated configuration from which the agent runs, with CA, keys and token.
     Agent,
-    /// The last known CA of the node's kubeconfig.
+    /// A copy of the CA certificates that the node's kubeconfig last named.
     Ca,
 }
 
@@ -109,8 +110,8 @@ impl File {
             .with_context(|| format!("{} is damaged; run `prismesh enable`", self.path()))
     }
 
-    /// Whether the file has this content, its usual mode, and the agent's `group`. A content of
-    /// [`None`] stands for no file.
+    /// Whether the file has exactly `content`, the expected permissions and the agent's `group`. If
+    /// `content` is [`None`], whether the file is absent.
     pub(super) fn holds(self, content: Option<&[u8]>, group: u32) -> bool {
         let Ok(found) = fs::metadata(self.path()) else {
             return content.is_none();
@@ -168,7 +169,7 @@ pub(crate) struct Enrolment {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
 pub(crate) enum ApiAccess {
-    /// With kubelet's kubeconfig, which does not exist before the node has joined.
+    /// With kubelet's kubeconfig. That file does not exist until the node has joined the cluster.
     Machine { kubeconfig: PathBuf },
     /// With the pod's service account. `secret` names the Secret with the gossip keys, in the pod's
     /// namespace. `manages_keys` is true for control-plane pods, which may write that Secret and

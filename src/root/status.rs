@@ -1,7 +1,7 @@
-//! How root's commands read the agent's status.
+//! Reads the agent's status for the commands that run as root.
 //!
-//! The agent is less trusted than root. Its status may make a command abort, but is never written
-//! to a file without validation.
+//! The agent is unprivileged, so these commands do not fully trust its answer. They may abort
+//! because of it, but never write it to a file without validation.
 
 use std::os::unix::fs::MetadataExt as _;
 

@@ -13,13 +13,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::mutex::Mutex;
 
-/// Work may use at most `1 / PRICE` of the thread's time.
+/// Each millisecond of work costs this many milliseconds of budget. The work can therefore use at
+/// most a fifth of the thread's time in the long run.
 const PRICE: u32 = 5;
-/// Allows a burst of `CREDIT / PRICE` of work without throttling. That is enough for a
-/// control-plane node to send a gossip update to 5,000 workers.
+/// After an idle period, work may run for `CREDIT / PRICE` (200 ms) or a little more before it is
+/// throttled. That is enough for a control-plane node to send a gossip update to 5,000 workers.
 const CREDIT: Duration = Duration::from_secs(1);
-/// The longest throttling delay. Without a cap, a suspension of the process would count as work and
-/// cause a long delay.
+/// The longest throttling delay. If the process is suspended in the middle of its work, that time
+/// counts as work. Without this cap, a long delay would follow.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// After this much uninterrupted work, `pause` yields to other tasks.
 const TURN: Duration = Duration::from_micros(200);

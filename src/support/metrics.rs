@@ -1,6 +1,7 @@
 //! The metrics of one scrape, which `prometheus-client` encodes as OpenMetrics.
 //!
-//! Each metric is added with its full name, so that a search for a name finds the code that counts.
+//! Callers spell out each metric's full name, so that searching the source for a name finds where
+//! the metric is produced.
 
 use std::fmt;
 
@@ -54,7 +55,7 @@ pub(crate) struct Family {
     pub help: &'static str,
     /// The names of the labels that each series has.
     pub labels: Vec<&'static str>,
-    /// The values of the labels, in the same order, and the metric's value.
+    /// For each series: its label values, in the order of `labels`, and its value.
     pub series: Vec<(Vec<String>, Value)>,
 }
 

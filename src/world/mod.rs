@@ -74,8 +74,8 @@ impl Clock {
         }
     }
 
-    /// Shifts the schedule that periodic timers share ([`Tick`]), so that one wake-up falls on
-    /// `at`, which must not precede the clock's start.
+    /// Periodic timers wake together, on a shared schedule ([`Tick`]). This shifts that schedule so
+    /// that one wake-up falls on `at`, which must not precede the clock's start.
     #[must_use]
     pub fn with_tick(mut self, at: Instant) -> Clock {
         self.tick = Tick(self.moment(at));
@@ -175,7 +175,7 @@ impl Received {
     }
 }
 
-/// Abstracts TCP.
+/// Opens TCP listeners and connections. Simulations replace the real network through this trait.
 pub trait Net: Send + Sync {
     /// Listens for connections. Port 0 selects a free port.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;

@@ -11,14 +11,16 @@ use crate::engine::policy::MAX_OBSERVATIONS;
 use crate::engine::verdict::Level;
 use crate::gossip::{Peer, Survey};
 
-/// Nodes that share one of these properties are reported in one message, in this order.
+/// A property by which nodes are grouped, so that each group gets one message. The messages appear
+/// in the order of the variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Trait {
     Unprotected,
     Degraded,
     NoVerdict,
     NoApiserver,
-    /// An apiserver's index in `columns`, and whether the nodes consider that apiserver ready.
+    /// The nodes share an opinion of one apiserver. Holds that apiserver's index in `columns`, and
+    /// whether the nodes consider it ready.
     Finds(usize, bool),
     ControlPlaneAway,
     WorkerAway,
@@ -42,8 +44,8 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// Adds a node to the group of each `Trait` that it has. `states` is the health of each
-    /// apiserver as that node reports it.
+    /// Counts `node` under each condition (`Trait`) that applies to it, such as being silent or
+    /// unprotected. `states` is the health of each apiserver as that node reports it.
     pub(super) fn add(&mut self, node: &Peer<'_>, states: &[Option<HealthState>]) {
         let (record, is_worker) = (node.record, !node.record.is_control_plane());
         let mut add = |reason| {
@@ -65,8 +67,8 @@ impl<'a> Findings<'a> {
             match (self.columns[place].kind, state) {
                 (ColumnKind::LoadBalancer, _) => None,
                 (_, Some(state)) => Some((place, *state == HealthState::Ready)),
-                // The node's report is complete but omits this apiserver, for example because of
-                // `allow-cidrs`. Count that as not ready.
+                // The node's list of endpoints was not truncated, yet lacks this apiserver, for
+                // example because `allow-cidrs` excludes it. Count that as a vote for "not ready".
                 (ColumnKind::Announced, None) if names_all => Some((place, false)),
                 (_, None) => None,
             }
@@ -74,7 +76,8 @@ impl<'a> Findings<'a> {
         if votes.clone().any(|(_, is_ready)| is_ready) {
             votes.for_each(|(place, is_ready)| add(Trait::Finds(place, is_ready)));
         } else if record.verdict == Some(Level::Protected) {
-            // The node sees no ready apiserver, but its verdict does not reflect that yet.
+            // The node reports that no apiserver is ready, but still calls itself `protected`. Its
+            // verdict would not reveal the problem, so report it separately.
             add(Trait::NoApiserver);
         }
         if node.has_duplicate_name {
@@ -138,8 +141,9 @@ impl<'a> Findings<'a> {
                 )))
             }
             HealthState::Ready => None,
-            // Report only a possible problem, because the Service `kubernetes` drops a deliberately
-            // deleted apiserver just as it drops a failed one.
+            // The Service `kubernetes` no longer lists this apiserver, which has either failed or
+            // been deleted on purpose. Report it as an absence, which the operator can dismiss by
+            // giving the expected number of nodes with `--nodes`.
             HealthState::Down if is_unannounced && best.sources == [Source::Departed] => {
                 Some(ClusterFinding::absence(format!(
                     "{text}. The Service no longer lists it. If deleted, give --nodes N"
@@ -152,7 +156,8 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// The message for `size` nodes that share `reason`; [`None`] if there is nothing to report.
+    /// The message about a group of `size` nodes that have the same condition, `reason`, such as
+    /// being unprotected; [`None`] if there is nothing to report.
     fn describe(&self, reason: Trait, size: usize) -> Option<String> {
         let nodes = count(size);
         let text = match reason {
@@ -163,8 +168,8 @@ impl<'a> Findings<'a> {
             Trait::Finds(place, is_ready) => {
                 let others = self.groups.get(&Trait::Finds(place, !is_ready))?.count;
                 let column = &self.columns[place];
-                // When nodes disagree about an apiserver's readiness, report only the minority. In
-                // a tie, report the group that contradicts this node.
+                // When nodes disagree about an apiserver's readiness, report only the smaller
+                // group. If both are the same size, report the group that disagrees with this node.
                 let agrees = is_ready == (column.state() == HealthState::Ready);
                 if (size, agrees) > (others, !agrees) {
                     return None;

@@ -105,8 +105,8 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     if !known.iter().any(is_listed) {
         return;
     }
-    // A new node may reuse a deleted node's address. Ignore the addresses of live nodes, or the
-    // deleted node's apiserver would still seem to respond.
+    // A new node may reuse a deleted node's address, and then the deleted node's apiserver would
+    // still seem to respond. So leave the addresses of live nodes out of `present`.
     let live = nodes.iter().filter(|node| node.away.is_none());
     let taken: Vec<Endpoint> = live
         .flat_map(|node| node.record.endpoints.clone())

@@ -453,7 +453,7 @@ pub enum KeyringProblem {
     Mixed {
         /// The kind of the key on the rejected line.
         found: KeyKind,
-        /// The line of the first key, which is of the other kind.
+        /// The line number of the file's first key, whose kind differs from `found`.
         first: usize,
     },
     /// A verify-only keyring where a signing one is needed.

@@ -91,8 +91,9 @@ fn a_gap_in_the_network_does_not_delay_the_next_failover() {
 
 #[test]
 fn the_apiserver_that_returns_last_after_a_gap_is_not_dead() {
-    // After a network outage, apiserver 1 answers later than apiserver 2. With `Rejecting`, it has
-    // closed its port meanwhile, and its open connections still wait for a TCP retransmission.
+    // After this node's network outage, apiserver 2 answers at once, and apiserver 1 does not.
+    // `Rejecting` models an apiserver that closed its port during the outage: it refuses new
+    // connections, while its open ones still wait for a TCP retransmission.
     for (late, lasts) in [(Server::Silent, secs(3)), (Server::Rejecting, secs(20))] {
         let mut node = Harness::new(&[1, 2]);
         node.is_cut_off = true;

@@ -8,7 +8,8 @@ use crate::engine::redirect::{HeartbeatSchedule, RedirectState, Situation};
 struct Node {
     harness: Harness,
     schedule: HeartbeatSchedule,
-    /// The harness time at which `schedule` was created, which it sees as [`Moment::START`].
+    /// The harness time at which `schedule` was created. For `schedule`, that time is
+    /// [`Moment::START`].
     started: Moment,
     usage: usize,
     is_local: bool,

@@ -62,7 +62,7 @@ pub struct Opened {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenError {
     pub reason: DropReason,
-    /// The key ID in the datagram's header, where it helps to diagnose the error.
+    /// The key ID from the datagram's header. Set only if the error may be due to a wrong key.
     pub key: Option<KeyId>,
 }
 
@@ -172,8 +172,9 @@ impl Cipher {
         let key = KeyId(key);
         let known = self.find(Some(key));
         let known = known.map_err(|reason| error(reason, Some(key)))?;
-        // A worker that used to be a control-plane node may still get messages that it cannot
-        // decrypt. Omit the key ID from the error, so that no key mismatch is logged.
+        // The key is known, but only control-plane nodes can decrypt this kind of message. A worker
+        // may still get one if it used to be a control-plane node. Omit the key ID from the error,
+        // so that no key mismatch is logged.
         let cipher = (known.cipher(kind)).ok_or(error(DropReason::UnknownKey, None))?;
         let payload = Payload {
             msg: encrypted,
@@ -193,7 +194,8 @@ impl Cipher {
         })
     }
 
-    /// Succeeds if a holder of the signing keyring has signed this update.
+    /// Checks the signature of an update, the datagram in which a control-plane node describes
+    /// itself. Only a node with the signing keyring can make a valid signature.
     pub fn verify(&self, update: &Opened) -> Result<(), DropReason> {
         let key = self.find(Some(update.key))?.key.verifying();
         let message = [&self.context[..], &update.plaintext].concat();

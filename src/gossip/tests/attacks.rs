@@ -108,7 +108,8 @@ async fn without_the_key_nothing_can_be_read_or_changed() {
     assert_eq!(all_dropped() - before, 5);
 }
 
-/// Changes a record as an attacker would: a false role, status and endpoint.
+/// Changes a node's gossip record as an attacker would: claims the control-plane role, reports lost
+/// etcd, and adds a false apiserver address.
 fn forge(record: &mut Record) {
     record.role = Some(Role::ControlPlane);
     record.status = Some(WithoutEtcd);
@@ -126,7 +127,8 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
     let answer = recording.iter().find(|one| one.to == at(9)).unwrap();
     let genuine = thief.open(&answer.bytes).unwrap();
 
-    // The attacker intercepts an unanswered report, and forges a reply with a copied signature.
+    // The attacker reads the nonce from a request of the worker that got no answer. It then forges
+    // an answer, with the signature copied from a genuine one.
     lan.cut_off(&[9]);
     let reports = lan.record(sleep(secs(6))).await;
     let report = reports.iter().rfind(|one| one.from == at(9)).unwrap();

@@ -42,8 +42,8 @@ async fn a_seed_may_be_a_vip_that_moves() {
     let worker = lan.worker(10, &[50]);
     sleep(secs(6)).await;
 
-    // Updates must come from the VIP that the worker sends to, or a stateful firewall would drop
-    // them.
+    // The worker sends to the VIP, so the control-plane node must use the VIP as the source address
+    // of its own messages. Otherwise a stateful firewall would drop them.
     let pushes = lan.record(async {
         control_plane[0].set_status(NotReady);
         sleep(MOMENT).await;
@@ -294,8 +294,8 @@ async fn an_isolated_node_says_what_it_has_observed() {
 }
 
 /// Behind one-to-one NAT, a control-plane node does not recognise its apiserver's public address as
-/// local, so it runs as a worker. Node 1's seed 3 represents such an address, which is unreachable
-/// from the node itself.
+/// local, so it runs as a worker. Nodes 1 and 2 play such nodes. Node 1's seed 3 stands for its own
+/// public address, which it cannot reach.
 #[tokio::test(crate = "lab::virtual_time")]
 async fn behind_one_to_one_nat_each_node_names_the_setting_apiservers() {
     let lan = Lan::new();

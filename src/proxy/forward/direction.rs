@@ -17,7 +17,8 @@ use crate::world::real::socket_of;
 pub(super) const CHUNK: usize = 16 * 1024;
 /// Forwarding uses `splice` instead of copying while [`Direction::bulk_bytes`] is at least this.
 const SPLICE_THRESHOLD: usize = 256 * 1024;
-/// Reads below this size count against using `splice`, because copying them is cheaper.
+/// A read below this size lowers `bulk_bytes`, the score that turns on `splice`. For so few bytes,
+/// copying is cheaper.
 const SMALL_READ: usize = 4 * 1024;
 
 /// The two streams of a direction, and the callbacks that count its bytes.
@@ -40,8 +41,9 @@ pub(super) struct Direction {
     bulk_bytes: usize,
 }
 
-/// A direction does not read while it has unwritten bytes. That propagates back-pressure, and keeps
-/// the bytes in order when it switches between copying and `splice`.
+/// What one direction of a connection is doing. It never reads while it has unwritten bytes. That
+/// propagates back-pressure, and keeps the bytes in order when it switches between copying and
+/// `splice`.
 #[derive(Debug, Default)]
 pub(super) enum State {
     #[default]
@@ -108,8 +110,9 @@ impl Direction {
         matches!(self.state, State::Writing(_) | State::Splicing(_))
     }
 
-    /// After a failed write, reads and discards what the source sends. Otherwise a peer that
-    /// finishes writing before it reads would block, and never read its response.
+    /// After a write to the sink has failed, reads and discards what `source` still sends.
+    /// Otherwise a client that writes its whole request before it reads would block in that write,
+    /// and never read the response.
     pub(super) fn discard_if_undeliverable(&self, cx: &mut Context<'_>, source: &mut dyn Stream) {
         while let Some(DirectionEnd::WriteFailed { .. }) = self.end() {
             let mut space = [const { MaybeUninit::uninit() }; CHUNK];
@@ -151,9 +154,10 @@ impl Direction {
                 State::Reading
             }
             State::Closing => State::Ended(match reverse {
-                // Treat this EOF as a reset if a write to the same socket has failed: the kernel
-                // reports a reset only once, and later reads return EOF. `EPIPE` is the exception,
-                // because it follows a real FIN.
+                // If a write to this same socket has failed, the EOF is really a reset: the kernel
+                // reported the reset to that write, and later reads only return EOF. The exception
+                // is a write that failed with `EPIPE`, which means that the peer did send a FIN
+                // first.
                 Some(DirectionEnd::WriteFailed {
                     is_broken_pipe: false,
                 }) => DirectionEnd::ReadFailed,

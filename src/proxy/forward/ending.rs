@@ -30,9 +30,9 @@ pub(super) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until the proxy checks again whether the last bytes of a connection are acknowledged. The
 /// time doubles with each check.
 pub(super) const MIN_END_CHECK_INTERVAL: Duration = Duration::from_millis(4);
-/// Maximum interval between checks of a closing or blocked connection. The proxy must notice that
-/// an upstream has closed before failover resets the connection. Otherwise the client would lose
-/// the bytes that it has not read yet.
+/// Maximum interval between checks of a closing or blocked connection. Failover skips a connection
+/// whose upstream has closed, so that the client can read the remaining bytes. The interval is
+/// short so that a check notices the close before failover begins.
 pub(super) const MAX_END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How [`forward`](super::forward) ended.
@@ -67,7 +67,8 @@ struct Checks {
 }
 
 impl Ending {
-    /// Ready when both streams may be dropped. To be called after both directions have advanced.
+    /// Completes when the connection is over, and both streams may be dropped. Call it each time
+    /// after polling both directions, because it decides from their current state.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -119,8 +120,9 @@ impl Checks {
     /// Whether it is time to read `TCP_INFO`. If not, the task is woken for the next check.
     fn is_due(&mut self, cx: &mut Context<'_>, ends: DirectionEnds) -> bool {
         let now = Instant::now();
-        // When a direction ends, check at once and retry soon, because often only the last ACK is
-        // missing. A half-close is the exception, because the other direction continues.
+        // When one direction of the connection ends, read `TCP_INFO` at once and again soon after,
+        // because often only the last ACK is missing. There is no such hurry after a half-close,
+        // because the other direction continues.
         let is_half_closed = matches!(ends, (Some(Complete), None) | (None, Some(Complete)));
         if std::mem::replace(&mut self.ends, ends) != ends && !is_half_closed {
             self.interval = MIN_END_CHECK_INTERVAL;
@@ -146,8 +148,9 @@ impl Checks {
         let has_upstream_failed = has_failed(to_client, to_upstream);
         let is_client_gone = has_failed(to_upstream, to_client)
             || client.is_some_and(|acks| acks.remote_end == RemoteEnd::Gone);
-        // Start `GONE_CLIENT_TIMEOUT` as early as the client's FIN. The client may already be gone
-        // then, but that looks like a half-close until the next TCP keepalive.
+        // Start the clock for `GONE_CLIENT_TIMEOUT` when the client's FIN arrives. A client that
+        // has closed completely looks like one that has only half-closed, until the next TCP
+        // keepalive fails.
         let has_client_ended =
             is_client_gone || client.is_some_and(|acks| acks.remote_end != RemoteEnd::Open);
         let acknowledged = upstream.map(|acks| acks.acknowledged_bytes);

@@ -17,8 +17,9 @@ use crate::support::mutex::Mutex;
 /// The capacity requested for each pipe. It counts against the kernel's per-user limit
 /// (`fs.pipe-user-pages-soft`, 64 MiB by default).
 const PIPE_SIZE: usize = 256 * 1024;
-/// Maximum number of bytes for one `splice` into a pipe. A pipe can hold more than [`PIPE_SIZE`],
-/// because the kernel counts each buffer as one page, whatever its length.
+/// Maximum number of bytes for one `splice` into a pipe. This exceeds [`PIPE_SIZE`], because the
+/// kernel limits a pipe's number of buffers (one per page of its size), and a buffer spliced from a
+/// socket can be longer than a page.
 const MAX_PIPE_BYTES: usize = 1024 * 1024;
 /// Maximum number of empty pipes kept open for reuse.
 const MAX_IDLE: usize = 4;
@@ -53,7 +54,8 @@ struct Descriptors {
     writer: OwnedFd,
 }
 
-/// A pipe that a connection holds. Dropping the pipe discards its bytes.
+/// A kernel pipe for `splice`, which a connection has borrowed from the pool. Dropping the `Pipe`
+/// discards any bytes that are still in it.
 #[derive(Debug)]
 pub(super) struct Pipe {
     pool: &'static PipePool,
@@ -149,7 +151,7 @@ impl Pipe {
         self.len == 0
     }
 
-    /// Moves some of the bytes to `sink`, and returns their number.
+    /// Moves bytes from the pipe to `sink`, and returns how many were moved. Some may remain.
     pub(super) fn poll_drain(
         &mut self,
         cx: &mut Context<'_>,

@@ -100,7 +100,8 @@ async fn a_limited_client_moves_on_when_the_replay_budget_allows_it() {
     fixture.net.set_behaviour(2, Answers);
     fixture.net.set_behaviour(3, Answers);
     let begun = Instant::now();
-    // Open more connections to refill the rate limit: every ten allow one more ClientHello resend.
+    // Refill the budget for resending ClientHellos: every ten new connections allow one more
+    // resend.
     fixture.routing.send_replace(ready(&[2, 3]));
     for _ in 0..20 {
         fixture.served_client().await;

@@ -1,4 +1,5 @@
-//! Checks that a redirect would help the clients of an endpoint, and would break none.
+//! Checks whether the cluster's API endpoint may be redirected to the agent: the redirect must help
+//! its clients, and must not break any of them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -11,8 +11,8 @@ pub(crate) enum ClusterEndpoint {
     #[default]
     Unknown,
     Redirected(String),
-    /// Redirected, but the Service `kubernetes` lists only this endpoint, so failover is
-    /// impossible.
+    /// The clients' server is redirected, but it is also the only apiserver that the Service
+    /// `kubernetes` lists, so failover is impossible.
     OnlyApiserver(String),
     /// The clients are pointed at the agent's listener.
     Listener,
@@ -28,7 +28,7 @@ pub(crate) enum ClusterEndpoint {
     },
 }
 
-/// Where a server is, as seen from this node.
+/// What a kubeconfig's server address points to, as seen from this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Location {
     Listener,
@@ -55,7 +55,8 @@ pub(super) fn choose(
         | (_, Some((server, Remote | OwnAddress)))
         | (Some((server, OwnAddress)), _) => Ok(server),
         (Some((_, Listener)), _) | (_, Some((_, Listener))) => Err(ClusterEndpoint::Listener),
-        // A cluster-wide server address on loopback implies that each worker runs a local proxy.
+        // kube-proxy's ConfigMap and `cluster-info` apply to all nodes. A loopback address there
+        // can work only if each worker runs a local proxy.
         (_, Some((server, Loopback))) => Err(ClusterEndpoint::LocalProxy(server.to_string())),
         (Some((server, Loopback)), _) if !is_control_plane => {
             Err(ClusterEndpoint::LocalProxy(server.to_string()))

@@ -40,8 +40,8 @@ const MINUTES_BETWEEN_CHECKS: u32 = 10;
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct Cluster {
     pub(crate) listed: BTreeSet<SocketAddr>,
-    /// The actual endpoints of the Service `kubernetes`. Set only if `listed` comes from the
-    /// setting `service-endpoints` instead.
+    /// The endpoints that the Service `kubernetes` really lists, if the operator has overridden
+    /// `listed` with the setting `service-endpoints`. [`None`] without that setting.
     pub(crate) overridden_list: Option<BTreeSet<SocketAddr>>,
     /// Apiservers that the Service `kubernetes` no longer lists, each with the minutes since it was
     /// last listed or last answered a check.
@@ -95,9 +95,9 @@ impl Cluster {
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
     }
 
-    /// Finds this node's apiserver among the endpoints of the Service `kubernetes`. A new address
-    /// replaces the old one only if an apiserver answers there. Otherwise a forged endpoint could
-    /// restart the agent, as every change of this address does.
+    /// Finds this node's apiserver among the endpoints of the Service `kubernetes`. Every change of
+    /// this address restarts the agent, so a forged endpoint must not change it: a new address
+    /// replaces the old one only if an apiserver answers there.
     async fn find_own_apiserver(&mut self, ca: &[u8]) {
         let known = self.own_apiserver.filter(|own| is_own_address(*own));
         let listed = self.listed.iter().copied().find(|one| is_own_address(*one));
@@ -151,9 +151,10 @@ impl Cluster {
         }
     }
 
-    /// Adds a minute to each apiserver in `departed`, and forgets those that have been unresponsive
-    /// for too long. Call this once a minute while the API answers. It counts calls instead of
-    /// reading a clock, so that an outage or a clock jump cannot expire an address.
+    /// Adds a minute of silence to each apiserver that the Service `kubernetes` no longer lists,
+    /// and forgets those that have not answered for an hour. Call this once a minute while the API
+    /// answers. Counting calls instead of reading a clock ensures that an outage or a clock jump
+    /// cannot expire an address.
     pub(crate) async fn count_minute(&mut self, ca: &[u8]) {
         self.age(async |address| checks::is_apiserver(ca, address).await)
             .await;
@@ -229,10 +230,10 @@ impl Cluster {
     ) -> Option<LocatedServer> {
         if let Some(server) = inputs.objects.kube_proxy_server() {
             let kube_proxy = self.locate(server, inputs.operator).await;
-            // If kube-proxy connects directly to the agent, other clients may still need a
-            // redirect, so look for their address in `cluster-info`. `--no-redirect` makes that
-            // unnecessary, except when prismesh runs in a pod, which cannot see where kubelet
-            // connects.
+            // If kube-proxy's server is the agent's own listener, it does not reveal the load
+            // balancer's address, which other clients may still use. Fall through to `cluster-info`
+            // in that case. With `--no-redirect`, that address is not needed, unless prismesh runs
+            // in a pod, which cannot see where kubelet connects.
             let points_all = inputs.enrolment.choices.no_redirect && !inputs.enrolment.is_pod();
             if kube_proxy.1 != Location::Listener || points_all {
                 return Some(kube_proxy);
@@ -242,9 +243,9 @@ impl Cluster {
             .objects
             .cluster_info_server()
             .or(self.endpoint.server())?;
-        // If kubelet uses a proxy on loopback, ignore an address that belongs to an apiserver.
-        // kubespray writes its first apiserver into `cluster-info`, but no client uses that
-        // address.
+        // If kubelet uses a proxy on loopback and `server` is an apiserver's own address, ignore
+        // `server`. kubespray sets up clusters like that: it writes its first apiserver into
+        // `cluster-info`, but no client uses that address.
         if has_local_proxy
             && resolve(&server)
                 .await
@@ -287,8 +288,9 @@ impl Cluster {
         let operator = inputs.operator;
         let relies_on_list = operator.static_endpoints.is_none();
         // If the Service `kubernetes` has `server` as its only endpoint, the control plane may be
-        // hosted, which is unsupported. Look for signs that it is self-managed. One is a Secret
-        // with gossip keys, because only a control-plane node can create them.
+        // hosted, which is unsupported. It counts as self-managed if this node runs an apiserver,
+        // if the operator has set `service-endpoints`, or if the Secret has gossip keys, which only
+        // a control-plane node can create.
         let is_self_managed = self.own_apiserver.is_some()
             || operator.service_endpoints.is_some()
             || matches!(
@@ -333,8 +335,9 @@ impl Cluster {
             }
             let has_answered =
                 checks::load_balancer(&inputs.kubeconfig.ca, server, &addresses).await?;
-            // Tolerate an unreachable load balancer, so that `prismesh enable` works during an
-            // outage. But an outage must not turn an earlier refusal into an approval.
+            // A load balancer that does not answer cannot be checked. Accept it anyway, so that
+            // `prismesh enable` works during an outage. But if an earlier check refused the
+            // redirect, keep refusing.
             if !has_answered && matches!(self.endpoint, ClusterEndpoint::Refused { .. }) {
                 let reason =
                     format!("the load balancer {server} does not answer, and cannot be checked");

@@ -35,7 +35,8 @@ struct Journal {
 #[serde(rename_all = "kebab-case")]
 struct Entry {
     earlier_server: String,
-    /// The servers that prismesh has written. There are several if the endpoint has changed.
+    /// The `server` URLs that prismesh has written to this kubeconfig. There are several if the
+    /// cluster's endpoint has changed.
     endpoints: BTreeSet<String>,
     /// The file's embedded CA, which identifies the cluster.
     ca: Option<String>,
@@ -111,8 +112,9 @@ impl ControlPlaneFiles {
         }
         let mut journal = self.read_journal()?;
         for program in Program::ALL {
-            // If the endpoint is a DNS name, point only kubelet at it. Static pods get a copy of
-            // `/etc/hosts`, so they would miss the entry that prismesh adds during a DNS outage.
+            // If the endpoint is a DNS name, write it only into kubelet's kubeconfig. The scheduler
+            // and the controller manager run in static pods with their own copy of `/etc/hosts`, so
+            // they would miss the entry that prismesh adds during a DNS outage.
             let endpoint = endpoint
                 .filter(|one| program == Program::Kubelet || matches!(one.host, Host::Ip(_)));
             let entry = journal.pointed.remove(&program);
@@ -137,8 +139,9 @@ impl ControlPlaneFiles {
         Ok(plan)
     }
 
-    /// Edits the kubeconfigs, restarts their programs, and returns the changed paths. If switching
-    /// to the endpoint fails, the edits are rolled back.
+    /// Edits the kubeconfigs, restarts their programs, and returns the changed paths. If an edit or
+    /// a restart fails, the edits so far are rolled back, unless the plan restores the original
+    /// servers.
     pub(super) fn apply(
         &self,
         mut plan: EditPlan,
@@ -190,7 +193,9 @@ impl ControlPlaneFiles {
     }
 }
 
-/// Returns the `server` that a kubeconfig should have, and the kubeconfig's new journal entry.
+/// Returns the `server` that a kubeconfig should have: `endpoint`, or the original server if
+/// `endpoint` is `None`. Also returns the updated journal entry, which records how to undo the
+/// edit.
 fn choose(
     file: &ClientFile,
     entry: Option<Entry>,
@@ -199,7 +204,8 @@ fn choose(
     let ca = file.field("certificate-authority-data").map(str::to_owned);
     let mut entry = match entry {
         Some(entry) if entry.ca == ca && entry.endpoints.contains(file.server()) => entry,
-        // prismesh did not write the current server, so record it as the value to restore.
+        // prismesh did not write the kubeconfig's current `server`, so save that URL as the one to
+        // restore later.
         _ => Entry {
             earlier_server: file.server().to_owned(),
             endpoints: BTreeSet::new(),
@@ -265,7 +271,8 @@ mod tests {
         files.plan(endpoint.as_ref()).unwrap()
     }
 
-    /// Returns the restarted programs.
+    /// Plans and applies the kubeconfig edits for `endpoint`, and returns the programs that would
+    /// have been restarted.
     fn run(files: &ControlPlaneFiles, endpoint: Option<&str>) -> Vec<Program> {
         let mut restarted = Vec::new();
         let applied = files.apply(plan(files, endpoint), |program| {

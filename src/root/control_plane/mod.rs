@@ -31,8 +31,9 @@ pub(crate) fn changes(endpoint: Option<&HostPort>) -> Result<Vec<String>> {
     Ok(files().plan(endpoint)?.paths())
 }
 
-/// Sets `server` in the programs' kubeconfigs to `endpoint`, and restarts the programs. Returns the
-/// changed paths. On failure, the edits are rolled back.
+/// Sets `server` to `endpoint` in the kubeconfigs of kubelet, kube-scheduler and
+/// kube-controller-manager, and restarts these programs. Returns the changed paths. On failure, the
+/// edits are rolled back.
 pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>> {
     let files = files();
     ensure!(
@@ -43,8 +44,8 @@ pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>>
     if plan.programs().is_empty() {
         return Ok(Vec::new());
     }
-    // The node that holds the VIP passes this check, although it is not redirected until the VIP
-    // moves away.
+    // The redirect must be active, except on the node that holds the VIP. There it is off on
+    // purpose until the VIP moves away, so `is_as_intended` accepts that state too.
     let mut redirects = status.redirects.iter();
     ensure!(
         redirects.any(|one| one.state.is_as_intended()),
@@ -66,7 +67,8 @@ pub(crate) fn restore() -> Result<Vec<String>> {
     files.apply(files.plan(None)?, Program::restart)
 }
 
-/// Fails with a [`Finding`] unless the programs use `endpoint`, which is the redirected address.
+/// Fails with a [`Finding`] unless the kubeconfigs of kubelet, the scheduler and the controller
+/// manager point at `endpoint`, the address that is redirected to the agent.
 pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
     // `--control-plane` stays recorded after the node rejoins as a worker, where it has no effect.
     if !files().are_of_control_plane() {

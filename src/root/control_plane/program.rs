@@ -49,7 +49,7 @@ impl Program {
         }
     }
 
-    /// Does not start a program that is stopped, and does not wait until the program works.
+    /// Restarts the program if it is running. Returns without waiting for it to become ready.
     pub(super) fn restart(self) -> Result<()> {
         if self == Program::Kubelet {
             return restart_kubelet();

@@ -17,7 +17,8 @@ use crate::world::real::RealNet;
 const MIN_DAYS_LEFT: u64 = 30;
 /// Tolerated clock skew. Well below the five minutes by which kubeadm backdates new certificates.
 const MAX_CLOCK_OFFSET_S: f64 = 30.0;
-/// Names by which clients without `tls-server-name` reach the agent.
+/// The names that a client without `tls-server-name` expects in the apiserver's certificate when it
+/// connects to the agent on loopback.
 const LOCAL_NAMES: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 
 /// The TLS inspection of each endpoint, keyed by a label with its address and node name.
@@ -70,7 +71,8 @@ pub(super) async fn certificates_and_clock(
     [certificates(trust, &found, failures), clock(&found)]
 }
 
-/// `warnings` names the endpoints that did not answer.
+/// Checks the certificates that the endpoints have presented. `warnings` already holds a message
+/// for each endpoint that did not answer.
 fn certificates(trust: &Trust, found: &Inspections, mut warnings: Vec<String>) -> Outcome {
     if found.is_empty() && warnings.is_empty() {
         return Outcome::Skipped("no endpoint has answered".into());

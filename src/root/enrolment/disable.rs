@@ -89,8 +89,8 @@ impl Disable {
             check_load_balancer_works().await?;
             check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
         }
-        // Only warn for kube-proxy: its rules keep working without the API, and its kubeconfig
-        // cannot be changed for a single node.
+        // If kube-proxy is pointed at the agent, warn instead of failing: its Service rules keep
+        // working without the API, and its kubeconfig cannot be changed for a single node.
         if let Err(error) =
             check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await
         {
@@ -122,7 +122,8 @@ async fn check_load_balancer_works() -> Result<()> {
         let mut upstreams = status.upstreams.iter();
         match upstreams.find(|upstream| upstream.endpoint.addr() == redirect.address) {
             Some(upstream) if !upstream.can_serve() => down.push(redirect.address),
-            // This load balancer address is not known to be down, so disabling is safe.
+            // One working address of the load balancer is enough. An address whose health is
+            // unknown counts as working.
             _ => return Ok(()),
         }
     }
@@ -135,7 +136,8 @@ async fn check_load_balancer_works() -> Result<()> {
     )
 }
 
-/// Fails if a client's kubeconfig or its process uses the agent's listener, or if the kubeconfig
+/// Fails if `client` would lose the API without the agent: its kubeconfig names the agent's
+/// listener, or its process is still connected to that listener. Also fails if the kubeconfig
 /// cannot be read.
 async fn check_is_not_pointed(
     client: &str,
@@ -159,7 +161,8 @@ async fn check_is_not_pointed(
         "{client} is pointed at the agent, and would lose the API; first give it another server \
          with `kubectl config set-cluster`, and restart it"
     );
-    // Also check the running process: it keeps using its old server until it restarts.
+    // The kubeconfig no longer points at the agent, but the running client keeps using its old
+    // server until it restarts.
     ensure!(
         !process.is_some_and(|process| process.is_connected_to(&listeners)),
         "{client} still uses the agent, and would lose the API; first restart it, so that it reads \

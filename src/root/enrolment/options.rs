@@ -1,4 +1,5 @@
-//! The arguments of `enable`, and how they change what an earlier `enable` has recorded.
+//! The arguments of `prismesh enable`, and how they are merged with the options that an earlier
+//! `enable` has saved.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

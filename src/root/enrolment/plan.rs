@@ -37,6 +37,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Works out how to enable prismesh on this node.
+    ///
     /// # Errors
     /// The node would be unprotected, or a redirect would break clients.
     pub(super) async fn new(options: &Options) -> Result<Plan> {
@@ -46,8 +48,9 @@ impl Plan {
             "{OPERATOR_FILE} names a keyring, but an enabled node takes its keys from the cluster's Secret. \
              Remove the setting `keyring` to go on"
         );
-        // A listener that belongs to root or to the agent's account is not another agent: systemd
-        // opens our agent's sockets as root. The account may not exist yet.
+        // Accept listeners that belong to the agent's account, or to root, because systemd opens
+        // the agent's sockets as root. Any other owner means that another agent runs. If the
+        // account does not exist yet, only root is accepted.
         check_no_other_agent(
             &operator,
             &[0, Account::of_agent().unwrap_or_default().user],
@@ -190,7 +193,8 @@ impl Plan {
         None
     }
 
-    /// The Secret's keys, or else the keys that this node has.
+    /// The gossip keys from the cluster's Secret. If the Secret is missing or unusable, returns
+    /// those from this node's copy on disk.
     fn secret(&self) -> Option<Shared> {
         if let Some(secret) = &self.objects.secret
             && let Ok(shared) = store::usable(secret, &self.node)

@@ -14,15 +14,16 @@ use crate::root::state::agent_status;
 /// after a crash it waits for up to `REDIRECT_HOLD_DOWN` to avoid flapping.
 const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(PATH_CHECK_INTERVAL);
 
-/// Polls the agent until its verdict is stable and based on a connectivity check made after this
-/// call. On timeout, returns the latest verdict.
+/// Polls the agent for a verdict that is based on a connectivity check made after this call.
+/// Returns early if all is well, or once the node has not been `unprotected` for a whole
+/// `PATH_CHECK_INTERVAL`. On timeout, returns the latest verdict.
 ///
 /// # Errors
 /// The agent does not answer at the timeout.
 pub(super) async fn wait() -> Result<Verdict> {
     let deadline = Instant::now() + PROOF_TIMEOUT;
-    // Skip the root service's first connectivity check, which runs before the service has read the
-    // API.
+    // Wait until the root service's first test of the redirect is over. That test runs before the
+    // service has read the API, so the loop below accepts only a later one.
     sleep(2 * HEARTBEAT_INTERVAL).await;
     let began = Instant::now();
     let mut protects_since = None;

@@ -1,4 +1,5 @@
-//! What `enable` writes to the API if it has an administrator's kubeconfig. Nodes only ever read.
+//! Creates prismesh's Secrets, ServiceAccount and RBAC roles in the cluster. `enable` does this if
+//! it has an administrator's kubeconfig. With their own credentials, nodes only read these objects.
 
 use std::fmt::Debug;
 
@@ -104,8 +105,8 @@ impl Publisher<'_> {
         let account = ServiceAccount {
             metadata: metadata(NAMESPACE, PROBE),
             automount_service_account_token: Some(false),
-            // The list `secrets` stays empty: Kubernetes deletes the tokens in that list after a year
-            // without use.
+            // Do not list the token's Secret in the ServiceAccount's field `secrets`: Kubernetes
+            // deletes tokens that are listed there after a year without use.
             ..ServiceAccount::default()
         };
         let mut token = Secret {

@@ -22,7 +22,8 @@ pub(super) fn warn_of_absent_nodes(status: &Status, keys: &[String]) {
     }
 }
 
-/// Describes the live nodes that do not have these keys in this order, if there are any.
+/// Says which live nodes do not yet have exactly `keys`, in this order, or why this node cannot
+/// tell. [`None`] if the key rotation may continue.
 pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
     if status.isolated {
         return Some(

@@ -80,8 +80,8 @@ impl Rotate {
             self.wait_for_nodes(&next.key_ids()).await?;
             current = next;
         }
-        // Verify that the Secret still has the new key. With `--force`, the last wait may have
-        // timed out because another writer replaced the keys.
+        // Replacing `current` by itself only checks that the Secret still has the new key. With
+        // `--force`, the last wait may have timed out because another writer replaced the keys.
         advance(&store, &key, &current, &current).await?;
         print(&format!("The rotation is complete. Keys: {new}\n"))
     }

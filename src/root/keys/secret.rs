@@ -32,7 +32,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// [`None`] if the Secret has no keyring yet.
+    /// Reads the cluster name and the keyrings from the Secret; [`None`] if it has no keyring yet.
     pub(crate) fn parse(secret: &Secret) -> Result<Option<Shared>> {
         let verify_only = bytes(secret, "reader-keyring");
         if verify_only.is_empty() {
@@ -106,11 +106,12 @@ impl Shared {
                     shared.verify_only = verify_only_of(&keyring)?;
                     return Ok(Some(shared));
                 }
-                // Fail instead of generating new keys: the Secret may be valid, and this node's
+                // This node cannot decrypt the keyring, and has no copy of its own. Fail, so that
+                // the caller does not generate new keys: the Secret may be valid, and this node's
                 // decryption key wrong.
                 Err(error) if own.is_none() => return Err(error),
-                // The Secret was forged, or the encryption key has changed. Rebuild the Secret from
-                // this node's keyring below.
+                // Decryption failed: the Secret was forged, or the key that encrypts it has
+                // changed. The code below rebuilds the Secret from this node's own keyring.
                 Err(_) => {}
             }
         }
@@ -150,8 +151,9 @@ fn verify_only_of(keyring: &Keyring) -> Result<Keyring> {
 pub(crate) struct SealingKey(XChaCha20Poly1305);
 
 impl SealingKey {
-    /// Derives the key that encrypts the signing keyring from the service-account private key.
-    /// Rejects a public key such as `sa.pub`, because the apiserver publishes it.
+    /// Takes the cluster's service-account private key, and derives the key that encrypts the
+    /// signing keyring. Rejects a public key such as `sa.pub`: the apiserver publishes that, so the
+    /// derived key would not be secret.
     pub(crate) fn from_signing_key(pem: Vec<u8>) -> Result<SealingKey> {
         ensure!(
             PrivateKeyDer::from_pem_slice(&pem).is_ok(),
@@ -160,8 +162,8 @@ impl SealingKey {
         SealingKey::derive(pem)
     }
 
-    /// Derives the key with HKDF. Ignores whitespace, because tools that copy a key file may change
-    /// its line endings.
+    /// Derives the key that encrypts the signing keyring from `material`, with HKDF. Ignores
+    /// whitespace, because tools that copy a key file may change its line endings.
     pub(crate) fn derive(mut material: Vec<u8>) -> Result<SealingKey> {
         material.retain(|byte| !byte.is_ascii_whitespace());
         ensure!(material.len() >= MIN_SEALING_KEY_BYTES, "it is too short");

@@ -11,7 +11,7 @@ use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
 use crate::root::kubernetes::{Client, Stored, explain, objects};
 use crate::root::state::{ApiAccess, Enrolment, File, is_deleted, read_settings};
 
-/// The cluster's Secret in the API.
+/// Reads and writes the Kubernetes Secret that holds the cluster's gossip keys.
 pub(crate) struct SecretStore {
     pub(crate) api: Api<Secret>,
     pub(crate) name: String,
@@ -90,7 +90,7 @@ pub(crate) fn usable(secret: &Secret, node: &Enrolment) -> Result<Option<Shared>
         return Ok(None);
     };
     // On a control-plane node, reject a Secret that cannot be decrypted. It may be forged, and must
-    // not overwrite the keys from which this node can repair the Secret.
+    // not overwrite this node's copy of the keys, which is needed to repair the Secret.
     if signing_keyring().is_some() {
         shared.keyring(sealing_key(node)?.as_ref())?;
     }
@@ -119,8 +119,8 @@ pub(crate) fn sealing_key(node: &Enrolment) -> Result<Option<SealingKey>> {
     }
 }
 
-/// Computes the correct content of the Secret, falling back to this node's keyring if the Secret is
-/// unusable. See [`Shared::repaired`].
+/// Computes what the Secret with the gossip keys should contain. If the Secret is unusable, its
+/// content is rebuilt from this node's signing keyring. See [`Shared::repaired`].
 pub(crate) fn repaired(secret: &Secret, key: &SealingKey) -> Result<Option<Shared>> {
     let cluster = copy().ok().flatten().map(|copy| copy.cluster);
     Shared::repaired(secret, key, cluster.zip(signing_keyring()))

@@ -35,7 +35,8 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// The client asks `apiservers` if the kubeconfig's server does not answer.
+    /// Builds an API client that falls back to the addresses in `apiservers` if the kubeconfig's
+    /// server does not answer.
     pub(crate) fn new(kubeconfig: &Kubeconfig, apiservers: &[SocketAddr]) -> Result<Client> {
         Client::with_tls(kubeconfig, apiservers, tls(&kubeconfig.config)?)
     }
@@ -180,7 +181,7 @@ fn embedded_or_file(base64: Option<&str>, path: Option<&str>) -> Result<Option<V
     ))
 }
 
-/// The result of a write.
+/// The result of creating or updating an object in the Kubernetes API.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stored {
     Unchanged,

@@ -42,7 +42,8 @@ pub(crate) async fn discover(
     Kubeconfig::new(config)
 }
 
-/// The cluster of the kubeconfig in `cluster-info`, or in kube-proxy's ConfigMap.
+/// The first `clusters` entry of the kubeconfig that the ConfigMap contains. Works for
+/// `cluster-info` and for kube-proxy's ConfigMap.
 pub(super) fn cluster_in(config_map: &ConfigMap) -> Option<Cluster> {
     let data = config_map.data.as_ref()?;
     let text = data.get("kubeconfig").or(data.get("kubeconfig.conf"))?;

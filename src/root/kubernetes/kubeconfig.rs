@@ -1,4 +1,5 @@
-//! A server, its CA and credentials, from a file or from a pod's service account.
+//! Loads what is needed to call the API: the server's address, its CA and the client's credentials.
+//! They come from a kubeconfig file or from a pod's service account.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -59,8 +60,8 @@ impl Kubeconfig {
     /// Loads an admin kubeconfig of the same cluster from `given`, or else from an installer's
     /// default path. Falls back to `self`, which may have admin permissions.
     pub(crate) fn administrator(&self, given: Option<&Path>) -> Result<Kubeconfig> {
-        // Use `parse` instead of `read`, so that an `exec` plugin can prompt the operator to log
-        // in.
+        // Do not use `Kubeconfig::read` here: it makes an `exec` plugin non-interactive, and the
+        // plugin may need to prompt the operator to log in.
         if let Some(path) = given {
             let admin = Kubeconfig::parse(path).with_context(|| path.display().to_string())?;
             ensure!(

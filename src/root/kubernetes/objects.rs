@@ -1,4 +1,5 @@
-//! All that a node reads from the API. Each object is read by its name, so no right to list is needed.
+//! The objects that a node reads from the API. Each is read by its name, so the node does not need
+//! the RBAC verb `list`.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -43,7 +44,7 @@ pub(crate) struct Objects {
     cluster_info: Option<ConfigMap>,
 }
 
-/// The new state of an object.
+/// The new content of a watched Kubernetes object.
 pub(crate) enum ObjectUpdate {
     Slice(EndpointSlice),
     Secret(Secret),
@@ -97,7 +98,8 @@ impl Objects {
         self.may_read_slice && self.secret.is_some()
     }
 
-    /// Watches the objects that the node may read. The item [`None`] says that a watch has ended.
+    /// Watches the objects that the node may read. The stream yields [`None`] when one of the
+    /// watches has ended.
     pub(crate) async fn watch(
         &self,
         client: &Client,
@@ -137,8 +139,9 @@ impl Objects {
         server_in(self.kube_proxy.as_ref()?)
     }
 
-    /// The API address in the ConfigMap `cluster-info`. [`None`] if RBAC forbids reading
-    /// kube-proxy's ConfigMap, which takes priority and might hold a different address.
+    /// The API address in the ConfigMap `cluster-info`, which is only the fallback for the address
+    /// in kube-proxy's ConfigMap. [`None`] if RBAC forbids reading kube-proxy's ConfigMap, because
+    /// that might hold a different address.
     pub(crate) fn cluster_info_server(&self) -> Option<HostPort> {
         self.kube_proxy.as_ref()?;
         server_in(self.cluster_info.as_ref()?)
@@ -240,7 +243,8 @@ fn cluster_ip(service: Service) -> Option<SocketAddr> {
     address(&spec.cluster_ip?, spec.ports?.first()?.port)
 }
 
-/// [`None`] for an address that would make the agent's configuration invalid.
+/// Builds a socket address. Returns [`None`] for one that would make the agent's configuration
+/// invalid, such as a loopback address.
 fn address(ip: &str, port: i32) -> Option<SocketAddr> {
     let address = SocketAddr::new(ip.parse().ok()?, port.try_into().ok()?);
     let is_valid = address.to_string().parse::<HostPort>().is_ok() && !address.ip().is_loopback();

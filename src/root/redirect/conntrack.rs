@@ -22,7 +22,7 @@ const IPS_SEEN_REPLY: u32 = 1 << 1;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
-// Each pair is for the source and the destination.
+// Netlink attribute types, each as `[source, destination]`.
 const CTA_IP_V4: [u16; 2] = [1, 2];
 const CTA_IP_V6: [u16; 2] = [3, 4];
 const CTA_PROTO_PORT: [u16; 2] = [2, 3];
@@ -43,7 +43,7 @@ pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
     Ok(find(socket)?.map(|entry| entry.other_end))
 }
 
-/// Whether the connection has an entry, and that entry has seen no FIN and no reset.
+/// Whether conntrack knows the connection, and has seen neither a FIN nor a reset on it.
 pub(super) fn is_open(socket: Tuple) -> io::Result<bool> {
     Ok(find(socket)?.is_some_and(|entry| entry.is_open))
 }

@@ -61,8 +61,8 @@ impl Drop for Cut {
     }
 }
 
-/// A handle for the drill's table, without rules. Also used to remove the table after a drill was
-/// killed.
+/// The drill's nftables table, without any rules. Applying it removes the table from the kernel,
+/// for example after a drill was killed.
 pub(super) fn empty(family: IpAddr) -> Table {
     Table::named("prismesh-drill", family)
 }

@@ -40,8 +40,8 @@ const FAMILIES: [IpAddr; 2] = [
 /// A longer scan would delay the failover of pods.
 const MAX_SOCKETS: usize = 1024;
 
-/// How `Loader::load` changed the rules. If the IPv4 and IPv6 results differ, the later variant is
-/// reported.
+/// How `Loader::load` changed the rules. If the results for IPv4 and IPv6 differ, it returns the
+/// greater one: `None` < `Loaded` < `Repaired`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RulesChange {
     None,
@@ -120,8 +120,8 @@ impl Loader {
             _ => RulesChange::Loaded,
         };
         if change == RulesChange::Repaired {
-            // Restore the rules even if this cleanup fails. The periodic connection scan
-            // (`Sweeper`) reports missing kernel modules.
+            // Ignore an error, so that the rules are restored in any case. If the cause is a
+            // missing kernel module, the periodic connection scan (`Sweeper`) reports that.
             let _ = self.forget_unanswered_dials();
         }
         if change != RulesChange::None {
@@ -135,8 +135,10 @@ impl Loader {
     }
 
     /// Deletes the conntrack entries of connections whose SYN was redirected but never answered.
-    /// While the rules were missing, a retransmitted SYN may have connected to the load balancer
-    /// instead. With the rules restored, the old entry would divert that connection and break it.
+    ///
+    /// If the nftables rules were then deleted for a while, a retransmitted SYN may have connected
+    /// to the load balancer instead. Once the rules are restored, the stale entry would send that
+    /// connection's packets to the agent, and so break it.
     fn forget_unanswered_dials(&self) -> std::io::Result<()> {
         let addresses: Vec<_> = self.host_redirects.keys().copied().collect();
         for socket in Socket::at_most(MAX_SOCKETS, &[], &addresses)? {
@@ -155,7 +157,8 @@ pub(crate) fn is_in_use(config: &Config) -> bool {
     config.listen.iter().any(is_bound) || !elements(rules::ACTIVE).is_empty()
 }
 
-/// Whether the redirect can switch to `listeners` without sending clients to a closed port.
+/// Whether the nftables rules can be pointed at the new `listeners` without sending clients to a
+/// closed port. That is so if all of them are bound, or if no address is being redirected now.
 pub(crate) fn can_move_to(listeners: &[Listen]) -> bool {
     elements(rules::ACTIVE).is_empty() || listeners.iter().all(is_bound)
 }
@@ -206,8 +209,9 @@ pub(crate) fn describe() -> Result<String> {
     Ok(text)
 }
 
-/// The addresses that are currently redirected, if the load balancer has a DNS name. They keep
-/// their rules, because one DNS answer may contain only some of the name's addresses.
+/// The addresses that are currently redirected; empty unless the load balancer has a DNS name. One
+/// DNS answer may contain only some of the name's addresses, so the caller keeps the rules for
+/// these addresses even if the latest answer omits them.
 fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
     let Some(HostPort {
         host: Host::Name(_),
@@ -255,8 +259,9 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
     let connect = async {
         let stream = TcpStream::connect(address).await?;
         let own: SocketAddr = stream.local_addr()?;
-        // Ask conntrack which source address the agent sees: NAT changes the port if two
-        // connections would collide.
+        // To find the agent's end of this connection, ask conntrack for the addresses after NAT.
+        // The source port can differ from `own`, because NAT changes it if two connections would
+        // collide.
         let other_end = conntrack::other_end([own, address]).ok().flatten();
         let [server, source] = other_end.unwrap_or([listener, own]);
         while peer_user(source, server) != Some(user) {
@@ -264,8 +269,8 @@ pub(crate) async fn connect_through(redirect: &Redirect, user: u32) -> Result<Tc
         }
         anyhow::Ok(stream)
     };
-    // Wait only `HEARTBEAT_EXPIRY`: if the agent stalls for longer, the kernel stops redirecting to
-    // it anyway.
+    // Waiting longer than `HEARTBEAT_EXPIRY` is pointless: an agent that stalls for so long also
+    // stops renewing the redirect, so the kernel no longer sends it connections.
     let connected = timeout(HEARTBEAT_EXPIRY, connect).await.ok();
     connected
         .with_context(|| format!("a connection to {address} does not arrive at the agent"))?

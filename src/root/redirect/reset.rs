@@ -18,8 +18,8 @@ use crate::world::real::is_own_address;
 use crate::world::real::netlink::octets;
 use crate::world::real::sock_diag::Socket;
 
-/// How long to wait for sockets that are still open after the spoofed SYN. Usually the reset is
-/// immediate.
+/// How long to wait for the RSTs to close the sockets, if some are still open after the spoofed
+/// SYNs were sent. Usually the sockets close at once.
 const RESET_TIME: Duration = Duration::from_millis(100);
 
 /// Ends these connections, and returns the sockets that remain open. Blocks the thread.

@@ -1,9 +1,9 @@
 //! The rules that lead connections to the agent. `nft list table ip prismesh` shows them.
 //!
-//! No new connection is redirected unless its destination is in the set [`ACTIVE`], which only the agent's
-//! heartbeats fill.
+//! A new connection is redirected only if its destination is in the set [`ACTIVE`]. An address
+//! stays in that set only while the agent keeps making test connections (*heartbeats*) to it.
 //!
-//! `nft` must be able to parse what it prints of these rules. Operators save their firewall with
+//! `nft` must be able to parse its own listing of these rules. Operators save their firewall with
 //! `nft list ruleset`, and one line that does not parse makes the whole file fail at the next boot.
 
 use std::net::{IpAddr, SocketAddr};
@@ -17,8 +17,9 @@ use crate::config::redirect::Redirect;
 use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, HEARTBEAT_EXPIRY};
 use crate::world::real::netlink::octets;
 
-/// The nftables set of addresses that are redirected now. An element expires unless the agent's
-/// heartbeats renew it, so clients return to the load balancer if the agent fails.
+/// The nftables set of addresses that are redirected now. The agent renews an element with each
+/// *heartbeat*, a TCP connection that it makes to that address. If the agent fails, the element
+/// expires, and clients return to the load balancer.
 pub(super) const ACTIVE: &str = "active";
 /// The nftables set of addresses that have been redirected for a while (normally 30 s). The root
 /// service may reset connections to these addresses that still bypass the agent.
@@ -26,8 +27,9 @@ pub(super) const STABLE: &str = "stable";
 /// The nftables set of client addresses whose NAT entry was recently restored after a conntrack
 /// flush.
 pub(super) const RESTORED: &str = "restored";
-/// How long the rules remember a redirected connection after its last packet. An open connection
-/// never expires, because even an idle one carries a TCP keepalive at least every 3 minutes.
+/// How long a redirected connection stays in the nftables set of clients after its last packet. The
+/// entry of an open connection never expires, because even an idle connection carries a TCP
+/// keepalive at least every 3 minutes.
 const CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Chain priority before conntrack, and before the `raw` table of iptables (-300).
@@ -57,13 +59,15 @@ pub(super) fn resets_of(address: SocketAddr) -> String {
     format!("resets_{}", address.ip()).replace(['.', ':'], "_")
 }
 
-/// The table for the redirects in the address family of `family`. The agent runs as `user`.
+/// Builds the nftables table for the redirects that have the same IP version as the address
+/// `family`. `user` is the agent's UID.
 pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table {
     let mut table = Table::new(family);
     table.set(ACTIVE, SetKey::Ip, HEARTBEAT_EXPIRY);
     table.set(STABLE, SetKey::Ip, HEARTBEAT_EXPIRY);
-    // The root service reports a conntrack flush when this set becomes non-empty. Idle connections
-    // are restored only at their next keepalive, so a shorter timeout could report one flush twice.
+    // The root service reports a conntrack flush when this set becomes non-empty. The rules restore
+    // an idle connection's NAT entry only at its next TCP keepalive. With a shorter timeout, the
+    // set could be empty in between, and one flush would be reported twice.
     table.set(RESTORED, SetKey::Ip, 2 * CLIENT_KEEPALIVE_IDLE);
     table.chain("first-output", ("filter", Hook::Output, FIRST));
     table.chain("early-output", ("filter", Hook::Output, AFTER_CONNTRACK));
@@ -142,8 +146,9 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
 
     let rule = syn.change(clients, SetOperation::Delete, Field::Socket(Source));
     table.add("early-output", "a port is used anew", &rule);
-    // Conntrack normally records the agent as the server. After a conntrack flush, it records the
-    // agent as the client if the agent sends the first packet.
+    // Look for the agent at both ends of the conntrack entry. The agent is normally the server. But
+    // after a conntrack flush, the sender of the next packet counts as the client, and that may be
+    // the agent.
     for agent in [Field::Server, Field::Client] {
         let rule = (client.clone().has_bit(Field::Status, &TRANSLATED, true))
             .is(agent, &octets(listener.ip()))

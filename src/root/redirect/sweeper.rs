@@ -117,7 +117,8 @@ impl Sweeper {
         path_works: bool,
     ) -> Result<Vec<Finding>> {
         let (addresses, listeners): (Vec<_>, Vec<_>) = redirects.clone().into_iter().unzip();
-        // This dummy lookup reports a missing conntrack module before a client needs a reset.
+        // Look up a made-up connection, and ignore the answer. This fails if the kernel lacks the
+        // conntrack module, so the operator learns of that before a client needs a reset.
         conntrack::other_end([addresses[0]; 2]).context(NO_CONNTRACK)?;
         let sockets = Socket::all(&listeners, &addresses).context(NO_SOCK_DIAG)?;
         let by_tuple =
@@ -227,15 +228,17 @@ impl Sweeper {
                 return Ok(ClientPath::Nowhere);
             }
             Some([server, _]) if server == address => return Ok(ClientPath::Direct),
-            // NAT leads to another address. That may still be the agent, which keeps its old
-            // connections after a change of `listen`.
+            // NAT sends the connection to an address other than `listener`. It may still reach the
+            // agent, which keeps its old connections after the setting `listen` has changed.
             Some([server, source]) => {
                 return Ok(match Socket::find(server, source) {
                     Ok(agent) if agent.is_open() && agent.user == self.user => through(&agent),
                     Ok(_) | Err(_) => ClientPath::Elsewhere,
                 });
             }
-            // conntrack has lost the entry, but the rules will restore it with the next packet.
+            // conntrack has lost the entry, but the client is still in the nftables set of
+            // redirected connections. The rules will therefore lead its next packet to the agent
+            // again.
             None if is_remembered() => guess,
             None => return Ok(ClientPath::Untracked),
         };
@@ -257,8 +260,8 @@ fn phase_of(address: SocketAddr, path_works: bool) -> Phase {
 
 fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
     if scan.phase == Phase::Inactive {
-        // The verdict already reports the inactive redirect, which makes all programs bypass the
-        // agent.
+        // While the redirect is inactive, all programs bypass the agent. The node's verdict already
+        // reports that, so add no second finding.
         None
     } else if sweep.is_overdue() && !orders.waiting.is_empty() {
         about(
@@ -287,9 +290,9 @@ fn judge(sweep: &Sweep, scan: &Scan, orders: &Orders) -> Option<Finding> {
     }
 }
 
-/// Builds a finding that names the owners of these sockets, if there are any. It gets `level` only
-/// if root owns one of them, and is otherwise a warning, so that an unprivileged user cannot
-/// degrade the node's verdict.
+/// Builds a finding that names the users who own these sockets; `None` if `inodes` is empty. The
+/// finding has `level` only if root owns one of the sockets. Otherwise it is a warning, so that an
+/// unprivileged user cannot degrade the node's verdict.
 fn about(
     scan: &Scan,
     inodes: &[Inode],

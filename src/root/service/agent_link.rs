@@ -36,8 +36,9 @@ pub(super) async fn run(
             .map(|config| config.state_dir.clone());
         if let Some(state_dir) = state_dir {
             match Link::connect(&state_dir, agent.user, MAX_REPORT_BYTES).await {
-                // Ignore errors and reconnect. That is safe: the agent reports the lost connection,
-                // and pods are no longer steered once the agent's last request expires.
+                // Ignore errors and reconnect. The agent itself reports the lost connection. Pods
+                // do not stay steered on outdated information, because the agent's last request to
+                // steer them expires.
                 Ok(link) => _ = exchange_reports(link, problems, received).await,
                 // The agent is not running. Retry without logging.
                 Err(error)

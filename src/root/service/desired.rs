@@ -17,7 +17,7 @@ use crate::root::cluster::{Cluster, ClusterEndpoint};
 use crate::root::keys::secret::{DEFAULT_CLUSTER, SealingKey, Shared};
 use crate::root::state::File;
 
-/// The inputs of a reconcile.
+/// What the root service has read from disk, and from which `desired` computes the agent's config.
 pub(crate) struct Observed {
     /// The operator's config file, parsed and as raw text. A missing file counts as empty.
     pub(crate) operator: Result<(Settings, Vec<u8>)>,
@@ -165,7 +165,8 @@ pub(crate) fn agent_settings(mut settings: Settings, node: &Node) -> Result<Sett
     Ok(settings)
 }
 
-/// The settings that the root service has discovered. Some depend on the `operator`'s settings.
+/// The agent's settings that the root service derives from the cluster, such as the seeds and the
+/// CA. `operator` holds the settings that the operator wrote; the seeds' port is taken from there.
 fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> {
     let cluster = &member.cluster;
     let name = member
@@ -182,8 +183,9 @@ fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> 
         ca_data: Some(ca::to_pem(ca::parse(&member.ca)?)),
         ..Settings::default()
     };
-    // If this node will be able to decrypt the signing keyring, give it the control-plane role even
-    // before the keys exist. Changing the role later would restart the agent.
+    // Setting `apiservers` gives the agent the control-plane role, which needs the signing keyring.
+    // If the Secret with that keyring does not exist yet, but this node has the key to decrypt it,
+    // set the role already. Changing the role later would restart the agent.
     let awaits_keys = member.secret.is_none() && matches!(member.sealing_key, Ok(Some(_)));
     if let Some(own) = cluster.own_apiserver
         && (awaits_keys || member.control_plane_keyring().is_some())
@@ -223,7 +225,8 @@ fn seeds(cluster: &Cluster, operator: &Settings) -> Vec<String> {
 }
 
 impl MemberNode {
-    /// The signing keyring from the Secret, or else the signing keyring that the agent has.
+    /// The signing keyring from the Secret. If this node cannot read or decrypt that, falls back to
+    /// the signing keyring that the agent already has.
     fn control_plane_keyring(&self) -> Option<Keyring> {
         if let (Some(secret), Ok(Some(key))) = (&self.secret, &self.sealing_key)
             && let Ok(keyring) = secret.keyring(Some(key))
@@ -237,8 +240,9 @@ impl MemberNode {
     fn problem_of_role(&self, settings: &Settings) -> Option<Error> {
         const REMEDY: &str = "give `prismesh enable` the apiserver's --service-account-signing-key-file as \
                               --service-account-key, or give this node the chart's controlPlaneLabel";
-        // Report nothing on a worker. A former control-plane node can still have `own_apiserver`
-        // set, so check that the Service `kubernetes` lists that address.
+        // A worker needs no signing keyring, so report nothing there. `own_apiserver` alone does
+        // not identify a control-plane node, because it can still be set on a former one. So also
+        // check that the Service `kubernetes` lists that address.
         let is_listed = self
             .cluster
             .own_apiserver

@@ -107,8 +107,8 @@ impl Service {
     }
 }
 
-/// Watches the API if the node is enabled. Reads the saved `enable` options only once, because
-/// `enable` restarts this service when it changes them.
+/// Watches the Kubernetes API, if `prismesh enable` has run on this node. Reads that command's
+/// saved options only once, because `enable` restarts this service when it changes them.
 async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     match Enrolment::read() {
         Ok(Some(node)) => watch::run(&node, agent, problems, reloads).await,
@@ -171,12 +171,13 @@ async fn keep_reconciling(
             reloaded.send_replace(config.ok());
         }
 
-        // Build the nftables rules from the agent's generated config. That file stays valid even if
-        // the update above has failed. If it is missing, no agent runs.
+        // Build the nftables rules from the agent's generated config file, which stays valid even
+        // if `write_files` has failed above. Without that file no agent runs, so no rules are
+        // needed.
         let config = reloaded.borrow().clone();
         if let Some(mut config) = config {
-            // The agent applies a new `listen` only when it restarts. Until then, keep redirecting
-            // to the old listeners.
+            // The agent applies a new `listen` only when it restarts. An active redirect therefore
+            // keeps pointing at the old listeners until the new ones are bound.
             if listeners.is_empty()
                 || listeners == config.listen
                 || redirect::can_move_to(&config.listen)

@@ -42,8 +42,9 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
     let mut certificate = Certificate::new();
     let mut pod_trial: Option<Result<(), Finding>> = None;
     loop {
-        // Check only after a pass of the root service's reconcile loop. If that loop hangs, the
-        // checks stop too, and the verdict reports that they are overdue.
+        // Wait for a pass of the root service's reconcile loop before each connectivity check. If
+        // that loop hangs, the checks stop too, and the node's verdict reports that they are
+        // overdue.
         problems.next_reconcile().await;
         let Some(config) = reloads.borrow().clone() else {
             continue;
@@ -71,8 +72,9 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         }
         paths.control_plane = control_plane::coverage(&covered);
         if let Some(cluster_ip) = config.steer_pods {
-            // Test whether this node supports `--pods`, but stop after the first success: each test
-            // creates a network namespace, and the required privileges and kernel features stay.
+            // Test whether this node has the privileges and kernel features for `--pods`. Stop
+            // after the first success: they do not go away, and each test creates a network
+            // namespace.
             if pod_trial.as_ref().is_none_or(Result::is_err) {
                 pod_trial = Some(pods::try_out(cluster_ip).await);
             }
@@ -159,7 +161,8 @@ fn check_is_active(address: SocketAddr, active: &[IpAddr]) -> Result<(), Finding
     ))
 }
 
-/// The result of the last handshake through the redirect.
+/// Checks the apiserver's certificate with a TLS handshake through the redirect, and caches the
+/// result until the next check is `due`.
 struct Certificate {
     result: Result<(), Finding>,
     due: Instant,

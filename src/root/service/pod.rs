@@ -47,8 +47,8 @@ pub(super) struct PodOptions {
 }
 
 impl PodOptions {
-    /// Saves the pod's flags as `enable` would, without contacting the API. Does nothing outside a
-    /// pod.
+    /// In the Helm chart's pod, takes the place of `prismesh enable`: saves these options to a
+    /// file, without contacting the API. Does nothing outside a pod, or if the file exists.
     ///
     /// # Errors
     /// Fails without changing the node if it already runs another agent, such as one installed from

@@ -70,7 +70,8 @@ impl Problems {
         let reason = printable(&reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]);
         let finding = Finding::new(level, reason, printable(&remedy));
         if findings.get(&topic) != Some(&finding) {
-            // The journal reads the priorities "warning" and "error" from this prefix: see sd-daemon(3).
+            // journald takes a line's priority from this prefix: `<4>` is a warning, and `<3>` an
+            // error. See sd-daemon(3).
             let priority = match level {
                 _ if !is_logging_to_journal() => "",
                 Level::Protected => "<4>",
@@ -102,7 +103,8 @@ impl Problems {
         self.reconcile_ended.notify_one();
     }
 
-    /// Waits for the end of a reconcile. Only one task may wait.
+    /// Waits until the root service finishes a pass of its reconcile loop. Only one task may call
+    /// this, because each pass wakes only one waiter.
     pub(super) async fn next_reconcile(&self) {
         self.reconcile_ended.notified().await;
     }

@@ -1,4 +1,5 @@
-//! Reads the inputs of [`desired`], and writes its results.
+//! The file I/O of the root service's reconcile loop: reads the operator's config and the saved
+//! cluster state, lets [`desired`] compute the agent's config from them, and writes the result.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -40,8 +41,8 @@ pub(super) async fn write_files(agent: Account) -> Result<()> {
     desired.problem.map_or(Ok(()), Err)
 }
 
-/// Turns a `Finding` into success, because it describes the node's health and is no configuration
-/// error. Returns all other errors.
+/// Returns `Ok` if `problem` is a `Finding`, which describes the node's health rather than a
+/// mistake in the configuration. Any other error is returned unchanged.
 pub(crate) fn ignore_finding(problem: anyhow::Error) -> Result<()> {
     if problem.is::<Finding>() {
         Ok(())
@@ -165,7 +166,8 @@ pub(crate) async fn operator_settings(path: &str, text: &[u8], node: &Node) -> R
     let mut settings = Settings::from_yaml(path.as_ref(), text)?;
     match node {
         Node::ConfiguredByHand { .. } => settings.add_default_ca(&real::Files).await,
-        // Use the keys in the cluster's Secret. A keyring file would miss key rotations.
+        // Ignore the operator's `keyring` file, which would miss key rotations. This node takes its
+        // keys from the cluster's Secret.
         Node::Member(_) => settings.keyring = None,
         // The node has left its cluster. Do not read the CA, keyring and token files, which may be
         // deleted.

@@ -147,9 +147,9 @@ impl Watcher<'_> {
             .update(Topic::Rbac, &self.check_rbac(&objects));
         self.repair_secret(&client, &objects).await;
         self.store(kubeconfig, &client, &objects).await?;
-        // End the session if RBAC forbids watches; the caller then polls. Do the same if the client
-        // bypasses the agent, because nothing would move its watch off an apiserver that loses
-        // etcd.
+        // Return without watching if RBAC forbids watches; the caller then polls. Do the same if
+        // this API client bypasses the agent: if its apiserver lost etcd, no agent would reset the
+        // connection, and the watch would stay on that apiserver.
         if !objects.has_rbac() || client.bypasses_agent {
             return Ok(());
         }
@@ -174,8 +174,8 @@ impl Watcher<'_> {
                     }
                     None => return Ok(()),
                 },
-                // Repair only on the timer. If events triggered repairs, two pods that disagree
-                // would overwrite the Secret in a tight loop.
+                // Repair the Secret only on the timer, not after a watch event. Each repair causes
+                // an event, so two pods that disagree would overwrite the Secret in a tight loop.
                 Err(_) => self.repair_secret(&client, &objects).await,
             }
             self.store(kubeconfig, &client, &objects).await?;
@@ -219,8 +219,9 @@ impl Watcher<'_> {
             Ok(answer) => answer?,
             Err(_) => usual.await?,
         };
-        // The load balancer could not confirm the new apiserver list. Ignore the list if it has no
-        // known apiserver, because a wrong list would cut this node off for good.
+        // Asking the load balancer directly has failed, so nothing confirms the new list of
+        // apiservers. Keep the old list if the two have no address in common, because a wrong list
+        // would cut this node off for good.
         if !known.listed.is_empty() && known.listed.is_disjoint(&objects.listed) {
             objects.listed = known.listed;
         }
@@ -283,8 +284,8 @@ impl Watcher<'_> {
         self.problems.update(Topic::Repair, &result);
     }
 
-    /// Saves the cluster state, the probe token and the Secret to files, which the next reconcile
-    /// reads.
+    /// Saves the cluster state, the token for `/readyz` probes and the Secret to files. The root
+    /// service's reconcile loop reads these files, and never asks the API itself.
     async fn store(
         &mut self,
         kubeconfig: &Kubeconfig,

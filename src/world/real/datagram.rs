@@ -91,8 +91,8 @@ pub(crate) fn reaches(addr: SocketAddr, listeners: &[SocketAddr]) -> bool {
 pub(crate) fn has_route(to: SocketAddr) -> bool {
     match RealDatagram.source_address_for(to) {
         Ok(_) => true,
-        // Assume a route if the check failed for lack of a free UDP port, which any local user can
-        // cause.
+        // These errors mean that no UDP port was free for the check, and say nothing about routes.
+        // Assume that there is a route, because any local user can use up the ports.
         Err(error) => matches!(
             error.kind(),
             io::ErrorKind::AddrInUse | io::ErrorKind::WouldBlock

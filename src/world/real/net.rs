@@ -54,12 +54,14 @@ impl Net for RealNet {
     }
 }
 
-/// Connects from a source port that clients are unlikely to use next, so that they do not inherit
-/// this connection's conntrack entry. This works because Linux prefers different ports for `bind`,
-/// which is used here, than for a plain `connect`.
+/// Connects from a source port that the node's clients are unlikely to use next. A client that
+/// reused the port would match this connection's old conntrack entry, and so bypass the redirect.
+/// This function calls `bind` first, because Linux picks different ports for `bind` than for a
+/// plain `connect`.
 pub(crate) async fn dial_from_own_port(to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     let socket = upstream_socket(to)?;
-    // Ignore a failure: if `bind` finds no free port, `connect` can still share a port in use.
+    // Ignore a failure: `bind` needs an unused port, whereas `connect` can also share a port with a
+    // connection to another destination.
     let _ = socket.bind(wildcard_for(to));
     dial(socket, to).await
 }
@@ -161,8 +163,9 @@ impl RealListener {
         })
     }
 
-    /// Wraps an accepted connection, and sets `TCP_NODELAY` and keepalive if they are missing. That
-    /// happens if it was queued on systemd's listener before the agent set the options there.
+    /// Wraps an accepted connection, and sets `TCP_NODELAY` and keepalive if they are missing. A
+    /// connection normally inherits them from the listener, but not if it was queued on systemd's
+    /// listener before the agent set the options there.
     fn client_stream(&self, stream: TcpStream) -> Box<dyn Stream> {
         let socket = SockRef::from(&stream);
         if self.are_options_inherited.load(Relaxed)

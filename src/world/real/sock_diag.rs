@@ -35,7 +35,8 @@ pub(crate) struct Socket {
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
     pub(crate) user: u32,
-    /// 0 if the connection is not accepted yet, or if its process has closed it.
+    /// The socket's inode number; 0 if the connection is not accepted yet, or if its process has
+    /// closed it.
     pub(crate) inode: u32,
     pub(crate) end: End,
     /// The times since data was last sent and received. The handshake counts as data.

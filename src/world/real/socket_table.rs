@@ -26,7 +26,8 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// Checks only the process name, which any process can spoof.
+    /// Whether the process is named `prismesh`. Any process can take that name, so this is no
+    /// proof.
     pub(crate) fn is_prismesh(&self) -> bool {
         self.name == "prismesh"
     }

@@ -11,8 +11,8 @@ use crate::world::{Clock, WallClock};
 /// shared schedule starts at a random offset.
 ///
 /// tokio's timer wheel has 64 ms slots, counted from the runtime's start, and a timer in the middle
-/// of a slot costs two wake-ups. The offset therefore falls 1 ms before a slot boundary. This works
-/// only if `TICKS` is first used right after the runtime starts.
+/// of a slot costs two wake-ups. The offset therefore falls 1 ms before a slot boundary. The offset
+/// counts from the first use of `TICKS`, so that use must come right after the runtime starts.
 pub(crate) static TICKS: LazyLock<Clock> = LazyLock::new(|| {
     Clock::start()
         .with_tick(Instant::now() + Duration::from_millis(64 * rand::random_range(1..=80) - 1))

@@ -236,7 +236,8 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
     let lacking = "1 of 4 nodes cannot use cp-2 [worker-2] reported";
     cluster.check(false, &[lacking]);
 
-    // With more apiservers than fit in a gossip record, omitting one is not a problem.
+    // A node gossips about at most `MAX_OBSERVATIONS` apiservers. In a cluster with more, an
+    // apiserver that a node does not mention causes no finding.
     let mut cluster = Cluster::new(crate::engine::policy::MAX_OBSERVATIONS + 1, 1);
     cluster.nodes[1].record.observations.pop();
     cluster.check(true, &[]);

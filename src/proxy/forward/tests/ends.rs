@@ -94,7 +94,8 @@ async fn acknowledged_bytes_reach_a_slow_reader_before_the_end() {
     }
 }
 
-/// Sets up a connection whose upstream has sent [`OWED_BYTES`] and then disconnected.
+/// Sets up a connection whose upstream has sent [`OWED_BYTES`] and then disconnected, while the
+/// client has read nothing yet. With `half_closes`, the client first closes its sending side.
 async fn after_last_answer(
     departure: Departure,
     half_closes: bool,
@@ -116,8 +117,9 @@ async fn after_last_answer(
     (client, stats, result)
 }
 
-/// The proxy must keep the socket open: the kernel discards a closed socket's unsent bytes after a
-/// few minutes.
+/// The upstream has disconnected, but the client has not read its answer yet. The proxy must keep
+/// the client's socket open, because the kernel discards a closed socket's unsent bytes after a few
+/// minutes.
 #[tokio::test]
 async fn a_connection_stays_while_its_client_pauses_after_the_end() {
     for departure in [Departure::Closes, Departure::Resets] {

@@ -16,7 +16,8 @@ use crate::world::real::ack_state;
 struct Remote {
     /// The size of each write, and whether a stall precedes it.
     writes: Vec<(usize, bool)>,
-    /// The size of each of the first reads, and whether a stall precedes it.
+    /// The size of each read, and whether a stall precedes it. After these reads, the peer reads to
+    /// the end of the stream.
     reads: Vec<(usize, bool)>,
     /// Whether this peer stops reading for `LONG_PAUSE` after `reads`. Applies only to test cases
     /// in which the other peer disconnects early.
@@ -32,15 +33,15 @@ const LONG_PAUSE: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
-    /// Each remote closes its side after its last write.
+    /// The client and the server each close their side after their last write.
     Concurrent,
-    /// The second remote starts to write only after it has read the first one's end of stream.
+    /// One peer starts to write only after it has read the other peer's end of stream.
     AnswerAfterHalfClose,
-    /// The first remote reads nothing, and resets the connection after its last write.
+    /// The first of the two peers reads nothing, and resets the connection after its last write.
     RemoteResets,
-    /// The first remote reads nothing, and the proxy resets the connection.
+    /// The first peer reads nothing, and the proxy resets the connection.
     ProxyResets,
-    /// The first remote reads nothing, and disconnects once its bytes are acknowledged.
+    /// The first peer reads nothing, and disconnects once TCP has acknowledged all that it wrote.
     RemoteLeaves(Departure),
 }
 
@@ -171,7 +172,8 @@ async fn end_early(
     ending: Ending,
 ) {
     let acknowledged = |stream: &TcpStream| ack_state(stream).expect("a socket").acknowledged_bytes;
-    // Writes and disconnects the first peer. Yields how many bytes the second must receive.
+    // The first peer writes its bytes, and then its connection ends. The future returns the minimum
+    // number of bytes that the second peer must receive.
     let leaving = async {
         let before = acknowledged(&one);
         first.write(&mut one).await.expect("written");

@@ -47,7 +47,7 @@ pub(super) struct Table {
     declarations: Vec<u8>,
     sets: Vec<String>,
     chains: Vec<&'static str>,
-    /// A message for each rule.
+    /// The encoded netlink messages that create the rules, one for each rule.
     rules: Vec<Vec<u8>>,
 }
 

@@ -44,14 +44,15 @@ pub(crate) enum Field {
     /// The index of the outgoing interface, as chosen by routing before NAT.
     OutputInterface,
     Direction,
-    /// The status bits of the connection.
+    /// The connection's conntrack status bits (`ct status`), which show, for example, whether NAT
+    /// applies.
     Status,
     /// The address of the client.
     Client,
     /// The address and the port to which the client has connected, before any translation.
     Destination,
     DestinationPort,
-    /// The address at which the connection arrives, after all translations.
+    /// The connection's destination address after NAT, according to conntrack.
     Server,
 }
 
@@ -134,7 +135,8 @@ impl Rule {
             .push("nat", &nat)
     }
 
-    /// Changes the source address of the connection, and its port only if that is taken.
+    /// Changes the connection's source address to `to` (SNAT). The kernel changes the source port
+    /// too, but only if that port is already in use.
     pub(crate) fn translate_source(self, to: IpAddr) -> Rule {
         let nat = attributes()
             .number(NFTA_NAT_TYPE, NFT_NAT_SNAT)

@@ -37,8 +37,8 @@ mod network;
 mod plan;
 mod rules;
 
-/// During a fault, the root service looks for new pods at this interval, which is shorter than a
-/// container's startup.
+/// While an apiserver is failing, the root service looks for new pods this often. A container takes
+/// longer than this to start, so a new pod is normally found before it connects.
 pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// How many times in quick succession the root service may reset one pod's connections. After that,
 /// it may do so once per [`RETRY_INTERVAL`], however often the agent asks.
@@ -53,7 +53,8 @@ pub(crate) struct VisitOutcome {
     pub(crate) is_steered: bool,
     /// The apiservers that pods should avoid, but to which this pod is still connected.
     pub(crate) connected_to: BTreeSet<SocketAddr>,
-    /// The pod has connections to the ClusterIP, but conntrack shows no backend for any of them.
+    /// The pod has connections to the ClusterIP, but for none of them does conntrack show which
+    /// apiserver it leads to.
     pub(crate) has_unknown_apiserver: bool,
     /// The number of connections that this call of `Pod::visit` has reset.
     pub(crate) resets: u64,
@@ -62,7 +63,8 @@ pub(crate) struct VisitOutcome {
 /// The root service's state for one pod's network namespace.
 #[derive(Clone)]
 pub(crate) struct Pod {
-    /// The name of the network namespace; [`None`] for the host network, which is treated as a pod.
+    /// The name of the network namespace; [`None`] for the host's own namespace, which the root
+    /// service handles like a pod's.
     name: Option<String>,
     pub(crate) outcome: VisitOutcome,
     /// Whether our nftables table may exist in the namespace. True until a check shows otherwise.
@@ -72,7 +74,7 @@ pub(crate) struct Pod {
     steered: Vec<SocketAddr>,
     /// When the pod last failed to reach any ready apiserver, and the backoff before the next try.
     unreachable: Option<(Instant, Duration)>,
-    /// When the sockets were last listed, and for which plan.
+    /// When the pod's sockets were last listed, and the agent's failover request that applied then.
     scanned: Option<(Instant, Arc<SteeringPlan>)>,
     reset_rounds: TokenBucket,
     /// The inodes of the sockets that stayed open after the last TCP reset. The next reset may use
@@ -113,8 +115,8 @@ impl Pod {
         }
     }
 
-    /// Enters the pod's network namespace, and steers or resets its API connections as `plan` says.
-    /// Returns the time until the next call is due.
+    /// Enters the pod's network namespace, and applies `plan`: leads new API connections to healthy
+    /// apiservers, and resets those to failed ones. Returns the time until the next call is due.
     pub(crate) async fn visit(&mut self, plan: &Arc<SteeringPlan>) -> Duration {
         let plan = if self.name.is_none() && plan.skips_host_network {
             &Arc::new(SteeringPlan::new(plan.cluster_ip))
@@ -160,8 +162,8 @@ impl Pod {
         let needs_scan = self.needs_scan(plan);
         let mut connections = inside(name, || self.observe(plan, needs_scan))?;
 
-        // The ClusterIP is translated outside the pod, so look up each backend in the node's
-        // conntrack.
+        // DNAT of the ClusterIP happens outside the pod, so ask the node's conntrack which
+        // apiserver each connection really reaches.
         let mut connected_to = BTreeSet::new();
         for connection in &mut connections {
             let Connection { socket, apiserver } = connection;
@@ -243,8 +245,8 @@ impl Pod {
             return Ok(false);
         }
         let steering = match self.steering {
-            // Keep the chosen apiserver only if the pod has reached it recently, because the pod's
-            // network policy can change.
+            // Keep steering the pod to the same apiserver only if a test connection from the pod to
+            // it has succeeded recently. A changed network policy may block that apiserver by now.
             Some(steering)
                 if plan.targets.contains(&steering.target)
                     && steering.reached.elapsed() < RETRY_INTERVAL =>
@@ -302,25 +304,27 @@ impl Pod {
         Ok(None)
     }
 
-    /// Stops steering the pod's new connections. The nftables table stays while an established
-    /// connection depends on its NAT.
+    /// Stops sending the pod's new connections to a chosen apiserver. The nftables table stays
+    /// while an established connection still depends on its DNAT.
     fn withdraw(&mut self, plan: &SteeringPlan) -> io::Result<()> {
         let table = rules::empty(plan.cluster_ip);
         let was_steered = self.steering.take().is_some();
         if !self.has_table {
             return Ok(());
         }
-        // The kernel applies NAT only while the namespace has NAT rules. In a pod, keep the table
-        // until no connection needs NAT. The host network has kube-proxy's NAT rules anyway.
+        // The kernel translates established connections only while the namespace has NAT rules, so
+        // removing a pod's table would break the connections that it has steered. Keep the table
+        // until none of them is left. The host's namespace has kube-proxy's NAT rules anyway.
         if self.name.is_some() {
             if !was_steered && plan.is_urgent() {
                 return Ok(());
             }
-            // Empty the nftables set of steered destinations. This can fail if the pod has changed
-            // the table, which is harmless because the set's elements expire.
+            // Stop rerouting new connections, by emptying the nftables set of affected
+            // destinations. This can fail if the pod has changed the table. That is harmless,
+            // because the set's elements expire.
             let _ = table.fill(rules::STEERED, &[]);
-            // Match by port only: a socket that needs the NAT may have dialled an apiserver that
-            // has since been removed from `plan.apiservers`.
+            // Look for connections that still need NAT. Match apiservers by port only, because a
+            // socket may have dialled an apiserver that has since left `plan.apiservers`.
             let any = match plan.cluster_ip {
                 SocketAddr::V4(_) => IpAddr::from([0; 4]),
                 SocketAddr::V6(_) => IpAddr::from([0; 16]),
@@ -365,8 +369,9 @@ impl Pod {
             || (self.steering).is_some_and(|one| one.translates_at_connect)
     }
 
-    /// Whether a reset helps this client. If no apiserver is ready, it helps only a client that
-    /// awaits a response, because reconnecting escapes TCP's retransmission backoff.
+    /// Whether resetting this connection helps its client. It does if the client's next connection
+    /// would go to a ready apiserver. If no apiserver is ready, it helps only a client that awaits
+    /// a response, because a new connection does not have to wait out TCP's retransmission backoff.
     fn gains_from_reset(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         if self.outcome.is_steered {
             self.is_steered_to_target(plan, socket)
@@ -436,8 +441,9 @@ fn translation_of(socket: &Socket) -> io::Result<Option<SocketAddr>> {
         .filter(|server| *server != socket.remote))
 }
 
-/// Finds a socket's apiserver when Cilium runs alongside kube-proxy. Cilium translates packets as
-/// they leave the pod, so the node's conntrack sees a direct connection to the apiserver.
+/// Finds the apiserver of a pod's socket when Cilium runs alongside kube-proxy. Cilium replaces the
+/// ClusterIP as packets leave the pod, so the node's conntrack has no entry for the ClusterIP. This
+/// function therefore looks for an entry from the socket to each of `apiservers`.
 fn translation_before_conntrack(
     socket: &Socket,
     apiservers: &[SocketAddr],

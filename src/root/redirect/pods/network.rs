@@ -53,7 +53,8 @@ pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
     Ok(UdpSocket::from(socket).local_addr()?.ip())
 }
 
-/// The address from which this namespace reaches the apiserver; [`None`] if a SYN gets no answer.
+/// Tests whether this network namespace can connect to the apiserver. Returns the source address
+/// that was used, or [`None`] if the connection is refused, times out or fails otherwise.
 pub(super) fn reach(apiserver: SocketAddr) -> io::Result<Option<IpAddr>> {
     let socket = half_open(apiserver)?;
     // Use a short timeout, because a network policy may drop the SYN silently.
@@ -79,7 +80,8 @@ pub(super) fn translates_at_connect(
     let Some(local) = socket.local_addr()?.as_socket() else {
         return Ok(false);
     };
-    // Look the socket up in the kernel, because Cilium makes `getpeername()` return the ClusterIP.
+    // Ask the kernel's socket table for the real destination. `getpeername()` would not do: Cilium
+    // makes it return the ClusterIP even after translating the address.
     let leads_to = |to: SocketAddr| Socket::find(local, to).is_ok_and(|found| found.remote == to);
     Ok(apiservers.iter().copied().any(leads_to))
 }

@@ -19,7 +19,8 @@ pub(super) const SERVERS: &str = "reset_servers";
 /// A chain priority that runs after a service mesh's NAT rules (-100), so that connections still go
 /// through the mesh's proxy.
 const AFTER_NAT: i32 = -90;
-/// The destination port of the packets that `renew` sends. No real connection uses port 0.
+/// The destination port of the packets that `renew` sends to keep an address in `STEERED` from
+/// expiring. No real connection uses port 0.
 const RENEWAL_PORT: u16 = 0;
 
 /// A handle without rules, used to query or remove the table.
@@ -27,8 +28,10 @@ pub(super) fn empty(cluster_ip: SocketAddr) -> Table {
     Table::named("prismesh-pods", cluster_ip.ip())
 }
 
-/// Builds the table that steers new API connections to the apiserver `target`. Pass `node_source`
-/// only in the host's namespace: it is the node's source address for `target`.
+/// Builds the nftables table that sends new API connections to the apiserver `target`, by DNAT.
+///
+/// `node_source` is [`None`] for a pod's network namespace. For the host's namespace, it is the
+/// source address from which the node reaches `target`.
 pub(super) fn table(
     cluster_ip: SocketAddr,
     target: SocketAddr,
@@ -39,7 +42,8 @@ pub(super) fn table(
         table.set(set, SetKey::Socket, STEERING_EXPIRY);
     }
     table.chain("first-output", ("filter", Hook::Output, FIRST));
-    // On the node, run before kube-proxy's NAT, which would otherwise choose the apiserver.
+    // In the host's network namespace (`node_source` is set), run before kube-proxy's NAT, which
+    // would otherwise choose the apiserver.
     let priority = node_source.map_or(AFTER_NAT, |_| BEFORE_NAT);
     table.chain("nat-output", ("nat", Hook::Output, priority));
 
@@ -90,8 +94,8 @@ pub(super) fn table(
     table
 }
 
-/// Restarts the timeout of `destination` in [`STEERED`]. Returns false if it is no longer there.
-/// `own` is any local address in the current network namespace.
+/// Restarts the timeout of `destination` in the nftables set [`STEERED`]. Returns false if the set
+/// no longer contains it. `own` is any local address in the current network namespace.
 ///
 /// This sends a packet that makes a rule update the set. Updating the set directly would make a
 /// running `iptables-restore` start over, so that kube-proxy might never finish in a large cluster.

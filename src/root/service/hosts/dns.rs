@@ -17,14 +17,15 @@ const UPSTREAM_FILES: [&str; 3] = [
     "/run/dnsmasq/resolv.conf",
 ];
 
-/// Whether the name servers in `resolv_conf` serve these addresses from prismesh's entry in
-/// `/etc/hosts`.
+/// Whether the name servers in `resolv_conf` only repeat prismesh's entry in `/etc/hosts` when they
+/// return `addresses`. Tests this by looking up the alias `MARK`, which exists only in that entry.
 pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> bool {
     let leads_there = async |name: String| {
         let answer = ask_name_servers(resolv_conf, &name).await;
         answer.is_ok_and(|answer| answer.addrs.iter().any(|ip| addresses.contains(ip)))
     };
-    // The second lookup rules out wildcard DNS servers, which resolve every name.
+    // `MARK` is an alias that exists only in prismesh's entry, so a server that resolves it has
+    // read that entry. The second lookup rules out wildcard DNS servers, which resolve every name.
     !addresses.is_empty()
         && leads_there(format!("{MARK}.")).await
         && !leads_there(format!("no-{MARK}.")).await

@@ -6,8 +6,10 @@ use std::net::IpAddr;
 use crate::names::address_for;
 
 /// The host alias that marks prismesh's lines. Unlike a comment, an alias survives tools that
-/// reformat the file. It also shows whether a DNS server answers from `/etc/hosts`, because real
-/// name servers never resolve `.test` (RFC 6761, section 6.2).
+/// reformat the file.
+///
+/// The alias also serves as a test: real name servers never resolve `.test` (RFC 6761, section
+/// 6.2), so a DNS server that resolves it must be answering from `/etc/hosts`.
 pub(super) const MARK: &str = "prismesh-fallback.test";
 const COMMENT: &str = "# added by prismesh until DNS answers";
 /// Marks that prismesh had to add a newline before its entry, so that removal can undo that too.
@@ -41,7 +43,7 @@ pub(super) fn lines(name: &str, addresses: &[IpAddr]) -> String {
 /// One write to the hosts file. Replacing an entry takes a `Shrink` and then an `Append`.
 pub(super) enum Edit {
     Append(String),
-    /// The whole text without our lines.
+    /// The file's whole new content: the old text without the lines that prismesh has added.
     Shrink(Vec<u8>),
 }
 

@@ -31,8 +31,9 @@ pub(super) struct Fallback {
 struct LastAnswer {
     name: String,
     addresses: Vec<IpAddr>,
-    /// Whether the servers behind the node's DNS forwarder, such as dnsmasq, also resolved the
-    /// name. If they did not, as with split DNS, a failed lookup there is no sign of an outage.
+    /// Whether the upstream servers of the node's DNS forwarder (such as dnsmasq) also resolved the
+    /// name when these addresses were learnt. With split DNS they never do, so their failure to
+    /// resolve it is no sign of an outage.
     is_known_upstream: bool,
 }
 
@@ -126,7 +127,8 @@ impl Fallback {
                 "if this lasts, reload that server, for example with `systemctl reload dnsmasq`",
             ));
         }
-        // Report nothing here: `path_check` already reports a name that clients cannot resolve.
+        // The name does not resolve, or has only just recovered. Return no error: the module
+        // `path_check` already reports a name that clients cannot resolve.
         Ok(())
     }
 

@@ -18,8 +18,8 @@ use crate::report::output::print_error;
 use crate::world::real::open_regular;
 
 const PATH: &str = "/etc/hosts";
-/// Limit of attempts. Replacing an entry takes two edits; the rest are retries after another
-/// program has changed the file concurrently.
+/// The maximum number of edits for one update of `/etc/hosts`. Replacing an entry takes two edits;
+/// the rest are retries after another program has changed the file concurrently.
 const MAX_EDITS: usize = 8;
 
 /// The file's inode, length and ctime (seconds, nanoseconds), used to detect changes.
@@ -46,9 +46,10 @@ impl HostsFile {
             let version = version();
             let text = read()?;
             let edit = next_edit(&text, entry);
-            // When a program such as `sed -i` replaces the file, the root service's bind mount
-            // still points to the old one. Restart to mount the new file. Do so even if the entry
-            // is correct, because otherwise it could not be removed later.
+            // When a program such as `sed -i` replaces the file, the root service's writable bind
+            // mount still points to the old file. Restart to mount the new file. Do so even if
+            // prismesh's entry is correct now, because the service needs write access to remove the
+            // entry later.
             if (edit.is_some() || !entry.is_empty())
                 && version.is_some()
                 && self.was_writable
@@ -84,7 +85,8 @@ pub(super) fn read() -> Result<Vec<u8>> {
     }
 }
 
-/// [`None`] if the file is missing.
+/// The inode, size and ctime of `/etc/hosts`, which show whether the file has changed; [`None`] if
+/// it is missing.
 pub(super) fn version() -> Option<Version> {
     let file = fs::metadata(PATH).ok()?;
     Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
@@ -108,7 +110,8 @@ fn append(lines: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Replaces `old` by the shorter `new`, unless the file no longer has the version `read`.
+/// Rewrites `/etc/hosts` in place from the content `old` to the shorter `new`. `read` is the file's
+/// version from when `old` was read. Does nothing if the file has changed since.
 fn shrink(old: &[u8], new: &[u8], read: Option<Version>) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(PATH)?;
     let same = old.iter().zip(new).take_while(|(a, b)| a == b).count();

@@ -30,8 +30,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reload
     let file = HostsFile::new();
     let mut name = next_name(&mut reloads, None).await;
     loop {
-        // A change of the name cancels a running DNS lookup, so that its result cannot write the
-        // old hosts entry again.
+        // If the load balancer's configured name changes, cancel any running DNS lookup, so that
+        // its result cannot put the old name back into `/etc/hosts`.
         name = tokio::select! {
             next = next_name(&mut reloads, Some(&name)) => next,
             never = follow(name.as_deref(), &file, agent, problems) => match never {},
@@ -39,14 +39,15 @@ pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reload
     }
 }
 
-/// Removes prismesh's entry from `/etc/hosts`. The saved DNS answer stays, because the node may
-/// only be rebooting.
+/// Removes prismesh's entry from `/etc/hosts`. The load balancer's last known addresses stay on
+/// disk: the node may only be rebooting, and need them to write the entry again.
 pub(crate) fn remove() -> Result<()> {
     HostsFile::new().set_entry("")
 }
 
-/// Waits until the configured load balancer name differs from `current`, and returns it. Returns
-/// `None` if no name needs the `/etc/hosts` fallback.
+/// Waits until the DNS name that needs the `/etc/hosts` fallback differs from `current`, and
+/// returns the new name. That is the load balancer's name, or `None` if the fallback is off or no
+/// name is redirected. If `current` is `None`, returns as soon as there is a configuration.
 async fn next_name(reloads: &mut Reloads, current: Option<&Option<String>>) -> Option<String> {
     loop {
         if let Some(config) = &*reloads.borrow_and_update() {

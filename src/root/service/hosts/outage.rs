@@ -32,7 +32,8 @@ pub(super) enum Symptom {
 }
 
 pub(super) struct Outage {
-    /// When the outage began, or when the hosts entry was last removed to test DNS.
+    /// When the DNS outage began, or when prismesh last removed its entry from `/etc/hosts` to test
+    /// whether DNS works again.
     since: Instant,
     trials: u32,
 }
@@ -42,8 +43,9 @@ impl Outage {
         Outage { since, trials: 0 }
     }
 
-    /// Whether `/etc/hosts` should have the entry. Pass the lookup's start as `now`, so that
-    /// waiting for its timeout does not count towards the outage.
+    /// Decides, after a DNS lookup, whether `/etc/hosts` should have the fallback entry. Pass the
+    /// time at which the lookup started as `now`, so that the wait for a lookup's timeout does not
+    /// make the outage seem longer.
     pub(super) fn decide(&mut self, now: Instant, symptom: Symptom, has_entry: bool) -> bool {
         let age = now - self.since;
         let is_trial_due = match symptom {
@@ -51,11 +53,12 @@ impl Outage {
             // `MIN_OUTAGE`.
             Symptom::NoAddress => return has_entry || self.trials > 0 || age >= MIN_OUTAGE,
             Symptom::EchoOfDeadName => return true,
-            // The DNS forwarder still serves the removed entry, so clients work. Leave the entry
-            // out.
+            // The entry is no longer in `/etc/hosts`, but the local DNS forwarder still answers
+            // with it. Clients can resolve the name, so do not put the entry back.
             _ if !has_entry => return false,
-            // Upstream DNS works, so remove the entry. If an earlier removal broke lookups, the
-            // forwarder may have cached that failure, so wait `MAX_TTL` first.
+            // Upstream DNS works, so remove the entry. But if lookups failed after an earlier
+            // removal, the local DNS forwarder may have cached "no such name". In that case, wait
+            // `MAX_TTL` for its cache to expire.
             Symptom::EchoOfLiveName => self.trials == 0 || age >= MAX_TTL,
             Symptom::Echo => age >= MAX_TTL * (1 << self.trials.min(MAX_DOUBLINGS)),
         };
@@ -80,7 +83,8 @@ mod tests {
 
     #[test]
     fn the_entry_follows_the_symptom() {
-        // Symptom, seconds, earlier trials, and whether the entry exists before and afterwards.
+        // Columns: the symptom, the outage's age in seconds, how often the hosts entry was removed
+        // to test DNS, whether the entry exists now, and whether it should exist afterwards.
         for row @ (symptom, seconds, trials, has_entry, expected) in [
             (NoAddress, 0, 0, false, false),
             (NoAddress, 9, 0, false, false),

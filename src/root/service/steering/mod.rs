@@ -64,8 +64,8 @@ pub(super) async fn run(
     }
 }
 
-/// Stops steering all pods. Removes each pod's nftables table, unless an open connection still
-/// depends on that table's address translation.
+/// Stops redirecting pods' API connections to other apiservers. Removes each pod's nftables table,
+/// unless an open connection still depends on that table's address translation.
 pub(super) async fn withdraw(config: &Config) {
     let Some(cluster_ip) = config.steer_pods else {
         return;

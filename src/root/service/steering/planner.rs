@@ -19,13 +19,14 @@ use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::is_own_address;
 
-/// How many plan changes are allowed in a burst. After that, one is allowed per
-/// [`POD_SEARCH_INTERVAL`], because each change must be applied in every pod's network namespace.
+/// How often the plan for steering pods may change in a burst. After that, one change is allowed
+/// per [`POD_SEARCH_INTERVAL`], because each must be applied in every pod's network namespace.
 const MAX_PLAN_CHANGES: u32 = 12;
 
 pub(super) struct Planner {
     pub(super) plan: watch::Sender<Arc<SteeringPlan>>,
-    /// When the agent's last steering request (`orders`) expires.
+    /// When `orders`, the agent's last request to fail pods over, expires. From then on, the
+    /// request counts as empty.
     pub(super) expiry: watch::Sender<Instant>,
     orders: PodOrders,
     changes: TokenBucket,
@@ -62,8 +63,9 @@ impl Planner {
         self.expiry.send_replace(Instant::now() + validity);
     }
 
-    /// Recomputes the plan from the agent's last request. An expired request counts as empty. Call
-    /// this after each event, and at the latest after [`Planner::time_to_next_update`].
+    /// Recomputes which apiservers pods must avoid and which they use instead, from the agent's
+    /// last request. An expired request counts as empty. Call this after each event, and at the
+    /// latest after [`Planner::time_to_next_update`].
     pub(super) fn update(&mut self) {
         if Instant::now() >= *self.expiry.borrow() {
             self.orders = PodOrders::default();
@@ -95,8 +97,8 @@ impl Planner {
         plan.evicted = evicted.collect();
         plan.evicted.retain(|one, _| plan.avoided.contains(one));
         // Leave `hostNetwork` pods alone while this node's apiserver fails, so that kube-vip
-        // notices the fault. Do not rely only on the agent to ask for this: without the signing
-        // keyring, it acts as a worker and does not know that the apiserver is local.
+        // notices the fault. The agent normally asks for this, but check here too: an agent without
+        // the signing keyring acts as a worker, and does not know that the apiserver is local.
         plan.skips_host_network =
             orders.skips_host_network || plan.avoided.iter().copied().any(is_own_address);
         plan

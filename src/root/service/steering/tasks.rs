@@ -156,7 +156,8 @@ async fn visit_forever(
     let (mut pod, found) = (Pod::new(name.clone()), Instant::now());
     loop {
         let plan = plans.borrow_and_update().clone();
-        // Do not apply an expired plan, which can remain after this process was suspended.
+        // The agent's request to avoid an apiserver expires unless it is repeated. Do not apply an
+        // expired request, which can still be here if this process was suspended.
         if !plan.avoided.is_empty() && Instant::now() >= *expiry.borrow() {
             let _ = timeout(POD_SEARCH_INTERVAL, plans.changed()).await;
             continue;
