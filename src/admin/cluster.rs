@@ -59,9 +59,9 @@ impl ClusterView {
         self
     }
 
-    /// Re-evaluates the view against the expected node count (`--nodes`), because gossip cannot
-    /// tell a failed node from a deleted one. If exactly that many nodes are live, the missing
-    /// nodes are assumed to be deleted.
+    /// Compares the view with the number of nodes that the operator expects (`--nodes`). Too few
+    /// live nodes are a problem. If the number matches, silent nodes are assumed to be deleted and
+    /// are no longer a problem; gossip alone cannot tell a deleted node from a failed one.
     pub(crate) fn expecting(mut self, nodes: Option<usize>) -> ClusterView {
         let live = self.live_nodes;
         match nodes {
@@ -115,8 +115,8 @@ pub(crate) struct ClusterFinding {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FindingKind {
     Problem,
-    /// A node may be missing, for example because a worker has gone silent. This is a problem
-    /// unless the expected node count (`--nodes`) equals the number of live nodes.
+    /// A node may be missing, for example a worker that has gone silent. This counts as a problem,
+    /// unless `--nodes` confirms that exactly the expected number of nodes is live.
     Absence,
     /// Information only: it does not affect `all_right`.
     Note,
@@ -149,8 +149,8 @@ pub(crate) struct Nodes {
     pub count: usize,
     /// Up to `MAX_NAMES` of the nodes' names, in alphabetical order.
     pub names: Vec<String>,
-    /// Whether any node is in this group only on the strength of what a worker has gossiped.
-    /// Workers' messages are unsigned, and could be forged.
+    /// Whether the group includes a node based only on a worker's gossip, which is unsigned and
+    /// could be forged.
     pub reported: bool,
 }
 

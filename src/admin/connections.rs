@@ -1,10 +1,11 @@
-//! The connections of the admin port: a bounded number, with eviction of the oldest.
+//! Limits the number of connections to the admin port, so that accepting never has to wait.
 //!
-//! Connections that have sent no request yet wait in one queue, and all others in a second queue.
-//! When the port is full, a new connection evicts the oldest connection of the longer queue. So a
-//! flood of requests cannot evict a liveness check whose request is still on its way, a flood of
-//! idle connections cannot evict a scrape, and accepting never waits. No connection is exempt,
-//! because a client could fill the port with exempt connections.
+//! Connections are kept in two queues: those that have sent a request, and those that have not yet.
+//! When the port is full, a new connection evicts the oldest one of the longer queue. A flood of
+//! one kind therefore evicts only its own kind: idle connections cannot evict a metrics scrape, and
+//! requests cannot evict a liveness check that has only just connected.
+//!
+//! No connection is exempt, because a client could fill the port with exempt connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -65,9 +65,9 @@ pub(crate) use status::{PeerStatus, Status};
 /// How often the admin port's connection quota is reset. A liveness check that exceeds the quota
 /// still gets an answer, from a health result that is cached for this long.
 const QUOTA_INTERVAL: Duration = Duration::from_millis(100);
-/// How long after its TCP handshake a connection beyond the admin port's rate limit may take to
-/// send its request. The accept loop itself waits for that request, so this is short: new
-/// connections pile up in the accept queue (4,096 entries) meanwhile.
+/// A connection that exceeds the admin port's rate limit is reset unless it sends `GET /healthz`
+/// within this time of its TCP handshake. The time is short, because the accept loop accepts no
+/// other connection while it waits.
 const REQUEST_GRACE: Duration = Duration::from_millis(30);
 /// While connections arrive faster than the rate limit (`Quota`) allows, the accept loop yields to
 /// other tasks once per this many connections.

@@ -176,7 +176,8 @@ impl Driver {
 
     fn follow_news(&mut self) {
         let news = self.inputs.news.borrow_and_update().clone();
-        // Keep the saved peer addresses while no control-plane node answers.
+        // Save the control-plane nodes' gossip addresses for the next start. If no such node
+        // answers now, keep the old list.
         if !news.records.is_empty() {
             self.learnt
                 .send_modify(|learnt| learnt.peers = news.addresses);
@@ -255,8 +256,8 @@ impl Driver {
         }
     }
 
-    /// Passes an event to the engine, after telling the engine which of the event's endpoints are
-    /// this agent's own listeners.
+    /// Passes an event to the engine. If the event names one of this agent's own listeners as an
+    /// endpoint, tells the engine so first, or the proxy could connect to itself.
     fn dispatch(&mut self, event: Event) {
         let endpoints = endpoints::named_by(&event);
         if !endpoints.is_empty()
@@ -272,8 +273,9 @@ impl Driver {
             Event::ProbeFinished(probe) => {
                 self.counters.count_probe(probe.endpoint);
             }
-            // Count a failure to open the ping connection as a probe in the metrics, because
-            // regular probes pause while that connection is being opened.
+            // No probes are sent while an endpoint has no ping connection. So that the probe metric
+            // still shows the checks of a dead endpoint, count each failed connection attempt as a
+            // probe.
             Event::Ping(endpoint, PingEvent::ConnectFailed(_)) => {
                 self.counters.count_probe(*endpoint);
             }

@@ -206,16 +206,16 @@ impl Heartbeat {
         let mut stream = real::dial_from_own_port(to).await?;
         stream.reset_on_drop();
         arrival.await.map_err(io::Error::other)?;
-        // Send one byte. The firewall rules renew the redirect only on data, because the kernel
-        // would complete a handshake even for a hung agent.
+        // The firewall rules renew the redirect when they see data, so send one byte. A TCP
+        // handshake would prove nothing, because the kernel completes it even if the agent hangs.
         stream.write_all(&[0]).await
     }
 
-    /// Whether an accepted connection is one of the agent's own heartbeats rather than a client. If
-    /// `send` is waiting for this heartbeat, also tells it of the arrival.
+    /// Whether an accepted connection is a heartbeat (the agent's connection to itself) rather than
+    /// a client. If `send` is waiting for this heartbeat, also wakes it.
     ///
-    /// The destination before NAT identifies a heartbeat. The source port cannot, because NAT may
-    /// change it.
+    /// A heartbeat is recognised by its destination before NAT. Its source port would not do,
+    /// because NAT may change that.
     fn takes(&self, stream: &dyn Stream) -> bool {
         let Some(to) = stream.original_destination() else {
             return false;
@@ -225,7 +225,8 @@ impl Heartbeat {
             state.last_arrival = Some(Instant::now());
             let _ = arrived.send(());
         }
-        // Recognise late heartbeats too, so that they are not proxied as clients.
+        // Decide by the destination, not by `expected`, so that a heartbeat that arrives after its
+        // timeout is not proxied as a client.
         [HEARTBEAT_PORT, STABLE_PORT].contains(&to.port())
             && state.redirected.iter().any(|one| one.ip() == to.ip())
     }
@@ -233,9 +234,9 @@ impl Heartbeat {
 
 /// Dials a redirected address from a source port that clients are unlikely to use.
 ///
-/// The agent's own connections are not redirected. A client that later reused the same port would
-/// match the agent's old conntrack entry, and so bypass the redirect too. The agent therefore gets
-/// its port from `bind`, for which Linux prefers other ports than for a client's plain `connect`.
+/// The agent's own connections are not redirected, and leave a conntrack entry without NAT. A
+/// client that reused the source port would match that entry, and bypass the agent. So the agent
+/// gets its port from `bind`: Linux prefers different ports for `bind` than for a plain `connect`.
 impl Net for Heartbeat {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         RealNet.listen(addr)
@@ -249,7 +250,8 @@ impl Net for Heartbeat {
     }
 }
 
-/// A listener that returns all connections except heartbeats.
+/// Wraps a listener, and filters out the connections that the agent makes to itself to renew the
+/// redirect (heartbeats).
 struct ClientListener(Box<dyn Listener>, Arc<Heartbeat>);
 
 impl Listener for ClientListener {

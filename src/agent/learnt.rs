@@ -26,7 +26,8 @@ const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Learnt {
     /// The configured cluster name, used to detect a file left over from another cluster.
     pub(super) cluster: String,
-    /// The SHA-256 fingerprints of the CA's certificates. Empty if no CA was ever in force.
+    /// The SHA-256 fingerprints of the CA's certificates, used to detect a file left over from
+    /// another cluster. Empty if the agent has never had a CA.
     pub(super) ca: BTreeSet<String>,
     pub(super) apiservers: BTreeSet<Endpoint>,
     /// The gossip addresses of control-plane nodes.

@@ -142,7 +142,8 @@ impl io::Write for Lines {
     }
 }
 
-/// Adds the field `suppressed` to a formatted line, unless it is zero.
+/// Adds the field `suppressed` to a formatted line: the number of earlier lines that the rate limit
+/// has dropped. Adds nothing if that number is zero.
 fn with_count(line: &str, format: LogFormat, suppressed: u64) -> String {
     match format {
         _ if suppressed == 0 => line.to_owned(),

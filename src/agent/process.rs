@@ -469,8 +469,9 @@ fn bind(
     Ok((sockets, late))
 }
 
-/// The number of `splice` pipes to allow, at two file descriptors each. Connections matter more, so
-/// pipes get only 1/32 of the descriptors beyond the first 1,024.
+/// How many `splice` pipes to allow if the process may open `descriptors` files. A pipe takes two
+/// descriptors. Connections matter more, so pipes get only 1/32 of the descriptors beyond the first
+/// 1,024.
 fn max_pipes(descriptors: u64) -> u64 {
     (descriptors.saturating_sub(1024) / 64).min(MAX_PIPES)
 }

@@ -85,8 +85,8 @@ pub(crate) struct PathCheck {
 }
 
 impl PathCheck {
-    /// Wraps the results of a connectivity check, `paths`, with the machine's uptime as their
-    /// timestamp; [`None`] if `/proc` is unreadable.
+    /// Records `paths`, the results of the root service's test that clients reach the agent. The
+    /// timestamp is the machine's uptime; returns [`None`] if that cannot be read from `/proc`.
     pub(crate) fn new(config: &Config, paths: Paths) -> Option<PathCheck> {
         Some(PathCheck {
             at: uptime()?,

@@ -12,9 +12,9 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
             .enable_all()
             .build()
     };
-    // `TICKS` reads the clock at its first use. That must be right after the runtime starts, to
-    // align periodic timers with tokio's timer wheel. Page faults slow down the first call of
-    // `build`, so discard that runtime and create a second one.
+    // Initialise `TICKS`, the schedule of periodic timers, right after the runtime starts, so that
+    // it is aligned with tokio's timer wheel. Page faults make the first `build` too slow for that,
+    // so discard the first runtime.
     drop(build());
     build()
         .inspect(|_| _ = *real::TICKS)

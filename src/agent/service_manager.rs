@@ -138,7 +138,8 @@ pub(crate) async fn store(socket: UnixDatagram) -> io::Result<()> {
         // earlier request to remove the old socket may have been lost.
         send_patiently(REMOVE_STORED, &[]).await?;
         send_patiently(STORE, &[socket.as_fd()]).await?;
-        // The service manager closes this descriptor after it has handled all earlier messages.
+        // Wait until systemd has handled the messages above. It then closes its copy of `barrier`,
+        // which ends the read from `closed`.
         send_patiently("BARRIER=1\n", &[barrier.as_fd()]).await?;
         drop((socket, barrier));
         closed.read(&mut [0]).await.map(drop)

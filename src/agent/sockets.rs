@@ -58,8 +58,8 @@ const GOSSIP: &str = "--gossip-listen (`gossip-listen:`)";
 /// Returns the proxy's listeners: the sockets inherited from systemd, and new sockets for the other
 /// configured addresses.
 ///
-/// With an inherited socket, the proxy can already serve clients. The default addresses are then
-/// not bound, and a failure to bind a configured address is only recorded in `unbound`.
+/// One inherited socket is enough to serve clients. If there is one, only explicitly configured
+/// addresses are bound, and a failure to bind is added to `unbound` instead of being an error.
 pub(super) fn proxy(
     config: &Config,
     inherited: &mut Inherited,
@@ -159,8 +159,9 @@ pub(super) fn gossip(
     })?))
 }
 
-/// Binds `addr`, even if it is not assigned to this machine yet. The second parameter of the
-/// function `bind` says whether to permit such a non-local address.
+/// Binds `addr`, even if it is not assigned to this machine yet. Calls `bind(addr, false)` first.
+/// If the address is missing, warns and calls `bind(addr, true)`, which must allow a non-local
+/// address.
 fn bind_even_if_missing<S>(
     addr: SocketAddr,
     setting: &str,

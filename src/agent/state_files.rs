@@ -19,7 +19,7 @@ pub(super) async fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Writes a file for [`read`], unless the file has this content already.
+/// Writes a file in the state directory, unless [`read`] already returns this content.
 pub(super) async fn write(store: &dyn Store, path: &Path, bytes: &[u8]) {
     if !read(path).await.is_ok_and(|old| old == bytes) {
         // Ignore errors: `store` logs and retries failed writes.

@@ -31,8 +31,8 @@ impl AdminBackend {
                 let verdict = self.verdict(&engine);
                 self.update_readiness(&verdict);
                 level = verdict.level;
-                // Log verdict changes only if clients are redirected or pods are protected.
-                // Otherwise they would just repeat other log lines.
+                // Log a change of the verdict only if the redirect or the protection of pods is
+                // configured. Without those, the line would only repeat other log lines.
                 if level != before && config.needs_root_service() {
                     info!("this node is {}", verdict.headline());
                 }

@@ -107,9 +107,9 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let command = match Cli::try_parse_from(args) {
         Ok(cli) => cli.command,
         Err(error) => {
-            // During a restart, systemd holds the previous agent's client connections. Take and
-            // drop them, so that a wrong flag in the unit resets the clients instead of leaving
-            // them hanging.
+            // This may be an agent restart with a wrong flag in the unit. systemd then holds the
+            // previous agent's client connections. Take and close them, so that the clients do not
+            // hang.
             drop(crate::agent::service_manager::inherited());
             // clap also returns `--help` and `--version` as errors. Ignore a failure to print.
             let _ = error.print();

@@ -8,9 +8,9 @@ use crate::world::address::dialable;
 /// The destination port of heartbeats: TCP connections that the agent makes to each redirected IP
 /// address. The nftables rules redirect clients only while heartbeats keep arriving.
 pub(crate) const HEARTBEAT_PORT: u16 = 7445;
-/// The agent sends its heartbeats to this port instead of `HEARTBEAT_PORT` while the redirect has
-/// had no recent interruption (normally for 30 s). This tells the root service that it may reset
-/// connections that bypass the agent.
+/// The agent sends its heartbeats to this port instead of `HEARTBEAT_PORT` once the redirect has
+/// run without interruption for a while (normally 30 s). The nftables rules record that in a set,
+/// which tells the root service that it may reset connections that bypass the agent.
 pub(crate) const STABLE_PORT: u16 = 7446;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

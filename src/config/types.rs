@@ -135,7 +135,8 @@ impl Config {
         [&self.service_endpoints[..], &self.former_service_endpoints].concat()
     }
 
-    /// Whether this node gossips as a control-plane node, which signs a record about its apiserver.
+    /// Whether this node gossips as a control-plane node, that is, announces an apiserver of its
+    /// own.
     pub fn is_control_plane(&self) -> bool {
         !self.apiservers.is_empty()
     }

@@ -122,8 +122,9 @@ impl Settings {
         })
     }
 
-    /// Parses the inline setting `data` (such as `ca-data`), unless it is empty. If it was loaded
-    /// from the path in the setting `file` (such as `ca`), errors name that setting instead.
+    /// Parses a setting that can be given as a path or inline. `file` and `data` are the names of
+    /// its two forms, such as `ca` and `ca-data`. The content is always in `data` by now; [`None`]
+    /// if it is empty. Errors name `file` if that is set, and otherwise `data`.
     fn content<T>(
         &self,
         file: &str,
@@ -295,8 +296,9 @@ fn apiservers(
     Ok(apiservers)
 }
 
-/// Parses a list of Service endpoints. The list is usually generated, so the agent's own listen
-/// address is tolerated in it; the engine ignores that address.
+/// Parses a list of endpoints of the Service `kubernetes`. The agent's own listen address is not an
+/// error here, because the list is usually generated, not written by hand. The engine ignores that
+/// address.
 fn service_endpoints(given: &Settings, key: &str) -> Result<Vec<SocketAddr>, ConfigError> {
     let listed = given.list(key, parse::destination)?;
     if listed.len() > policy::MAX_SERVICE_ENDPOINTS {

@@ -1,27 +1,25 @@
 //! The failure detector: decides when to *evict* (reset) an endpoint's established connections.
 //!
-//! Each node pings each endpoint once in each *interval* of a second ([`pinger`](super::pinger)). A
-//! hang, a power loss, starvation and packet loss all show as late pings. The healthy apiservers
-//! are measured at the same time, so one of them can serve as a *reference*. A reference shows that
-//! the fault is not this node's own, and that clients have somewhere better to go.
+//! Each node pings each endpoint once a second ([`pinger`](super::pinger)). A hang, a power loss,
+//! starvation and packet loss all show as late pings. Most evictions also need a *reference*:
+//! another apiserver that is ready and answers in time. It shows that this node is not at fault,
+//! and that clients have somewhere better to go.
 //!
-//! | the endpoint is | if | and a reference | evicted are |
+//! | fault | the endpoint | the reference was on time in | connections that are reset |
 //! |---|---|---|---|
-//! | dead | a ping has been unanswered for 5 intervals | was good in 4 of the last 5 | all connections that have received nothing meanwhile |
-//! | without etcd | its check of etcd has failed for 4.5 s | was good in 4 of the last 5, and had etcd meanwhile | connections with HTTP/2 |
-//! | degraded | 5 of the last 10 intervals were late, including the last | was good in 29 of the last 30 | connections with HTTP/2 |
-//! | cut off | neither a ping nor a dial was acknowledged in 7 intervals | is not needed | connections with HTTP/2 that have received nothing meanwhile |
+//! | dead | has left a ping unanswered for 5 s | 4 of the last 5 s | all that are silent too |
+//! | without etcd | has failed its etcd check for 4.5 s | 4 of the last 5 s, and had etcd meanwhile | HTTP/2 |
+//! | degraded | was late in 5 of the last 10 s, including the last | 29 of the last 30 s | HTTP/2 |
+//! | cut off | has acknowledged neither a ping nor a dial for 7 s | (none needed) | HTTP/2 that are silent too |
 //!
-//! The 4.5 s without etcd consist of the 2 s that an apiserver's etcd check takes to fail, plus
-//! `ETCD_SKEW`. An eviction repeats every second while its condition holds. New connections avoid a
-//! failing endpoint even before the eviction.
+//! The 4.5 s are the 2 s that the etcd check takes to fail, plus `ETCD_SKEW`. An eviction repeats
+//! every second while the fault lasts. New connections avoid the endpoint even earlier.
 //!
-//! A client with HTTP/2 reconnects and resumes its watches. Other clients, such as `kubectl exec`,
-//! lose their work, so they are evicted only from an endpoint that serves nothing.
+//! HTTP/2 clients reconnect and resume their watches. Others, such as `kubectl exec`, lose their
+//! work, so they are evicted only from a dead endpoint.
 //!
-//! With client-go's defaults, a leader loses its lease about 10 s after its apiserver fails.
-//! Connections to a dead endpoint are reset after about 5 s, in time to renew the lease. A pause of
-//! 3 s, as in a live migration, is too short to cause an eviction.
+//! The 5 s are short enough to save a leader's lease, which client-go gives up after about 10 s.
+//! They are long enough to ignore a pause of 3 s, as in a live migration.
 //!
 //! docs/design/decisions/0022-one-failure-detector.md has the alternatives and the measurements.
 
@@ -38,14 +36,16 @@ const FAULT_INTERVALS: u32 = 5;
 /// seconds. This keeps clients from bouncing between overloaded apiservers.
 const FAULTLESS_INTERVALS: u32 = 30;
 /// Connections are reset once their endpoint has been unreachable for this many seconds, even if no
-/// other apiserver works. By then, TCP has backed off so far that a leader would lose its lease
-/// before the next retransmission. A new connection works as soon as the network recovers.
+/// other apiserver works. By then, TCP retransmits so rarely that a leader would lose its lease
+/// even if the network recovered, whereas a new connection would work at once.
 const CUT_OFF_INTERVALS: u32 = 7;
 /// A load balancer is assumed to stop using an unreachable apiserver within this many seconds.
-/// After that, the apiserver no longer explains why pings through the load balancer go unanswered.
+/// Until then, unanswered pings through the load balancer may be blamed on that apiserver instead
+/// of on the load balancer.
 const LOAD_BALANCER_CHECK_INTERVALS: u32 = 60;
-/// When an endpoint stops answering, connections that received data within this time are not reset,
-/// because they still work. It is slightly shorter than the time to detect the failure.
+/// When an endpoint stops answering pings, only connections that have received nothing for this
+/// long are reset; the others still work. This is just under the 5 s that it takes to detect the
+/// failure, so connections that stalled with the pings already qualify.
 const QUIET_TIME: Duration = Duration::from_millis(4_500);
 /// When etcd recovers, one apiserver may report it up to this much later than another. The detector
 /// waits this long, so that it does not mistake the delay for a fault.
@@ -78,7 +78,7 @@ pub struct History {
     late: u32,
     /// For how many one-second intervals the current ping has been overdue.
     unanswered: u32,
-    /// The number of consecutive [`Interval::Unreachable`] outcomes, up to the newest.
+    /// How many of the most recent intervals in a row were [`Interval::Unreachable`].
     unreachable: u32,
     /// The newest outcome; [`None`] if that interval was inconclusive.
     newest: Option<Interval>,
@@ -130,8 +130,8 @@ impl History {
         (self.late & ((1 << intervals) - 1)).count_ones()
     }
 
-    /// Whether the pings were answered in time in the newest one-second interval, and in all but at
-    /// most one of the last `intervals`.
+    /// Whether pings were answered in time in the newest second, and in at least `intervals - 1` of
+    /// the last `intervals` seconds.
     fn is_good_for(&self, intervals: u32) -> bool {
         let good = (self.good & ((1 << intervals) - 1)).count_ones();
         self.newest == Some(Interval::Good) && good + 1 >= intervals
@@ -155,10 +155,10 @@ pub(super) struct Evidence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Eviction {
     pub reason: ResetReason,
-    /// Reset the connections with HTTP/2 that have received nothing for this time.
+    /// Reset each HTTP/2 connection that has received nothing for this long. Zero resets them all.
     pub quiet_time_of_http2: Duration,
-    /// Reset the connections without HTTP/2 that have received nothing for this time; [`None`] if
-    /// they stay open.
+    /// The same limit for connections without HTTP/2, such as `kubectl exec`; [`None`] to leave
+    /// them all open.
     pub quiet_time_of_others: Option<Duration>,
 }
 
@@ -203,10 +203,10 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         all.filter(move |other| other.is_reference && other.history.is_good_for(intervals))
     };
 
-    // All pings through a load balancer go to one of the apiservers behind it. If an apiserver also
-    // fails to answer direct pings, the load balancer's silence may be due to that apiserver alone,
-    // while its connections to the other apiservers work. In that case, do not declare the load
-    // balancer dead while it still sends TCP ACKs.
+    // Pings through a load balancer all reach the same apiserver. So if some apiserver does not
+    // answer direct pings either, it may be the only fault, and the load balancer's other
+    // connections may work. Then declare the load balancer dead only if it also stops sending TCP
+    // ACKs.
     let may_be_backend = |other: &&Evidence| {
         !other.is_load_balancer
             && other.history.unanswered > 0
@@ -219,8 +219,8 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         && !is_excused
         && references(FAULT_INTERVALS).next().is_some();
 
-    // Evict only if another apiserver reached etcd during the fault, so that a cluster-wide etcd
-    // stall evicts nothing.
+    // Reset connections for lost etcd only if another apiserver could reach etcd at the same time.
+    // If etcd stalls for all apiservers, failing over would not help.
     let is_without_etcd = !endpoint.is_load_balancer
         && endpoint.without_etcd.as_ref().is_some_and(|lost| {
             let mut periods = references(FAULT_INTERVALS).flat_map(|other| &other.with_etcd);

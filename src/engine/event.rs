@@ -19,16 +19,17 @@ pub enum Event {
     Configured(Configuration),
     /// The CA, TLS server name or bearer token that probes use has changed.
     TrustChanged,
-    /// The addresses at which this agent listens. They are never used as upstreams, or the proxy
-    /// would connect to itself. Send this before any event that names one of them as an endpoint.
-    /// For a wildcard listener, it is enough to list the addresses that such events name.
+    /// The addresses at which this agent listens. The engine never uses them as upstreams, or the
+    /// proxy would connect to itself. Send this before any event that names one of them as an
+    /// endpoint. For a listener such as `0.0.0.0:7445`, list only the local addresses that occur as
+    /// endpoints.
     OwnListeners(BTreeSet<Endpoint>),
     /// The apiserver addresses that an earlier run of the agent saved.
     Cached(Vec<Endpoint>),
     /// The ping histories that the previous agent process handed over.
     Inherited(Vec<(Endpoint, History)>),
 
-    /// The gossip records of the other live control-plane nodes.
+    /// What each of the other live control-plane nodes gossips about its apiserver.
     Records(Vec<MemberRecord>),
     /// The median round trip to each endpoint, as other nodes measure it.
     PeerRtts(BTreeMap<EndpointTag, Duration>),
@@ -134,9 +135,8 @@ pub enum ApiserverState {
     WithoutEtcd,
     /// The apiserver refuses connections, or does not answer.
     Down,
-    /// The apiserver answers probes with 401 or 403, as it may while it starts. If this counted as
-    /// `Ready`, the gossiped state would not change when the apiserver begins to answer 200, and
-    /// other nodes would miss that moment.
+    /// The apiserver answers probes with 401 or 403, as it may while it starts. This is distinct
+    /// from `Ready`, so that the first 200 changes the gossiped state and other nodes hear of it.
     ReadinessUnknown,
 }
 
@@ -333,8 +333,8 @@ pub struct ResetResult {
     pub endpoint: Endpoint,
     pub reason: ResetReason,
     pub reset: u32,
-    /// The number of connections left open. After a `ResetOrder::Move`, this includes only HTTP/2
-    /// connections.
+    /// The number of connections to the endpoint that the proxy left open. For a
+    /// `ResetOrder::Move`, only HTTP/2 connections are counted.
     pub spared: u32,
 }
 
@@ -389,8 +389,8 @@ pub enum Notice {
     OutageEnded(Duration),
 }
 
-/// How the root service should steer pods' API connections. All addresses are backends of the
-/// Service `kubernetes`.
+/// The agent's request to the root service to fail pods over: which apiservers they must avoid, and
+/// which to use instead. All addresses are backends of the Service `kubernetes`.
 ///
 /// This is a desired state rather than a command, so it survives a lost message or a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -401,8 +401,8 @@ pub struct PodOrders {
     /// The apiservers to which the root service should send pods' new connections instead. Empty if
     /// this node can reach none.
     pub targets: BTreeSet<Endpoint>,
-    /// For each of these apiservers, reset the connections that have been silent for the given
-    /// time.
+    /// The apiservers whose existing connections must be reset. Only connections that have been
+    /// silent for the given time are affected.
     pub evicted: BTreeMap<Endpoint, Duration>,
     /// If true, the root service neither diverts nor resets the connections of `hostNetwork` pods.
     pub skips_host_network: bool,

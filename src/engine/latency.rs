@@ -15,11 +15,11 @@ const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 /// If the lowest recent sample differs from the estimate by more than this factor, it replaces the
 /// estimate without smoothing.
 const STEP_FACTOR: f64 = 1.4;
-/// In the blended estimate, the peer-reported RTT weighs as much as this many local samples.
+/// A new agent estimates the RTT as a weighted mean of its own samples and the RTT that peers
+/// report. The peers' value counts as this many samples.
 const PEER_RTT_WEIGHT: f64 = 2.0;
-/// Before the RTT that peers report is blended with this node's own measurement, it is clamped to
-/// between 50% (this value) and 100% of that measurement. This limits how far a lying peer can
-/// lower the estimate.
+/// Limits how far a lying peer can lower the estimate. If this node measures 10 ms, the RTT that
+/// peers report is clamped to between 5 ms (this share) and 10 ms before the two are averaged.
 const MIN_PEER_RTT_SHARE: f64 = 0.5;
 /// Once this node has taken this many samples, it ignores the peer-reported RTT.
 const STABLE_SAMPLES: u32 = 8;
@@ -72,7 +72,7 @@ impl Latency {
         self.peer_rtt.filter(|_| !self.is_stable())
     }
 
-    /// Whether there are enough own samples to ignore the peer-reported RTT.
+    /// Whether this node has measured the RTT often enough to ignore the RTT that peers report.
     pub(super) fn is_stable(&self) -> bool {
         self.samples >= STABLE_SAMPLES
     }

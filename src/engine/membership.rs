@@ -42,7 +42,7 @@ pub(super) struct Entry {
     /// The name that the certificate must cover, if it is not the cluster's usual name.
     pub(super) server_name: Option<String>,
     /// The addresses under which the Service `kubernetes` lists this apiserver, or did so recently.
-    /// For this node's own apiserver, they can include its advertised addresses.
+    /// For this node's own apiserver, they can differ from the address that this node dials.
     pub(super) service_addresses: Vec<Endpoint>,
     pub(super) is_last_resort: bool,
     /// The apiserver's state as its own node gossips it; `None` while that node is silent.

@@ -64,8 +64,8 @@ use publishing::HealthPublisher;
 /// At startup, the load balancer is withheld for up to this long while apiservers are discovered.
 /// Otherwise all the node's clients would connect through it, and could stay there for days.
 const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
-/// A removed endpoint is still monitored for at least this long, because a dial in progress may yet
-/// become a connection that needs failover.
+/// How long the engine at least keeps monitoring a removed endpoint. A dial to it may still be in
+/// progress, and the resulting connection must also be reset if the endpoint fails.
 const RETIREMENT_GRACE: Duration = Duration::from_secs(5);
 
 /// What the engine needs to know about its own node.
@@ -311,7 +311,8 @@ impl Engine {
         monitor.handle_ping_event(self.now, event);
     }
 
-    /// Sends any pings and checks that are due. Returns whether the one-second ping interval ended.
+    /// Advances the ping timer, and emits the ping commands that are due for each endpoint. Returns
+    /// whether the current one-second ping interval has ended.
     fn advance_interval(&mut self) -> bool {
         let (now, context) = (self.now, self.context());
         let awaited = self.monitors.values().map(|one| one.pinger.awaited_rtt());
@@ -396,9 +397,9 @@ impl Engine {
             }
         }
 
-        // An outage begins when all endpoints are `Down`, but ends only when one answers. A newly
-        // added endpoint is not `Down` at first, even if it is dead. If that ended the outage, the
-        // log would show two outages instead of one.
+        // An outage begins when all endpoints are `Down`. It ends only when an endpoint answers,
+        // not when one merely is not `Down`: a newly added endpoint starts in another state even if
+        // it is dead, and would split one outage into two in the log.
         let all = || self.monitors.values();
         match self.outage_began {
             None if all().len() > 0 && all().all(|one| one.state() == HealthState::Down) => {
@@ -494,9 +495,9 @@ impl Engine {
         self.find_reference(&evidence);
     }
 
-    /// If an endpoint stops answering pings and there is no ready apiserver to fail over to, probes
-    /// the apiservers that were last seen as not ready. One of them may have recovered unnoticed.
-    /// Skips those whose readiness gossip reports.
+    /// Looks for an apiserver to fail over to, if an endpoint has stopped answering pings and no
+    /// other is ready. Probes the apiservers that were last seen as not ready, because one may have
+    /// recovered. Skips those whose own node gossips their readiness.
     fn find_reference(&mut self, evidence: &[Evidence]) {
         let is_silent = |one: &Evidence| one.history.unanswered() > 0;
         let has_reference = (evidence.iter()).any(|one| one.is_reference && !is_silent(one));
@@ -510,9 +511,9 @@ impl Engine {
         }
     }
 
-    /// When an apiserver loses etcd, probes another, ready apiserver to learn whether failing over
-    /// would help. The probe is skipped if such an apiserver is known to have reached etcd since
-    /// the fault began, as it usually is with gossip.
+    /// When an apiserver loses etcd, probes a ready apiserver to learn whether that one still
+    /// reaches etcd, so that failing over would help. No probe is needed if a ready apiserver is
+    /// known to have reached etcd since the fault began. Gossip usually tells this node that.
     fn probe_reference(&mut self, evidence: &[Evidence]) {
         let faults = evidence.iter().filter(|one| !one.is_load_balancer);
         let Some(since) = faults
@@ -570,8 +571,9 @@ impl Engine {
         self.moves.update(self.now, &to_leave, &mut self.effects);
     }
 
-    /// Saves the verified apiserver addresses from gossip. A saved address is forgotten once it is
-    /// no longer gossiped and has long been down, provided that another apiserver is ready.
+    /// Saves the apiserver addresses from gossip that have shown a valid certificate. Forgets a
+    /// saved address once gossip no longer names it and it has been down for ten minutes, but only
+    /// while another apiserver is ready.
     fn learn_addresses(&mut self) {
         let is_named =
             |one: &Monitor| one.retired.is_none() && one.entry.sources.contains(&Source::Gossip);

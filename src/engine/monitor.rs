@@ -32,11 +32,12 @@ use super::{Endpoint, EndpointTag, Moment};
 
 const MAX_HANDSHAKE_BURST: u32 = 5;
 const TIME_PER_HANDSHAKE: Duration = Duration::from_secs(12);
-/// The normal time between two probes of an endpoint's `/readyz`. It applies unless
-/// `RARE_PROBE_INTERVAL` does, for example when no gossip arrives from the apiserver's node.
+/// The normal time between two probes of an endpoint's `/readyz`, for example while no gossip
+/// arrives from the apiserver's node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The probe interval while the apiserver's own node gossips that it is ready. Gossip would
-/// announce a change, so these probes only verify that new connections work.
+/// The probe interval for a ready apiserver whose own node also gossips that it is ready. Gossip
+/// would announce a change, so these probes only verify that new connections work. It also applies
+/// to a ready load balancer while an apiserver is ready.
 const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
 /// The base delay for retries. Other short delays are multiples of it.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -198,8 +199,9 @@ impl Monitor {
         self.is_verified() || self.entry.is_configured() && !self.is_rejected()
     }
 
-    /// Whether a ping, a probe of the local apiserver or a retry is pending. If no endpoint is
-    /// busy, the engine skips its remaining wake-ups in this second, to save CPU.
+    /// Whether this endpoint needs attention within the current second: a ping awaits its answer,
+    /// this node's own apiserver is being probed, or a failed connection will be retried soon. If
+    /// no endpoint is busy, the engine sleeps until the next second, to save CPU.
     pub(super) fn is_busy(&self, context: Context) -> bool {
         let probes_own_apiserver =
             self.entry.is_local() && (self.pending_probes > 0 || self.readiness.is_checking_etcd());
@@ -210,9 +212,9 @@ impl Monitor {
     /// The input for the failure detector. `has_loss` means that a ping was retransmitted recently.
     pub(super) fn evidence(&self, now: Moment, has_loss: bool) -> Evidence {
         let is_load_balancer = self.entry.is_load_balancer();
-        // Pings to the local apiserver stay on this machine, so they succeed even if this node's
-        // network link is faulty. That apiserver is therefore a failover target only if `/readyz`
-        // succeeds and pings to other endpoints show no packet loss.
+        // If this node's network link is faulty, remote apiservers look bad, while pings to the
+        // local one still succeed. So the local apiserver counts as proof that failover would help
+        // only if its `/readyz` succeeds and no ping was retransmitted recently.
         let is_unproven = self.entry.is_local() && (self.is_readiness_unknown() || has_loss);
         let is_ready = self.is_ready() && !is_unproven;
         Evidence {
@@ -230,9 +232,9 @@ impl Monitor {
     pub(super) fn candidate(&self) -> Candidate {
         let state = self.state();
         let is_readiness_unknown = state == HealthState::Ready && self.is_readiness_unknown();
-        // Use the previous score for hysteresis: an endpoint that counted as near may have a
-        // slightly higher RTT and still count as near. Ignore that score if the endpoint's state
-        // has changed, or while its RTT estimate still includes the values that peers report.
+        // Pass on the previous score for hysteresis: an endpoint that ranked as near keeps that
+        // rank even if its RTT rises slightly. Rank it afresh if its state has changed, or if this
+        // node has fewer than eight RTT samples of its own.
         let last = self.score.filter(|last| {
             (last.state, last.is_readiness_unknown) == (state, is_readiness_unknown)
                 && self.latency.is_stable()
@@ -315,9 +317,10 @@ impl Monitor {
                 return;
             }
         }
-        // If pings through a load balancer go unanswered, reconnect, because the new connection may
-        // lead to another apiserver. Wait longer if no apiserver is both ready and free of
-        // overload, because reconnecting would not help then.
+        // If pings through a load balancer go unanswered, reconnect: the new connection may reach
+        // another apiserver. `patience` is how many seconds of silence to tolerate first. It is
+        // longer while all apiservers are overloaded or not ready, because another one would be no
+        // better.
         let patience = if context.has_calm_apiserver {
             1
         } else {
@@ -381,9 +384,9 @@ impl Monitor {
         }
     }
 
-    /// Whether the token bucket that limits TLS handshakes with this endpoint has more than
-    /// `reserve` tokens left. Handshakes with the node's own apiserver use no tokens, because this
-    /// node probes that apiserver on behalf of the whole cluster.
+    /// Whether the rate limit allows a TLS handshake with this endpoint now, with `reserve` tokens
+    /// left over in its token bucket. The node's own apiserver is exempt, because this node probes
+    /// it on behalf of the whole cluster.
     pub(super) fn has_token(&self, now: Moment, reserve: u32) -> bool {
         self.refilled.since(now) <= (MAX_HANDSHAKE_BURST - reserve - 1) * TIME_PER_HANDSHAKE
     }
@@ -470,8 +473,8 @@ impl Monitor {
             self.readiness.record_other_failed_check();
         }
         self.record_readiness(now, probe.sent, state);
-        // If gossip does not report this apiserver's readiness, only probes can confirm the fault
-        // or detect the recovery, so send the next one sooner.
+        // The apiserver is not ready, and its own node does not gossip the same state. Only probes
+        // can then confirm the fault or detect the recovery, so send the next probe sooner.
         if state != ApiserverState::Ready && !self.readiness.is_reported() {
             let pause = now.since(self.readiness.since()).max(4 * RETRY_DELAY);
             self.next_probe = self.next_probe.min(now + pause);
@@ -496,8 +499,8 @@ impl Monitor {
             self.refilled = self.refilled - TIME_PER_HANDSHAKE;
         }
         match outcome {
-            // The apiserver may be restarting. Mark it as down, so that it does not count as ready
-            // as soon as its port opens again.
+            // The apiserver may be restarting. Record its readiness as `Down`. Otherwise its old
+            // `Ready` would apply again as soon as its port reopens, while it is still starting.
             Refused => self.record_readiness(now, sent, ApiserverState::Down),
             // Do not reject a configured endpoint for answering without TLS: it may be a load
             // balancer that briefly serves a plaintext error page.

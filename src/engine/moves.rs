@@ -1,13 +1,12 @@
-//! Resets working HTTP/2 connections so that their clients reconnect to a better endpoint. For
-//! example, it moves clients off the load balancer, or off an apiserver that the Service
-//! `kubernetes` no longer lists. They would otherwise stay there for hours.
+//! *Moves* clients to a better endpoint, by resetting their working HTTP/2 connections so that they
+//! reconnect. Otherwise they would stay for hours on the load balancer, or on an apiserver that the
+//! Service `kubernetes` no longer lists.
 //!
 //! The engine asks the proxy for one reset at a time, so there is nothing to cancel if the
 //! apiservers fail midway.
 //!
-//! The proxy tries to reset between requests, but cannot see them inside TLS. It treats a
-//! connection as idle if the upstream sent last and both sides have paused. If those last bytes
-//! were a watch event, a request may still be pending, and the reset makes it fail. Connections
+//! The proxy cannot see requests inside TLS. It guesses that a connection is idle if the upstream
+//! sent last and both sides have paused. If the guess is wrong, a request fails. Connections
 //! without HTTP/2, such as `kubectl exec`, cannot resume, and are never moved.
 
 use std::collections::BTreeMap;
@@ -25,18 +24,19 @@ const SPREAD: Duration = Duration::from_secs(240);
 /// The minimum time between two reset requests to the proxy for one endpoint.
 const ORDER_INTERVAL: Duration = Duration::from_millis(50);
 /// A connection counts as idle, and may be reset, if its client has received a response and has
-/// sent nothing for this long. The value must be below 2 s: a leader renews its lease that often,
-/// and would otherwise never be idle. It must be at least 1 s, because client-go lists all objects
-/// again if a watch ends within its first second.
+/// sent nothing for this long.
+///
+/// Keep this below 2 s, or a leader that renews its lease every 2 s would never be idle. Keep it at
+/// 1 s or more, because client-go lists all objects again if a watch ends within its first second.
 const CLIENT_PAUSE: Duration = Duration::from_secs(1);
-/// How long a reset that is due waits for a connection to become idle. After that, the proxy resets
-/// a connection even in the middle of a request.
+/// How long the proxy may postpone a due reset while it waits for an idle connection. After that,
+/// it resets a connection even in the middle of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Moves {
-    /// For each endpoint that clients should leave, the time when that became so. The resets of its
-    /// connections start `DELAY` later.
+    /// For each endpoint, the time since which the engine has wanted to move clients off it. The
+    /// resets start `DELAY` later.
     wanted_since: BTreeMap<Endpoint, Moment>,
     running: BTreeMap<Endpoint, Move>,
     jitter: Jitter,
@@ -78,9 +78,9 @@ impl Moves {
     ) {
         self.wanted_since
             .retain(|one, _| to_leave.contains_key(one));
-        // Forget a move when its endpoint has no connections left to move, or shortly after the
-        // proxy has reported that no HTTP/2 connections remain. If new connections have arrived
-        // since then, the loop below starts a new move.
+        // Stop moving clients off an endpoint once it has no connections, or shortly after the
+        // proxy has reported that none with HTTP/2 remain. If the endpoint still has connections,
+        // the loop below starts over.
         self.running.retain(|endpoint, running| {
             to_leave.get(endpoint) > Some(&0) && !(running.is_complete && now >= running.next_order)
         });
@@ -102,9 +102,9 @@ impl Moves {
             });
             if now >= running.next_order {
                 running.next_order = now + ORDER_INTERVAL;
-                // The proxy resets only a connection that has been idle for `pause`. Shrink `pause`
-                // from `CLIENT_PAUSE` to zero over `TIMEOUT`, so that even a busy client is likely
-                // to be reset between two requests rather than during one.
+                // The proxy resets only a connection that has been idle for `pause`, to avoid
+                // breaking a request. A busy client may never be idle for `CLIENT_PAUSE`, so shrink
+                // `pause` to zero over `TIMEOUT`.
                 let patience = (running.turn + TIMEOUT).since(now);
                 let pause = CLIENT_PAUSE.mul_f64(patience.div_duration_f64(TIMEOUT));
                 effects.push(Effect::Reset(endpoint, ResetOrder::Move { pause }));

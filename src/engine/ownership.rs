@@ -36,24 +36,27 @@ pub(crate) enum Owner {
 /// The host whose traffic is redirected to the agent, from the setting `redirect`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Redirected {
-    /// The host name in lower case; [`None`] if the setting is an IP address.
+    /// The host name in lower case; [`None`] if `redirect` is set to an IP address.
     pub(crate) name: Option<String>,
-    /// Empty until the name has been resolved.
+    /// The host's addresses; empty until its name has been resolved.
     pub(crate) addresses: BTreeSet<Endpoint>,
-    /// The configured apiservers, including those that get no new connections.
+    /// All apiservers in the configuration, including those that get no new connections. A client
+    /// that dials one of these without SNI is forwarded to exactly that apiserver.
     pub(crate) apiservers: BTreeSet<Endpoint>,
 }
 
 impl Redirected {
-    /// Whether it is too early to trust [`Redirected::owner`], because the redirected name is not
-    /// resolved yet or no apiserver answers yet.
+    /// Whether the proxy should wait before it calls [`Redirected::owner`], because the load
+    /// balancer's name is not resolved yet or no apiserver answers yet. Always false if the client
+    /// has asked for the cluster by name.
     pub(crate) fn lacks_facts(&self, addressee: &Addressee, routing: &Routing) -> bool {
         !self.is_named_by(addressee)
             && (self.addresses.is_empty() || !routing.has_available_apiserver())
     }
 
-    /// Decides whether to balance a connection or forward it to its original `destination`.
-    /// `names_of` returns the names in an endpoint's last seen certificate.
+    /// Decides whether a connection may go to any apiserver of this cluster, or must go to
+    /// `destination`, the address that its client dialled. `names_of` returns the names in the
+    /// certificate that an endpoint last presented.
     pub(crate) fn owner(
         &self,
         destination: Endpoint,
@@ -88,9 +91,9 @@ impl Redirected {
                     .min();
                 match worst {
                     Some(Coverage::Exact) => false,
-                    // The name matches only a wildcard, so it may belong to another cluster.
-                    // Forward the client to its original destination, unless that destination is
-                    // down.
+                    // A certificate covers the name only by a wildcard, so the name may belong to
+                    // another cluster. Forward the client to the address that it dialled, unless
+                    // that address is down.
                     Some(Coverage::Wildcard) => {
                         dialled.is_none_or(|one| one.state != HealthState::Down)
                     }
@@ -105,8 +108,8 @@ impl Redirected {
         }
     }
 
-    /// Whether the client asks for the host in the setting `redirect`. If that host is an IP
-    /// address, a ClientHello without SNI matches.
+    /// Whether the client's SNI is the host in the setting `redirect`. Clients send no SNI for an
+    /// IP address, so if that host is an IP address, a ClientHello without SNI matches.
     fn is_named_by(&self, addressee: &Addressee) -> bool {
         match (addressee, &self.name) {
             (Addressee::Named(name), Some(own)) => name == own.trim_end_matches('.'),

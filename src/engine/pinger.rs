@@ -25,7 +25,8 @@ use super::{Moment, Tick};
 
 /// A ping is late if its answer takes this much longer than the network round trip.
 const LATE_AFTER: Duration = Duration::from_millis(500);
-/// The time between the engine's wake-ups (*steps*) within a one-second ping interval.
+/// The time between two *steps*: the wake-ups within each second at which the engine sends or
+/// checks pings.
 const STEP: Duration = Duration::from_millis(128);
 /// The number of wake-ups in each one-second interval at which a ping can be sent. One more wake-up
 /// then evaluates the answers.
@@ -40,9 +41,8 @@ const HTTP1_CONNECTION_LIFETIME: Duration = Duration::from_secs(20);
 /// An apiserver that answers no ping for more than this many seconds counts as hung, not
 /// overloaded.
 pub(super) const OVERLOAD_INTERVALS: u32 = 10;
-/// If a ping has waited this long when the network recovers, the ping connection may be replaced.
-/// TCP has backed off so far by then that a new connection gets an answer sooner than the ping's
-/// next retransmission.
+/// If a ping has waited this long when the network recovers, the agent may replace the ping
+/// connection. By then TCP retransmits so rarely that a new connection gets an answer sooner.
 const MAX_BACKOFF: Duration = Duration::from_secs(7);
 
 /// The ping timer that all endpoints share. It divides each one-second interval into *steps*:
@@ -53,8 +53,8 @@ pub(super) struct PingSchedule {
     /// The number of the next wake-up within the one-second interval. Step 0 starts an interval.
     step: u32,
     due: Moment,
-    /// When `due` was set. The difference is the planned delay, which excludes any stall of the
-    /// agent.
+    /// When `due` was set. `due - planned_at` is the planned delay, which, unlike the real delay,
+    /// does not grow if the agent stalls.
     planned_at: Moment,
     fast_intervals: u32,
 }
@@ -63,7 +63,8 @@ pub(super) struct PingSchedule {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     number: u32,
-    /// The planned delay since the previous wake-up. The real delay is longer if the agent stalled.
+    /// The scheduled time since the previous wake-up. It excludes any stall of the agent, so that a
+    /// stall does not make pings look late.
     elapsed: Duration,
     is_fast: bool,
 }
@@ -89,9 +90,11 @@ impl PingSchedule {
         self.due
     }
 
-    /// Advances the ping timer if it is due. `path_rtt` is the longest RTT among the endpoints that
-    /// have yet to answer a ping. It delays the interval's last wake-up, which evaluates the
-    /// answers, so that distant endpoints have time to answer.
+    /// Returns the next wake-up of the ping timer, if it is due.
+    ///
+    /// `path_rtt` is the longest RTT of any endpoint with an unanswered ping. Each second's last
+    /// wake-up, which evaluates the answers, is delayed by that much (at most three `STEP`s), so
+    /// that distant endpoints can answer.
     pub(super) fn take_step(&mut self, now: Moment, path_rtt: Duration) -> Option<Step> {
         if now < self.due {
             return None;
@@ -142,14 +145,15 @@ impl PingSchedule {
 pub(super) struct Pinger {
     pub(super) history: History,
     connection: Option<Connection>,
-    /// A new connection is under way.
+    /// A new connection for pings is being opened.
     pub(super) is_connecting: bool,
     outstanding: Option<Ping>,
     /// How pings were answered in the current one-second interval: `Late` if any answer was late,
     /// otherwise `Good`. `None` if no answer has been counted yet.
     answers: Option<Interval>,
-    /// The RTT of the last TCP handshake, lowered by any faster ping. Pings never raise this value,
-    /// because a slow apiserver would then get ever more time to answer.
+    /// The network's RTT, which is added to the time allowed for a ping. It is taken from the last
+    /// TCP handshake, and any faster ping lowers it. Pings never raise it, because a slow apiserver
+    /// would then get ever more time to answer.
     path_rtt: Duration,
 }
 
@@ -197,8 +201,9 @@ impl Pinger {
         self.outstanding.as_ref().map(|_| self.path_rtt)
     }
 
-    /// Returns what to send or check at this wake-up of the ping timer. A load balancer gets no
-    /// extra pings to measure packet loss, because the failure detector would ignore the result.
+    /// Returns the commands for this endpoint's ping connection at this wake-up of the ping timer.
+    /// After a retransmission, apiservers get extra pings to measure packet loss. A load balancer
+    /// gets none, because clients never fail over from it merely for late answers.
     pub(super) fn step(&mut self, step: Step, is_load_balancer: bool) -> Vec<PingOrder> {
         let is_fast = step.is_fast && !is_load_balancer;
         let mut orders = Vec::new();
@@ -218,8 +223,8 @@ impl Pinger {
             self.outstanding = Some(Ping::default());
             orders.push(PingOrder::Ping);
         } else if self.history.is_unreachable() && step.number == 0 {
-            // There is no connection to ping on, and the history, inherited across an agent
-            // restart, says that the endpoint is unreachable. Dial it to detect a recovery.
+            // The agent has restarted, and has no ping connection yet. The previous process found
+            // the endpoint unreachable, so dial it to notice when it recovers.
             orders.push(PingOrder::Dial);
         }
         orders
@@ -234,7 +239,8 @@ impl Pinger {
                 if ping.is_acknowledged {
                     Some(Interval::Unanswered)
                 } else if ping.path_works {
-                    // The network works again, and the ping is only waiting for TCP to retransmit.
+                    // The ping has no TCP ACK, but a test dial got through. So the network works
+                    // again, and the ping is only waiting for TCP to retransmit it.
                     None
                 } else {
                     Some(Interval::Unreachable)
@@ -244,15 +250,17 @@ impl Pinger {
             None => match self.connection {
                 Some(connection) if connection.has_http2 => answers,
                 Some(_) => answers.or(Some(Interval::Good)),
-                // The endpoint was silent before the agent restarted, and no connection has
-                // succeeded since.
+                // There is no ping connection. The previous agent process left a history of
+                // unanswered pings, and no dial has succeeded since the restart, so the endpoint is
+                // still unreachable.
                 None if self.history.unanswered() > 0 => Some(Interval::Unreachable),
                 None => Some(Interval::Unmeasured),
             },
         }
     }
 
-    /// Adds a ping outcome to the history. `is_offline` means that no remote endpoint is reachable.
+    /// Adds the outcome of a one-second ping interval to the history. `is_offline` means that this
+    /// node reached no remote endpoint in that interval.
     pub(super) fn record(&mut self, interval: Option<Interval>, is_offline: bool) {
         self.history.push(interval, is_offline);
         if let Some(ping) = &mut self.outstanding {
@@ -271,11 +279,10 @@ impl Pinger {
         };
         match &self.outstanding {
             Some(ping) if ping.is_counted && ping.is_acknowledged => {
-                // The endpoint's kernel has acknowledged the ping, but the process has not
-                // answered. If the apiserver hangs, do not replace the connection, because
-                // handshakes would pile up there. If it is only overloaded, still replace the
-                // connection at `replace_at`. Otherwise all nodes would do so at once when it
-                // recovers.
+                // The endpoint's kernel has acknowledged the ping, but the apiserver has not
+                // answered. If it is merely overloaded, replace the connection on schedule, or all
+                // nodes would reconnect together when it recovers. If it hangs, skip the scheduled
+                // replacement, because the handshakes would only pile up there.
                 let is_hung = self.history.unanswered() > OVERLOAD_INTERVALS;
                 ping.is_abandoned || has_other_backend || now >= connection.replace_at && !is_hung
             }
@@ -291,8 +298,9 @@ impl Pinger {
         }
     }
 
-    /// Handles a completed TCP handshake. If no connection can carry pings yet, the TLS handshake
-    /// is timed in place of a ping.
+    /// Handles the completed TCP handshake of a new ping connection. If there is no HTTP/2
+    /// connection to send pings on, the TLS handshake that follows counts as a ping, and its
+    /// completion as the answer.
     pub(super) fn handle_dialled(&mut self, rtt: Duration) {
         self.path_rtt = rtt;
         if self.connection.is_none_or(|one| !one.has_http2) {
@@ -341,9 +349,9 @@ impl Pinger {
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
         if ping.is_counted {
-            // An earlier interval has already recorded this ping as overdue. If the wait continued
-            // into the current interval, mark that as late too, but only if the server was slow:
-            // the ping has a TCP ACK, and was not retransmitted.
+            // This ping was already counted as overdue in an earlier one-second interval. Count the
+            // current interval as late too, but only if the delay was the server's and not packet
+            // loss: TCP delivered the ping without retransmitting it.
             if ping.spans_interval && ping.is_acknowledged && !was_retransmitted {
                 self.answers = Some(Interval::Late);
             }
@@ -364,18 +372,21 @@ impl Pinger {
     }
 
     /// Called when a test connection to any endpoint succeeds, which may mean that a network outage
-    /// has ended. If the server's kernel acknowledged a ping but no answer has come for
-    /// `MAX_BACKOFF`, requests a new connection: the answer may be waiting for the server's next
-    /// TCP retransmission.
+    /// has ended.
+    ///
+    /// If the server has received a ping, but has not answered for `MAX_BACKOFF`, the answer may
+    /// have been lost in the outage. The agent then reconnects instead of waiting for the server's
+    /// TCP to retransmit it.
     pub(super) fn handle_end_of_gap(&mut self) {
         if let Some(ping) = &mut self.outstanding {
             ping.is_abandoned |= ping.is_acknowledged && ping.waited >= MAX_BACKOFF;
         }
     }
 
-    /// Handles the refusal of a TCP connection that was opened to test the network. The refusal may
-    /// come from a firewall instead of the endpoint's host. It therefore counts as a working
-    /// network only if no ping is outstanding, or if this node could reach no remote endpoint at
+    /// Handles the refusal of a TCP connection that was opened to test the network.
+    ///
+    /// A firewall can refuse too, so this does not prove that the endpoint's host is reachable. It
+    /// counts as a successful test only if no ping is outstanding, or if this node was offline at
     /// some time while the ping waited.
     pub(super) fn handle_refusal(&mut self, random: f64) {
         if self.outstanding.as_ref().is_none_or(|ping| ping.spans_gap) {
@@ -383,9 +394,10 @@ impl Pinger {
         }
     }
 
-    /// Handles a successful TCP dial that tested whether the endpoint is reachable. If a ping is
-    /// still waiting for TCP to retransmit it, `random` (0 to 1) decides whether to reconnect now,
-    /// so that the nodes do not all reconnect at once.
+    /// Handles a successful TCP dial that tested whether the endpoint is reachable. If a ping has
+    /// had no TCP ACK for `MAX_BACKOFF`, the agent replaces the ping connection. It does so only
+    /// with a chance of 30%, decided by `random` (0 to 1), so that the nodes do not all reconnect
+    /// at once.
     pub(super) fn handle_path_works(&mut self, random: f64) {
         if self.outstanding.is_none() && self.history.is_unreachable() {
             self.history.end_silence();

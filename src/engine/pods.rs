@@ -39,10 +39,10 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
             }
             _ => {
                 orders.avoided.extend(addresses);
-                // If this node's own apiserver fails, do not fail over its `hostNetwork` pods.
-                // kube-vip is such a pod, and the VIP moves to another node only if kube-vip loses
-                // its lease. Do this even if the node does not seem to hold the VIP, so that a
-                // former holder cannot win the lease back.
+                // If this node's own apiserver fails, leave its `hostNetwork` pods on it. kube-vip
+                // is such a pod, and must lose its lease for the VIP to move to a healthy node.
+                // This applies even if the node does not hold the VIP now, or kube-vip could win
+                // the lease back.
                 orders.skips_host_network |= apiserver.entry.is_local();
             }
         }

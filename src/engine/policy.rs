@@ -21,11 +21,12 @@ pub(crate) const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 
 // New connections: dials.
 
-/// The minimum time after which an unanswered dial counts as failed. Even then, the proxy keeps the
-/// dial open while its client waits. The kernel resends a lost SYN after 1 s, so a single lost
-/// packet does not fail a dial.
+/// A dial that has not connected after this time counts as failed, although the proxy keeps it open
+/// while the client waits. The kernel resends a lost SYN after 1 s, so one lost packet does not
+/// fail a dial. `DIAL_TIMEOUT_ROUND_TRIPS` extends the time for distant endpoints.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Round trips before a dial counts as failed, if that is longer than [`DIAL_TIMEOUT`].
+/// The dial timeout for a distant endpoint, in round trips. The proxy uses this or
+/// [`DIAL_TIMEOUT`], whichever is longer.
 pub(crate) const DIAL_TIMEOUT_ROUND_TRIPS: u32 = 4;
 /// If a dial has not connected after this many round trips, the proxy dials the next upstream in
 /// parallel.
@@ -77,7 +78,7 @@ pub(crate) const MAX_WAITING_CLIENTS: usize = 1024;
 /// reading.
 pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 
-// The cluster.
+// Limits on known nodes and endpoints.
 
 /// A silent control-plane node, or a remembered apiserver address that is down, is forgotten after
 /// this time. It is long enough for a reboot.
@@ -90,12 +91,13 @@ pub(crate) const MAX_SERVICE_ENDPOINTS: usize = 32;
 /// The maximum number of known endpoints. Configured endpoints are accepted even beyond it.
 pub(crate) const MAX_ENDPOINTS: usize = 64;
 
-// Ranking. Upstreams count as equally *near* (the latency band) if their RTT exceeds the lowest
-// RTT, L, by at most a slack: `max(clamp((FACTOR - 1) * L, MIN_SLACK, MAX_SLACK), SHARE * L)`. The
-// slack to become near is smaller than the slack to stay near (hysteresis).
+// Ranking. All upstreams whose RTT is within a margin (*slack*) of the lowest RTT rank equally, as
+// *near*. They form the *latency band*. The margin to enter the band is smaller than the margin to
+// leave it, so that ranks do not flap. If the lowest RTT is L, each margin is `max(clamp((FACTOR -
+// 1) * L, MIN_SLACK, MAX_SLACK), SHARE * L)`.
 
-/// An endpoint ranks as near if its RTT is at most this multiple of the lowest, within the limits
-/// below.
+/// An endpoint ranks as near if its RTT is at most this multiple of the lowest RTT: with 4 ms as
+/// the lowest, up to 6 ms. The next three constants bound the resulting margin.
 pub(crate) const BAND_ENTER_FACTOR: f64 = 1.5;
 /// An endpoint within this margin of the lowest RTT always ranks as near: clients would not notice.
 pub(crate) const MIN_BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
@@ -103,7 +105,8 @@ pub(crate) const MIN_BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
 /// near up to 25 ms, not 30 ms.
 pub(crate) const MAX_BAND_ENTER_SLACK: Duration = Duration::from_millis(5);
 /// An endpoint whose RTT exceeds the lowest by at most this fraction always ranks as near, because
-/// jitter grows with distance: if the lowest RTT is 100 ms, the limit is 110 ms, not 105 ms.
+/// jitter grows with distance. If the lowest RTT is 100 ms, the margin is thus 10 ms, despite the
+/// cap of 5 ms above.
 pub(crate) const BAND_ENTER_SHARE: f64 = 0.1;
 /// An endpoint stops ranking as near when its RTT exceeds this multiple of the lowest RTT. The next
 /// three constants bound the resulting margin.
@@ -113,8 +116,8 @@ pub(crate) const MIN_BAND_LEAVE_SLACK: Duration = Duration::from_millis(2);
 /// Caps the margin from [`BAND_LEAVE_FACTOR`]: if the lowest RTT is 20 ms, other endpoints stop
 /// ranking as near above 29 ms, not 40 ms.
 pub(crate) const MAX_BAND_LEAVE_SLACK: Duration = Duration::from_millis(9);
-/// An endpoint keeps ranking as near while its RTT exceeds the lowest by at most this fraction.
-/// With only a fixed margin, jitter would make distant apiservers keep swapping ranks.
+/// Widens the margin for distant apiservers, whose jitter would otherwise keep changing their
+/// ranks: if the lowest RTT is 100 ms, an endpoint that ranks as near keeps that rank up to 120 ms.
 pub(crate) const BAND_LEAVE_SHARE: f64 = 0.2;
 
 // What this node gossips.
@@ -133,8 +136,9 @@ pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
 /// Caps the agent's backoff between failing heartbeats, so that the redirect is active again within
 /// this time after missing nftables rules are restored.
 pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
-/// After the redirect was interrupted, connections that bypassed the agent are not reset for this
-/// long. Most end by themselves meanwhile, and a flapping redirect causes no resets.
+/// How long the root service waits after an interruption of the redirect before it resets the
+/// connections that bypassed the agent. Most end by themselves meanwhile. Each interruption
+/// restarts the wait, so a flapping redirect causes no resets.
 pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
 /// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer is down: connections that bypassed the
 /// agent are then broken anyway, so they are reset sooner. The short wait gives the load balancer a
@@ -144,8 +148,8 @@ pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
 /// because these connections still work, and each reset may cause many new TLS handshakes.
 pub(crate) const MAX_BYPASS_RESETS: usize = 10;
 /// Each socket scan resets at most this many redirected connections that no longer reach the agent.
-/// To learn the sequence number for a RST, the root service makes the client's socket send a
-/// challenge ACK (RFC 5961), and Linux 5.10 can limit those to 500 a second.
+/// Each reset needs a challenge ACK (RFC 5961) from the client's socket, and Linux 5.10 can limit
+/// those to 500 a second.
 pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// How often the root service tests the redirect by connecting as a client. Each check may cost a
 /// DNS query. After three missed checks, the node no longer counts as protected.

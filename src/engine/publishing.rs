@@ -1,10 +1,9 @@
-//! Decides when this node passes its [`LocalHealth`] to gossip.
+//! Decides when the engine passes this node's view of the apiservers ([`LocalHealth`]) to gossip.
 //!
-//! | change | published | reason |
-//! |---|---|---|
-//! | the status of this node's own apiserver | [`MIN_STATUS_INTERVAL`] after the last such change | each change is a signed record, which is pushed to all nodes |
-//! | the health state of an endpoint | at once | gossip applies a rate limit itself |
-//! | a connection count, or a large change in a round trip | [`NUMBERS_INTERVAL`] after the last publication | these numbers change all the time |
+//! A change in the state of the node's own apiserver is signed and sent to all nodes, so it is
+//! passed on at most once per [`MIN_STATUS_INTERVAL`]. A change in an endpoint's health is passed
+//! on at once, because gossip has its own rate limit. Connection counts and round trips change all
+//! the time, so they wait until [`NUMBERS_INTERVAL`] after the last publication.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,9 +82,8 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
 
 /// Whether any endpoint has a different health state in `health` than in `last`.
 ///
-/// `is_complete` says that `health` lists all endpoints, and not just the nearest. Only then does
-/// an endpoint that `last` lacks count as a change. In a truncated list, latency noise alone makes
-/// endpoints come and go.
+/// A new endpoint counts as a change only if `health` lists all endpoints (`is_complete`).
+/// Otherwise it lists just the nearest, and latency noise alone can add one to the list.
 fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool) -> bool {
     health.observations.iter().any(|observation| {
         let previous = last

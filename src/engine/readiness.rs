@@ -11,9 +11,9 @@ use super::Moment;
 use super::detector::ETCD_SKEW;
 use super::event::ApiserverState;
 
-/// If all apiservers lose etcd at once, some may still look ready for this long after the first has
-/// reported the fault. The cause is that `/readyz` keeps returning a cached success while its etcd
-/// check waits for a timeout.
+/// How long an apiserver can still look ready after it has lost etcd: `/readyz` returns a cached
+/// success while its etcd check waits for a timeout. So if all apiservers lose etcd at once, some
+/// report it later than others.
 const STALE_ANSWER_TIME: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) struct Readiness {
     state: Option<ApiserverState>,
     /// When `state` took its current value.
     since: Moment,
-    /// When a probe or a gossiped change last confirmed `state`.
+    /// When `state` was last set or confirmed, by a probe or by a change in the gossiped status.
     confirmed: Moment,
     /// The apiserver's state as its own node gossips it; `None` while that node is silent.
     status: Option<ApiserverState>,
@@ -60,9 +60,9 @@ impl Readiness {
 
     /// Records the result of a probe of a remote apiserver. `sent` is when the probe began.
     pub(super) fn record_probe(&mut self, now: Moment, sent: Moment, state: ApiserverState) {
-        // A probe overrides the gossiped status only if it is newer and contradicts it. Otherwise
-        // prefer gossip: the node that runs the apiserver may see details of `/readyz` that this
-        // node has no token to read.
+        // A probe overrides the gossiped state only if it was sent after that state began, and
+        // contradicts it. Otherwise gossip is the better source: the apiserver's own node may have
+        // a token to read details of `/readyz` that this node cannot see.
         let adds_nothing = match self.state {
             Some(ApiserverState::Ready) => !state.is_failing(),
             Some(known) => known.is_failing() && state != ApiserverState::Ready,
@@ -113,9 +113,11 @@ impl Readiness {
         }
     }
 
-    /// The period in which the apiserver is known to have failed its etcd check. The fault's first
-    /// seconds are left out. If etcd fails for all apiservers, some notice it later than others and
-    /// still look ready, so counting those seconds would cause a useless failover.
+    /// The period in which the apiserver is known to have failed its etcd check, without the
+    /// fault's first seconds.
+    ///
+    /// If etcd fails for all apiservers, some still look ready during those seconds. Counting them
+    /// would make clients fail over to an apiserver that is no better.
     pub(super) fn without_etcd(&self, now: Moment) -> Option<RangeInclusive<Moment>> {
         if self.state != Some(ApiserverState::WithoutEtcd) {
             None

@@ -1,20 +1,20 @@
 //! Decides when the agent sends *heartbeats*: TCP connections to the load balancer's address, which
 //! the redirect's nftables rules route back to the agent. Each heartbeat keeps the rules active for
-//! 2 seconds. Without heartbeats, the redirect expires, and clients connect to the load balancer.
+//! 2 seconds. Without heartbeats, clients connect to the load balancer again.
 //!
-//! This state machine is separate from [`Engine`](super::Engine). `src/agent/heartbeat.rs` drives
-//! it.
+//! The agent stops the heartbeats if it reaches no apiserver directly, or is at its connection
+//! limit, because the load balancer may still work. If that is down too, they continue for a while,
+//! so that clients can wait out a short outage at the agent.
 //!
-//! The agent stops the heartbeats when it reaches no apiserver directly, or is at its connection
-//! limit, because the load balancer may still work. If the load balancer is down too, the
-//! heartbeats continue for a while, so that clients can wait out a short outage at the agent. An
-//! address of this node is never redirected, because health checks of a VIP must reach the real
-//! server.
+//! An address that this node holds, such as a VIP, is never redirected: its health checks must
+//! reach the real server.
 //!
 //! Each interruption of the redirect starts a waiting period, the *hold-down*. After it, the
 //! redirect is *stable*, and the root service resets the connections that bypassed the agent
-//! ([`super::sweep`]). New connections are redirected during a hold-down, unless the agent crashed
-//! or reached its connection limit.
+//! ([`super::sweep`]). Heartbeats continue during the wait, unless the agent crashed or reached its
+//! connection limit.
+//!
+//! `src/agent/heartbeat.rs` drives this state machine; [`Engine`](super::Engine) does not.
 
 use serde::{Deserialize, Serialize};
 
@@ -51,8 +51,8 @@ impl RedirectState {
 /// keeps the redirect active.
 pub(crate) struct Situation<'a> {
     pub(crate) is_stopping: bool,
-    /// Whether the agent listens at the redirect's target address. If not, the redirect must pause,
-    /// because any local user could bind that address.
+    /// Whether the agent listens at the address to which clients are redirected. If not, the
+    /// redirect must pause, because any local user could bind that address and receive the clients.
     pub(crate) has_listener: bool,
     /// Whether the redirected address is assigned to this node, as on the holder of a VIP.
     pub(crate) is_local: bool,
@@ -67,8 +67,8 @@ pub(crate) struct HeartbeatSchedule {
     /// The redirected address.
     load_balancer: Endpoint,
     state: RedirectState,
-    /// While heartbeats keep failing to reach the agent: when the first and the latest of the
-    /// failed heartbeats were sent.
+    /// When the first and the latest heartbeat of the current run of failures were sent. A
+    /// heartbeat fails if the nftables rules do not route it back to the agent.
     failures: Option<(Moment, Moment)>,
     /// When the agent last sent a heartbeat that arrived back at its listener, and so renewed the
     /// redirect.
@@ -79,8 +79,8 @@ pub(crate) struct HeartbeatSchedule {
     /// When the redirect was last interrupted. For up to `REDIRECT_HOLD_DOWN` after that,
     /// connections that bypass the agent are not reset. `None` once that wait is over.
     held_since: Option<Moment>,
-    /// Why the redirect is paused, as the state to report. While this is set, the agent sends no
-    /// heartbeats. The pause lasts until the waiting period that began at `held_since` is over.
+    /// Set while the agent holds back its heartbeats after a crash or at `max-connections`. The
+    /// value is the state to report. Cleared together with `held_since`.
     pause: Option<RedirectState>,
     /// When the load balancer last answered.
     fail_open_path_worked: Moment,
@@ -132,8 +132,8 @@ impl HeartbeatSchedule {
             (self.state, self.failures) = (state, None);
             return false;
         }
-        // Back off after failed heartbeats. If the nftables rules are missing, each heartbeat goes
-        // to the real load balancer instead of back to the agent.
+        // Back off after failed heartbeats, to spare the load balancer: if the nftables rules are
+        // missing, each heartbeat goes there instead of back to the agent.
         self.failures.is_none_or(|(first, last)| {
             now.since(last) >= (last.since(first) / 2).min(MAX_HEARTBEAT_PAUSE)
         })
@@ -146,8 +146,8 @@ impl HeartbeatSchedule {
             return;
         }
         // The heartbeat did not reach the agent, so clients may have bypassed the agent too.
-        // Restart the hold-down, the period in which their connections are not reset, so that they
-        // are reset only once the redirect works reliably.
+        // Restart the waiting period before their connections are reset, because a reset helps only
+        // once the redirect works reliably.
         if self.last_arrival.is_some() {
             self.held_since = Some(sent);
         }
@@ -163,23 +163,23 @@ impl HeartbeatSchedule {
     /// Updates the *hold-down*: the waiting period after an interruption of the redirect, during
     /// which connections that bypassed the agent are not yet reset.
     fn hold_down(&mut self, now: Moment, reason: Option<RedirectState>, routing: &Routing) {
-        // Start the hold-down only once the redirect has expired in the kernel. A gap between
+        // Start the waiting period only once the redirect has expired in the kernel. A gap between
         // heartbeats that is shorter than `HEARTBEAT_EXPIRY` affects no client.
         if let Some(last) = self.last_arrival
             && now.since(last) >= HEARTBEAT_EXPIRY
             && (!self.has_expired || reason.is_some())
         {
             self.has_expired = true;
-            // While `self.pause` is set, the agent sends no heartbeats, so the redirect expires.
-            // That alone must not restart the hold-down: the pause ends with the hold-down, and
-            // would prolong itself.
+            // Do not restart the hold-down if the redirect has expired only because `self.pause`
+            // stops the heartbeats. That pause lasts until the hold-down ends, so it would prolong
+            // itself.
             if self.pause.is_none() || reason.is_some() {
                 self.held_since = Some(now);
             }
         }
-        // At the connection limit, pause the heartbeats that keep the redirect active, for up to
-        // `REDIRECT_HOLD_DOWN`. Otherwise each briefly free slot would allow a heartbeat, and
-        // clients would keep arriving at an agent that is almost always full.
+        // At `max-connections`, stop the heartbeats for up to `REDIRECT_HOLD_DOWN`, so that the
+        // redirect expires. If they resumed whenever one connection closed, clients would keep
+        // arriving at an agent that is almost always full.
         if reason == Some(RedirectState::NoCapacity) {
             (self.pause, self.held_since) = (reason, Some(now));
         }
@@ -199,10 +199,10 @@ impl HeartbeatSchedule {
         routing.is_available(self.load_balancer)
     }
 
-    /// Whether to keep redirecting while neither an apiserver nor the load balancer answers, so
-    /// that clients wait in the agent's queue. This lasts at most `CLIENT_WAIT_TIMEOUT`: a firewall
-    /// may be blocking only the agent, and then clients could reach the load balancer without the
-    /// redirect.
+    /// Whether to keep redirecting although no apiserver answers, so that clients wait in the
+    /// agent's queue. True only while the load balancer is down too, and for at most
+    /// `CLIENT_WAIT_TIMEOUT` (9.5 s). After that, clients get to try the load balancer themselves,
+    /// in case a firewall blocks only the agent.
     fn hides_outage(&self, now: Moment, routing: &Routing) -> bool {
         let is_short = (self.apiserver_answered).is_some_and(|at| now < at + CLIENT_WAIT_TIMEOUT);
         is_short && !self.has_fail_open_path(routing)

@@ -76,8 +76,8 @@ impl Routing {
         available.any(|upstream| !upstream.is_load_balancer())
     }
 
-    /// Whether the endpoint is in the routing, and this node can reach a verified apiserver there,
-    /// ready or not.
+    /// Whether the endpoint is one of the upstreams, and an apiserver of this cluster answers
+    /// there, ready or not.
     pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
         (self.upstreams.iter()).any(|one| one.endpoint == endpoint && one.is_answering)
     }
@@ -141,11 +141,11 @@ impl Upstream {
 ///
 /// | field | prefers | reason |
 /// |---|---|---|
-/// | `state` | endpoints that answer | A client gets no answer from the others. |
-/// | `is_readiness_unknown` | 200 to 401 and 403 | An apiserver that starts answers 403 until it has loaded RBAC, and forbids clients too. |
-/// | `is_silent` | refusal to silence | A refusal costs the client nothing, silence costs it a timeout. |
+/// | `state` | healthier endpoints | They are more likely to serve the client. |
+/// | `is_readiness_unknown` | a `/readyz` that returns 200, not 401 or 403 | A starting apiserver answers 403, to clients too, until it has loaded RBAC. |
+/// | `is_silent` | endpoints that do not time out | Even a refusal is better: the client loses no time. |
 /// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
-/// | `is_slow` | pings that are rarely late | The detector may soon evict the others. |
+/// | `is_slow` | endpoints whose pings are rarely late | Connections to a slow endpoint may soon be reset. |
 /// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
 /// | `distance` | near endpoints | Requests take less time. Unmeasured endpoints come last. |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -219,9 +219,9 @@ pub(super) struct Candidate {
     /// The round trip as measured by this node. Timeouts are based on this instead of `rtt`, which
     /// can include untrusted values from peers.
     pub(super) own_rtt: Option<Duration>,
-    /// Whether the endpoint was near or far in the previous ranking, for hysteresis. `Unmeasured`
-    /// if its health state has changed since, or while its RTT still depends on the reports of
-    /// peers.
+    /// Whether the endpoint was near or far in the previous ranking. A near endpoint gets a higher
+    /// RTT limit, so that its rank does not flap. `Unmeasured` if the endpoint's health state has
+    /// changed since, or while its RTT estimate still includes values from peers.
     pub(super) last_distance: Distance,
 }
 
@@ -254,9 +254,9 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     let (Some(rtt), Some((lowest, last_of_nearest))) = (candidate.rtt, nearest) else {
         return candidate.class;
     };
-    // An endpoint that ranked as near last time gets the higher limit, so that noise does not flip
-    // its rank. The exception is when the nearest endpoint had no RTT last time, because that
-    // ranking did not compare the two.
+    // Hysteresis: an endpoint that ranked as near last time gets the higher RTT limit, so that
+    // noise does not flip its rank. That earlier rank is ignored if the endpoint that is now
+    // nearest had no RTT then, because the two were never compared.
     let was_near =
         candidate.last_distance == Distance::Near && last_of_nearest != Distance::Unmeasured;
     let band = band(lowest);

@@ -1,12 +1,11 @@
-//! Decides which connections to a redirected address the root service resets.
+//! Decides which connections to a redirected address the root service resets. There are two kinds:
 //!
-//! A connection is *lost* if it was redirected and no longer reaches the agent: its client would wait
-//! for ever. A connection *bypasses* the agent if it was never redirected: it would stay on the load
-//! balancer for hours, and fail with it.
+//! - A *lost* connection was redirected, but no longer reaches the agent. Its client would hang.
+//! - A *bypassing* connection was never redirected. It would stay on the load balancer for hours.
 //!
-//! A socket scan is not atomic, so a connection is reset only if two consecutive scans agree. A
-//! scan walks all TCP sockets of the machine, so it is rare unless the redirect has just changed.
-//! `src/root/redirect/sweeper.rs` drives this state machine.
+//! The root service finds them by scanning all TCP sockets of the machine. That is costly, so scans
+//! are rare unless the redirect has just changed. A scan is not atomic, so a connection is reset
+//! only if two consecutive scans agree. `src/root/redirect/sweeper.rs` drives this state machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +16,11 @@ use super::policy::{
 use super::time::Moment;
 
 /// After this many TCP resets have failed to end a connection, the root service asks the kernel to
-/// destroy the socket. A single reset can fail by bad timing: it has to provoke an ACK from the
-/// socket (see `root::redirect::reset`), and Linux suppresses that ACK for 500 ms after the socket
-/// has answered a keepalive (`tcp_invalid_ratelimit`).
+/// destroy the socket.
+///
+/// One reset is not enough, because it can fail by bad timing. A reset must first provoke an ACK
+/// from the socket (see `root::redirect::reset`), and Linux suppresses that ACK for 500 ms after
+/// the socket has answered a keepalive (`tcp_invalid_ratelimit`).
 const RESETS_PER_ABORT: u32 = 2;
 
 /// Identifies a client's socket.
@@ -39,13 +40,13 @@ pub(crate) enum ClientPath {
     Agent { client: End, agent: End },
     /// The connection was redirected to the agent, but the agent's socket no longer exists.
     Nowhere,
-    /// conntrack knows the connection, and does not translate its destination.
+    /// The connection bypasses the agent: its conntrack entry shows no destination NAT.
     Direct,
-    /// As `Direct`, but the SYN has no answer yet.
+    /// The client is connecting directly, without NAT, and its SYN has no answer yet.
     Dialling,
     /// Another program's NAT rule has changed the connection's destination.
     Elsewhere,
-    /// The agent has no socket for the connection, and conntrack has no entry.
+    /// The path is unknown: the agent has no socket for the connection, and conntrack has no entry.
     Untracked,
 }
 
@@ -96,8 +97,9 @@ pub(crate) struct Scan {
 pub(crate) struct Orders {
     pub(crate) reset_lost: Vec<Inode>,
     pub(crate) reset_bypassing: Vec<Inode>,
-    /// Sockets that are still connecting although the redirect has become inactive. Their NAT
-    /// entries must be removed, so that their next SYN goes to the original destination.
+    /// Sockets whose SYN was redirected to the agent and is still unanswered, now that the redirect
+    /// is inactive. The root service removes their NAT entries, so that the retransmitted SYN goes
+    /// to the original destination.
     pub(crate) release: Vec<Inode>,
     /// These connections bypass the agent, and will be reset later.
     pub(crate) waiting: Vec<Inode>,
@@ -130,7 +132,8 @@ struct Retries {
 }
 
 impl Retries {
-    /// Whether the backoff allows a reset now. Calls with the same `now` count as one retry.
+    /// Whether the backoff allows a reset now. Repeated calls with the same `now` count as one
+    /// attempt, and lengthen the backoff only once.
     fn allow(&mut self, now: Moment) -> bool {
         let pause = now.since(self.last);
         if now == self.last {
@@ -158,12 +161,11 @@ pub(crate) struct Sweep {
     connections: BTreeMap<Inode, Connection>,
     scanned_at: Moment,
     phase: Phase,
-    /// When a scan last noticed a change: the redirect's `Phase` differed, the firewall rules had
-    /// been repaired, or a connection newly appeared to be cut off from the agent or impossible to
-    /// redirect. Scans are frequent for `REDIRECT_HOLD_DOWN` after this time.
+    /// When a scan last saw a change: a new `Phase`, repaired firewall rules, or a connection that
+    /// had just become `Lost` or `Unredirectable`. Scans are frequent for `REDIRECT_HOLD_DOWN`
+    /// after this.
     changed_at: Moment,
-    /// How long the redirect has been active without becoming `Phase::Stable`. Time in
-    /// `Phase::Inactive` neither counts nor clears the sum.
+    /// The total time spent in `Phase::Active` since the redirect was last `Phase::Stable`.
     unstable: Duration,
     retries: Retries,
     /// Whether the firewall rules had to be repaired since the last scan.
@@ -193,8 +195,9 @@ impl Sweep {
         })
     }
 
-    /// Whether the redirect has been active for twice `REDIRECT_HOLD_DOWN` without reaching
-    /// `Phase::Stable`, in which connections that bypass the agent may be reset.
+    /// Whether resets of connections that bypass the agent are overdue. They start in
+    /// `Phase::Stable`, which the redirect normally reaches after `REDIRECT_HOLD_DOWN`. This is
+    /// true after twice that time.
     pub(crate) fn is_overdue(&self) -> bool {
         self.unstable >= 2 * REDIRECT_HOLD_DOWN
     }
@@ -220,9 +223,9 @@ impl Sweep {
             let known = self.connections.get(&inode);
             let before = known.map(|known| known.state);
             let mut state = self.state_of(scan, path, before);
-            // The connection bypassed a redirect that seemed to work, yet no other program's NAT
-            // rule has diverted it. The redirect probably expired briefly between two scans. Reset
-            // the connection after all, so that its client reconnects through the agent.
+            // This connection bypassed the agent although the redirect seemed to work, which
+            // normally means that a reset is useless. But no other program's NAT rule has diverted
+            // it, so the redirect probably just expired between two scans. Reset it, with backoff.
             if scan.phase == Phase::Stable
                 && state == State::Unredirectable
                 && matches!(path, ClientPath::Direct)
@@ -232,8 +235,8 @@ impl Sweep {
             }
             let attempts = known.map_or(0, |known| known.attempts);
             connections.insert(inode, Connection { state, attempts });
-            // Do not reset a socket that is still connecting. Its state was saved above, so that it
-            // can be reset once it has connected.
+            // Do not reset a socket that is still connecting. It was recorded above, so a later
+            // scan can reset it once it has connected.
             if matches!(path, ClientPath::Dialling) {
                 continue;
             }
@@ -265,8 +268,8 @@ impl Sweep {
         orders
     }
 
-    /// Whether TCP resets have been tried often enough that the kernel may now be asked to destroy
-    /// the socket.
+    /// Whether the root service may close this socket with `SOCK_DESTROY` if it survives a TCP
+    /// reset. That is a last resort, allowed from the second reset attempt on.
     pub(crate) fn may_abort(&self, inode: Inode) -> bool {
         let known = self.connections.get(&inode);
         known.is_some_and(|known| known.attempts >= RESETS_PER_ABORT)
@@ -275,8 +278,8 @@ impl Sweep {
     /// Sorts `resets` by priority, keeps the first `max` sockets, and counts a reset attempt for
     /// each. Returns the other sockets, which must wait for a later scan.
     fn limit(&mut self, resets: &mut Vec<Inode>, max: usize, scan: &Scan) -> Vec<Inode> {
-        // Sockets that survived repeated resets go last, so that they do not use up `max` in every
-        // scan. Otherwise sort by user ID, so that kubelet, which runs as root, is among the first.
+        // Sockets that have survived repeated resets go last, so that they do not crowd out the
+        // others in every scan. Then sort by user ID, so that kubelet (root) is among the first.
         resets.sort_by_cached_key(|inode| {
             let aborts = self.connections[inode].attempts / RESETS_PER_ABORT;
             (aborts, scan.clients[inode].user)
@@ -303,10 +306,9 @@ impl Sweep {
             (ClientPath::Nowhere, _) | (_, Some(State::Served | State::Lost)) => State::Lost,
             (ClientPath::Elsewhere, _) => State::Unredirectable,
             (_, Some(state)) => state,
-            // The rules were just repaired, so another program may have flushed conntrack too. That
-            // breaks redirected connections and leaves them untracked, so treat this one as lost.
-            // If it is really a direct connection, little harm is done: it would be reset later for
-            // bypassing the agent.
+            // The program that damaged the nftables rules may also have flushed conntrack, which
+            // breaks redirected connections. So treat an untracked connection as lost. If it is
+            // really a direct connection, it would soon be reset anyway for bypassing the agent.
             (ClientPath::Untracked, None) if self.was_repaired && self.phase != Phase::Inactive => {
                 State::Lost
             }

@@ -53,16 +53,17 @@ impl AddAssign<Duration> for Moment {
     }
 }
 
-/// The reference time from which all of a node's periodic timers count their intervals.
+/// The common starting point of a node's periodic timers. Each node picks it at random.
 ///
-/// This makes the timers fire together and share one wake-up, which costs more CPU than most of
-/// their work. Each node picks the time at random. Timeouts are not aligned to it.
+/// The timers therefore fire together, and wake the process only once. That saves CPU, because a
+/// wake-up costs more than most timers' work. Timeouts are not aligned in this way.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tick(pub(crate) Moment);
 
 impl Tick {
     /// Stretches `interval` by 2.4%, so that 250 ms becomes 256 ms and 1 s becomes 1,024 ms. This
-    /// saves CPU: tokio wakes up twice for a timer that is not due at a multiple of 64 ms.
+    /// saves CPU: tokio's timer wheel has 64 ms slots, and a timer in the middle of a slot costs
+    /// two wake-ups.
     pub(crate) fn period(interval: Duration) -> Duration {
         interval * 128 / 125
     }

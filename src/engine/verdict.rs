@@ -19,8 +19,8 @@ use super::explain::Explanation;
 use super::policy::PATH_CHECK_INTERVAL;
 use super::selection::is_load_balancer;
 
-/// How long the node must stay unprotected before a CLI command fails. This keeps a brief stall
-/// from failing the command.
+/// How long `prismesh status` and `doctor` wait for a bad verdict to clear before they report it,
+/// so that a brief stall does not fail the command.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 
 /// How well a node is protected, from best to worst.
@@ -169,14 +169,15 @@ fn name_covered(covered: &[String]) -> String {
 /// What the agent knows about its node.
 #[derive(Default)]
 pub(crate) struct Facts<'a> {
-    /// Findings whose level is already decided, such as those of the root service.
+    /// Findings that already have their severity, such as those that the root service reports.
     pub(crate) findings: Vec<Finding>,
     pub(crate) endpoints: &'a [Explanation],
     pub(crate) paths: Paths,
     pub(crate) check: LastPathCheck,
     /// The load balancer's address if this node holds it itself, as with a VIP.
     pub(crate) held_address: Option<SocketAddr>,
-    /// Why gossip does not work although it is configured. [`judge`] sets the severity.
+    /// Why gossip does not work although it is configured. The finding's level is ignored:
+    /// [`judge`] chooses its own.
     pub(crate) without_gossip: Option<Finding>,
 }
 
@@ -192,9 +193,9 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// Returns a finding for each failed check in `host` and `pods`. All get the same level:
-    /// degraded if at least one redirected address in `host` still works, and unprotected
-    /// otherwise. If `host` is empty, the checks in `pods` decide the level in the same way.
+    /// Returns a finding for each failed check in `host` and `pods`. All findings are `Degraded` if
+    /// any check in `host` has passed, and `Unprotected` otherwise. If `host` is empty, `pods`
+    /// decides that instead.
     fn findings(&self) -> Vec<Finding> {
         let main = if self.host.is_empty() {
             &self.pods

@@ -1,8 +1,9 @@
-//! The peers to which this node sends its periodic gossip *reports*, and their signed answers.
+//! The addresses (*contacts*) to which this node periodically sends its state in a *report*, and
+//! the signed answers of the control-plane nodes among them.
 //!
-//! A *contact* is a seed, an address from an earlier run, or an address that another node has named.
-//! In each *round*, the node reports to the contacts that have answered as control-plane nodes. It
-//! tries the other contacts rarely, unless no control-plane node answers.
+//! A contact is a seed, an address from an earlier run, or an address that another node has named.
+//! Known control-plane nodes get a report every 5 to 20 seconds, in one *round*. The other contacts
+//! are tried rarely, unless no control-plane node answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,8 +20,8 @@ const MIN_INTERVAL: Duration = Duration::from_secs(5);
 /// node. Reports keep NAT mappings alive. Some mappings expire after 30 s without traffic, and
 /// control-plane nodes could then no longer push updates to this node.
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
-/// How many reports a control-plane node should receive per second. To stay near this rate, nodes
-/// in larger clusters report less often.
+/// How many periodic gossip messages (*reports*) a control-plane node should receive per second. To
+/// stay near this rate, nodes in larger clusters send them less often.
 const REPORTS_PER_SECOND: u32 = 250;
 /// How many times an unanswered report is sent. The attempts are one second apart.
 const ATTEMPTS: u8 = 5;
@@ -49,7 +50,7 @@ pub(super) struct Contacts {
 
 struct Contact {
     identity: Identity,
-    /// The gossip report that this node is sending to the contact, until the contact answers.
+    /// The report (this node's periodic gossip message) that the contact has not answered yet.
     question: Option<Question>,
     last_asked: Instant,
     /// When the address was added, or last answered as a control-plane node.
@@ -94,8 +95,8 @@ impl Contact {
     }
 
     fn ask(&mut self, now: Instant, attempts: u8) {
-        // If this address never answered the previous report, forget that it was a worker or an
-        // alias. A control-plane node keeps its identity, which `tick` expires later.
+        // If the previous `Report` to this address got no answer, reset its identity to unknown. A
+        // control-plane node is exempt: `tick` resets it only after `SILENT_MEMBER_TIME`.
         if self.question.is_some() && self.member().is_none() {
             self.identity = Identity::Unknown;
         }
@@ -140,7 +141,7 @@ impl Contacts {
         self.add(now, &addresses);
     }
 
-    /// Starts tracking each new peer address, and schedules a report to it.
+    /// Starts tracking each new peer address, and schedules a `Report` (this node's state) to it.
     pub(super) fn add<'a>(&mut self, now: Instant, new: impl IntoIterator<Item = &'a SocketAddr>) {
         for &address in new {
             if self.all.contains_key(&address) || Some(address) == self.own_address {
@@ -178,24 +179,23 @@ impl Contacts {
         (self.seeds.as_ref()).is_some_and(|seeds| seeds.contains(&address))
     }
 
-    /// Brings forward this node's next periodic report to the control-plane nodes. Adds jitter in
-    /// large clusters, so that nodes that notice the same fault do not all report at once.
+    /// Sends this node's state to the control-plane nodes earlier than scheduled. Adds jitter in
+    /// large clusters, so that nodes that notice the same fault do not all send at once.
     pub(super) fn report_soon(&mut self, now: Instant) {
         let earliest = now.max(self.last_round + self.interval / 5);
         let spread = (self.interval.saturating_sub(MIN_INTERVAL) / 5).mul_f64(rand::random());
         self.next_round = self.next_round.min(earliest + spread);
     }
 
-    /// Marks unanswered reports for retransmission, and schedules the next round of periodic
-    /// reports if it is due. When a round starts, `interval` becomes the time until the following
-    /// round.
+    /// Schedules this node's gossip messages: repeats unanswered ones, and starts the next periodic
+    /// round if it is due. If a round starts, the following one is due about `interval` later.
     pub(super) fn tick(&mut self, now: Instant, interval: Duration) {
         for question in self.all.values_mut().flat_map(|one| &mut one.question) {
             question.is_due = true;
         }
-        // When a control-plane node goes silent, contact the second addresses of known nodes
-        // (`Alias`) again. The silent address may be a VIP that has moved, while the node still
-        // answers at its other address.
+        // When a control-plane node goes silent, retry the addresses that were set aside as
+        // duplicates (`Alias`). The silent address may be a VIP that has moved, and the node may
+        // still answer at its other address.
         let live_count = self.live(now).count();
         for contact in self.all.values_mut() {
             if live_count < self.live_count && matches!(contact.identity, Identity::Alias) {
@@ -234,8 +234,8 @@ impl Contacts {
         }
     }
 
-    /// Returns the destination and the nonce of each gossip report that must be sent now, and
-    /// counts one attempt for each.
+    /// Returns the destination and the nonce of each gossip report that must be sent or
+    /// retransmitted now. Each call uses up one of that report's attempts.
     pub(super) fn take_due(&mut self) -> Vec<(SocketAddr, Nonce)> {
         let mut due = Vec::new();
         for (address, contact) in &mut self.all {
@@ -260,9 +260,11 @@ impl Contacts {
         Some(*address)
     }
 
-    /// The address of the control-plane node that sent this unsolicited update. [`None`] if the
-    /// update is no newer than that node's last one, or if the node is not already known to be
-    /// live. An attacker could replay such an update, so it cannot prove that its sender is up.
+    /// The address of the control-plane node that sent this unsolicited update; [`None`] if the
+    /// update must be ignored.
+    ///
+    /// An attacker could replay such an update. It therefore counts only if it is newer than the
+    /// sender's last one, and the sender is already known to be live.
     pub(super) fn updated_by(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
         let member = self.live(now).find(|one| {
             one.sighting.record.instance == push.record.instance && one.serial < push.serial
@@ -273,7 +275,8 @@ impl Contacts {
     pub(super) fn handle_referral(&mut self, now: Instant, from: SocketAddr, referral: &Referral) {
         if let Some(contact) = self.all.get_mut(&from) {
             contact.identity = Identity::Worker;
-            // If the worker knows no control-plane node yet, keep asking: it may soon find one.
+            // Stop resending the report once the worker has named control-plane nodes. If it knows
+            // none yet, keep asking, because it may soon find one.
             if !referral.members.is_empty() {
                 contact.question = None;
             }
@@ -323,9 +326,10 @@ impl Contacts {
         let Some(contact) = self.all.get_mut(&from) else {
             return;
         };
-        // Schedule a `Report` with a new nonce in two cases. If the sender is stopping, its next
-        // process needs the `Report` to learn this node's address. If a `Report` is still
-        // unanswered, the new nonce keeps a late answer with older data from overwriting `push`.
+        // Send a `Report` with a new nonce in two cases:
+        // - The sender is stopping. After its restart, the `Report` tells it this node's address.
+        // - An earlier `Report` is unanswered. Its answer may be older than `push`, and the new
+        //   nonce makes this node ignore that answer.
         if push.is_last || contact.question.is_some() {
             contact.question = Some(Question {
                 nonce: rand::random(),
@@ -338,8 +342,8 @@ impl Contacts {
         }
     }
 
-    /// Contacts the control-plane nodes that the node at `from` lists in `update`, but did not list
-    /// in its previous update.
+    /// Contacts the control-plane nodes that are new in the member list of `update`, compared with
+    /// the previous list from the same sender.
     fn follow_members(&mut self, now: Instant, from: SocketAddr, update: &Update) {
         let known = self.all.get(&from).and_then(Contact::member);
         let before = known.map(|one| one.sighting.record.members.clone());
@@ -355,8 +359,9 @@ impl Contacts {
         members: &[SocketAddr],
     ) {
         for address in members.iter().filter(|one| !before.contains(one)) {
-            // Start a new report only if no earlier one is still being retried. The answer to the
-            // earlier report may yet arrive.
+            // Do not replace a report (this node's periodic message) that is still being
+            // retransmitted. A new report has a new nonce, so the answer to the old one would be
+            // dropped.
             if let Some(contact) = self.all.get_mut(address)
                 && !contact.is_live(now)
                 && (contact.question.as_ref()).is_none_or(|open| open.attempts_left == 0)

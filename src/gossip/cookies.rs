@@ -88,15 +88,15 @@ impl Issuer {
     pub(super) fn has_cookie(&self, now: Instant, from: SocketAddr, request: Header) -> bool {
         let Cookie { issued, tag } = request.cookie;
         let hash = self.hash_of(issued, from);
-        // A sender that reaches this node at two addresses holds two cookies. Once the sender has
-        // used the newer cookie, `admit` would drop every request with the older cookie as a
-        // replay. Treat the older cookie as expired instead, so that the sender is given a new one.
+        // Reject a cookie that is older than the last one that this sender used, so that the sender
+        // is given a new cookie. Otherwise `admit` would keep dropping its requests as replays.
+        // This happens if the sender reaches this node at two addresses, with a cookie for each.
         let newest = self.admitted.get(&from).map_or(0, |(issued, _)| *issued);
         issued >= self.oldest(now).max(newest) && hash.verify_truncated_left(&tag).is_ok()
     }
 
-    /// Rejects a request as a replay unless it is newer than the sender's last. Call `has_cookie`
-    /// first.
+    /// Rejects a request as a replay unless it is newer than the last request accepted from `from`.
+    /// Does not verify the cookie, so call `has_cookie` first.
     pub(super) fn admit(&mut self, from: SocketAddr, request: Header) -> Result<(), DropReason> {
         let Header { cookie, sequence } = request;
         match self.admitted.get(&from) {

@@ -17,8 +17,8 @@ use crate::support::text::list;
 
 /// A node is isolated after this time without a live peer.
 const ISOLATION_DELAY: Duration = Duration::from_secs(10);
-/// How long the warning that this node has no gossip peer keeps quoting a failure to decrypt or
-/// send. At most one such failure is logged in this time.
+/// How long a failure to decrypt or send a datagram is remembered. Meanwhile, the warning that this
+/// node has no gossip peer quotes the failure, and further failures are not logged.
 const ERROR_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_NAMED_ADDRESSES: usize = 3;
 
@@ -106,9 +106,9 @@ impl IsolationWatch {
             }
         }
 
-        // If workers answer, say that first, because they may be misconfigured control-plane nodes.
-        // Behind NAT, the apiserver's address is on none of the node's interfaces, so the agent
-        // takes its node for a worker.
+        // Mention workers that answer first, because they may really be control-plane nodes. A node
+        // behind NAT does not have its apiserver's address on any interface, and so runs as a
+        // worker.
         let (mut observation, remedy) = if !workers.is_empty() {
             let mut observation = format!("only workers answer: {}", name_some(&workers));
             if !silent.is_empty() {

@@ -76,7 +76,8 @@ impl Membership {
         })
     }
 
-    /// The addresses of the other live members; [`None`] if chitchat must be restarted.
+    /// The gossip addresses of the other live control-plane nodes; [`None`] if the membership
+    /// library chitchat must be restarted, because it has ended or tracks too many nodes.
     pub(super) async fn live_members(&self) -> Option<Vec<SocketAddr>> {
         let chitchat = self.handle.chitchat().lock_owned().await;
         if self.incoming.is_closed() || chitchat.node_states().len() > MAX_KNOWN_MEMBERS {
@@ -89,9 +90,11 @@ impl Membership {
         Some(members)
     }
 
-    /// Starts an exchange with a control-plane node that chitchat may not know.
+    /// Makes chitchat gossip once with the control-plane node at `address`, so that it discovers
+    /// that node.
     pub(super) fn contact(&self, address: SocketAddr) {
-        // Fails only if chitchat has ended, which `live_members` reports.
+        // Ignore the error. It only means that chitchat has ended, and the caller learns that from
+        // `live_members`.
         let _ = self.handle.gossip(address);
     }
 

@@ -68,7 +68,8 @@ pub struct Record {
     pub status: Option<ApiserverState>,
     /// The gossip addresses of the other control-plane nodes that this node considers alive.
     pub members: Vec<SocketAddr>,
-    /// How the last probe failed, while the status is "not ready".
+    /// Why the node's last `/readyz` probe of its apiserver failed. Empty unless `status` is
+    /// `NotReady`.
     pub reason: String,
 }
 
@@ -95,8 +96,8 @@ pub struct Update {
     pub is_last: bool,
     /// The number of live nodes.
     pub cluster_size: u32,
-    /// The median RTT to each endpoint, as nodes near the receiver measure it. Empty unless this
-    /// `Update` answers a `Report`.
+    /// The median RTT to each endpoint, as other nodes measure it, preferably nodes in the
+    /// receiver's subnet. Empty unless this `Update` answers a `Report`.
     pub round_trips: Vec<RoundTrip>,
     pub record: Record,
 }
@@ -108,7 +109,8 @@ pub(super) struct Referral {
     pub(super) members: Vec<SocketAddr>,
 }
 
-/// An endpoint's tag and the round-trip time (RTT) to that endpoint.
+/// The round-trip time (RTT) to one endpoint, which is identified by its *tag*, a 4-byte hash of
+/// its address.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RoundTrip {
     endpoint: [u8; 4],
@@ -121,7 +123,8 @@ impl Record {
         self.role == Some(Role::ControlPlane)
     }
 
-    /// Whether the record is small enough to keep, and its texts can be shown on a terminal.
+    /// Whether the record's fields are within their size limits, and its texts are printable ASCII,
+    /// which is safe to show on a terminal.
     pub(super) fn is_valid(&self) -> bool {
         let is_printable = |text: &str| text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
         (1..=MAX_NAME_BYTES).contains(&self.name.len())

@@ -6,7 +6,7 @@
 //! 2. A control-plane node answers with an *update*: its own record, which it signs together with the
 //!    report's nonce. A worker answers with a *referral*: the addresses of control-plane nodes.
 //! 3. A node believes a record only while the signer keeps answering. A node that has gone therefore
-//!    disappears by itself, and a recorded update is worthless.
+//!    disappears by itself, and replaying an old update has no effect.
 //! 4. When the status of its apiserver changes, a control-plane node *pushes* an update to all nodes
 //!    that report to it. The answer to the next report repairs a lost push.
 //! 5. Control-plane nodes find each other with chitchat, and name each other in their records.
@@ -105,9 +105,9 @@ impl Gossip {
         self.change(|protocol, now| protocol.set_keyring(now, keyring));
     }
 
-    /// Stops gossip. A control-plane node first asks all nodes to send it their state again, so
-    /// that its restarted agent learns their addresses early. That agent can push changes only to
-    /// nodes that it has heard from.
+    /// Stops gossip. A control-plane node first asks all nodes to send it their state again. After
+    /// a restart, the new agent process thus soon learns their addresses, which it needs to push
+    /// changes to them.
     pub(crate) async fn leave(&self) {
         self.running.abort();
         self.task.protocol.lock().push_last(Instant::now());

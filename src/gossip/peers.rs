@@ -17,8 +17,8 @@ pub(super) const GRACE: Duration = Duration::from_secs(7);
 pub(super) struct Sighting {
     pub(super) record: Record,
     pub(super) address: SocketAddr,
-    /// The local address at which the peer's reports arrive. Updates to the peer are sent from it,
-    /// so that they pass stateful firewalls.
+    /// The address of this node to which the peer sends its gossip. This node uses it as the source
+    /// address of its messages to the peer, so that they pass stateful firewalls.
     pub(super) local_address: Option<IpAddr>,
     /// When the peer's current agent process was first heard at this address.
     first: Instant,
@@ -69,7 +69,7 @@ pub(crate) struct Survey<'a> {
     pub(crate) own: &'a Record,
     /// The other nodes, unsorted.
     pub(crate) peers: Vec<Peer<'a>>,
-    /// This agent has just started, so some nodes may not have reported yet.
+    /// This agent has just started, so `peers` may lack nodes that have not contacted it yet.
     pub(crate) is_starting: bool,
     pub(crate) isolation: Option<&'a Finding>,
 }
@@ -91,8 +91,8 @@ pub(super) fn distinct<'a>(
     let mut peers = Vec::new();
     for one in all {
         let latest = latest[&*one.record.name];
-        // Two agent processes with one name conflict only if they ran at the same time. Otherwise
-        // the node has just restarted at another address.
+        // Two agent processes with the same name are duplicates only if they ran at the same time.
+        // If one followed the other, it is the same node, restarted at another address.
         let is_duplicate = one.record.instance != latest.record.instance
             && one.is_live(now)
             && one.last > latest.first;

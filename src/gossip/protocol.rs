@@ -37,7 +37,7 @@ pub(crate) struct GossipSettings {
 /// What gossip currently knows about the other nodes, for the rest of the agent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct News {
-    /// The records of the other live control-plane nodes.
+    /// What each of the other live control-plane nodes gossips about its apiserver.
     pub(crate) records: Vec<MemberRecord>,
     /// The median round trips that other nodes report.
     pub(crate) peer_rtts: BTreeMap<EndpointTag, Duration>,
@@ -63,10 +63,11 @@ pub(super) struct GossipProtocol {
     /// Whether to accept loopback addresses for apiservers from gossip. True if this node itself
     /// gossips on loopback, as in a cluster on one machine.
     allows_loopback: bool,
-    /// A version number of `own`, incremented for each change that is pushed to other nodes.
+    /// The version of `own`, this node's gossiped state. It increases with each change that this
+    /// node sends unsolicited to other nodes.
     serial: u64,
     push_repeats_left: u8,
-    /// The number of live nodes, including this one, at the last tick.
+    /// The number of live nodes, including this one. `tick` recounts them every second.
     live_nodes: u32,
     issuer: Issuer,
     jar: Jar,
@@ -157,8 +158,8 @@ impl GossipProtocol {
         self.live_nodes = u32::try_from(live_peers + 1).unwrap_or(u32::MAX);
         (self.isolation).check(now, &self.own, &self.contacts, live_peers > 0);
 
-        // Workers report less often as the cluster grows. Control-plane nodes are few, so they
-        // always report at the highest rate.
+        // Workers send their periodic gossip less often as the cluster grows. Control-plane nodes
+        // are few, so they always use the shortest interval, that of a one-node cluster.
         let reporting_nodes = match self.own.is_control_plane() {
             true => 1,
             false => self.cluster_size(now),
@@ -306,16 +307,17 @@ impl GossipProtocol {
         let report = message::decode::<Report>(body).filter(|report| report.record.is_valid());
         let report = report.ok_or(DropReason::Malformed)?;
         let nonce = report.nonce;
-        // This node has received its own message, for example because it is one of the seeds. Mark
-        // the address to which it sent the message as an alias of this node.
+        // This node has received its own message, for example because it is one of the seeds.
+        // Remember that the address to which it sent the message leads back to this node.
         if report.record.instance == self.own.instance {
             let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
             self.contacts.mark_alias(contact);
             return Ok(None);
         }
         if !self.own.is_control_plane() {
-            // If the sender is a control-plane node, start contacting it. Its only seed may be this
-            // worker, and then no other node could tell this worker about it.
+            // This node is a worker. If the sender is a control-plane node, add it as a contact.
+            // The sender may have this worker as its only seed, so no other node may know of it
+            // yet.
             if report.record.is_control_plane() {
                 self.contacts.add(now, [&from]);
             }
@@ -376,7 +378,8 @@ impl GossipProtocol {
         }
     }
 
-    /// Sends this node's signed state, unsolicited, to all nodes that report to it.
+    /// Sends this node's signed state, unsolicited, to all live nodes that gossip with it.
+    /// `is_last` tells them that this agent is stopping.
     fn push(&mut self, now: Instant, is_last: bool) {
         let update = Update {
             is_last,

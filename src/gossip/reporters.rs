@@ -66,8 +66,9 @@ impl Reporters {
         live.map(|one| (one.local_address, one.address))
     }
 
-    /// The workers that have sent a report to this node. Control-plane nodes send reports too, but
-    /// are left out: reports are unsigned, and those nodes are known from their signed answers.
+    /// The workers that have sent their periodic `Report` to this node. Control-plane nodes are
+    /// left out: a `Report` is unsigned, so this node relies on their signed `Update` messages
+    /// instead.
     pub(super) fn workers(&self) -> impl Iterator<Item = &Sighting> + Clone {
         self.0.values().filter(|one| !one.record.is_control_plane())
     }

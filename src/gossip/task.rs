@@ -26,8 +26,9 @@ use crate::world::{DatagramSocket, Received, World};
 const TICK: Duration = Duration::from_secs(1);
 /// Keeps the task from spinning on a socket that fails.
 const RECEIVE_ERROR_PAUSE: Duration = Duration::from_millis(10);
-/// From this cluster size on, a control-plane node sleeps for [`BATCH_TIME`] between batches of
-/// reports, because waking up for each report costs more CPU than answering it.
+/// In a cluster of at least this many nodes, a control-plane node handles incoming datagrams in
+/// batches, and sleeps for [`BATCH_TIME`] in between. Waking up for each datagram would cost more
+/// CPU than answering it.
 const BATCH_FROM_NODES: u32 = 1_000;
 const BATCH_TIME: Duration = Duration::from_millis(50);
 
@@ -175,7 +176,7 @@ impl Task {
         settings: &GossipSettings,
         membership: &mut Option<Membership>,
     ) {
-        // There may be no address while the network comes up.
+        // This node may have no IP address yet while its network comes up.
         let Some(address) = self.own_address(settings) else {
             return;
         };

@@ -67,8 +67,8 @@ impl Names {
 
 #[derive(Default)]
 struct Refresher {
-    /// Each name has exactly one pending look-up. A name that is no longer configured is removed
-    /// when its look-up finishes.
+    /// The addresses of each host name. Exactly one look-up is running or scheduled for each entry.
+    /// If the name is no longer configured when that look-up finishes, the entry is removed.
     names: BTreeMap<String, Addresses>,
     earlier: Earlier,
     resolved: watch::Sender<Resolved>,

@@ -22,7 +22,7 @@ use crate::engine::event::ProbeOutcome;
 use crate::engine::ownership::DIRECT_PROTOCOL;
 use crate::world::{ANSWER_TIMEOUT, Net};
 
-/// What an inspection found out about a server's certificate and clock.
+/// What `Trust::inspect` has found out about a server's certificate and clock.
 #[derive(Clone, Debug)]
 pub(crate) struct Inspection {
     /// What is wrong with the certificate, apart from its validity period.

@@ -52,9 +52,9 @@ impl Refusals {
 
     pub(super) fn record_with_token(&mut self, endpoint: Endpoint, status: StatusCode) {
         if let Some(refusal) = self.0.get_mut(&endpoint) {
-            // The token counts as refused if it gets a 401, or the same status as the anonymous
-            // probe. A 403 after an anonymous 401 shows that the token did authenticate: the
-            // apiserver may just be starting, and not have loaded its RBAC roles yet.
+            // The token is refused if it gets a 401, or the same status as the anonymous probe. If
+            // it turns a 401 into a 403, the token is valid, so keep sending it: the apiserver may
+            // be starting, and not have loaded its RBAC roles yet.
             refusal.is_token_refused =
                 status == StatusCode::UNAUTHORIZED || status == refusal.status;
         }

@@ -89,8 +89,9 @@ impl Trust {
         })
     }
 
-    /// Accepts any certificate. Only for a request without credentials whose answer is verified in
-    /// another way.
+    /// A TLS configuration that accepts any certificate. Send no credentials with it, and verify
+    /// the response yourself. It is used to fetch `cluster-info`, whose CA is then checked against
+    /// a hash.
     pub(crate) fn config_without_verification(
         wall: &Arc<dyn WallClock>,
     ) -> Result<ClientConfig, rustls::Error> {
@@ -167,7 +168,7 @@ impl Trust {
     }
 
     /// Describes the first expired or not yet valid certificate in `chain`, or else in the CA file.
-    /// The CA file is ignored if another, valid certificate in it verifies the chain.
+    /// An outdated CA certificate is not reported if `chain` also verifies with a valid one.
     pub(super) fn validity_problem(&self, chain: &Chain) -> Option<String> {
         let now = time_of_day(&*self.wall);
         let first = |certificates: &Chain| {

@@ -19,8 +19,8 @@ use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
 use crate::support::mutex::Mutex;
 
-/// Limits how many intermediates' expiry dates are tried when re-verifying an expired chain.
-/// Cluster PKIs normally have at most one intermediate.
+/// An expired chain is verified again as of each certificate's expiry date. This limits how many
+/// intermediate certificates are tried. Clusters normally have at most one.
 const MAX_INTERMEDIATES: usize = 4;
 
 /// The certificates of a CA file.
@@ -32,8 +32,9 @@ pub(super) struct CaBundle {
 }
 
 impl CaBundle {
-    /// Whether an already verified chain still verifies without the expired or not yet valid CA
-    /// certificates. Needed because rustls does not check a trust anchor's validity period.
+    /// Verifies an accepted chain again, using only the CA certificates that are valid at `now`.
+    /// This detects an expired CA, which rustls misses because it does not check a trust anchor's
+    /// dates.
     fn verifies_with_valid_certificates(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -188,11 +189,12 @@ fn verify_bundled(
     }
 }
 
-/// Calls `verify_at(now)`. If that fails on a certificate's dates, retries with other times.
-/// Returns true if the chain is valid only at another time.
+/// Verifies a certificate chain with `verify_at`, but tolerates certificates that are expired or
+/// not yet valid. Returns false if the chain is valid `now`, and true if it is valid only at
+/// another time.
 ///
-/// It is enough to try each certificate's `notAfter`: if all certificates are ever valid at the
-/// same time, they are all valid at the earliest `notAfter`.
+/// The other times tried are the certificates' `notAfter` dates. That is enough: if the validity
+/// periods overlap at all, the earliest `notAfter` lies in all of them.
 ///
 /// # Errors
 /// The chain is invalid at every time that was tried.

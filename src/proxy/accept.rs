@@ -57,9 +57,9 @@ impl AcceptLoop {
             if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if self.shared.clients.is_full() {
-                // At the connection limit, a new client displaces an earlier client whose
-                // ClientHello has not been read. Yield, so that the earlier clients' tasks can read
-                // their ClientHellos before the next client is accepted.
+                // At the connection limit, each new client displaces one whose ClientHello has not
+                // been read yet. Yield, so that waiting ClientHellos are read first, and their
+                // clients are not displaced.
                 tokio::task::yield_now().await;
             }
         }

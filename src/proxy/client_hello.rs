@@ -50,7 +50,7 @@ pub struct HelloParser {
     record_left: usize,
     message_header: [u8; MESSAGE_HEADER],
     in_message_header: usize,
-    /// Bytes of the message that have not been read.
+    /// The number of bytes of the ClientHello message that are still to be read.
     message_left: usize,
     /// The size of the complete ClientHello with its record headers; 0 before it is complete.
     length: usize,
@@ -301,7 +301,7 @@ mod tests {
         hello.state()
     }
 
-    /// Splits the message of a ClientHello into records of these sizes.
+    /// Fragments a ClientHello into TLS records of these sizes, plus one record for the rest.
     fn reframed(hello: &[u8], sizes: &[usize]) -> Vec<u8> {
         let mut message = hello[RECORD_HEADER..].to_vec();
         let mut out = Vec::new();

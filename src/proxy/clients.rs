@@ -277,7 +277,8 @@ impl Drop for ConnectionPermit {
         let mut table = self.clients.table.lock();
         table.silent.remove(&self.id);
         table.passthrough.remove(&self.id);
-        // Do not decrement the count for an evicted client: `admit` gave its slot to a new client.
+        // If this client was reset to make room at the connection limit, `admit` has passed its
+        // slot to the new client, so the count of open connections stays the same.
         if !self.evicted.is_cancelled() {
             self.clients.open.send_modify(|open| *open -= 1);
         }

@@ -100,9 +100,9 @@ impl<'n> Dials<'n> {
 
     /// When to start dialling `next`, in parallel with the pending dials.
     ///
-    /// Normally that is `attempt_delay` after the newest dial began. It is at once if that dial has
-    /// failed, or no dial is pending. If `next` is a load balancer, it also waits until the oldest
-    /// pending dial to a ready apiserver has had its [head start](Upstream::head_start) of 250 ms.
+    /// That is `attempt_delay` after the newest dial began, or at once if that dial has failed or
+    /// none is pending. A load balancer waits longer if necessary, to give the oldest pending dial
+    /// to a ready apiserver a [head start](Upstream::head_start) of 250 ms.
     pub(super) fn next_start(&self, next: &DialTarget) -> Instant {
         if self.is_empty() {
             return Instant::now();

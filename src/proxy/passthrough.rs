@@ -48,10 +48,9 @@ pub(super) async fn dial(
 
 async fn owner(shared: &ProxyState, destination: Endpoint, addressee: &Addressee) -> Owner {
     let (mut redirected, mut routing) = (shared.redirected.subscribe(), shared.routing.clone());
-    // After an agent restart, the nftables rules keep redirecting clients for up to
-    // `HEARTBEAT_EXPIRY`, perhaps before the new process knows the cluster's addresses. Wait up to
-    // that long for the addresses, because they decide whether the connection is meant for this
-    // cluster or passes through to its original destination.
+    // The decision needs the cluster's addresses, which an agent that has just started may not know
+    // yet. Clients can arrive nevertheless, because the previous process's redirect stays active
+    // for up to `HEARTBEAT_EXPIRY`. Wait for the addresses until that time is over.
     let started = Moment::START + HEARTBEAT_EXPIRY;
     loop {
         {

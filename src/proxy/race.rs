@@ -184,8 +184,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         Some(self.dials.next_start(next))
     }
 
-    /// Returns the final outcome once there is no dial or answer left to wait for. Any remaining
-    /// connection has answered without a handshake, typically with a TLS alert; the oldest is used.
+    /// Returns the final outcome once no dial or answer is awaited any more. If upstream
+    /// connections remain, they have all answered with something other than a handshake, typically
+    /// a TLS alert. The client then gets the oldest of them.
     fn outcome_if_nothing_is_pending(&mut self) -> Option<RaceOutcome> {
         if !self.dials.is_empty() || self.attempts.iter().any(Attempt::is_pending) {
             return None;
@@ -258,9 +259,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
                 return Some(RaceOutcome::ClientClosed);
             }
             RaceEvent::Client(Ok(_)) => self.keep_one_if_not_replayable(),
-            // The agent is restarting: let the new agent process choose the upstream. But if the
-            // client has sent bytes that are unsafe to send twice (anything but a plain
-            // ClientHello), keep the upstream that is already connected.
+            // The agent is restarting, so let the new process choose the upstream. But if the
+            // client's bytes are unsafe to send twice (anything but a plain ClientHello), the
+            // client must stay with the upstream that has already received them.
             RaceEvent::Handover => {
                 let bound = self.attempts.iter().position(Attempt::is_pending);
                 return Some(
@@ -322,8 +323,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let buffer = &mut self.context.buffer;
         match event {
             AttemptEvent::Forwarded => {
-                // If the client's bytes may not be resent to another upstream, discard those
-                // already written, to make room for more.
+                // Once the client's bytes are unsafe to resend to another upstream, there is no
+                // reason to keep those that were already sent. Discard them, to make room for more.
                 if let Some(attempt) = self.attempts.get(index).filter(|_| !buffer.is_replayable())
                 {
                     buffer.discard_before(attempt.forwarded);
@@ -348,7 +349,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             return Some(RaceOutcome::Won(self.attempts.remove(index)));
         }
         if is_not_tls {
-            // A TLS client cannot use this answer, so the attempt is dropped.
+            // The client sent a ClientHello, but the upstream's answer is not TLS. Count the
+            // upstream as failed.
             let attempt = self.attempts.remove(index);
             self.shared.report_failure(attempt.candidate.endpoint);
             self.attempt_failed(attempt.candidate);
@@ -360,9 +362,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         None
     }
 
-    /// Handles an upstream that has closed or reset its connection. Returns [`None`] if the
-    /// client's bytes can be resent to another upstream. Otherwise returns `outcome`, which ends
-    /// the race.
+    /// Handles an upstream that has closed or reset its connection. Returns [`None`] to keep
+    /// trying, if the client's bytes can be resent to another upstream. Otherwise returns
+    /// `outcome`, which ends the search for an upstream.
     fn handle_close(&mut self, index: usize, outcome: RaceOutcome) -> Option<RaceOutcome> {
         let is_newest = index + 1 == self.attempts.len();
         let attempt = self.attempts.remove(index);
@@ -378,8 +380,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         if is_hopeless || !buffer.is_replayable() {
             return Some(outcome);
         }
-        // If the newest attempt has closed, dial another upstream without waiting for older
-        // attempts: their answers are already overdue, or their upstreams are `down`.
+        // Dial another upstream at once if the connection that closed was the newest one, or if no
+        // other awaits an answer. Older connections are not worth waiting for: their answers are
+        // already overdue, or their upstreams are `down`.
         self.wants_connection |= is_newest || !self.attempts.iter().any(Attempt::is_pending);
         self.attempt_failed(attempt.candidate);
         None
@@ -483,12 +486,12 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         });
     }
 
-    /// Stops a client from waiting for failed upstreams, if an untried upstream is not `down`.
+    /// Dials another upstream if the client is waiting only for upstreams that are `down`. Does
+    /// nothing unless an untried upstream that is not `down` remains.
     ///
-    /// Dials another upstream if all pending attempts are to `down` upstreams, and closes the
-    /// pending attempts to upstreams that have left the routing. Attempts to `down` upstreams
-    /// normally stay open. They are closed if another upstream has answered with a TLS alert,
-    /// because the proxy holds that alert back from the client while any attempt is pending.
+    /// Also closes unanswered attempts to upstreams that are no longer in `routing`. Those to
+    /// `down` upstreams stay open, unless they delay a TLS alert from another upstream: the client
+    /// gets an alert only when no attempt is pending.
     fn pass_down_upstreams(&mut self, routing: &Routing) {
         let mut others = routing
             .upstreams
@@ -512,8 +515,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             .attempts
             .iter()
             .all(|attempt| !attempt.is_pending() || is_down(attempt));
-        // Dial another upstream if the client waits only for `down` ones. If no upstream had
-        // connected yet (`before == 0`), dialling is already under way.
+        // Dial another upstream if all upstreams whose answer is still awaited are `down`. That is
+        // not needed if none had connected yet (`before == 0`), because the proxy is then still
+        // dialling.
         self.wants_connection |= all_are_down && before > 0;
     }
 

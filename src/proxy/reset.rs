@@ -79,7 +79,7 @@ fn has_paused(connection: &ConnectionStats, pause: Duration, now: Moment) -> boo
         || connection.last_from_upstream() >= connection.last_to_upstream()
             && !connection.has_backlog()
             && now.since(connection.last_to_upstream()) >= pause
-            // Require a shorter silence from the upstream: a busy watch is never silent for long,
-            // and even a short gap suggests that a response is complete.
+            // The upstream need only be silent for a tenth of `pause`: a busy watch is never silent
+            // for long, and even a short gap suggests that a response is complete.
             && now.since(connection.last_from_upstream()) >= pause / 10
 }

@@ -229,9 +229,9 @@ async fn find_upstream(
         permit.protect();
         return race.await;
     }
-    // The client does not speak TLS. Until an upstream answers, keep the ClientHello deadline, and
-    // let the proxy reset this client to make room for another. Otherwise sending one byte would be
-    // enough to hold a connection slot.
+    // The client does not speak TLS. Until an upstream answers, treat it like a client that has
+    // sent nothing: `hello_deadline` still applies, and the proxy may reset it to make room for
+    // another. Otherwise one byte would be enough to hold a connection slot.
     timeout_at(hello_deadline, race)
         .await
         .unwrap_or_else(|_| reject(shared, RejectReason::Silent))

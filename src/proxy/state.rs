@@ -34,7 +34,8 @@ pub(super) struct ProxyState {
 }
 
 impl ProxyState {
-    /// Counts a finished dial. Reports it as a failure unless it connected or was no longer needed.
+    /// Counts a finished dial. Unless the dial connected or was no longer needed, also tells the
+    /// engine that the endpoint has failed a client.
     pub(super) fn dial_finished(&self, endpoint: Endpoint, outcome: DialOutcome) {
         self.count_upstream(endpoint, |counts| {
             *counts.dials.entry(outcome).or_default() += 1;

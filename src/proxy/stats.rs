@@ -37,8 +37,8 @@ label_values! {
         /// The proxy reset this client to admit a new one at the connection limit. The client had
         /// not sent a complete ClientHello yet.
         Evicted = "evicted",
-        /// The proxy reset a new connection at the connection limit, because no existing client
-        /// could be evicted.
+        /// The proxy was at its connection limit, and reset the new connection. It could not make
+        /// room, because no existing client was still due to send its ClientHello.
         MaxConnections = "max_connections",
         /// No endpoint answered, and the wait queue was full. The connection was reset.
         QueueFull = "queue_full",
@@ -199,7 +199,8 @@ impl Stats {
         }
     }
 
-    /// Updates the counters of one upstream. Returns true if too many upstreams are now tracked.
+    /// Updates the counters of one upstream. Returns true if more than `MAX_UPSTREAMS` upstreams
+    /// now have counters, so that the caller should drop some.
     pub(super) fn count_upstream(
         &self,
         endpoint: Endpoint,

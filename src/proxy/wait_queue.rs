@@ -1,12 +1,11 @@
 //! The queue of clients that wait because no endpoint answers.
 //!
-//! A waiting client does not dial, because a thousand independent retries can keep an apiserver
-//! from recovering. Once an endpoint answers, [`WaitQueue::release`] wakes the clients in batches,
-//! in order of arrival.
+//! The proxy does not dial for a waiting client, because a thousand independent retries can keep an
+//! apiserver from recovering. Once an endpoint answers, [`WaitQueue::release`] wakes the clients in
+//! batches, in order of arrival.
 //!
-//! Calls to `release` are counted to avoid lost wake-ups. A client that was still dialling during a
-//! call may have missed the recovered endpoint. If its dials fail, it joins the next batch instead
-//! of waiting for another call.
+//! A client can miss a `release` while it is still dialling. The queue therefore counts those
+//! calls, and wakes such a client as soon as it joins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,9 +117,8 @@ impl WaitQueue {
 impl QueueSlot {
     /// Waits until the client may try the upstreams again. Cancel-safe.
     ///
-    /// `releases` is the count of wake-ups (`WaitQueue::releases`) from before the client's last
-    /// try. If the count has grown since, the client has missed a wake-up, and is woken without
-    /// waiting for another.
+    /// Pass the value that `WaitQueue::releases` had before the client's last try. If the queue was
+    /// woken during that try, the client does not wait for another wake-up.
     pub(super) async fn wait(&self, releases: u64) {
         let queue = &self.0;
         let (sender, released) = oneshot::channel();

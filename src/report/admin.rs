@@ -139,7 +139,7 @@ pub(crate) mod testing {
     use crate::admin::{PeerStatus, Status};
     use crate::engine::event::Role;
 
-    /// A live node without further details.
+    /// Test data: a live node with this name and role.
     pub(crate) fn peer(name: &str, role: Role) -> PeerStatus {
         PeerStatus {
             name: name.to_owned(),

@@ -37,8 +37,9 @@ pub(crate) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a warning if containers are likely to share the agent's UID, which exempts them from the
-/// redirect. The redirect stays on, because it still protects all other clients.
+/// Returns a warning if containers are likely to run with the agent's UID. Connections from that
+/// UID are never redirected, so those containers would be unprotected. It is only a warning,
+/// because the redirect still protects all other clients.
 pub(crate) fn check_is_uncommon(user: u32) -> anyhow::Result<()> {
     // Containers rarely use this range: `useradd` assigns lower UIDs, and distroless images and
     // user namespaces use higher ones.

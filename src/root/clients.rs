@@ -46,9 +46,8 @@ impl Process {
 
     /// Finds the processes of the static pod `name` that have the host's `file` mounted.
     ///
-    /// A malicious `hostNetwork` pod can imitate the name and the mounts. That only adds its
-    /// process to the result: the real process is still found, and none of the pod's files is
-    /// opened.
+    /// A malicious `hostNetwork` pod with the same program name and mounts can appear in the result
+    /// too. It cannot hide the real process, and none of its files is opened.
     pub(crate) fn in_static_pod(name: &str, file: &str) -> Vec<Process> {
         let pods = system_pods(name);
         let processes = Process::all(name).filter(|process| {
@@ -136,7 +135,7 @@ impl Process {
     }
 }
 
-/// The path in a flag of the running kubelet.
+/// The path that the running kubelet was given in `flag`, or else `default`.
 fn kubelet_path(flag: &str, default: &str) -> PathBuf {
     Process::kubelet()
         .and_then(|kubelet| kubelet.path(flag))

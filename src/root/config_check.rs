@@ -20,8 +20,9 @@ pub(crate) fn check(options: ConfigOptions) -> Result<(), Failure> {
     print(&settings.to_commented_yaml())
 }
 
-/// Reads the settings as the root service would. Reads them as `prismesh run` would if the node has
-/// no root service, the caller is not root, or flags are given.
+/// Reads the settings to check. If the node has a root service, the caller is root and no setting
+/// is given as a flag, reads them as the root service would. Otherwise reads them as `prismesh run`
+/// would.
 async fn read(sources: &Sources) -> Result<Settings> {
     let is_managed =
         geteuid().is_root() && File::Agent.exists() && sources.flags == Settings::default();
@@ -31,8 +32,8 @@ async fn read(sources: &Sources) -> Result<Settings> {
     };
     let node = reconcile::node().await?;
     let (operator, node) = if file == AGENT_FILE || file == OPERATOR_FILE {
-        // Check `OPERATOR_FILE` even if asked for `AGENT_FILE`, which is generated from it and is
-        // always valid.
+        // Check the operator's file even if asked for `AGENT_FILE`. The root service generates
+        // `AGENT_FILE` only from valid settings, so checking it would hide the operator's mistakes.
         let observed = reconcile::observe(node).await;
         (observed.operator?.0, observed.node)
     } else {

@@ -232,7 +232,7 @@ impl LeaseReader {
 }
 
 impl Report {
-    /// Fails if a drill would do harm, or prove nothing.
+    /// Checks the node before a drill. Fails if the drill would do harm, or would prove nothing.
     async fn prepare(host: &HostPort) -> Result<Report> {
         let status = agent_status().await?;
         let addresses = addresses_to_cut(host, &status).await?;

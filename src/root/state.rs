@@ -56,8 +56,8 @@ pub(crate) enum File {
 }
 
 impl File {
-    /// The files to delete when the node leaves its cluster. [`File::Joined`] is last: as long as
-    /// it exists, the root service notices that the node has left, and retries the deletion.
+    /// The files to delete when the node leaves its cluster. [`File::Joined`] must be last: if the
+    /// deletion is interrupted, that file tells the root service to try again.
     pub(super) const LEARNED: [File; 7] = [
         File::Cluster,
         File::Secret,

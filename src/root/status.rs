@@ -1,7 +1,7 @@
 //! Reads the agent's status for the commands that run as root.
 //!
-//! The agent is unprivileged, so these commands do not fully trust its answer. They may abort
-//! because of it, but never write it to a file without validation.
+//! The agent is unprivileged, so its answer is not fully trusted. A command may abort because of
+//! the answer, but must validate anything from it before writing that to a file.
 
 use std::os::unix::fs::MetadataExt as _;
 

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::mutex::Mutex;
 
-/// Each millisecond of work costs this many milliseconds of budget. The work can therefore use at
-/// most a fifth of the thread's time in the long run.
+/// Each millisecond of work must be paid for with this many milliseconds of elapsed time. The work
+/// therefore gets at most a fifth of the thread in the long run.
 const PRICE: u32 = 5;
 /// After an idle period, work may run for `CREDIT / PRICE` (200 ms) or a little more before it is
 /// throttled. That is enough for a control-plane node to send a gossip update to 5,000 workers.

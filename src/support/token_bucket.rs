@@ -13,7 +13,7 @@ pub(crate) struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// A full bucket.
+    /// Creates a bucket that starts full, and regains one token every `time_per_token`.
     pub(crate) fn new(capacity: u32, time_per_token: Duration) -> TokenBucket {
         TokenBucket {
             capacity,

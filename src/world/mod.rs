@@ -132,8 +132,9 @@ pub trait DatagramSocket: Send + Sync {
     /// Sends one datagram. Success does not mean that it arrives.
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Sends one datagram with the given source address, if the socket is bound to the wildcard
-    /// address. If the machine no longer has that address, the kernel chooses the source.
+    /// Sends one datagram from the given local address. That address has an effect only on a socket
+    /// that is bound to the wildcard address. If the machine no longer has it, the kernel chooses
+    /// the source.
     fn send_from<'a>(
         &'a self,
         _: IpAddr,

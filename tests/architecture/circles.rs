@@ -12,7 +12,7 @@ type Modules<'a> = BTreeMap<String, &'a Source>;
 /// For each file, the files that it imports, and the items that it takes from each.
 type Imports<'a> = BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<&'a str>>>;
 
-/// One finding for each import that is part of a circle.
+/// Returns one message for each import that is part of an import cycle.
 pub(crate) fn find(sources: &[Source]) -> Vec<String> {
     let imports = imports(sources);
     let mut findings = Vec::new();
@@ -63,7 +63,8 @@ fn resolve<'a>(modules: &Modules<'a>, start: &str, path: &'a str) -> (String, Op
             _ if modules.contains_key(&child) => module = child,
             _ => {
                 let origin = modules.get(&module).and_then(|file| file.origin(segment));
-                // `use anyhow::anyhow` would be followed for ever.
+                // Ignore an import whose path starts with its own name, such as
+                // `use anyhow::anyhow`. Resolving it would recurse for ever.
                 let origin = origin.filter(|path| path.split("::").next() != Some(segment));
                 let Some(origin) = origin else {
                     return (module, Some(segment));

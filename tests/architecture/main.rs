@@ -19,7 +19,7 @@ struct Reserved {
     names: &'static [&'static str],
     /// The folder in which the rule applies.
     folder: &'static str,
-    /// The files and folders in it that may use the names.
+    /// The files and folders inside `folder` that may still use the names.
     except: &'static [&'static str],
     advice: &'static str,
 }
@@ -38,7 +38,7 @@ const RESERVED: [Reserved; 8] = [
         folder: "src/",
         except: &[
             "src/world/real/",
-            // Implements one of the traits.
+            // Implements `Resolver`, one of the traits in src/world/mod.rs.
             "src/names/resolver/",
             // Splices only between streams that are real sockets.
             "src/proxy/forward/pipes.rs",
@@ -60,7 +60,7 @@ const RESERVED: [Reserved; 8] = [
             "src/cli/",
             "src/report/",
             "src/root/",
-            // Its file is in memory, and passes between two real processes.
+            // The handover uses only a file in memory, which it passes between two real processes.
             "src/agent/handover.rs",
         ],
         advice: "use the traits in src/world/mod.rs, so that simulations can replace the files",
@@ -341,7 +341,7 @@ fn paths_in_the_documentation_and_in_comments_exist() {
 fn commands_in_the_documentation_are_valid() {
     let mut findings = Vec::new();
     for page in pages() {
-        // Other tests run the commands of the guides and the README that have variables.
+        // Skip commands with shell variables in the guides and the README: other tests run those.
         let is_run = page.path.starts_with("docs/guides/") || page.path == "README.md";
         for (line, command) in page
             .commands()
@@ -412,8 +412,8 @@ fn settings_metrics_and_constants_in_the_documentation_exist() {
     for page in pages() {
         for (index, line) in page.text.lines().enumerate() {
             for word in words(line, "_").map(|word| word.trim_end_matches("_bucket")) {
-                // Other pages have placeholders such as `MAX_X`, and decisions name constants of
-                // their time.
+                // Constants are checked only in ARCHITECTURE.md. Other pages have placeholders such
+                // as `MAX_X`, and decision records name constants that may no longer exist.
                 let is_checked = word.starts_with("PRISMESH_")
                     || word
                         .strip_prefix("prismesh_")

@@ -1,4 +1,4 @@
-//! Reads what the documentation refers to.
+//! Extracts the links, headings and code from the repository's Markdown pages.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 #[derive(Default)]
 pub(crate) struct Page {
-    /// From the root of the repository.
+    /// The path, relative to the root of the repository.
     pub(crate) path: String,
     pub(crate) text: String,
     /// Links within the repository, with their lines.
@@ -15,9 +15,10 @@ pub(crate) struct Page {
     pub(crate) anchors: Vec<String>,
     /// Code within the text, with its lines.
     pub(crate) spans: Vec<(usize, String)>,
-    /// Blocks of code, with their first lines.
+    /// The code blocks, each with the number of its first line.
     blocks: Vec<(usize, String)>,
-    /// The first line of each block of shell commands, and the heading above it.
+    /// For each block of shell commands, the number of its first line and the anchor of the heading
+    /// above it.
     pub(crate) shell_blocks: Vec<(usize, String)>,
 }
 

@@ -130,7 +130,8 @@ fn origins(names: &[Name]) -> BTreeMap<String, String> {
         };
         let name = match paths[index + 1..] {
             ["as", alias, ..] => alias,
-            // Only the beginning of a longer path.
+            // This path is only a prefix, such as `a::b` in `use a::b::{c, d}`, and imports no
+            // name.
             [next, ..] if next.starts_with(&format!("{path}::")) => continue,
             _ => last,
         };

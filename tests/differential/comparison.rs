@@ -13,10 +13,11 @@ use super::vip::HOLDER;
 /// If both clients fail, the client of prismesh may fail this much earlier: their kernels notice at
 /// different times.
 const SIMULTANEOUS: Duration = Duration::from_secs(2);
-/// If the direct client ended less than this before its apiserver exited, a slightly slower client
-/// would not have ended.
+/// The client of prismesh may be slightly slower than the direct client. So it may fail when its
+/// apiserver exits, if the direct client finished at most this long before that exit.
 const MIN_MARGIN_BEFORE_EXIT: Duration = Duration::from_secs(1);
-/// The same margin for long exchanges, as a share of the direct client's duration.
+/// For a long exchange, [`MIN_MARGIN_BEFORE_EXIT`] grows to the direct client's duration divided by
+/// this number.
 const MARGIN_SHARE: u32 = 4;
 
 /// The result of comparing the clients of a pair.
@@ -29,7 +30,7 @@ pub(crate) enum Comparison {
     DirectFailedAlone,
     /// Only the direct client survived, and the error of the other one has an accepted reason.
     Exempt(Exemption),
-    /// Only the direct client survived, or it failed later.
+    /// The client of prismesh fared worse than the direct client, without an accepted reason.
     Difference(String),
 }
 
@@ -46,7 +47,8 @@ impl fmt::Display for Comparison {
 }
 
 pub(crate) fn compare(pair: &PairResult, outages: &[Outage], node: &NodeHistory) -> Comparison {
-    // A client that goes past the agent cannot fail over.
+    // If the redirect had expired, the client dialled the VIP without the agent, and could reach
+    // only the apiserver that holds the VIP. Compare it only with that apiserver's direct client.
     let had_no_choice = pair.proxied.local.is_none() && node.may_have_expired(pair.connected);
     let comparisons: Vec<Comparison> = pair
         .direct
@@ -54,8 +56,8 @@ pub(crate) fn compare(pair: &PairResult, outages: &[Outage], node: &NodeHistory)
         .filter(|(apiserver, _)| !had_no_choice || *apiserver == HOLDER)
         .map(|(apiserver, direct)| compare_with(pair, *apiserver, direct, outages, node))
         .collect();
-    // Where prismesh connected to no apiserver there is a direct client for each, and the worst
-    // comparison counts.
+    // If prismesh connected to no apiserver, the pair has a direct client for each apiserver. The
+    // comparison that is worst for prismesh counts.
     let difference = |comparison: &&Comparison| matches!(comparison, Comparison::Difference(_));
     let exempt = |comparison: &&Comparison| matches!(comparison, Comparison::Exempt(_));
     let worst = comparisons
@@ -83,7 +85,8 @@ fn compare_with(
             Comparison::DirectFailedAlone
         };
     };
-    // Without the agent, both clients hang if the reset of a killed apiserver is lost.
+    // A hang is accepted only if the client bypassed the agent and the direct client hangs too.
+    // That happens if the TCP reset from a killed apiserver is lost.
     if proxied.hangs() && !(direct.hangs() && pair.was_redirected == Some(false)) {
         return Comparison::Difference("with prismesh the client hangs".to_owned());
     }
@@ -110,8 +113,9 @@ fn compare_with(
             proxied.at.as_secs_f64()
         ))
     };
-    // Only an established connection has to outlast a gap of the whole network. The gap may end a
-    // handshake that was about to fail over, so the other apiservers do not matter for a handshake.
+    // An established connection must survive an outage of the whole network, so its exemption
+    // depends on the outages of all apiservers. A handshake need not survive, because the outage
+    // may begin just before its failover. For a handshake, ignore the other apiservers' outages.
     let mut relevant = outages.to_vec();
     relevant.retain(|outage| proxied.local.is_some() || outage.apiserver == apiserver);
     match exemption(

@@ -1,6 +1,6 @@
-//! Resets that clients want: of connections to an apiserver that has failed for longer than
-//! prismesh promises to tolerate. An exemption depends only on when the faults really began and
-//! ended, and on when the client was reset.
+//! Resets that do not count against prismesh, because they are the intended failover: the apiserver
+//! had failed for longer than prismesh promises to tolerate. An exemption depends only on when the
+//! faults really began and ended, and on when the client was reset.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,9 +9,10 @@ use serde::Serialize;
 
 use super::trial::{APISERVERS, ClientKind};
 
-/// Promised: a fault of this length cuts nothing.
+/// prismesh promises to reset no connection for a fault that lasts at most this long.
 const HARMLESS_FAULT: Duration = Duration::from_secs(3);
-/// Promised: a reset comes within this time. An older fault therefore justifies none.
+/// prismesh promises to reset a connection within this time of a fault. A fault that ended longer
+/// ago therefore justifies no reset.
 pub(crate) const FAILOVER_TIME: Duration = Duration::from_secs(8);
 /// The exit of a process may be recorded this much later than its last bytes arrive.
 const EXIT_RECORDING_DELAY: Duration = Duration::from_millis(100);
@@ -37,11 +38,11 @@ pub(crate) enum OutageKind {
     Exited,
 }
 
-/// Why a reset counts as no difference.
+/// Why a failure of the client of prismesh is accepted, although the direct client fared better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Exemption {
-    /// The apiserver did not answer, and another one did.
+    /// The client's apiserver did not answer, and another apiserver did.
     Silent,
     /// The client uses HTTP/2. Its apiserver was without etcd, and another one was healthy.
     Etcd,
@@ -49,13 +50,15 @@ pub(crate) enum Exemption {
     CutOff,
     /// The process had exited.
     Dead,
-    /// The client had gone past the agent. The root service resets such connections.
+    /// The client's connection bypassed the agent. The root service resets such connections.
     Bypass,
-    /// A flush or a firewall rule on the node has separated the client from the agent.
+    /// A flush of nftables or conntrack, or a firewall rule on the node, has cut the client off
+    /// from the agent.
     Lost,
     /// The agent was killed while it had this connection.
     Killed,
-    /// The client dialled during a fault of the node, and the holder of the address failed too.
+    /// The client dialled around the time of a fault of the node, and never connected, because the
+    /// apiserver that holds the VIP failed too.
     Delayed,
 }
 
@@ -92,7 +95,8 @@ pub(crate) fn exemption(
         outages.retain(|outage| kinds.contains(&outage.kind));
         outages
     };
-    // An apiserver without etcd still answers, so it can replace a silent one.
+    // A reset from a silent apiserver is justified if another apiserver answered. An apiserver
+    // without etcd counts as answering.
     if let Some(fault) = long_fault(&of_kinds(&[PacketLoss, Suspended]), apiserver, reset)
         && another_answered(
             &of_kinds(&[PacketLoss, Suspended, Exited]),
@@ -102,7 +106,8 @@ pub(crate) fn exemption(
     {
         return Some(Exemption::Silent);
     }
-    // Only a leader gains from the other resets, and leaders use HTTP/2.
+    // The remaining exemptions are for resets that save a leader's lease. Leaders use HTTP/2, so
+    // other clients must not be reset for these reasons.
     if client != ClientKind::Http2Pings {
         return None;
     }
@@ -114,12 +119,14 @@ pub(crate) fn exemption(
     {
         return Some(Exemption::Etcd);
     }
-    // After a gap, TCP's back-off can keep the old connection silent until the lease is lost.
+    // After an outage of the network, TCP's retransmission back-off can keep the old connection
+    // silent until the client has lost its lease. A reset therefore helps, even if no other
+    // apiserver answered.
     long_fault(&of_kinds(&[PacketLoss]), apiserver, reset).map(|_| Exemption::CutOff)
 }
 
-/// The time from the first to the last of an apiserver's outages shortly before a reset, unless it
-/// is harmless. Outages in such close succession count as one fault.
+/// The period from the first to the last of an apiserver's outages shortly before a reset, which
+/// count as one fault. [`None`] if there is no outage, or the period is at most [`HARMLESS_FAULT`].
 fn long_fault(outages: &[Outage], apiserver: usize, reset: Duration) -> Option<Range<Duration>> {
     let recent = outages.iter().filter(|outage| {
         outage.apiserver == apiserver

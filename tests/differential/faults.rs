@@ -134,8 +134,8 @@ impl FaultInjector<'_> {
         Ok(())
     }
 
-    /// The outages of all targets get the same beginning and the same end. Otherwise an apiserver
-    /// would seem to answer during a gap of the whole network.
+    /// Begins a fault on all its targets, and records the same time for each, as `end` does. With
+    /// different times, one apiserver would seem to have answered while the whole network was down.
     fn begin(&mut self, fault: &PlannedFault) -> Result<()> {
         let now = self.began.elapsed();
         if hits_vip(fault) {
@@ -207,8 +207,8 @@ fn hits_vip(fault: &PlannedFault) -> bool {
     fault.drops_packets() && fault.targets.contains(&Target::Apiserver(HOLDER))
 }
 
-/// The outage that begins and ends with a fault. That of a terminated process begins only when the
-/// process exits.
+/// The kind of outage that lasts exactly as long as this fault, if there is one. SIGTERM has none
+/// here, because its outage begins only when the process exits.
 fn outage_kind(fault: Fault) -> Option<OutageKind> {
     match fault {
         Fault::PacketLoss(_) | Fault::Unreachable => Some(OutageKind::PacketLoss),

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use super::trial::ClientKind;
 
-/// More than the client's socket takes, and less than the agent's sockets.
+/// Too large for the client's socket buffer, but small enough for the agent's. The apiserver can
+/// therefore send it all and end the connection before the client has read it.
 const ANSWER_BYTES: usize = 1_000_000;
 /// The client reads the answer during this last part of the exchange, and pauses before.
 pub(crate) const READING_TIME: Duration = Duration::from_secs(5);
@@ -42,7 +43,8 @@ pub(crate) async fn run(
     let (mut read, mut buffer) = (0_usize, [0; 4096]);
     let end = loop {
         let share = reading_begins.elapsed().div_duration_f64(READING_TIME);
-        // A client that was reset reads at once, because exemptions depend on the time of a reset.
+        // After a reset, stop pausing and read at once. The client's error then has the time of the
+        // reset, which decides whether the reset is accepted.
         let is_connected = connection.get_ref().0.get_ref().peer_addr().is_ok();
         if is_connected && share < 1.0 && read as f64 >= ANSWER_BYTES as f64 * share {
             sleep(TICK).await;

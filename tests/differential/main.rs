@@ -3,13 +3,15 @@
 //!
 //! Pairs of equal clients do the same at the same time, on real sockets. Both run on a node with
 //! the redirect. One dials the load balancer's address, and the other one connects directly to the
-//! apiserver that the first has reached. Faults are
-//! drawn at random, and overlap. A client *survives* if its exchange ends as it would have without
-//! a fault: all bytes arrive, and nothing is reset. A pair *differs* if only the direct client
-//! survived, or if it failed later; one pair that differs fails the run. Resets that clients want
-//! are exempt: see [`exemption`]. So are some errors after a fault of the node: see [`node_history`].
+//! apiserver that the first has reached. Faults are drawn at random, and overlap. A client
+//! *survives* if its exchange ends as it would have without a fault: all bytes arrive, and nothing
+//! is reset. A pair *differs* if only the direct client survived, or if the direct client failed
+//! later than the other; one pair that differs fails the run. The resets of an intended failover
+//! are exempt: see [`exemption`]. So are some errors after a fault of the node: see
+//! [`node_history`].
 //!
-//! The comparison knows only the faults, what the clients saw, and two promised times.
+//! The comparison knows nothing of the agent's policy. It uses only the faults, what the clients
+//! saw, and two promises: a fault of 3 s cuts nothing, and a failover takes at most 8 s.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -42,10 +44,11 @@ mod runner;
 mod trial;
 mod vip;
 
-/// No trial starts later than this before the end of the run. Only a trial with a long pause or a
-/// long gap of the network takes longer.
+/// A new trial starts only if at least this much of the run is left. A trial takes longer only if
+/// it has a long pause or a long outage of the network.
 const USUAL_TRIAL_DURATION: Duration = Duration::from_secs(45);
-/// Number and size of the widgets that make a list large.
+/// Number and size of the widgets (the tests' custom resources) that are created to make a list
+/// response large.
 const LARGE_WIDGETS: usize = 60;
 const LARGE_WIDGET_BYTES: usize = 100_000;
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,7 +107,7 @@ struct Queue {
     has_kubernetes: bool,
     only: Option<u64>,
     end: Instant,
-    /// The first number that was not examined yet, for each kind of apiservers.
+    /// For each kind of apiservers, the trial number at which the search for its next trial starts.
     next: Mutex<BTreeMap<ApiserverKind, u64>>,
 }
 
@@ -151,7 +154,8 @@ fn run(options: &Options, kubernetes: Option<PathBuf>) -> Result<()> {
         ..ClusterConfig::default()
     };
     let lanes = (0..options.lanes).map(|_| None).chain(kubernetes.map(Some));
-    // Each lane has its own threads, so that its commands and uploads hold up no other lane.
+    // A lane runs trials one after another. Each lane has its own threads, so that its commands and
+    // uploads do not delay other lanes.
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for config in lanes.map(config) {

@@ -17,7 +17,8 @@ const INPUT_CHAIN: &str = "chain input { type filter hook input priority 0;";
 pub(crate) enum NodeFault {
     /// `nft flush ruleset`, which also stops conntrack.
     RulesetFlushed,
-    /// The same, but a stateful firewall replaces the rules, so conntrack goes on.
+    /// A firewall's reload: the ruleset is flushed, but stateful rules replace it, so conntrack
+    /// keeps running.
     RulesetReloaded,
     ConntrackFlushed,
     /// A new rule drops packets, for a time or for ever.
@@ -45,7 +46,8 @@ pub(crate) struct NodeEvent {
     pub(crate) to: Duration,
 }
 
-/// Injects each fault at its time. Faults of the agent wait for each other.
+/// Injects each fault at its time after `began`. Faults that hit the agent's process run one at a
+/// time, so they may start late.
 pub(crate) async fn inject(
     faults: &[(Duration, NodeFault)],
     machine: &Machine,
@@ -67,7 +69,8 @@ pub(crate) async fn inject(
             let effective = began.elapsed();
             if let NodeFault::Firewall(_, Some(duration)) = fault {
                 sleep(duration).await;
-                // A flush may have removed the table.
+                // `delete` fails if another fault has flushed the ruleset meanwhile, so add the
+                // table first.
                 machine
                     .namespace
                     .shell(&format!("nft 'add {table}; delete {table}'"))

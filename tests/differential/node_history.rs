@@ -10,15 +10,17 @@ pub(crate) struct NodeHistory {
     pub(crate) events: Vec<NodeEvent>,
 }
 
-/// The error of a client of the load balancer's address.
+/// The failure of a client of prismesh, which dials the load balancer's address.
 #[derive(Clone, Copy)]
 pub(crate) struct Failure {
     /// [`None`] if the connection ended too early to tell.
     pub(crate) was_redirected: Option<bool>,
-    /// The client never connected, and the holder of the address failed while it tried.
+    /// The client never connected, and the apiserver that holds the VIP failed while the client
+    /// tried.
     pub(crate) has_missed_server: bool,
     pub(crate) connected: Duration,
-    /// A client that pauses is not kept waiting before this time.
+    /// When the client began to wait for data: at `connected`, or after its pause if it pauses
+    /// before reading. The time limit for its error does not start earlier.
     pub(crate) waits_from: Duration,
     pub(crate) at: Duration,
 }
@@ -39,9 +41,11 @@ impl NodeHistory {
             let is_in_time = failure.at <= event.effective.max(failure.waits_from) + FAILOVER_TIME;
             match event.fault {
                 NodeFault::AgentStalled(_) | NodeFault::AgentRestarted => None,
-                // The kernel first delivers what the agent had written, at the pace of the client.
+                // No time limit: the kernel first delivers what the agent had written, so a client
+                // that reads slowly sees the error late.
                 NodeFault::AgentKilled => was_open.then_some(Exemption::Killed),
-                // A rule also hits the connections that are opened after it.
+                // `was_open` does not matter: a firewall rule also hits connections that are opened
+                // later.
                 NodeFault::Firewall(..) => is_in_time.then_some(Exemption::Lost),
                 NodeFault::RulesetFlushed
                 | NodeFault::RulesetReloaded
@@ -52,7 +56,8 @@ impl NodeHistory {
         })
     }
 
-    /// Whether a client that connected at this time may have gone past the agent.
+    /// Whether a fault of the node had begun by this time. If so, the redirect may have expired,
+    /// and a client that connected then may have bypassed the agent.
     pub(crate) fn may_have_expired(&self, at: Duration) -> bool {
         self.events.iter().any(|event| event.from <= at)
     }

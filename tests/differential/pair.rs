@@ -31,7 +31,7 @@ const NO_END: &str = "it did not end";
 pub(crate) struct TrialContext {
     pub(crate) apiservers: ApiserverKind,
     pub(crate) began: Instant,
-    /// Clients that have not ended by then have failed.
+    /// The time after `began` at which a client that is still running counts as failed.
     pub(crate) deadline: Duration,
     pub(crate) proxied: Client,
     /// A client for each apiserver.
@@ -66,16 +66,19 @@ pub(crate) struct PairResult {
     /// When both started to connect.
     pub(crate) connected: Duration,
     pub(crate) proxied: ClientResult,
-    /// The port of that client, also if its handshake failed.
+    /// The local port of the `proxied` client. It is known even if the TLS handshake failed.
     pub(crate) port: u16,
-    /// Whether the agent had that client's connection; [`None`] if it ended too early to tell.
+    /// Whether the client of prismesh was redirected to the agent; [`None`] if its connection ended
+    /// too early to tell.
     pub(crate) was_redirected: Option<bool>,
-    /// That client was refused, and so was a direct client of the address's holder right afterwards.
+    /// The connection of the client of prismesh was refused, and so was a direct connection to the
+    /// VIP's holder right afterwards.
     pub(crate) found_port_closed: bool,
-    /// The direct client of the apiserver that prismesh chose, or of each apiserver if it chose
-    /// none.
+    /// The results of the direct clients, each with the index of its apiserver: only the apiserver
+    /// that prismesh chose, or all apiservers if it chose none.
     pub(crate) direct: Vec<(usize, ClientResult)>,
-    /// Sockets and agent at the moment when the client of prismesh had failed.
+    /// The node's sockets, and the agent's status and metrics, just after the client of prismesh
+    /// failed.
     pub(crate) diagnostics: Option<String>,
 }
 

@@ -12,8 +12,8 @@ use super::pair::{ClientResult, PairResult};
 use super::runner::TrialResult;
 use super::trial::{APISERVERS, ApiserverKind, ClientKind, Trial};
 
-/// A trial is not evaluated if this process was not scheduled for longer: which clients fail then
-/// depends on the scheduler.
+/// If the test process gets no CPU for longer than this, the trial is not evaluated, because the
+/// scheduler then decides which clients fail.
 const MAX_STALL: Duration = Duration::from_secs(1);
 /// Lines of the agent's log that are shown with a difference.
 const LOG_LINES: usize = 60;
@@ -22,7 +22,7 @@ const LOG_LINES: usize = 60;
 #[derive(Clone, Debug, Default, Serialize)]
 struct Counts {
     pairs: u64,
-    /// The pairs whose first client is known to have reached the agent.
+    /// The pairs whose client of prismesh is known to have reached the agent.
     redirected: u64,
     both_survived: u64,
     both_failed: u64,
@@ -37,14 +37,16 @@ pub(crate) struct Results {
     seed: u64,
     /// Number of trials that were evaluated.
     trials: BTreeMap<ApiserverKind, u64>,
-    /// Number of trials that were not, because this machine was stalled.
+    /// Number of trials that were not evaluated, because the test process stalled for longer than
+    /// `MAX_STALL`.
     not_evaluated: u64,
     /// Number of faults of the node in the evaluated trials.
     node_faults: BTreeMap<String, u64>,
     kinds: BTreeMap<ClientKind, Counts>,
     /// One line for each pair.
     pairs: Vec<String>,
-    /// Full descriptions.
+    /// A full description of each pair in which the client of prismesh fared worse, and of each
+    /// error of the agent.
     differences: Vec<String>,
 }
 

@@ -112,7 +112,8 @@ async fn start_node(trial: &Trial, cluster: &Cluster) -> Result<(Machine, Agent)
     Ok((machine, agent))
 }
 
-/// The trial begins with this call.
+/// Collects what the clients need to know about the trial. All times of the trial count from this
+/// call.
 fn context(
     trial: &Trial,
     cluster: &Cluster,

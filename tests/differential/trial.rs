@@ -20,7 +20,7 @@ pub(crate) const APISERVERS: usize = 3;
 const FAULT_START_MS: RangeInclusive<u64> = 1_000..=14_000;
 const FAULTS_PER_TRIAL: RangeInclusive<usize> = 2..=6;
 const NODE_FAULTS_PER_TRIAL: RangeInclusive<usize> = 0..=3;
-/// Pairs of each [`ClientKind`] in a trial.
+/// How many pairs of clients a trial has for each [`ClientKind`].
 const PAIRS_PER_KIND: usize = 2;
 /// One pair in this many starts during the faults, not before.
 const LATE_PAIR_RATIO: u32 = 4;
@@ -33,7 +33,7 @@ const GAP_RATIO: u32 = 4;
 const GAP_MS: RangeInclusive<u64> = 3_000..=30_000;
 /// Attempts to draw a fault that is compatible with those that were drawn before.
 const FAULT_ATTEMPTS: usize = 20;
-/// Both clients of a pair have sent their first request after this time.
+/// The time that both clients of a pair need to connect and send their first request.
 const FIRST_REQUEST_TIME: Duration = Duration::from_millis(300);
 
 /// The apiservers of a trial.
@@ -68,7 +68,7 @@ pub(crate) enum ClientKind {
     Http2Pings,
     /// The apiserver answers and closes the connection. The client pauses, and then reads slowly.
     ClosedAnswer,
-    /// The same, but the client keeps sending pings.
+    /// As `ClosedAnswer`, but the client keeps sending bytes until it has read the answer.
     PingedAnswer,
     /// The apiserver resets the connection when its answer is acknowledged.
     ResetAnswer,
@@ -107,7 +107,8 @@ impl ClientKind {
     }
 }
 
-/// Two clients that do the same.
+/// Two clients that perform the same exchange: one through prismesh, and one directly with an
+/// apiserver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pair {
     pub(crate) kind: ClientKind,
@@ -128,7 +129,8 @@ pub(crate) struct PlannedFault {
 }
 
 impl PlannedFault {
-    /// Two faults of the same group cannot overlap on one target.
+    /// Maps faults that exclude each other to the same value. Two faults with the same value must
+    /// not overlap on one target.
     fn group(&self) -> Fault {
         match self.kind {
             Fault::Killed | Fault::Terminated | Fault::EtcdLost => Fault::Suspended,
@@ -167,20 +169,21 @@ pub(crate) struct Trial {
     pub(crate) pairs: Vec<Pair>,
     /// In the order of their start.
     pub(crate) faults: Vec<PlannedFault>,
-    /// Each with its start, in that order.
+    /// The faults of the clients' node, each with its start time, earliest first.
     pub(crate) node_faults: Vec<(Duration, NodeFault)>,
 }
 
 impl Trial {
     /// The trial of this seed and number. On the same machine it is always the same one.
     pub(crate) fn draw(seed: u64, number: u64, has_kubernetes: bool) -> Trial {
-        // Neighbouring seeds must not share their trials.
+        // Multiply the seed first. With a plain sum, trial 1 of seed 5 would equal trial 0 of seed
+        // 6.
         let mut random = StdRng::seed_from_u64(
             seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)
                 .wrapping_add(number),
         );
-        // Drawn even if there are no real API servers, so that other draws depend as little as
-        // possible on the machine.
+        // Draw this value even on a machine without real API servers. Skipping it would shift all
+        // later random values, so that the same seed would give other trials there.
         let real = random.random_ratio(1, 3);
         let apiservers = if real && has_kubernetes {
             ApiserverKind::Kubernetes
@@ -220,8 +223,9 @@ impl Trial {
         trial
     }
 
-    /// An apiserver that shuts down closes the connections whose first request it has not read yet.
-    /// Chance would decide which client of a pair is ahead, so such a pair starts earlier.
+    /// Starts a pair earlier if it would connect just before an apiserver shuts down. That
+    /// apiserver closes the connections whose first request it has not read yet, so chance would
+    /// decide which of the two clients survives.
     fn avoid_ties(&mut self) {
         let shutdowns = self.faults.iter().rev();
         for fault in shutdowns.filter(|fault| fault.kind == Fault::Terminated) {
@@ -337,7 +341,8 @@ fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> PlannedFault {
 }
 
 fn draw_node_fault(random: &mut StdRng) -> NodeFault {
-    // The end of a rule would rescue a client that hangs, so half of the rules stay.
+    // Half of the firewall rules are never removed. Removing a rule lets a stuck client continue,
+    // which would hide that it hung.
     let mut duration = None;
     if random.random() {
         duration = Some(mostly_short(random, 200..=3_000, 3_000..=12_000));
@@ -349,14 +354,16 @@ fn draw_node_fault(random: &mut StdRng) -> NodeFault {
         4 => NodeFault::Firewall(Blocked::NewConnections, duration),
         5 => NodeFault::Firewall(Blocked::AgentPort, duration),
         6 => NodeFault::Firewall(Blocked::Loopback, duration),
-        // After a longer stall, systemd's watchdog kills the agent.
+        // Stall for at most 4 s, because systemd's watchdog would kill an agent that stalls much
+        // longer.
         7 | 8 => NodeFault::AgentStalled(millis(random, 500..=4_000)),
         9 => NodeFault::AgentKilled,
         _ => NodeFault::AgentRestarted,
     }
 }
 
-/// Short faults are more interesting: after a long one prismesh is expected to reset connections.
+/// Draws a duration, from `short` in 7 of 10 cases. Short faults test more, because after a long
+/// fault prismesh is allowed to reset connections.
 fn mostly_short(
     random: &mut StdRng,
     short: RangeInclusive<u64>,

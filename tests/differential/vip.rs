@@ -1,7 +1,7 @@
 //! The load balancer of a trial: a VIP on the machine of one apiserver, as with kube-vip.
 //!
-//! A proxy in its place would have failures of its own. With this address, a client that goes past
-//! the agent must fare exactly like a direct client.
+//! A proxy as load balancer would add failures of its own. The VIP is only an address translation,
+//! so a client that bypasses the agent must fare exactly like a direct client of that apiserver.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use lab::cluster::Cluster;
 use lab::fault::Target;
 use lab::process::shell;
 
-/// The apiserver that has the address.
+/// Index of the apiserver that holds the VIP.
 pub(crate) const HOLDER: usize = 0;
 
 pub(crate) struct Vip(IpAddr);
@@ -19,7 +19,8 @@ impl Vip {
     pub(crate) fn add(cluster: &Cluster) -> Result<Vip> {
         let [address, holder] = [Target::LoadBalancer, Target::Apiserver(HOLDER)]
             .map(|target| cluster.addr(target).ip());
-        // Without the setting, conntrack does not translate a late packet, which then causes a reset.
+        // Without `nf_conntrack_tcp_be_liberal`, conntrack does not translate a late packet, and
+        // the untranslated packet causes a reset.
         shell(&format!(
             "nft 'table ip virtual{address} {{ chain prerouting {{
                 type nat hook prerouting priority 0; ip daddr {address} dnat to {holder}; }}; }}'

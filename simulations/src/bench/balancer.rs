@@ -35,11 +35,12 @@ pub(super) enum Kind {
     Prismesh,
     KubePrism,
     Nginx,
-    /// Checks seldom, and ends no connection.
+    /// HAProxy with a health check every 15 s. It keeps the connections to a failed apiserver open.
     Haproxy,
     /// Ends an apiserver's connections after two failed checks.
     TunedHaproxy,
-    /// Waits for eight failed checks, which takes about as long as prismesh waits.
+    /// As `TunedHaproxy`, but ends connections only after eight failed checks, which takes about as
+    /// long as prismesh waits.
     PatientHaproxy,
     /// One tuned HAProxy for all nodes, in the place of the load balancer.
     CentralHaproxy,
@@ -48,7 +49,8 @@ pub(super) enum Kind {
     Nothing,
 }
 
-/// The builds of prismesh, the selected peers, and last [`Kind::Nothing`].
+/// Finds the balancers to compare: the builds of prismesh, the other selected programs, and finally
+/// [`Kind::Nothing`].
 pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<Balancer>> {
     let mut found = vec![Balancer::new("prismesh", Kind::Prismesh, prismesh)?];
     for program in &options.compare {
@@ -119,7 +121,8 @@ impl Balancer {
 
     pub(super) fn takes_part_in(&self, suite: Suite) -> bool {
         match self.kind {
-            // On saturated cores, the checks of the other HAProxies fail and cut the workload.
+            // `Suite::Cost` saturates the cores. The frequent health checks of the tuned HAProxies
+            // would then fail, and reset the measured connections.
             Kind::Haproxy => suite == Suite::Cost,
             Kind::TunedHaproxy => suite != Suite::Cost,
             Kind::PatientHaproxy | Kind::CentralHaproxy => suite == Suite::Failover,
@@ -129,7 +132,8 @@ impl Balancer {
         }
     }
 
-    /// Writes the configuration of a peer, and returns the arguments of its program.
+    /// Writes the configuration of a balancer other than prismesh, and returns the arguments of its
+    /// program.
     pub(super) fn configure(
         &self,
         lab: &Lab,
@@ -148,7 +152,7 @@ impl Balancer {
                 return Ok(addrs.iter().map(ToString::to_string).collect());
             }
             Kind::Nginx => ("-e stderr -c", self.nginx_config(lab, listen, apiservers)?),
-            // A reload needs the master process.
+            // `-W` starts HAProxy's master process, which a reload needs.
             _ => ("-W -db -f", haproxy_config(self.kind, listen, apiservers)),
         };
         let file = lab.write("balancer.conf", config)?.display().to_string();
@@ -189,8 +193,9 @@ impl Balancer {
     }
 }
 
-/// While all checks fail, clients try the same apiservers as unchecked backups instead of getting an
-/// error. Their 40 dials take the 10 s for which client-go waits for a TLS handshake.
+/// HAProxy's configuration. Each apiserver is also listed as a backup without health checks, so
+/// that HAProxy keeps dialling while all checks fail. Its 40 retries of 250 ms fill the 10 s for
+/// which client-go waits for a TLS handshake.
 fn haproxy_config(kind: Kind, listen: SocketAddr, apiservers: &[SocketAddr]) -> String {
     let checks = match kind {
         Kind::Haproxy => "inter 15s fall 2",

@@ -1,8 +1,8 @@
-//! The suite `cost`: the data path of one worker. The servers are the lab's own, because real ones
-//! would take most of the CPU.
+//! The suite `cost`: the data path of one worker. The servers are the lab's stand-ins, because real
+//! apiservers would take most of the CPU.
 //!
 //! Each workload gets new processes. The speed of a shared machine changes within seconds, so the
-//! balancers take many short turns.
+//! balancers are measured alternately, in many short turns, and each meets the same conditions.
 
 use anyhow::{Context, Result};
 use lab::cluster::{Cluster, ClusterConfig};
@@ -29,7 +29,8 @@ enum Operation {
     Hold,
 }
 
-/// The name, the operation, the open connections, and the turns of each balancer.
+/// For each workload: its name, its operation, the number of open connections, and how many times
+/// each balancer is measured.
 const WORKLOADS: [(&str, Operation, usize, usize); 6] = [
     ("small requests, 1 connection", Operation::Request, 1, 15),
     ("small requests, 64 connections", Operation::Request, 64, 15),
@@ -45,7 +46,8 @@ pub(super) async fn run(
     balancers: &[Balancer],
     results: &mut Results,
 ) -> Result<()> {
-    // Without a load balancer, the last column shows a direct connection.
+    // Start no load balancer, so that the baseline in the last column of the results is a direct
+    // connection to an apiserver.
     let mut cluster = Cluster::prepare(ClusterConfig {
         prismesh: Some(balancers[0].program.clone()),
         load_balancer: false,

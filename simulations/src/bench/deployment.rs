@@ -1,6 +1,7 @@
-//! One balancer on nodes of its own. Each node is a network namespace with a link to the servers, so
-//! all balancers have the same path. prismesh runs as `prismesh enable` installs it, and its clients
-//! dial the load balancer's address.
+//! Deploys one of the compared balancers on a set of nodes that only it uses. Each node is a
+//! network namespace with a link to the servers, so all balancers have the same network path.
+//! prismesh runs as `prismesh enable` installs it, and its clients dial the load balancer's
+//! address.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
@@ -35,9 +36,9 @@ pub(super) struct Deployment<'b> {
     pub(super) nodes: Vec<Node>,
     /// The process of [`Kind::CentralHaproxy`].
     pub(super) central: Option<Process>,
-    /// The arguments of a peer's program.
+    /// The balancer's command-line arguments; empty for prismesh.
     arguments: Vec<String>,
-    /// Has the logs, and for prismesh the keyring and a copy of the program.
+    /// Its directory holds the logs, and for prismesh also the keyring and a copy of the program.
     lab: Lab,
 }
 
@@ -160,7 +161,8 @@ impl<'b> Deployment<'b> {
             };
             match (&node.host, self.balancer.kind) {
                 (Host::WithRootService(machine), _) => machine.restart(process).await?,
-                // An expert reloads: the old workers keep their connections.
+                // A tuned HAProxy is reloaded, not restarted, so its old workers keep their
+                // connections.
                 (_, Kind::TunedHaproxy | Kind::PatientHaproxy) => process.signal(Signal::USR2)?,
                 // A static pod or a service of Talos is stopped and started.
                 _ => {
@@ -184,7 +186,8 @@ impl<'b> Deployment<'b> {
         Ok(())
     }
 
-    /// A balancer that has crashed must not be reported as one that is cheap, or fails over badly.
+    /// Fails if one of the processes has crashed. Otherwise the results would show a crashed
+    /// balancer as cheap, or as bad at failover.
     pub(super) fn check_running(&mut self) -> Result<()> {
         for node in &mut self.nodes {
             node.process

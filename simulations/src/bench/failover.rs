@@ -29,12 +29,15 @@ use super::{Options, progress};
 const LEADERS_PER_APISERVER: usize = 3;
 const WATCHES_PER_APISERVER: usize = 5;
 const WATCHES: usize = APISERVERS.len() * WATCHES_PER_APISERVER;
-/// Limits the search for watches that reach each apiserver.
+/// The most watches that are opened in order to get `WATCHES_PER_APISERVER` on each apiserver. The
+/// balancer chooses the apiserver, so some attempts are surplus.
 const MAX_WATCH_ATTEMPTS: usize = 400;
 const REQUEST_INTERVAL: Duration = millis(500);
-/// client-go's limit for a TLS handshake. The duration of a fault that ends is added to it.
+/// client-go's limit for a TLS handshake. Each trial adds the duration of its longest temporary
+/// fault.
 const REQUEST_TIMEOUT: Duration = secs(10);
-/// The time without a fault before a trial that [needs it](Trial::needs_history).
+/// How long the cluster runs without a fault before a trial with starvation or packet loss. A
+/// balancer may compare the apiservers' recent behaviour: see [`Trial::needs_history`].
 const HISTORY: Duration = secs(30);
 /// A request that takes longer than this counts as hit by the fault.
 const SLOW: Duration = millis(400);
@@ -54,14 +57,16 @@ pub(super) async fn run(
         redirect: true,
         ..ClusterConfig::default()
     })?;
-    // Events go on while the nodes have no network, so the apiservers' kernels back off too.
+    // Never drop the packets of the client that causes the watch events. The apiservers then keep
+    // sending while the nodes have no network, so their TCP retransmissions back off too.
     exempt(cluster.lab.subnet.ip(WRITER_HOST))?;
     let selected = trials::all()
         .into_iter()
         .filter(|trial| options.begins(trial.name));
     for trial in selected.take(options.full_or_smoke(usize::MAX, 1)) {
         cluster.start_servers().await?;
-        // The events come through an apiserver that stays healthy, or else through all in turn.
+        // Write the changes that cause watch events through an apiserver that this trial leaves
+        // healthy. If there is none, use all in turn.
         let writers = match APISERVERS.iter().rfind(|target| !trial.hits(**target)) {
             Some(healthy) => vec![cluster.addr(*healthy)],
             None => cluster.apiserver_addrs(),
@@ -102,7 +107,8 @@ async fn measure(
     if trial.needs_history() {
         sleep(HISTORY).await;
     }
-    // The fault meets renewals of leases, and checks of up to 2 s, at a random point of their intervals.
+    // Wait for a random time, so that the fault begins at a random point between two lease
+    // renewals, and between two health checks, which are up to 2 s apart.
     sleep(secs(1) + secs(2).mul_f64(rand::random())).await;
     for clients in &mut all {
         let lost = clients.leaders.incidents()?.lost_leases;
@@ -209,7 +215,8 @@ impl Clients {
 /// chance would decide how many watches a fault hits.
 async fn spread_watches(clients: &[&Client]) -> Result<Vec<Watcher>> {
     let mut by_apiserver = HashMap::<_, usize>::new();
-    // The surplus stays open for now, so that "least connections" chooses another apiserver.
+    // Keep surplus watches open until the end. Otherwise a balancer that prefers the apiserver with
+    // the fewest connections would choose the same apiserver again.
     let (mut placed, mut surplus) = (Vec::new(), Vec::new());
     for client in clients.iter().cycle().take(MAX_WATCH_ATTEMPTS) {
         let client = client.with_path(&format!("{WIDGETS}?watch=true"));

@@ -20,11 +20,13 @@ use super::balancer::Balancer;
 use super::deployment::{CONTROL_PLANES, Deployment, Node};
 use super::results::Results;
 
-/// The watches of each node, as of kubelet, kube-proxy and a network plugin. They get no events.
+/// The number of watches on each node, which stand for kubelet, kube-proxy and a network plugin.
+/// They get no events.
 const WATCHES: usize = 3;
 /// Gossip, the estimates of round trips and the root service's checks settle in this time.
 const SETTLE_SECONDS: u64 = 30;
-/// An apiserver closes an idle connection after this time, so each reconnection is included.
+/// An apiserver closes an idle connection after 90 s. Measure for that long, to include the cost of
+/// reconnecting.
 const MEASURED_SECONDS: u64 = 90;
 
 /// Runs one round.
@@ -126,7 +128,8 @@ impl<'b> Site<'b> {
         })
     }
 
-    /// The sums so far, for one node or apiserver on average. Each has the name of its rate.
+    /// The cumulative counters, averaged per node or apiserver. The caller turns two readings into
+    /// a rate per second, so each counter is labelled as that rate.
     fn totals(&mut self) -> Result<[(&'static str, f64); 10]> {
         let (mut apiserver_cpu, mut audit) = (0.0, Vec::new());
         for target in (0..CONTROL_PLANES.into()).map(Target::Apiserver) {

@@ -19,7 +19,7 @@ use super::deployment::Node;
 const CONCURRENT_DIALS: usize = 16;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The shortest turn of a balancer.
+/// The balancers are measured in turns. Each turn lasts at least this long.
 const TURN: Duration = Duration::from_millis(100);
 
 /// An open connection.
@@ -76,7 +76,7 @@ impl Connection {
     }
 }
 
-/// The sum of all turns of one balancer.
+/// The measurements of one balancer, summed over all the short turns in which it was under load.
 #[derive(Default)]
 pub(super) struct Work {
     /// The duration of each operation, shortest first.
@@ -107,7 +107,8 @@ impl Work {
         self.latencies
             .extend(try_join_all(clients.iter_mut().map(run)).await?.concat());
         self.seconds += began.elapsed().as_secs_f64();
-        // Closing the last connections is part of their cost.
+        // Give the balancer time to close the last connections, so that its CPU time includes that
+        // work.
         sleep(TURN / 20).await;
         self.cpu += node.cpu()? - cpu;
         self.latencies.sort();

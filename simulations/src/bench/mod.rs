@@ -93,7 +93,8 @@ pub fn main(options: &Options) -> ExitCode {
     })
 }
 
-/// Runs twice: outside the namespace it builds the programs, and inside it finds them.
+/// This function runs twice, because the benchmark starts itself again in a network namespace. The
+/// outer run builds the programs, and the inner run finds them built and measures.
 fn start(options: &Options) -> Result<ExitCode> {
     // With one thread, the clients leave the other cores to the balancers and the servers.
     let runtime = tokio::runtime::Builder::new_current_thread()

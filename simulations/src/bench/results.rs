@@ -20,7 +20,7 @@ pub(super) struct Results {
     /// The percentage of all cores that the machine used during the fault in which it was busiest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) busiest: Option<f64>,
-    /// The name and the version of each, prismesh first.
+    /// The name and the version of each balancer, prismesh first.
     balancers: Vec<(String, String)>,
     figures: Vec<Figure>,
 }
@@ -184,7 +184,8 @@ mod tests {
     use super::super::ROOT;
     use super::*;
 
-    /// On a machine that was busier, in percent of all cores, processes have waited for the CPU.
+    /// The highest CPU use that a published run may have, in percent of all cores. Above it,
+    /// processes wait for the CPU, which distorts the results.
     const MAX_BUSY: f64 = 85.0;
 
     #[test]

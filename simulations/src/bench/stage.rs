@@ -29,8 +29,8 @@ pub(super) struct Stage<'s, 'b> {
 type Guard = Box<dyn Any>;
 
 impl Stage<'_, '_> {
-    /// Plays a trial for these seconds. The faults that last must be ended by dropping the result, and
-    /// by [`Stage::repair`].
+    /// Begins and ends the trial's faults on schedule, for `seconds` seconds. To end the faults
+    /// that are still active then, drop the returned guards and call [`Stage::repair`].
     pub(super) async fn play(&mut self, trial: &Trial, seconds: u64) -> Result<Vec<Option<Guard>>> {
         let began = Instant::now();
         let mut guards: Vec<_> = trial.episodes.iter().map(|_| None).collect();
@@ -83,7 +83,8 @@ impl Stage<'_, '_> {
             }
             Fault::LossyApiserver(percent) => {
                 let (ip, lose) = (cluster.addr(Target::Apiserver(0)).ip(), lose(percent));
-                // A packet on loopback may have the address on both sides, and gets only one draw.
+                // On loopback, the address can be both source and destination. The second rule
+                // excludes such packets, so that they do not run the risk of loss twice.
                 let rules = format!("ip daddr {ip} {lose}; ip daddr != {ip} ip saddr {ip} {lose}");
                 filters.push(PacketFilter::start(None, &rules)?);
                 for node in deployments.flat_map(|one| &one.nodes) {
@@ -108,12 +109,14 @@ impl Stage<'_, '_> {
                 )?);
             }
             Fault::BalancersRestarted => {
-                // No balancer waits for the restart of another balancer.
+                // Restart all kinds of balancers concurrently, so that a slow one does not delay
+                // the others.
                 try_join_all(deployments.map(Deployment::restart)).await?;
             }
             Fault::BalancersFrozen => self.signal_balancers(Signal::STOP)?,
             Fault::BalancersKilled => {
-                // A kill waits for the exit, so all balancers are stopped first.
+                // `kill` waits for each process to exit. Send SIGSTOP to all balancers first, so
+                // that they fail at the same moment.
                 self.signal_balancers(Signal::STOP)?;
                 let nodes = self.deployments.iter_mut().flat_map(|one| &mut one.nodes);
                 nodes
@@ -150,20 +153,23 @@ impl Stage<'_, '_> {
             .try_for_each(|one| one.signal(signal))
     }
 
-    /// Leaves no trace of the trial in the servers, which may still have to become ready.
+    /// Ends the faults that still last, and clears what the servers remember of the trial. Does not
+    /// wait until the servers are ready again.
     pub(super) fn repair(mut self, trial: &Trial) -> Result<()> {
         for episode in &trial.episodes {
             if episode.end.is_none() {
                 self.end(episode.fault)?;
             }
             if let Fault::Server(EtcdLost, targets) = episode.fault {
-                // The clients of etcd have backed off for long.
+                // Restart these apiservers. Their etcd clients have backed off during the fault,
+                // and would take long to reconnect.
                 targets
                     .iter()
                     .try_for_each(|target| self.cluster.spawn(*target))?;
             }
         }
-        // The load balancer remembers failed checks.
+        // Kill the load balancer, so that the next trial starts a new one that remembers no failed
+        // health checks.
         self.cluster.process(Target::LoadBalancer)?.kill();
         Ok(())
     }

@@ -37,10 +37,11 @@ pub(super) struct Episode {
 
 #[derive(Clone, Copy)]
 pub(super) enum Fault {
-    /// One of the lab's faults. A server that was killed or terminated is started at its end.
+    /// A fault from the crate `lab`, on these servers. A server that was killed or terminated is
+    /// started again when the fault ends.
     Server(lab::fault::Fault, &'static [Target]),
-    /// The apiserver runs for only 20 ms in each period. It also gets direct connections, because
-    /// it would still be fast enough for a few clients.
+    /// The apiserver runs for only 20 ms in each period. That would still be enough for a few
+    /// clients, so it also gets extra load: `connections_per_second`, which bypass the balancers.
     Starved {
         apiserver: usize,
         period_ms: u64,
@@ -52,10 +53,10 @@ pub(super) enum Fault {
     LossyLinks(&'static [usize], u8),
     /// The network drops the packets from nodes that match this expression of nftables.
     Blocked(&'static str),
-    /// The balancers of one node after another are replaced.
+    /// The balancers are restarted, on one node after another.
     BalancersRestarted,
     BalancersFrozen,
-    /// They are started again at its end.
+    /// The balancers on the nodes are killed, and started again when the fault ends.
     BalancersKilled,
 }
 
@@ -83,7 +84,8 @@ pub(super) fn all() -> Vec<Trial> {
             .at(0, starved(0, 400, 100))
             .at(15, starved(1, 400, 100))
             .observed_for(40),
-        // The clients of all balancers together overload both. With fewer columns, the fault is milder.
+        // The clients of all balancers under test together overload the two remaining apiservers.
+        // So the fault is milder in a run with fewer balancers.
         trial("one apiserver is away, and two are unevenly overloaded")
             .at(0, Server(Killed, FIRST))
             .at(0, starved(1, 200, 1))
@@ -178,7 +180,8 @@ impl Trial {
         self
     }
 
-    /// Whether something is only slow. A balancer may then compare the histories of the apiservers.
+    /// Whether a fault only slows something down. A balancer may then decide by how well the
+    /// apiservers did in the recent past, so the trial needs a time without faults first.
     pub(super) fn needs_history(&self) -> bool {
         let mut faults = self.episodes.iter().map(|episode| episode.fault);
         faults.any(|fault| {
@@ -198,7 +201,7 @@ impl Trial {
         })
     }
 
-    /// The seconds of the longest fault that ends.
+    /// The duration of the longest temporary fault, in seconds; 0 if there is none.
     pub(super) fn longest_passing_fault(&self) -> u64 {
         let seconds = |episode: &Episode| Some(episode.end? - episode.begin);
         self.episodes.iter().filter_map(seconds).max().unwrap_or(0)

@@ -119,9 +119,10 @@ fn run_script(options: &Options) -> Result<bool> {
     }
     fs::write("/run/hosts", hosts)?;
     netns::run(&format!("mkfifo {LINKS}"))?;
-    // Opened for writing too, so that it does not end when a writer closes it.
+    // Open the FIFO for writing too. Otherwise reading would reach its end as soon as a writer
+    // closes it.
     let links = BufReader::new(File::options().read(true).write(true).open(LINKS)?);
-    // After a wrong line the network is gone, so the script fails.
+    // An invalid line panics this thread, which drops the network and so makes the script fail.
     std::thread::spawn(move || {
         links
             .lines()

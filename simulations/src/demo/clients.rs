@@ -19,8 +19,8 @@ use lab::watcher::Watcher;
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between two requests of one client.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum interval between two requests of a group. In large clusters it makes the interval of
-/// each client longer.
+/// Minimum interval between two requests of a whole `ClientGroup`. In a large cluster, each client
+/// therefore waits longer than `REQUEST_INTERVAL`.
 const GROUP_REQUEST_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Clients that reach the API in the same way, one for each node.

@@ -110,7 +110,8 @@ pub fn main(options: &Options) -> ExitCode {
         }
         built => built.and_then(Result::ok),
     };
-    // Only in a network namespace can a user delay packets. Without one, the demo has no distances.
+    // Run again in a network namespace, where an unprivileged user may delay packets. If that is
+    // not possible, the demo runs without added latency.
     if (netns::is_inside() || Need::Tun.check().is_ok())
         && let Ok(Some(code)) = netns::run_inside(std::env::args_os().skip(1))
     {
@@ -229,14 +230,15 @@ async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result
         Action::Begin(target, fault) => demo.cluster.begin(target, fault)?,
         Action::End(target, fault) => demo.cluster.end(target, fault)?,
     }
-    // If the target has failed already, the agents have nothing to react to.
+    // Wait for the agents to react, except when the load balancer is killed: it has hung since the
+    // previous phase, so nothing changes for them.
     let mut is_waiting = phase.action != Action::Begin(Target::LoadBalancer, Fault::Killed);
     let mut ticks = interval(STATUS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     for tick in 1.. {
-        // The next failure comes only after this recovery. A real API server needs some time to
-        // start.
+        // After a fault has ended, wait until the agents have noticed the recovery, so that the
+        // next fault does not overlap it. A real API server needs some time to start.
         let limit = match phase.action {
             Action::End(..) if is_waiting => RECOVERY_TIMEOUT,
             _ => phase.duration,
@@ -260,7 +262,7 @@ async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result
 fn reaction(action: Action, demo: &Demo, statuses: &[Status]) -> Option<String> {
     let (Action::Begin(target, _) | Action::End(target, _)) = action;
     let addr = demo.cluster.addr(target);
-    // The new worker does not know the load balancer.
+    // Skip agents that do not know the address, as the new worker does not know the load balancer.
     let mut states = statuses.iter().filter_map(|status| status.state(addr));
     match action {
         Action::Begin(..) => states

@@ -78,7 +78,8 @@ impl Summary {
                 to,
             },
         );
-        // A gap that begins just before a fault would make the total longer than any row.
+        // Take the longest gap of the rows. Measured over the whole run, a gap that begins just
+        // before a fault would span two rows, and the total would exceed every row.
         let longest = |cell: fn(&Row) -> &Cell| {
             let gaps = rows.iter().map(|row| cell(row).longest_watch_silence_ms);
             gaps.max().unwrap_or_default()

@@ -69,7 +69,8 @@ fn describe(action: Action) -> (Option<String>, String) {
             Some("fails"),
             "hangs (SIGSTOP). It still accepts connections, but forwards nothing.",
         ),
-        // The requests that wait for the hung load balancer fail only now, so both share a row.
+        // The kill gets no row of its own in the table. The requests that wait for the hung load
+        // balancer fail only now, so the hang and the kill share a row.
         Action::Begin(target @ Target::LoadBalancer, _) => (target, None, "is killed (SIGKILL)."),
         Action::Begin(target, Fault::Suspended) => (
             target,

@@ -1,4 +1,4 @@
-//! The demo's output: the story, and on a terminal also a line for each second.
+//! The demo's output: a description of each event, and on a terminal also a line for each second.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const MAX_TEXT_COLUMNS: usize = 100;
 /// Width of a line of the live picture, which a narrower terminal does not get.
 const LINE_COLUMNS: usize = 76;
 const LINES_PER_HEADER: u32 = 15;
-/// Indentation of text that belongs to a time.
+/// Indentation that aligns text with the text after a timestamp.
 const INDENT: usize = 7;
 /// A request that takes longer is shown as waiting.
 const WAITING_AFTER: Duration = Duration::from_millis(500);
@@ -95,7 +95,7 @@ impl Terminal {
     }
 
     /// On a terminal, prints where the agents have connected since the last call, and the requests
-    /// of the last second. The first call only counts.
+    /// of the last second. The first call only stores the counters, and prints nothing.
     pub(super) async fn second(&mut self, demo: &Demo) -> Result<()> {
         if !std::io::stdout().is_terminal() || self.columns < LINE_COLUMNS {
             return Ok(());

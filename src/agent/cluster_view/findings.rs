@@ -67,8 +67,9 @@ impl<'a> Findings<'a> {
             match (self.columns[place].kind, state) {
                 (ColumnKind::LoadBalancer, _) => None,
                 (_, Some(state)) => Some((place, *state == HealthState::Ready)),
-                // The node's list of endpoints was not truncated, yet lacks this apiserver, for
-                // example because `allow-cidrs` excludes it. Count that as a vote for "not ready".
+                // The node does not know this apiserver, for example because `allow-cidrs` excludes
+                // it. (Its list is below the size limit, so nothing was cut off.) Count that as
+                // "not ready".
                 (ColumnKind::Announced, None) if names_all => Some((place, false)),
                 (_, None) => None,
             }
@@ -76,8 +77,8 @@ impl<'a> Findings<'a> {
         if votes.clone().any(|(_, is_ready)| is_ready) {
             votes.for_each(|(place, is_ready)| add(Trait::Finds(place, is_ready)));
         } else if record.verdict == Some(Level::Protected) {
-            // The node reports that no apiserver is ready, but still calls itself `protected`. Its
-            // verdict would not reveal the problem, so report it separately.
+            // The node sees no ready apiserver, but still calls itself `protected`. The check of
+            // verdicts below would miss this node, so report it here.
             add(Trait::NoApiserver);
         }
         if node.has_duplicate_name {
@@ -142,8 +143,8 @@ impl<'a> Findings<'a> {
             }
             HealthState::Ready => None,
             // The Service `kubernetes` no longer lists this apiserver, which has either failed or
-            // been deleted on purpose. Report it as an absence, which the operator can dismiss by
-            // giving the expected number of nodes with `--nodes`.
+            // been deleted on purpose. So use an `absence`: a finding that is no problem if the
+            // operator's `--nodes N` equals the number of live nodes.
             HealthState::Down if is_unannounced && best.sources == [Source::Departed] => {
                 Some(ClusterFinding::absence(format!(
                     "{text}. The Service no longer lists it. If deleted, give --nodes N"
@@ -156,8 +157,8 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// The message about a group of `size` nodes that have the same condition, `reason`, such as
-    /// being unprotected; [`None`] if there is nothing to report.
+    /// The message for `size` nodes that share the condition `reason`, such as being unprotected;
+    /// [`None`] if there is nothing to report.
     fn describe(&self, reason: Trait, size: usize) -> Option<String> {
         let nodes = count(size);
         let text = match reason {

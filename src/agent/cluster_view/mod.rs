@@ -95,9 +95,9 @@ pub(super) fn build(
     view.judged()
 }
 
-/// Hides control-plane nodes that appear to be deleted: they no longer gossip, and their apiserver
-/// neither responds nor was recently an endpoint of the Service `kubernetes`. Does nothing if the
-/// Service's endpoints are unknown.
+/// Hides control-plane nodes that appear to be deleted. Such a node no longer gossips, its
+/// apiserver does not respond, and the Service `kubernetes` has not listed it recently. Does
+/// nothing if the Service's endpoints are unknown.
 fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     let is_listed = |one: &Explanation| {
         one.sources.contains(&Source::Service) || one.sources.contains(&Source::Departed)
@@ -105,8 +105,8 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     if !known.iter().any(is_listed) {
         return;
     }
-    // A new node may reuse a deleted node's address, and then the deleted node's apiserver would
-    // still seem to respond. So leave the addresses of live nodes out of `present`.
+    // A new node may have taken over a deleted node's address. Ignore the addresses of live nodes,
+    // or the new node's apiserver would keep the deleted node in the view.
     let live = nodes.iter().filter(|node| node.away.is_none());
     let taken: Vec<Endpoint> = live
         .flat_map(|node| node.record.endpoints.clone())
@@ -128,7 +128,8 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
     });
 }
 
-/// Builds a column for each apiserver and the load balancer. No address appears in two columns.
+/// Builds the columns of the cluster view: one for each apiserver, with all its addresses, and one
+/// for the load balancer. No address appears in two columns.
 fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> {
     let mut columns: Vec<Column<'_>> = Vec::new();
     let mut add = |name: &str, kind, mut endpoints: Vec<Endpoint>| {

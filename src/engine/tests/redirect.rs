@@ -8,8 +8,8 @@ use crate::engine::redirect::{HeartbeatSchedule, RedirectState, Situation};
 struct Node {
     harness: Harness,
     schedule: HeartbeatSchedule,
-    /// The harness time at which `schedule` was created. For `schedule`, that time is
-    /// [`Moment::START`].
+    /// The value of `harness.now` when `schedule` was created. `schedule` counts time from there,
+    /// as its [`Moment::START`].
     started: Moment,
     usage: usize,
     is_local: bool,

@@ -105,8 +105,8 @@ impl Cipher {
         }
     }
 
-    /// Encrypts a message with `key`, which defaults to the primary key. A `Kind::Update` is signed
-    /// first.
+    /// Encrypts a message with `key`, which defaults to the primary key. A `Kind::Update`, in which
+    /// a control-plane node describes itself, is signed first.
     ///
     /// # Errors
     /// The datagram would be too long, or the keyring lacks the key for it.
@@ -125,7 +125,7 @@ impl Cipher {
         self.encrypt(Some(key.key.id()), kind, &[message, &signature].concat())
     }
 
-    /// As [`Cipher::seal`], but signs nothing.
+    /// Encrypts `plaintext` into a datagram. Unlike [`Cipher::seal`], never adds a signature.
     pub fn encrypt(
         &self,
         key: Option<KeyId>,

@@ -1,4 +1,5 @@
-//! Attackers who can record and send any datagram, without a key and with a worker's key.
+//! Tests gossip against an attacker who can record and send any datagram. The attacker has either
+//! no key or a worker's key.
 
 use super::*;
 use crate::engine::event::ApiserverState::{Ready, WithoutEtcd};
@@ -36,7 +37,7 @@ async fn a_recording_neither_replaces_news_nor_keeps_a_node_alive() {
     }
     assert_eq!(worker.apiservers(), [1, 2]);
 
-    // A restarted node has no state to compare with, and must still reject the replayed packets.
+    // A restarted node does not remember which packets it has seen, but must still reject replays.
     worker = lan.worker(9, &[1, 3]);
     replay(&lan, &recording).await;
     assert_eq!(worker.apiservers(), [1, 2]);
@@ -127,8 +128,8 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
     let answer = recording.iter().find(|one| one.to == at(9)).unwrap();
     let genuine = thief.open(&answer.bytes).unwrap();
 
-    // The attacker reads the nonce from a request of the worker that got no answer. It then forges
-    // an answer, with the signature copied from a genuine one.
+    // Cut the worker off, so that its report stays unanswered. The attacker reads the nonce from
+    // that report, and forges an answer with a signature copied from a genuine answer.
     lan.cut_off(&[9]);
     let reports = lan.record(sleep(secs(6))).await;
     let report = reports.iter().rfind(|one| one.from == at(9)).unwrap();

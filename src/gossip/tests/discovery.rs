@@ -294,8 +294,10 @@ async fn an_isolated_node_says_what_it_has_observed() {
 }
 
 /// Behind one-to-one NAT, a control-plane node does not recognise its apiserver's public address as
-/// local, so it runs as a worker. Nodes 1 and 2 play such nodes. Node 1's seed 3 stands for its own
-/// public address, which it cannot reach.
+/// its own, and so runs as a worker. Each node's error must then advise setting `apiservers`.
+///
+/// Nodes 1 and 2 are such nodes. Address 3 stands for node 1's public address, which node 1 cannot
+/// reach.
 #[tokio::test(crate = "lab::virtual_time")]
 async fn behind_one_to_one_nat_each_node_names_the_setting_apiservers() {
     let lan = Lan::new();

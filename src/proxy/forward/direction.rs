@@ -15,7 +15,8 @@ use crate::world::real::socket_of;
 
 /// Read size when copying without `splice`. It also bounds the data buffered for a slow receiver.
 pub(super) const CHUNK: usize = 16 * 1024;
-/// Forwarding uses `splice` instead of copying while [`Direction::bulk_bytes`] is at least this.
+/// Forwarding uses `splice` instead of copying while [`Direction::bulk_bytes`], a score that large
+/// reads raise and small reads lower, is at least this.
 const SPLICE_THRESHOLD: usize = 256 * 1024;
 /// A read below this size lowers `bulk_bytes`, the score that turns on `splice`. For so few bytes,
 /// copying is cheaper.
@@ -56,8 +57,8 @@ pub(super) enum State {
 }
 
 impl Direction {
-    /// Starts or resumes forwarding by writing `unsent`. If `end` is set, nothing more is
-    /// forwarded.
+    /// Starts or resumes forwarding. `unsent` holds bytes that were read earlier, and is written
+    /// first. If `end` is set, this direction has already ended, and forwards nothing.
     pub(super) fn new(unsent: Vec<u8>, end: Option<DirectionEnd>) -> Direction {
         Direction {
             state: end.map_or(State::Writing(unsent), State::Ended),

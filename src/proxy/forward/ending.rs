@@ -1,17 +1,13 @@
-//! Decides when a forwarded connection can be closed: when all bytes that can still be delivered
-//! have been delivered.
+//! Decides when the proxy may close a forwarded connection without losing bytes.
 //!
-//! A successful write only queues bytes in the kernel. A reset discards that queue. So does a
-//! close, if the peer then sends more data or stops reading for some minutes. Both sockets
-//! therefore stay open until the peers have acknowledged everything.
+//! A successful write only queues bytes in the kernel, and closing or resetting the socket can
+//! discard them. So both sockets stay open until the peers have acknowledged all that can still be
+//! delivered. An ACK wakes no task, so this module polls `TCP_INFO`, which also shows whether a
+//! peer has closed. It polls only while a direction is blocked or has ended; an idle connection has
+//! no timer.
 //!
-//! No task is woken by an ACK, or by a peer's close on a socket that is not being read. This module
-//! therefore polls `TCP_INFO` for both, but only while a direction is blocked or has ended. An idle
-//! connection has no timer.
-//!
-//! A client may stop reading indefinitely, even after the upstream has closed, as
-//! `kubectl logs | less` does. A reset for failover does not wait for delivery, because the client
-//! must reconnect to another apiserver quickly.
+//! The wait for a client has no time limit, because `kubectl logs | less` may stop reading
+//! indefinitely. A reset for failover does not wait, because the client must reconnect quickly.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -30,9 +26,9 @@ pub(super) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until the proxy checks again whether the last bytes of a connection are acknowledged. The
 /// time doubles with each check.
 pub(super) const MIN_END_CHECK_INTERVAL: Duration = Duration::from_millis(4);
-/// Maximum interval between checks of a closing or blocked connection. Failover skips a connection
-/// whose upstream has closed, so that the client can read the remaining bytes. The interval is
-/// short so that a check notices the close before failover begins.
+/// Maximum interval between checks of a closing or blocked connection. It is short, so that the
+/// proxy notices an upstream's close before a failover begins. The failover then does not reset
+/// that connection, and the client can read the remaining bytes.
 pub(super) const MAX_END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How [`forward`](super::forward) ended.
@@ -120,14 +116,14 @@ impl Checks {
     /// Whether it is time to read `TCP_INFO`. If not, the task is woken for the next check.
     fn is_due(&mut self, cx: &mut Context<'_>, ends: DirectionEnds) -> bool {
         let now = Instant::now();
-        // When one direction of the connection ends, read `TCP_INFO` at once and again soon after,
-        // because often only the last ACK is missing. There is no such hurry after a half-close,
-        // because the other direction continues.
+        // If a direction has just ended, read `TCP_INFO` now and again soon, because often only the
+        // last ACK is missing. A half-close is the exception: the other direction continues, so the
+        // connection is not about to end.
         let is_half_closed = matches!(ends, (Some(Complete), None) | (None, Some(Complete)));
         if std::mem::replace(&mut self.ends, ends) != ends && !is_half_closed {
             self.interval = MIN_END_CHECK_INTERVAL;
-        // Compare the deadline too: the timer stays pending while transfers exhaust tokio's
-        // cooperative scheduling budget.
+        // Check the clock as well as the timer: while a large transfer uses up tokio's cooperative
+        // scheduling budget, even an expired timer polls as pending.
         } else if now < self.timer.deadline() && self.timer.as_mut().poll(cx).is_pending() {
             return false;
         }
@@ -148,8 +144,8 @@ impl Checks {
         let has_upstream_failed = has_failed(to_client, to_upstream);
         let is_client_gone = has_failed(to_upstream, to_client)
             || client.is_some_and(|acks| acks.remote_end == RemoteEnd::Gone);
-        // Start the clock for `GONE_CLIENT_TIMEOUT` when the client's FIN arrives. A client that
-        // has closed completely looks like one that has only half-closed, until the next TCP
+        // Count `GONE_CLIENT_TIMEOUT` from the client's FIN, although the client may only have
+        // half-closed. The proxy learns that the client is really gone only later, when a TCP
         // keepalive fails.
         let has_client_ended =
             is_client_gone || client.is_some_and(|acks| acks.remote_end != RemoteEnd::Open);

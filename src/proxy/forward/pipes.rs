@@ -17,8 +17,8 @@ use crate::support::mutex::Mutex;
 /// The capacity requested for each pipe. It counts against the kernel's per-user limit
 /// (`fs.pipe-user-pages-soft`, 64 MiB by default).
 const PIPE_SIZE: usize = 256 * 1024;
-/// Maximum number of bytes for one `splice` into a pipe. This exceeds [`PIPE_SIZE`], because the
-/// kernel limits a pipe's number of buffers (one per page of its size), and a buffer spliced from a
+/// Maximum number of bytes for one `splice` into a pipe. A pipe can hold more than [`PIPE_SIZE`]
+/// bytes: the kernel allows it one buffer for each page of that size, but a buffer spliced from a
 /// socket can be longer than a page.
 const MAX_PIPE_BYTES: usize = 1024 * 1024;
 /// Maximum number of empty pipes kept open for reuse.

@@ -11,10 +11,10 @@ pub(crate) enum ClusterEndpoint {
     #[default]
     Unknown,
     Redirected(String),
-    /// The clients' server is redirected, but it is also the only apiserver that the Service
-    /// `kubernetes` lists, so failover is impossible.
+    /// The API address that clients use is redirected to the agent. But it is the address of the
+    /// only apiserver that the Service `kubernetes` lists, so there is none to fail over to.
     OnlyApiserver(String),
-    /// The clients are pointed at the agent's listener.
+    /// The clients' kubeconfig already names the agent's listener, so nothing needs redirecting.
     Listener,
     /// The clients use this node's apiserver. That address cannot be redirected, because the other
     /// apiservers' certificates do not cover it.

@@ -40,8 +40,8 @@ const MINUTES_BETWEEN_CHECKS: u32 = 10;
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct Cluster {
     pub(crate) listed: BTreeSet<SocketAddr>,
-    /// The endpoints that the Service `kubernetes` really lists, if the operator has overridden
-    /// `listed` with the setting `service-endpoints`. [`None`] without that setting.
+    /// If the operator has set `service-endpoints`, `listed` holds that setting's addresses, and
+    /// this field holds what the Service `kubernetes` really lists. Otherwise [`None`].
     pub(crate) overridden_list: Option<BTreeSet<SocketAddr>>,
     /// Apiservers that the Service `kubernetes` no longer lists, each with the minutes since it was
     /// last listed or last answered a check.
@@ -95,9 +95,9 @@ impl Cluster {
         self.tls_server_name = inputs.kubeconfig.tls_server_name();
     }
 
-    /// Finds this node's apiserver among the endpoints of the Service `kubernetes`. Every change of
-    /// this address restarts the agent, so a forged endpoint must not change it: a new address
-    /// replaces the old one only if an apiserver answers there.
+    /// Finds this node's apiserver among the endpoints of the Service `kubernetes`. A new address
+    /// replaces the old one only if an apiserver answers there. Otherwise a forged endpoint could
+    /// restart the agent, because each change of this address does.
     async fn find_own_apiserver(&mut self, ca: &[u8]) {
         let known = self.own_apiserver.filter(|own| is_own_address(*own));
         let listed = self.listed.iter().copied().find(|one| is_own_address(*one));
@@ -121,8 +121,8 @@ impl Cluster {
         }
     }
 
-    /// Fails if the setting `service-endpoints` omits an endpoint of the Service `kubernetes`, or
-    /// is used while that Service has none. Pods connect to the Service's endpoints regardless of
+    /// Fails if the setting `service-endpoints` is set, and the Service `kubernetes` has either no
+    /// endpoints or one that the setting lacks. Pods use the Service's real endpoints regardless of
     /// the setting, so they would not be protected.
     pub(crate) fn check_pods(&self) -> Result<(), Finding> {
         match &self.overridden_list {
@@ -151,10 +151,11 @@ impl Cluster {
         }
     }
 
-    /// Adds a minute of silence to each apiserver that the Service `kubernetes` no longer lists,
-    /// and forgets those that have not answered for an hour. Call this once a minute while the API
-    /// answers. Counting calls instead of reading a clock ensures that an outage or a clock jump
-    /// cannot expire an address.
+    /// Ages the apiservers that the Service `kubernetes` no longer lists, and forgets those that
+    /// have not answered for an hour.
+    ///
+    /// Call this once a minute while the API answers. It measures time by counting calls, so that
+    /// neither an API outage nor a clock jump can expire an address.
     pub(crate) async fn count_minute(&mut self, ca: &[u8]) {
         self.age(async |address| checks::is_apiserver(ca, address).await)
             .await;
@@ -181,8 +182,9 @@ impl Cluster {
             operator,
             objects,
         } = inputs;
-        // Refuse OpenShift, but keep a redirect that is already configured. The detection can be
-        // wrong, because it relies on an API group that other clusters can install too.
+        // Refuse OpenShift, unless a redirect is already configured. OpenShift is detected by an
+        // API group that other clusters can install too, and a false match must not end a working
+        // redirect.
         if objects.is_openshift && self.endpoint.redirect().is_none() && operator.redirect.is_none()
         {
             let reason = "this is OpenShift, whose apiservers have another certificate and CA for each name, and whose \
@@ -230,10 +232,9 @@ impl Cluster {
     ) -> Option<LocatedServer> {
         if let Some(server) = inputs.objects.kube_proxy_server() {
             let kube_proxy = self.locate(server, inputs.operator).await;
-            // If kube-proxy's server is the agent's own listener, it does not reveal the load
-            // balancer's address, which other clients may still use. Fall through to `cluster-info`
-            // in that case. With `--no-redirect`, that address is not needed, unless prismesh runs
-            // in a pod, which cannot see where kubelet connects.
+            // If kube-proxy points at the agent's listener, look for the load balancer's address in
+            // `cluster-info` instead, because other clients may still use it. With `--no-redirect`,
+            // that is needed only in a pod, where prismesh cannot see kubelet's server.
             let points_all = inputs.enrolment.choices.no_redirect && !inputs.enrolment.is_pod();
             if kube_proxy.1 != Location::Listener || points_all {
                 return Some(kube_proxy);
@@ -287,10 +288,9 @@ impl Cluster {
         let (addresses, apiservers) = (resolve(server).await, self.apiservers());
         let operator = inputs.operator;
         let relies_on_list = operator.static_endpoints.is_none();
-        // If the Service `kubernetes` has `server` as its only endpoint, the control plane may be
-        // hosted, which is unsupported. It counts as self-managed if this node runs an apiserver,
-        // if the operator has set `service-endpoints`, or if the Secret has gossip keys, which only
-        // a control-plane node can create.
+        // Hosted control planes are unsupported, and are refused below. A cluster is certainly not
+        // hosted if this node runs an apiserver, if the operator has set `service-endpoints`, or if
+        // the Secret has gossip keys, which only a control-plane node can create.
         let is_self_managed = self.own_apiserver.is_some()
             || operator.service_endpoints.is_some()
             || matches!(

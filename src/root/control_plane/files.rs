@@ -105,8 +105,8 @@ impl ControlPlaneFiles {
             is_restore: endpoint.is_none(),
             ..EditPlan::default()
         };
-        // Restore nothing on a node that has rejoined as a worker: the local apiserver that the
-        // journal records no longer exists.
+        // Edit nothing on a worker. If it was a control-plane node before it rejoined, restoring
+        // the original server would point kubelet at a local apiserver that no longer exists.
         if !self.are_of_control_plane() {
             return Ok(plan);
         }
@@ -140,8 +140,8 @@ impl ControlPlaneFiles {
     }
 
     /// Edits the kubeconfigs, restarts their programs, and returns the changed paths. If an edit or
-    /// a restart fails, the edits so far are rolled back, unless the plan restores the original
-    /// servers.
+    /// a restart fails, rolls back the edits made so far. A plan that undoes
+    /// `enable --control-plane` is never rolled back.
     pub(super) fn apply(
         &self,
         mut plan: EditPlan,

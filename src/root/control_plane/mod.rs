@@ -70,7 +70,8 @@ pub(crate) fn restore() -> Result<Vec<String>> {
 /// Fails with a [`Finding`] unless the kubeconfigs of kubelet, the scheduler and the controller
 /// manager point at `endpoint`, the address that is redirected to the agent.
 pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
-    // `--control-plane` stays recorded after the node rejoins as a worker, where it has no effect.
+    // A former control-plane node that has rejoined as a worker still has `--control-plane` saved.
+    // There is nothing to check on a worker.
     if !files().are_of_control_plane() {
         return Ok(());
     }
@@ -93,8 +94,9 @@ pub(crate) fn check(endpoint: Option<&HostPort>) -> Result<()> {
     ))
 }
 
-/// Checks that kubelet, the scheduler and the controller manager each use a server in `covered`.
-/// The error names those that do not. [`None`] if this is not a kubeadm control-plane node.
+/// Checks that kubelet, the scheduler and the controller manager each use a server in `covered`,
+/// the addresses that lead to the agent. The error names the programs that do not. [`None`] if this
+/// is not a kubeadm control-plane node.
 pub(crate) fn coverage(covered: &[String]) -> Option<Result<(), String>> {
     let files = files();
     files

@@ -41,7 +41,8 @@ pub(super) async fn certificates_and_clock(
     {
         server_names.insert(*addr, None);
     }
-    // Insert these last, so that a configured TLS server name replaces the `None` from above.
+    // Insert the load balancers and static endpoints last, so that their configured TLS server
+    // names replace any `None` inserted above.
     for endpoint in config.load_balancers.iter().chain(&config.static_endpoints) {
         let addrs = resolve(&endpoint.address).await;
         if addrs.is_empty() {

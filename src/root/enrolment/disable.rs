@@ -89,8 +89,9 @@ impl Disable {
             check_load_balancer_works().await?;
             check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
         }
-        // If kube-proxy is pointed at the agent, warn instead of failing: its Service rules keep
-        // working without the API, and its kubeconfig cannot be changed for a single node.
+        // If kube-proxy's kubeconfig names the agent as its server, only warn. The operator cannot
+        // change that kubeconfig for a single node, and kube-proxy's existing Service rules keep
+        // working without the API.
         if let Err(error) =
             check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await
         {

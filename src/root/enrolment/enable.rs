@@ -62,8 +62,9 @@ impl Options {
             return command::report(&changed, true);
         }
 
-        // Undo any earlier `--control-plane` if it no longer applies. Do this first, because the
-        // edited kubeconfigs rely on the redirect, which the steps below may remove.
+        // If an earlier `enable --control-plane` edited kubeconfigs and that option no longer
+        // applies, restore them. Do this first: the edited kubeconfigs rely on the redirect, which
+        // the steps below may remove.
         if plan.control_plane_server().is_none() {
             control_plane::restore()?;
         }

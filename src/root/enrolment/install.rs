@@ -30,8 +30,9 @@ const SYSUSERS: &str = include_str!("../../../docs/deploy/systemd/sysusers.conf"
 const SYSUSERS_FILE: &str = "/etc/sysusers.d/prismesh.conf";
 const FOR_PODS: &str = include_str!("../../../docs/deploy/systemd/pods.conf");
 const FOR_PODS_FILE: &str = "/etc/systemd/system/prismesh-root.service.d/pods.conf";
-/// The fallback UID range if the agent's preferred UID is taken. It is kept out of the sysusers.d
-/// file, where it would also apply to other programs' users.
+/// The fallback UID range if the agent's preferred UID is taken. `enable` passes it to
+/// `systemd-sysusers` as an argument, because a range in the sysusers.d file would also apply to
+/// other programs' users.
 const SYSUSERS_RANGE: &str = "r - 60747-60799";
 /// The binary's path in the packaged unit files. `enable` replaces it with the actual path.
 const PACKAGED_PROGRAM: &str = "/usr/bin/prismesh";

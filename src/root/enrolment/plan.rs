@@ -81,8 +81,8 @@ impl Plan {
             ),
         };
         let admin = kubeconfig.administrator(options.admin_kubeconfig.as_deref())?;
-        // Add kubelet's server as a fallback: on a control-plane node it is the local apiserver,
-        // which works without the load balancer.
+        // Also try the server in kubelet's kubeconfig, if it is an IP address. On a control-plane
+        // node, that is the local apiserver, which works without the load balancer.
         apiservers.extend(
             kubeconfig
                 .server

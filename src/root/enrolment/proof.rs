@@ -1,4 +1,4 @@
-//! Waits for the verdict on a node that `enable` has just changed.
+//! The last step of `enable`: waits until the agent says whether the node is protected.
 
 use std::time::Duration;
 
@@ -10,20 +10,23 @@ use crate::engine::policy::{HEARTBEAT_INTERVAL, PATH_CHECK_INTERVAL, REDIRECT_HO
 use crate::engine::verdict::{Level, Verdict};
 use crate::root::state::agent_status;
 
-/// How long to wait for the verdict. An agent normally activates the redirect in about 2 s, but
-/// after a crash it waits for up to `REDIRECT_HOLD_DOWN` to avoid flapping.
+/// How long `enable` waits for the node's verdict. An agent normally activates the redirect in
+/// about 2 s, but after a crash it waits for up to `REDIRECT_HOLD_DOWN` to avoid flapping.
 const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(PATH_CHECK_INTERVAL);
 
-/// Polls the agent for a verdict that is based on a connectivity check made after this call.
-/// Returns early if all is well, or once the node has not been `unprotected` for a whole
-/// `PATH_CHECK_INTERVAL`. On timeout, returns the latest verdict.
+/// Polls the agent for the node's verdict, and ignores verdicts from before the root service's next
+/// test of the redirect.
+///
+/// Returns as soon as the verdict lists no problems, or once the node has stayed `protected` or
+/// `degraded` for `PATH_CHECK_INTERVAL`. On timeout, returns the latest verdict.
 ///
 /// # Errors
 /// The agent does not answer at the timeout.
 pub(super) async fn wait() -> Result<Verdict> {
     let deadline = Instant::now() + PROOF_TIMEOUT;
-    // Wait until the root service's first test of the redirect is over. That test runs before the
-    // service has read the API, so the loop below accepts only a later one.
+    // Give the root service a second to finish its first test of the redirect. That test runs
+    // before the service has read the API, so it must not count. The loop below accepts only tests
+    // made after `began`.
     sleep(2 * HEARTBEAT_INTERVAL).await;
     let began = Instant::now();
     let mut protects_since = None;

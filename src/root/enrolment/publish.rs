@@ -82,8 +82,8 @@ impl Publisher<'_> {
         bail!("other nodes keep changing the Secret")
     }
 
-    /// The desired Secret. Returns `old` on a node without the service-account key, which is needed
-    /// to encrypt or validate the keyring.
+    /// The content that the Secret should have. Returns `old` unchanged if this node lacks the
+    /// service-account key, without which it can neither encrypt nor check the keyring.
     fn content(&self, old: &Secret) -> Result<Secret> {
         let Some(key) = store::sealing_key(self.node)? else {
             return Ok(old.clone());

@@ -22,8 +22,8 @@ pub(super) fn warn_of_absent_nodes(status: &Status, keys: &[String]) {
     }
 }
 
-/// Says which live nodes do not yet have exactly `keys`, in this order, or why this node cannot
-/// tell. [`None`] if the key rotation may continue.
+/// Says why a key rotation must wait: which live nodes do not yet have exactly `keys`, in this
+/// order, or why this node cannot tell. [`None`] if the rotation may continue.
 pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
     if status.isolated {
         return Some(
@@ -37,8 +37,8 @@ pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
         return Some(format!("this node has heard only {known} of {size} nodes"));
     }
     let own = (!status.keys.is_empty() && status.keys != keys).then_some(status.node.as_str());
-    // Also wait for a peer that seems dead although its apiserver answers. It may have missed a
-    // rotation step, and be gossiping with a key that this node does not have.
+    // Also wait for a peer that is silent in gossip while its apiserver still answers. That peer
+    // may have missed a rotation step, and now use a key that this node does not have.
     let is_behind = |peer: &&PeerStatus| {
         (peer.alive || status.answering_endpoint(peer).is_some()) && peer.keys != keys
     };

@@ -59,8 +59,8 @@ impl Rotate {
         let shared = store::repaired(&secret, &key)?.context(store::remedy(node))?;
         let mut current = shared.keyring(Some(&key))?;
 
-        // If the keyring has several keys, an earlier rotation was interrupted. Step 1 below keeps
-        // only the primary one of them, so first wait until every node uses that key.
+        // Several keys mean that an earlier rotation was interrupted. Step 1 below drops all of
+        // them but the primary key, so first wait until every node uses that key.
         if current.keys().len() > 1 {
             print("An earlier rotation was interrupted. Its key is replaced too.\n")?;
             self.wait_for_nodes(&current.key_ids()).await?;
@@ -80,8 +80,9 @@ impl Rotate {
             self.wait_for_nodes(&next.key_ids()).await?;
             current = next;
         }
-        // Replacing `current` by itself only checks that the Secret still has the new key. With
-        // `--force`, the last wait may have timed out because another writer replaced the keys.
+        // Check that the Secret still has the new key; `advance` fails if it does not. Another
+        // command may have replaced the keys, and with `--force` the last wait would just have
+        // timed out.
         advance(&store, &key, &current, &current).await?;
         print(&format!("The rotation is complete. Keys: {new}\n"))
     }

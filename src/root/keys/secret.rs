@@ -23,7 +23,8 @@ const NONCE_BYTES: usize = 24;
 /// guessed.
 const MIN_SEALING_KEY_BYTES: usize = 32;
 
-/// The content of the Secret.
+/// The content of the Secret that all nodes share: the cluster name, the workers' verify-only
+/// keyring, and the encrypted signing keyring (`sealed`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shared {
     pub(crate) cluster: String,
@@ -90,8 +91,9 @@ impl Shared {
         })
     }
 
-    /// Computes the correct content of the Secret. If the Secret is unusable, falls back to `own`,
-    /// this node's cluster name and signing keyring. Returns [`None`] if that is missing too.
+    /// Computes the correct content of the Secret. If the Secret is unusable, rebuilds it from
+    /// `own`, this node's cluster name and signing keyring. Returns [`None`] if the Secret has no
+    /// valid content and `own` is `None`.
     ///
     /// # Errors
     /// This node cannot decrypt the Secret's signing keyring, and `own` is `None`.
@@ -265,8 +267,9 @@ mod tests {
                 (&shared.cluster, &shared.verify_only),
                 (&correct.cluster, &correct.verify_only)
             );
-            // A valid keyring must not be re-encrypted: that would change the Secret, and send a
-            // needless watch event to every node.
+            // In the first two cases, the encrypted keyring is intact, so the repair must keep its
+            // bytes. Encrypting it again would change the Secret, and send a needless watch event
+            // to every node.
             assert_eq!(shared == correct, number < 2);
         }
         assert!(Shared::repaired(&other.to_secret(), &key(b'a'), None).is_err());

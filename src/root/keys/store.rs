@@ -75,7 +75,8 @@ pub(crate) fn remedy(node: &Enrolment) -> &'static str {
     }
 }
 
-/// This node's copy of the Secret; [`None`] if it has none yet.
+/// Reads this node's on-disk copy of the Secret that holds the gossip keys; [`None`] if there is no
+/// copy yet.
 pub(crate) fn copy() -> Result<Option<Shared>> {
     Shared::parse(&File::Secret.read_json()?.unwrap_or_default())
 }

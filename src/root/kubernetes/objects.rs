@@ -139,9 +139,9 @@ impl Objects {
         server_in(self.kube_proxy.as_ref()?)
     }
 
-    /// The API address in the ConfigMap `cluster-info`, which is only the fallback for the address
-    /// in kube-proxy's ConfigMap. [`None`] if RBAC forbids reading kube-proxy's ConfigMap, because
-    /// that might hold a different address.
+    /// The API address in the ConfigMap `cluster-info`. The address in kube-proxy's ConfigMap takes
+    /// precedence and might differ, so this returns [`None`] if RBAC forbids reading that
+    /// ConfigMap.
     pub(crate) fn cluster_info_server(&self) -> Option<HostPort> {
         self.kube_proxy.as_ref()?;
         server_in(self.cluster_info.as_ref()?)

@@ -1,8 +1,8 @@
-//! Carries the requests of `kube`, all over one HTTP/2 connection.
+//! Carries the requests of the `kube` crate, all over one HTTP/2 connection.
 //!
-//! The library's own transport speaks only HTTP/1.1, and agents move only HTTP/2 connections off an
-//! apiserver that is slow or has lost etcd. That transport also resolves names with
-//! `getaddrinfo`, whose NSS modules can crash a statically linked program.
+//! The crate's own transport is unsuitable for two reasons. It speaks only HTTP/1.1, and the agent
+//! fails over only HTTP/2 connections when an apiserver is slow or has lost etcd. It also resolves
+//! names with `getaddrinfo`, whose NSS modules can crash a statically linked program.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! The nftables rules that lead connections to the agent.
+//! The nftables rules that redirect clients' connections to the agent.
 //!
-//! Loading them needs `CAP_NET_ADMIN`, and the agent has no capability. Nothing here comes from the
-//! agent: addresses and ports are those of a configuration that only root can write.
+//! The root service loads them, because that needs `CAP_NET_ADMIN` and the agent has no
+//! capabilities. The agent cannot influence the rules: their addresses and ports come from a
+//! configuration that only root can write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -135,10 +136,11 @@ impl Loader {
     }
 
     /// Deletes the conntrack entries of connections whose SYN was redirected but never answered.
+    /// Call this before restoring rules that another program has deleted or changed.
     ///
-    /// If the nftables rules were then deleted for a while, a retransmitted SYN may have connected
-    /// to the load balancer instead. Once the rules are restored, the stale entry would send that
-    /// connection's packets to the agent, and so break it.
+    /// While the rules were missing, a retransmitted SYN may have reached the load balancer. With
+    /// the rules back, the stale entry would send that connection's packets to the agent, and break
+    /// it.
     fn forget_unanswered_dials(&self) -> std::io::Result<()> {
         let addresses: Vec<_> = self.host_redirects.keys().copied().collect();
         for socket in Socket::at_most(MAX_SOCKETS, &[], &addresses)? {
@@ -209,9 +211,9 @@ pub(crate) fn describe() -> Result<String> {
     Ok(text)
 }
 
-/// The addresses that are currently redirected; empty unless the load balancer has a DNS name. One
-/// DNS answer may contain only some of the name's addresses, so the caller keeps the rules for
-/// these addresses even if the latest answer omits them.
+/// The addresses that the kernel redirects now. The caller keeps their rules even if the latest DNS
+/// answer omits them, because one answer may list only some of a name's addresses. Empty unless the
+/// `redirect` setting is a DNS name.
 fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
     let Some(HostPort {
         host: Host::Name(_),

@@ -22,10 +22,11 @@ use crate::world::real::sock_diag::Socket;
 /// SYNs were sent. Usually the sockets close at once.
 const RESET_TIME: Duration = Duration::from_millis(100);
 
-/// Ends these connections, and returns the sockets that remain open. Blocks the thread.
+/// Resets the connections of `sockets`, and returns the sockets that remain open. Blocks the
+/// thread.
 ///
-/// `set` names an nftables set in `table`. A rule must answer packets from the addresses in that
-/// set with a RST.
+/// This function puts the sockets' addresses into the nftables set `set`. `table` must have a rule
+/// that answers packets from those addresses with a RST.
 pub(super) fn reset<'a>(
     table: &Table,
     set: &str,
@@ -55,7 +56,8 @@ pub(super) fn reset<'a>(
     survivors
 }
 
-/// Sends a SYN to a local client, with the server's address as the spoofed source.
+/// Sends a local client a SYN that appears to come from `server`. An established socket replies
+/// with an ACK, which an nftables rule can answer with a RST.
 pub(super) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()> {
     let (kind, protocol) = (Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into()));
     let raw = socket2::Socket::new(Domain::for_address(server), kind, protocol)?;

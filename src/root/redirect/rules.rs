@@ -27,9 +27,9 @@ pub(super) const STABLE: &str = "stable";
 /// The nftables set of client addresses whose NAT entry was recently restored after a conntrack
 /// flush.
 pub(super) const RESTORED: &str = "restored";
-/// How long a redirected connection stays in the nftables set of clients after its last packet. The
-/// entry of an open connection never expires, because even an idle connection carries a TCP
-/// keepalive at least every 3 minutes.
+/// An nftables set remembers the clients of redirected connections, so that their NAT can be
+/// restored after a conntrack flush. An element expires this long after the client's last packet.
+/// Open connections never expire, because they carry a TCP keepalive at least every 3 minutes.
 const CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Chain priority before conntrack, and before the `raw` table of iptables (-300).
@@ -65,9 +65,10 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table 
     let mut table = Table::new(family);
     table.set(ACTIVE, SetKey::Ip, HEARTBEAT_EXPIRY);
     table.set(STABLE, SetKey::Ip, HEARTBEAT_EXPIRY);
-    // The root service reports a conntrack flush when this set becomes non-empty. The rules restore
-    // an idle connection's NAT entry only at its next TCP keepalive. With a shorter timeout, the
-    // set could be empty in between, and one flush would be reported twice.
+    // The root service reports a conntrack flush each time this set goes from empty to non-empty.
+    // An idle connection joins the set only at its next TCP keepalive. Keep elements for two
+    // keepalive periods, so that the set does not run empty meanwhile and one flush is reported
+    // only once.
     table.set(RESTORED, SetKey::Ip, 2 * CLIENT_KEEPALIVE_IDLE);
     table.chain("first-output", ("filter", Hook::Output, FIRST));
     table.chain("early-output", ("filter", Hook::Output, AFTER_CONNTRACK));
@@ -127,8 +128,9 @@ pub(super) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> R
 
 /// Adds the rules that redirect clients of `address` to `listener`.
 ///
-/// Redirected connections are recorded in an nftables set, so that they survive `conntrack -F`: a
-/// connection's next packet restores its NAT entry, even if the redirect has expired meanwhile.
+/// The rules also record each redirected connection in an nftables set. If `conntrack -F` deletes
+/// the connection's NAT entry, they use that set to redirect its next packet again, even if new
+/// connections are no longer redirected.
 fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
     let (clients, resets) = (&clients_of(address), &resets_of(address));
     table.set(clients, SetKey::Socket, CLIENT_TIMEOUT);
@@ -146,9 +148,9 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
 
     let rule = syn.change(clients, SetOperation::Delete, Field::Socket(Source));
     table.add("early-output", "a port is used anew", &rule);
-    // Look for the agent at both ends of the conntrack entry. The agent is normally the server. But
-    // after a conntrack flush, the sender of the next packet counts as the client, and that may be
-    // the agent.
+    // Match the agent's address at either end of the conntrack entry. Normally the agent is the
+    // server. But after a flush, conntrack takes the sender of the next packet for the client, and
+    // that sender may be the agent.
     for agent in [Field::Server, Field::Client] {
         let rule = (client.clone().has_bit(Field::Status, &TRANSLATED, true))
             .is(agent, &octets(listener.ip()))

@@ -1,8 +1,8 @@
-//! Scans this node's connections to the load balancer, and resets those that bypass the agent or
-//! have lost their path to it. [`Sweep`] decides which to reset; this module does the I/O.
+//! Scans this node's connections to the load balancer, and resets those that bypass the agent or no
+//! longer reach it. [`Sweep`] decides which to reset; this module does the I/O.
 //!
-//! The scan lists sockets by the address that they dialled. It therefore ignores connections that
-//! IPVS or kube-proxy translates to a redirected address.
+//! The scan finds only sockets that dialled a redirected address themselves. It misses those that
+//! dialled another address, which IPVS or kube-proxy then translates to a redirected one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ const NO_CONNTRACK: &str =
     "cannot read conntrack, which needs the kernel's module nf_conntrack_netlink";
 
 pub(crate) struct Sweeper {
-    /// The agent's user.
+    /// The UID that the agent runs as.
     user: u32,
     started: Instant,
     sweeps: BTreeMap<SocketAddr, Sweep>,
@@ -65,12 +65,13 @@ impl Sweeper {
         self.sweeps.values_mut().for_each(Sweep::handle_repair);
     }
 
-    /// Resets connections that bypass the agent or have lost their path to it. `redirects` maps
-    /// each redirected address to the agent's listener. `path_works` says whether the root
-    /// service's test connection through the agent has succeeded.
+    /// Resets connections that bypass the agent, or that were redirected and no longer reach it.
+    /// `redirects` maps each redirected address to the agent's listener. `path_works` says whether
+    /// the root service's test connection through the agent has succeeded.
     ///
     /// # Errors
-    /// A [`Finding`] names the users that bypass the agent. Other errors are the kernel's.
+    /// A [`Finding`] with the Unix users whose connections bypass the agent, or an error from the
+    /// kernel.
     pub(crate) async fn sweep(
         &mut self,
         redirects: &BTreeMap<SocketAddr, SocketAddr>,
@@ -222,8 +223,9 @@ impl Sweeper {
         };
         let agent_end = match conntrack::other_end([client.local, address]).context(NO_CONNTRACK)? {
             Some([server, source]) if server == listener => [server, source],
-            // The connection was redirected, but conntrack recreated its entry without NAT while
-            // the rules were missing. Its packets no longer reach the agent.
+            // The agent still has a socket for this client, so the connection was redirected. But
+            // conntrack recreated its entry without NAT while the nftables rules were missing, so
+            // its packets no longer reach the agent.
             Some([server, _]) if server == address && was_repaired && all.contains_key(&guess) => {
                 return Ok(ClientPath::Nowhere);
             }

@@ -36,9 +36,8 @@ pub(super) async fn run(
             .map(|config| config.state_dir.clone());
         if let Some(state_dir) = state_dir {
             match Link::connect(&state_dir, agent.user, MAX_REPORT_BYTES).await {
-                // Ignore errors and reconnect. The agent itself reports the lost connection. Pods
-                // do not stay steered on outdated information, because the agent's last request to
-                // steer them expires.
+                // If the connection fails, just reconnect. The agent reports the failure itself,
+                // and its last request to steer pods away from an apiserver expires on its own.
                 Ok(link) => _ = exchange_reports(link, problems, received).await,
                 // The agent is not running. Retry without logging.
                 Err(error)

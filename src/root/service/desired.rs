@@ -17,7 +17,8 @@ use crate::root::cluster::{Cluster, ClusterEndpoint};
 use crate::root::keys::secret::{DEFAULT_CLUSTER, SealingKey, Shared};
 use crate::root::state::File;
 
-/// What the root service has read from disk, and from which `desired` computes the agent's config.
+/// The inputs that the root service has read from disk. `desired` computes the agent's config from
+/// them.
 pub(crate) struct Observed {
     /// The operator's config file, parsed and as raw text. A missing file counts as empty.
     pub(crate) operator: Result<(Settings, Vec<u8>)>,
@@ -184,8 +185,8 @@ fn found_settings(member: &MemberNode, operator: &Settings) -> Result<Settings> 
         ..Settings::default()
     };
     // Setting `apiservers` gives the agent the control-plane role, which needs the signing keyring.
-    // If the Secret with that keyring does not exist yet, but this node has the key to decrypt it,
-    // set the role already. Changing the role later would restart the agent.
+    // Also set it if the keyring's Secret does not exist yet, but this node will be able to decrypt
+    // it. Waiting for the Secret would change the role later, and that restarts the agent.
     let awaits_keys = member.secret.is_none() && matches!(member.sealing_key, Ok(Some(_)));
     if let Some(own) = cluster.own_apiserver
         && (awaits_keys || member.control_plane_keyring().is_some())
@@ -240,9 +241,9 @@ impl MemberNode {
     fn problem_of_role(&self, settings: &Settings) -> Option<Error> {
         const REMEDY: &str = "give `prismesh enable` the apiserver's --service-account-signing-key-file as \
                               --service-account-key, or give this node the chart's controlPlaneLabel";
-        // A worker needs no signing keyring, so report nothing there. `own_apiserver` alone does
-        // not identify a control-plane node, because it can still be set on a former one. So also
-        // check that the Service `kubernetes` lists that address.
+        // Report nothing on a worker, which needs no signing keyring. A former control-plane node
+        // can still have `own_apiserver`, so also require that the Service `kubernetes` lists that
+        // address.
         let is_listed = self
             .cluster
             .own_apiserver

@@ -1,12 +1,14 @@
 //! `prismesh root-service`: the only process of prismesh that keeps running as root.
 //!
-//! The service is a controller. Each [`reconcile`] observes files, asks the pure function in [`desired`]
-//! what should be, and applies the difference to the agent's files and to the nftables rules. A reconcile
-//! never waits for the network. Beside the reconciles, [`watch`] copies what the API says to files.
+//! The service works like a Kubernetes controller. Each [`reconcile`] reads local files, computes
+//! the [`desired`] state, and updates the agent's files and the nftables rules. It never waits for
+//! the network: a separate task, [`watch`], copies API objects to those local files.
 //!
-//! For example, a key travels from the Secret through `secret.json` to `agent.yaml`, which the
-//! agent reloads. The agent can request only one thing: [`steering`] pods away from a failing
-//! apiserver. Files and rules outlive the service, so a crash or restart interrupts no connection.
+//! For example, a gossip key goes from the Secret to `secret.json`, and from there to `agent.yaml`,
+//! which the agent reloads.
+//!
+//! The agent can ask the service only to divert pods from a failing apiserver ([`steering`]). Files
+//! and rules outlive the service, so its crash or restart interrupts no connection.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -112,8 +114,8 @@ impl Service {
 async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     match Enrolment::read() {
         Ok(Some(node)) => watch::run(&node, agent, problems, reloads).await,
-        // Without saved options, the agent is configured manually and needs no API watch. If they
-        // cannot be read, the reconcile loop reports the error.
+        // `Ok(None)`: `enable` has not run, so the agent is configured by hand and needs no API
+        // watch. `Err`: the reconcile loop reports that the saved options cannot be read.
         Ok(None) | Err(_) => pending().await,
     }
 }
@@ -171,9 +173,9 @@ async fn keep_reconciling(
             reloaded.send_replace(config.ok());
         }
 
-        // Build the nftables rules from the agent's generated config file, which stays valid even
-        // if `write_files` has failed above. Without that file no agent runs, so no rules are
-        // needed.
+        // Build the nftables rules from the agent's config file. If `write_files` failed above,
+        // that file still has its last valid content. If the file is missing, no agent runs, so no
+        // rules are needed.
         let config = reloaded.borrow().clone();
         if let Some(mut config) = config {
             // The agent applies a new `listen` only when it restarts. An active redirect therefore

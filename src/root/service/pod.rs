@@ -84,10 +84,12 @@ impl PodOptions {
     }
 }
 
-/// Copies the sealing key, which encrypts the signing keyring, from its Secret to a file. Fills the
-/// Secret first if it is empty. If several pods try that at once, the first write wins.
+/// Copies the sealing key, which encrypts the signing keyring, from its Secret to a file. If the
+/// Secret is empty, first stores a key in it. If several pods try that at once, the first write
+/// wins.
 ///
-/// The chart does not make the key, because a tool that renders the chart again would replace it.
+/// The Helm chart does not generate the key, because each new rendering of the chart would replace
+/// it.
 pub(super) async fn fetch_sealing_key(
     client: &Client,
     node: &Enrolment,

@@ -31,7 +31,8 @@ pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport
         }
         // Ignore errors, because this loop tries again.
         let _ = check(agent).await;
-        // Back off while apiservers refuse anonymous probes, because that rarely changes.
+        // Once apiservers are known to refuse anonymous probes, check less and less often whether
+        // they still do, because that rarely changes.
         pause = if File::NeedsToken.exists() {
             (2 * pause).min(100 * RETRY_INTERVAL)
         } else {

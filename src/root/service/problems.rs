@@ -17,7 +17,8 @@ use crate::support::text::printable;
 /// Limits the length of a finding's reason, because an error may quote a long server response.
 const MAX_REASON_BYTES: usize = 1_000;
 
-/// A part of the service's work. Each part has at most one problem.
+/// The area of the root service's work that a problem belongs to. Only the latest problem of each
+/// area is kept.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
     Files,

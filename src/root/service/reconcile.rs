@@ -139,9 +139,9 @@ pub(crate) async fn observe(node: Node) -> Observed {
     }
 }
 
-/// Parses the last valid `config.yaml`. If it names a CA, keyring or token file that has become
-/// unusable, keeps that file's last good content. A broken file therefore does not stop the agent
-/// from learning of new apiservers.
+/// Parses `text`, the last valid `config.yaml`. If a CA, keyring or token file that it names has
+/// since become unusable, takes that data from the agent's current config instead. The agent thus
+/// keeps learning of new apiservers in spite of the broken file.
 async fn accepted_settings(text: &[u8], node: &Node) -> Result<Settings> {
     if let Ok(settings) = operator_settings(OPERATOR_FILE, text, node).await
         && agent_settings(settings.clone(), node).is_ok()

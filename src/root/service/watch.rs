@@ -110,8 +110,8 @@ impl Watcher<'_> {
                 }
                 self.report_failure(error.context("cannot follow the API"), &backoff)
                     .await;
-                // Add jitter: all watches on a failed apiserver break at once, and more urgent
-                // clients should reconnect to the remaining apiservers first.
+                // When an apiserver fails, all its clients reconnect at once. Wait a random time,
+                // so that more urgent clients reach the remaining apiservers first.
                 if began.elapsed() > CHECK_INTERVAL {
                     sleep(rand::random_range(Duration::ZERO..CHECK_INTERVAL / 4)).await;
                 }
@@ -121,9 +121,9 @@ impl Watcher<'_> {
     }
 
     async fn report_failure(&self, error: anyhow::Error, backoff: &Backoff) {
-        // Watches break routinely, when an apiserver fails or the redirect starts. So the error
-        // affects the node's verdict only if it persists, if it is a 401, or if the API has never
-        // been read.
+        // Watches break routinely, when an apiserver fails or the redirect starts, so normally only
+        // log the error. Add it to the node's verdict if it persists, if it is a 401, or if this
+        // node has never read the API.
         let is_first = !File::Cluster.exists();
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
         if is_first || is_refusal || backoff.0 >= RETRY_INTERVAL {
@@ -131,8 +131,8 @@ impl Watcher<'_> {
         } else {
             print_error(&format!("{error:#}"));
         }
-        // In the Helm chart's pod, save an empty cluster state so that the agent can start and
-        // report the failure.
+        // In the Helm chart's pod, the agent's configuration is not generated until the cluster
+        // file exists. Write an empty file, so that the agent can start and report the failure.
         if is_first
             && self.node.is_pod()
             && let Ok(writer) = Writer::lock(self.agent.group).await
@@ -147,9 +147,9 @@ impl Watcher<'_> {
             .update(Topic::Rbac, &self.check_rbac(&objects));
         self.repair_secret(&client, &objects).await;
         self.store(kubeconfig, &client, &objects).await?;
-        // Return without watching if RBAC forbids watches; the caller then polls. Do the same if
-        // this API client bypasses the agent: if its apiserver lost etcd, no agent would reset the
-        // connection, and the watch would stay on that apiserver.
+        // Do not watch if RBAC forbids it; the caller then polls. Also poll if this API client
+        // bypasses the agent. Nothing would reset its connection if its apiserver lost etcd, so the
+        // watch would be stuck on that apiserver.
         if !objects.has_rbac() || client.bypasses_agent {
             return Ok(());
         }
@@ -182,11 +182,11 @@ impl Watcher<'_> {
         }
     }
 
-    /// Reads all objects, and returns them with the client that has read them.
+    /// Reads all API objects that the node needs, and returns them with the client to keep using.
     ///
-    /// Requests normally pass through the agent. If the agent's list of apiservers is wrong, they
-    /// may never reach an apiserver that has the right list. So if the read fails, is slow or omits
-    /// a known apiserver, this function asks the load balancer directly and prefers its response.
+    /// Requests normally pass through the agent. But an agent with a wrong list of apiservers may
+    /// never reach one that could correct the list. So if the read fails, is slow or omits a known
+    /// apiserver, this function also asks the load balancer directly, and prefers that response.
     async fn fetch(&self, kubeconfig: &Kubeconfig) -> Result<(Client, Objects)> {
         let (known, access) = (Cluster::last_known(), &self.node.access);
         let (own, apiservers) = (kubeconfig.clone(), known.apiservers());
@@ -219,9 +219,9 @@ impl Watcher<'_> {
             Ok(answer) => answer?,
             Err(_) => usual.await?,
         };
-        // Asking the load balancer directly has failed, so nothing confirms the new list of
-        // apiservers. Keep the old list if the two have no address in common, because a wrong list
-        // would cut this node off for good.
+        // The load balancer could not confirm the list of apiservers that was read through the
+        // agent. If that list shares no address with the saved one, keep the saved one: with a
+        // wrong list, this node might never reach the API again.
         if !known.listed.is_empty() && known.listed.is_disjoint(&objects.listed) {
             objects.listed = known.listed;
         }
@@ -351,8 +351,8 @@ impl Watcher<'_> {
             ));
         }
         store::check_can_change(secret, &SecretStore::new(client, &self.node.access).name)?;
-        // Check that the workers' verify-only keyring matches the signing keyring. Only a
-        // control-plane node can decrypt the latter to compare them.
+        // Check that the workers' verify-only keyring matches the signing keyring. Only
+        // control-plane nodes do this, because only they can decrypt the signing keyring.
         if let Some(shared) = usable.context("the Secret is rejected")?
             && let Ok(Some(key)) = store::sealing_key(self.node)
             && let Ok(Some(repaired)) = store::repaired(secret, &key)

@@ -35,9 +35,10 @@ impl Link {
                 .recursive(true)
                 .mode(0o700)
                 .create(&directory)?;
-            // The root service lacks `CAP_DAC_OVERRIDE`, so make the socket writable by anyone who
-            // can enter the directory. The root service enters with `CAP_DAC_READ_SEARCH` or, in
-            // the Helm chart, as a member of the agent's group.
+            // Let the root service connect, although it lacks `CAP_DAC_OVERRIDE`. The socket is
+            // world-writable, so only the directory restricts access. The root service can enter
+            // the directory with `CAP_DAC_READ_SEARCH` or, in the Helm chart, through the agent's
+            // group.
             let mode = directory.metadata()?.mode() | GROUP_MAY_SEARCH;
             let _ = fs::set_permissions(&directory, Permissions::from_mode(mode));
             let _ = fs::remove_file(&path);

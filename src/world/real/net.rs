@@ -60,8 +60,8 @@ impl Net for RealNet {
 /// plain `connect`.
 pub(crate) async fn dial_from_own_port(to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     let socket = upstream_socket(to)?;
-    // Ignore a failure: `bind` needs an unused port, whereas `connect` can also share a port with a
-    // connection to another destination.
+    // If `bind` finds no unused port, go on without it. `connect` may still succeed, because it can
+    // share a port with a connection to another destination.
     let _ = socket.bind(wildcard_for(to));
     dial(socket, to).await
 }
@@ -231,11 +231,12 @@ pub(crate) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
         .map(|RealStream(socket)| socket)
 }
 
-/// Reads a new connection once, and sends `answer` if the bytes begin with `request`. Returns
-/// whether the answer was sent. `MSG_MORE` puts the answer and the FIN into one packet.
+/// Answers a new connection without an HTTP server: reads once, and sends `answer` if the bytes
+/// begin with `request`. Returns whether it was sent. `MSG_MORE` puts the answer and the FIN into
+/// one packet.
 ///
-/// If no data has arrived, waits until the connection is `grace` old. Its age includes the time in
-/// the accept queue, so the waits for several silent connections do not add up.
+/// If no data has arrived, waits until `grace` after the TCP handshake. Time in the accept queue
+/// counts, so a queue of silent connections delays the caller by `grace` only once.
 pub(crate) async fn answer_at_once(
     socket: &TcpStream,
     grace: Duration,

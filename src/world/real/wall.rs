@@ -7,12 +7,11 @@ use tokio::time::Instant;
 
 use crate::world::{Clock, WallClock};
 
-/// The clock that makes periodic timers fire together, so that an idle agent wakes less often. The
-/// shared schedule starts at a random offset.
+/// The clock that makes periodic timers fire together, so that an idle agent wakes less often.
 ///
-/// tokio's timer wheel has 64 ms slots, counted from the runtime's start, and a timer in the middle
-/// of a slot costs two wake-ups. The offset therefore falls 1 ms before a slot boundary. The offset
-/// counts from the first use of `TICKS`, so that use must come right after the runtime starts.
+/// The timers start at a random offset that lies 1 ms before the end of a 64 ms slot of tokio's
+/// timer wheel, because a timer in the middle of a slot costs two wake-ups. tokio counts its slots
+/// from the runtime's start, so first use `TICKS` right after the runtime starts.
 pub(crate) static TICKS: LazyLock<Clock> = LazyLock::new(|| {
     Clock::start()
         .with_tick(Instant::now() + Duration::from_millis(64 * rand::random_range(1..=80) - 1))

@@ -1,4 +1,5 @@
-//! A configuration file. What the root service writes for a valid one has the same meaning.
+//! Fuzzes the parser of the configuration file. Valid settings must give the same configuration
+//! after they are written as YAML, as the root service does, and read again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

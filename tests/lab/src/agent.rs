@@ -24,7 +24,7 @@ use crate::time::{POLL_INTERVAL, START_TIMEOUT, TIMEOUT, allowed, is_strict, wai
 /// The name that agents give their cluster.
 pub const CLUSTER: &str = "lab";
 const DEFAULT_HOST: u8 = 31;
-/// The settings whose value is a list. The flag of each has the singular.
+/// The settings whose value is a list. Their flags are in the singular: `--seed` for `seeds`.
 const LISTS: [&str; 8] = [
     "listen",
     "seeds",
@@ -174,7 +174,8 @@ impl AgentBuilder {
         self.flag(name, addr.to_string())
     }
 
-    /// Turns gossip on, with this keyring, at the agent's present host.
+    /// Turns gossip on with this keyring. Gossip listens on the IP address that the admin port has
+    /// now, so call `node` first.
     pub fn gossip(self, keyring: impl Into<OsString>) -> Self {
         let listen = SocketAddr::new(self.admin.ip(), GOSSIP_PORT);
         self.set_flag("--gossip-listen", listen.to_string())
@@ -188,7 +189,8 @@ impl AgentBuilder {
         let (mut flags, others): (Vec<_>, Vec<_>) =
             self.all().into_iter().partition(|(name, _)| is_flag(*name));
         if !others.is_empty() && self.value("--config").is_none() {
-            // Each content has a file of its own, because a running agent follows its file.
+            // Name the file after its content. A running agent reloads its file, so new settings
+            // must not overwrite that file.
             let text = to_yaml(&others);
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&text);
             let file = self.dir.join(format!("settings-{hash:x}.yaml"));
@@ -398,7 +400,7 @@ impl Agent {
             .map(drop)
     }
 
-    /// Checks that a note contains this text now.
+    /// Checks, without waiting, that a finding of the agent's verdict contains this text.
     pub async fn check_note(&self, text: &str) -> Result<()> {
         let notes = self.notes().await;
         ensure!(notes.contains(text), "{text:?} is not in {notes}");
@@ -458,8 +460,9 @@ impl Agent {
         .await
     }
 
-    /// Checks that an endpoint is ready: now in a strict run. In an ordinary run a late probe may
-    /// have changed the state for a moment.
+    /// Checks that an endpoint is ready. With `PRISMESH_BOUNDS=strict` it must be ready now.
+    /// Otherwise this waits, because on a busy machine a late probe can change the state for a
+    /// moment.
     pub async fn check_ready(&self, endpoint: SocketAddr) -> Result<()> {
         self.wait_for_state(endpoint, "ready", Duration::ZERO)
             .await

@@ -41,7 +41,8 @@ pub const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// The backlog of kube-apiserver. With the default of 128, a burst of clients loses packets.
 pub const BACKLOG: u32 = 4096;
 const ALPN_HTTP2: &[u8] = b"h2";
-/// Size of a data frame of a `/bulk` response: a multiple of the 256 bytes of a row.
+/// Size of a data frame of a `/bulk` response. It must be a multiple of 256, because frames are
+/// assembled from the precomputed `BULK_ROWS`.
 const BULK_FRAME_BYTES: usize = 32 * 1024;
 
 /// What happens to a new TCP connection.
@@ -293,7 +294,7 @@ impl Apiserver {
             );
         }
         let behaviour = self.behaviour.borrow().clone();
-        // Even a sleep of no time lasts until the next millisecond.
+        // Skip a delay of zero: tokio would still sleep until the next millisecond.
         if request.uri().path() != "/readyz" && behaviour.response_delay_ms > 0 {
             sleep(Duration::from_millis(behaviour.response_delay_ms)).await;
         }
@@ -398,7 +399,7 @@ pub(crate) fn bulk_bytes(first_row: u64, bytes: usize) -> Bytes {
     data.into()
 }
 
-/// A response of so many bytes that is produced while it is sent.
+/// A response of `bytes` bytes, which are generated while they are sent.
 fn bulk(bytes: u64) -> Response<ResponseBody> {
     let frame = move |sent: u64| {
         bulk_bytes(
@@ -411,8 +412,8 @@ fn bulk(bytes: u64) -> Response<ResponseBody> {
     ))
 }
 
-/// A watch without an end. A large one has padded lines, so that the proxy splices it from the
-/// second second on.
+/// An endless watch. With `is_large`, its lines are padded, so that after about a second the proxy
+/// switches from copying to `splice`.
 fn watch(name: String, is_large: bool) -> Response<ResponseBody> {
     streamed(line_numbers(WATCH_INTERVAL).map(move |line| {
         let padding = " ".repeat(usize::from(is_large) * if line <= 8 { 60_000 } else { 6_000 });
@@ -434,7 +435,7 @@ fn events(period: Duration, ms: u64) -> Response<ResponseBody> {
     )
 }
 
-/// 1 immediately, then the next number in each period.
+/// Yields 1 immediately, and then the next number after each `period`.
 fn line_numbers(period: Duration) -> impl Stream<Item = u64> {
     let (mut ticks, mut line) = (interval(period), 0);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

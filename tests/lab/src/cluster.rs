@@ -24,7 +24,8 @@ use crate::{Lab, kubernetes};
 const ETCD_HOST: u8 = 9;
 const ETCD_PORT: u16 = 2379;
 const LOAD_BALANCER_HOST: u8 = 10;
-/// The other apiservers and nodes follow the first ones.
+/// The host number (the last byte of the address) of the first apiserver, and below that of the
+/// first node. Further apiservers and nodes count up from there.
 pub const FIRST_APISERVER_HOST: u8 = 11;
 pub const FIRST_NODE_HOST: u8 = 31;
 /// Each real API server connects to etcd from an address of its own, so that it can lose etcd alone.
@@ -40,7 +41,7 @@ const APISERVER_START_TIMEOUT: Duration = secs(90);
 pub struct ClusterConfig {
     /// Number of nodes with an apiserver.
     pub control_planes: u8,
-    /// Number of nodes without.
+    /// Number of nodes without an apiserver.
     pub workers: u8,
     /// Whether a load balancer runs, and the agents are configured with it.
     pub load_balancer: bool,
@@ -76,7 +77,8 @@ pub struct Node {
     /// How the node's agent is started.
     pub settings: AgentBuilder,
     pub agent: Option<Agent>,
-    /// With the redirect, from the first start of the agent on. It keeps the settings of that start.
+    /// The node's network namespace and root service, if the cluster uses the redirect. They are
+    /// set up when the agent first starts, so later changes to `settings` have no effect.
     pub machine: Option<Machine>,
 }
 
@@ -306,7 +308,8 @@ impl Cluster {
     /// Begins a fault. An error if the fault is a signal, and the process has exited.
     pub fn begin(&mut self, target: Target, fault: Fault) -> Result<()> {
         let ip = match target {
-            // The proxy may listen on another address, which stands for the node's loopback.
+            // Take the node's address from its admin port. The proxy may listen on another address,
+            // which stands for the node's loopback.
             Target::Node(index) => self.nodes[index].settings.admin.ip(),
             Target::Apiserver(index) if fault == Fault::EtcdLost => self.etcd_client_ip(index)?,
             _ => self.addr(target).ip(),

@@ -15,13 +15,13 @@ pub enum Target {
     LoadBalancer,
     /// The etcd that all real API servers use.
     Etcd,
-    /// The agent and the address of the node with this index. An apiserver has another address than
-    /// its node.
+    /// The node with this index: its agent and its IP address. This excludes the node's apiserver,
+    /// which has another address in the lab.
     Node(usize),
 }
 
-/// A fault. It lasts until it is ended. The last five need one of the lab's own apiservers,
-/// except [`Fault::EtcdLost`].
+/// A fault, which lasts until the caller ends it. `SlowReadyz`, `SlowResponses`, `PortClosed` and
+/// `NotReading` work only on the lab's own apiservers, not on real ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Fault {
     /// SIGSTOP: the process hangs, while its kernel still accepts connections.
@@ -36,10 +36,11 @@ pub enum Fault {
     Unreachable,
     /// `/readyz` answers after this delay.
     SlowReadyz(Duration),
-    /// All other requests are answered after this delay.
+    /// Requests other than `/readyz` are answered after this delay.
     SlowResponses(Duration),
-    /// The check of etcd in `/readyz` fails, with the delays and the cache of kube-apiserver. A real
-    /// API server loses its packets to etcd, which needs a namespace.
+    /// The apiserver loses etcd. The lab's own apiserver fails the etcd check of `/readyz`, with
+    /// the same delays and caching as kube-apiserver. For a real API server, the lab drops its
+    /// packets to etcd, which needs a namespace.
     EtcdLost,
     /// The port is closed. Open connections are served.
     PortClosed,

@@ -26,9 +26,10 @@ pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefin
 const DEFINITION: &str = include_str!("../kubernetes/widget.yaml");
 /// Path of the custom resources that the clients use.
 pub const WIDGETS: &str = "/apis/demo.prismesh.dev/v1/namespaces/default/widgets";
-/// Name of the widget that gives the watches their events.
+/// Name of the widget (the lab's custom resource) that is changed repeatedly, so that watches get
+/// events.
 pub const CHANGING_WIDGET: &str = "changing";
-/// The host from which that widget is changed.
+/// Host number in the source address of the client that keeps changing `CHANGING_WIDGET`.
 pub const WRITER_HOST: u8 = 8;
 /// Limit for a server to serve a new resource, on a busy machine.
 const RESOURCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,7 +49,8 @@ pub async fn build() -> Result<PathBuf> {
 /// Cargo's target directory.
 pub fn target_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
-    // The directory of a platform has the tag too, so the outermost one counts.
+    // Cargo marks its target directory with `CACHEDIR.TAG`, but also `target/<triple>`, so take the
+    // outermost match.
     let tagged = exe
         .ancestors()
         .take(4)
@@ -84,7 +86,8 @@ pub async fn build_go(source: &str, flags: &[&str]) -> Result<PathBuf> {
             .stdin(Stdio::null())
             .kill_on_drop(true);
         if !go.status().await?.success() {
-            // The process in the namespace must not find an older build.
+            // The build has failed. Remove any older build, because the code below and the process
+            // in the namespace only check that the file exists.
             let _ = std::fs::remove_file(&program);
         }
     }

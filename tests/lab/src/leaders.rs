@@ -28,8 +28,9 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Starts `each` leaders on each apiserver, and waits until all lead. They connect as
-    /// these clients do. `name` is part of the names of their leases.
+    /// Starts `each` leader-election clients per apiserver, and waits until all hold their lease.
+    /// They use the addresses and network namespaces of `clients`. `name` is part of the names of
+    /// their leases.
     pub async fn start(
         cluster: &Cluster,
         program: &Path,
@@ -63,7 +64,7 @@ impl Leaders {
         })
     }
 
-    /// An error if the program has exited.
+    /// The incidents that the program has logged so far. Fails if the program has exited.
     pub fn incidents(&mut self) -> Result<Incidents> {
         self.process.check_running()?;
         let log = self.process.stderr();

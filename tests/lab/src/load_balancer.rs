@@ -16,9 +16,9 @@ use super::apiserver::print_line;
 
 /// HAProxy: `inter`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// HAProxy: `fall`.
+/// Failed checks in a row that mark a backend as down, like HAProxy's `fall`.
 const FAILURES_UNTIL_DOWN: u32 = 3;
-/// HAProxy: `rise`.
+/// Successful checks in a row that mark a backend as up again, like HAProxy's `rise`.
 const SUCCESSES_UNTIL_UP: u32 = 2;
 /// HAProxy: `timeout connect`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,9 +1,10 @@
-//! A node with prismesh as its package installs it: the root service loads the rules, the agent runs
-//! under its own user from root's file, and clients dial the load balancer's address.
+//! A node with prismesh as its package installs it: the root service loads the rules and writes the
+//! agent's configuration, the agent runs under its own user, and clients dial the load balancer's
+//! address.
 //!
-//! Each machine has its own network, `/etc` and `/var/lib`. The namespace of the test has the servers,
-//! and routes between the machines. This needs several users, and a [routed](crate::subnet::Subnet::routed)
-//! subnet.
+//! Each machine has its own network, `/etc` and `/var/lib`. The namespace of the test has the
+//! servers, and routes between the machines. This needs a namespace with more users than root, and
+//! a [routed](crate::subnet::Subnet::routed) subnet.
 
 use std::fs::{self, Permissions};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -33,7 +34,8 @@ const PROGRAM: &str = "prismesh";
 /// `WatchdogSec` of the unit. The agent sends its notifications, but nothing here acts on them.
 const WATCHDOG: Duration = Duration::from_secs(5);
 
-/// The root service runs until this is dropped. The caller owns the agent.
+/// A node with prismesh installed: a network namespace and a root service, which runs until this
+/// value is dropped. The caller starts and owns the agent.
 pub struct Machine {
     pub root_service: Process,
     pub namespace: Arc<Namespace>,
@@ -65,12 +67,13 @@ impl Machine {
                 .args(["-ec", setup, &agent.config()]),
         )?;
 
-        // The agent's copy, so that both processes share its pages.
+        // Run the root service from the same file as the agent, so that both share its memory
+        // pages.
         let program = lab.path(PROGRAM);
         output(root_service(namespace.command(&program), USER).arg("--once"))?;
         let service = root_service(namespace.command(&program), USER);
         let listener = namespace.enter(|| TcpListener::bind(LISTENER))??;
-        // The value of the socket unit, instead of 128.
+        // Raise the backlog from Rust's default of 128 to the value of `prismesh.socket`.
         rustix::net::listen(&listener, 4096)?;
         let node = agent.value("--node").unwrap_or_default().display();
         Ok(Machine {
@@ -100,7 +103,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Empties the queue of the agent's notifications, which is full after 5 s.
+    /// Discards the agent's notifications to systemd. If they are not read, the socket's queue is
+    /// full after 5 s.
     pub fn discard_notifications(&self) {
         self.manager.discard_notifications();
     }
@@ -121,7 +125,8 @@ pub fn with_own_user(lab: &Lab, agent: AgentBuilder) -> Result<AgentBuilder> {
         chown(keyring, None, Some(USER))?;
         fs::set_permissions(keyring, Permissions::from_mode(0o640))?;
     }
-    // The target directory may be in root's home.
+    // Run a copy, because cargo's target directory may be in root's home, which the agent's user
+    // cannot enter.
     let program = lab.path(PROGRAM);
     if !program.exists() {
         output(command("install").arg(&lab.prismesh).arg(&program))?;

@@ -25,7 +25,7 @@ pub enum Need {
     Ipv6,
     /// User and network namespaces, in which `tc` can drop packets.
     Namespaces,
-    /// TUN devices in such a namespace.
+    /// TUN devices inside an unprivileged network namespace.
     Tun,
     /// Namespaces in which root can start processes of other users.
     SeveralUsers,
@@ -35,7 +35,8 @@ pub enum Need {
 }
 
 impl Need {
-    /// Tries what is needed. Changes nothing outside a namespace that ends at once.
+    /// Tests whether this machine meets the need, by trying it. Any change is confined to a
+    /// temporary namespace.
     pub fn check(self) -> Result<()> {
         let inside = |users| unshare(users, "sh");
         let (name, mut shell, script) = match self {
@@ -80,7 +81,8 @@ impl Need {
             .with_context(|| format!("needs {name}"))
     }
 
-    /// Whether the current test must leave out what needs this. If so, reports that with [`skip`].
+    /// Whether this machine lacks the requirement, so that the test must leave out what depends on
+    /// it. If so, reports that with [`skip`].
     #[must_use]
     pub fn is_missing(self) -> bool {
         self.check().inspect_err(skip).is_err()
@@ -116,7 +118,8 @@ extern "C" fn print_count() {
     ));
 }
 
-/// The harness would capture `eprintln!`, and hide the text because the test passes.
+/// Writes directly to standard error. The test harness would capture `eprintln!`, and hide the text
+/// because the test passes.
 fn print_uncaptured(text: &str) {
     let _ = std::io::stderr().write_all(text.as_bytes());
 }

@@ -24,8 +24,8 @@ use crate::network::blackhole::PREPARE;
 use crate::own_process;
 use crate::process::{command, output};
 
-/// Set inside such a namespace. For tests its value is a file to which the test writes its name
-/// when it starts.
+/// This variable is set for a process that runs inside a namespace of the lab. For a test, its
+/// value is a file to which the test writes its name when it starts.
 const INSIDE: &str = "PRISMESH_INSIDE_NETNS";
 
 /// The users that exist in a namespace.
@@ -46,12 +46,12 @@ impl Users {
 }
 
 /// Runs this program again with these arguments in a namespace, and returns its exit code. Returns
-/// [`None`] inside.
+/// [`None`] if this process already runs in that namespace.
 pub fn run_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<ExitCode>> {
     run_program(Users::One, args)
 }
 
-/// As [`run_inside`], for a program that needs several users.
+/// As [`run_inside`], but the namespace has other users besides root.
 pub fn run_root_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<ExitCode>> {
     run_program(Users::Several, args)
 }
@@ -139,7 +139,8 @@ fn prepare(users: Users) -> Result<()> {
 /// In a user namespace, `/` belongs to an unknown user, so the root service would trust no file.
 /// Replaces it with a directory of our own that has the same subdirectories.
 fn replace_root_directory() -> Result<()> {
-    // Any directory would do. `pivot_root` moves the new mount away from there.
+    // Mount the new root at `/tmp`. Any directory would do, because `pivot_root` then moves the
+    // mount to `/`, which uncovers the old content.
     mount("none", "/tmp", "tmpfs", MountFlags::empty(), c"mode=755")?;
     fs::create_dir("/tmp/old-root")?;
     pivot_root("/tmp", "/tmp/old-root")?;
@@ -162,7 +163,7 @@ pub fn run(command: &str) -> Result<()> {
     output(Command::new(words.next().unwrap_or_default()).args(words)).map(drop)
 }
 
-/// As `conntrack -F`, which few machines have.
+/// Flushes the conntrack table as `conntrack -F` does. Few machines have that program installed.
 pub fn flush_conntrack() -> Result<()> {
     use rustix::net::{AddressFamily, SocketType, netlink, socket};
     const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
@@ -247,14 +248,14 @@ impl Namespace {
             .await?
     }
 
-    /// A command that runs in both namespaces.
+    /// A command that runs in this network namespace and its mount namespace.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = command("env");
         command.args(self.launcher().split(' ')).arg(program);
         command
     }
 
-    /// The words that make the command after them run in both namespaces.
+    /// An `nsenter` prefix that runs a command in this network namespace and its mount namespace.
     pub(crate) fn launcher(&self) -> String {
         format!(
             "nsenter --net={} --mount={}",

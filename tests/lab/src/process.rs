@@ -139,7 +139,7 @@ impl Process {
             let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         }
         let _ = self.child.wait();
-        // Ends the guard too.
+        // Called for its side effect: `exit_status` kills the `guard` process.
         self.exit_status();
     }
 
@@ -189,7 +189,8 @@ impl Process {
     /// [`None`] while the process runs.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.try_wait().ok().flatten()?;
-        // The id of the group may be given to another process now.
+        // The child is gone, so its group ID may be reused. End the guard, which could otherwise
+        // kill an unrelated group later.
         let _ = self.guard.kill();
         let _ = self.guard.wait();
         Some(status)
@@ -221,7 +222,8 @@ impl Process {
 
     /// The whole standard error, with that of earlier processes of the same name.
     pub fn stderr(&self) -> String {
-        // An empty text in place of an error would pass each check that something was not logged.
+        // Panic if the log is unreadable. With an empty string instead, every check that something
+        // was not logged would pass.
         let bytes = std::fs::read(&self.stderr).expect("the log of a process is readable");
         String::from_utf8_lossy(&bytes).into_owned()
     }

@@ -32,7 +32,7 @@ pub fn cpu(pid: u32) -> Result<Duration> {
         .into())
 }
 
-/// How often the present threads of a process have slept.
+/// The number of voluntary context switches of a process, summed over the threads that still exist.
 pub fn wake_ups(pid: u32) -> Result<u64> {
     let threads = Process::new(pid.try_into()?)?.tasks()?.flatten();
     // A thread may end meanwhile.

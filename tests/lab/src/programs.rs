@@ -17,8 +17,9 @@ use crate::{apiserver, load_balancer};
 
 /// Names the `prismesh` to run, instead of the one in the target directory.
 pub const PRISMESH_BINARY: &str = "PRISMESH_BINARY";
-/// The arguments with which the test harness runs only the entry point. It takes the server's JSON
-/// as another name of a test.
+/// The lab starts a server by running the test executable again. These arguments make the test
+/// harness run only `lab_server`, a pseudo-test that starts the server. The server's settings
+/// follow as JSON, which the harness takes for another test name that matches nothing.
 const ENTRY_POINT: [&str; 6] = [
     "lab_server",
     "--exact",

@@ -73,7 +73,8 @@ pub fn test_rng() -> StdRng {
     if !is_seeded() {
         seed_test();
     }
-    // Not from `rand::rng`, which may have drawn its state before the thread had a seed.
+    // Do not use `rand::rng`: it may have been initialised before this thread got its seed, and
+    // would then not be repeatable.
     let mut stream = STREAM.get().expect("a seed");
     let rng = StdRng::seed_from_u64(stream.next());
     STREAM.set(Some(stream));
@@ -84,7 +85,7 @@ pub fn is_seeded() -> bool {
     STREAM.get().is_some()
 }
 
-/// How often this thread has drawn since it got its seed.
+/// How many random numbers this thread has drawn since it got its seed.
 fn draws() -> u64 {
     STREAM.get().map_or(0, |stream| stream.draws)
 }
@@ -116,10 +117,10 @@ pub fn assert_controls_randomness() {
     });
 }
 
-/// The C library's function of this name, for the whole process.
+/// Replaces the C library's `getrandom` for the whole process.
 ///
 /// # Safety
-/// As the C library's: `buffer` has room for `length` bytes.
+/// As for the C library's function, `buffer` must have room for `length` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -> isize {
     let Some(mut stream) = STREAM.try_with(Cell::get).ok().flatten() else {

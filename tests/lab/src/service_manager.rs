@@ -25,7 +25,8 @@ use crate::time::START_TIMEOUT;
 pub struct ServiceManager {
     /// The settings of agents that notify this manager.
     pub agent: AgentBuilder,
-    /// Without a store, descriptors are closed as soon as they arrive.
+    /// Whether the manager keeps the file descriptors that an agent sends, like systemd's file
+    /// descriptor store. If not, it closes them as they arrive.
     pub has_store: bool,
     socket: UnixDatagram,
     /// Where the socket is.
@@ -98,13 +99,15 @@ impl ServiceManager {
         Ok(next)
     }
 
-    /// Sends the signal of a restart, and returns what is stored when the agent has ended.
+    /// Sends SIGUSR1, as for a restart, and waits until the agent has exited. Returns the
+    /// descriptor that the agent has left in the file descriptor store for its successor.
     pub async fn end(&self, agent: &mut Process) -> Result<Option<OwnedFd>> {
         agent.signal(Signal::USR1)?;
         self.wait_for_handover(agent).await
     }
 
-    /// Returns what is stored when the agent has ended.
+    /// Waits until the agent has handed over and exited. Returns the socket that it has left in the
+    /// file descriptor store, which carries its connections.
     pub async fn wait_for_handover(&self, agent: &mut Process) -> Result<Option<OwnedFd>> {
         let mut stored = None;
         loop {

@@ -31,7 +31,8 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// `prismesh` replaces the executable that [`programs::prismesh`] finds.
+    /// Creates a lab. Its agents run the executable `prismesh`, or by default the one that
+    /// [`programs::prismesh`] finds.
     pub fn new(prismesh: Option<PathBuf>) -> Result<Lab> {
         let prismesh = prismesh.map_or_else(programs::prismesh, Ok)?;
         let mut dir = tempfile::Builder::new().prefix("prismesh-lab-").tempdir()?;

@@ -80,7 +80,7 @@ pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ms, D::
     Span::deserialize(deserializer).map(|span| span.0)
 }
 
-/// The same for durations that may be missing.
+/// Serialises an optional duration as text, such as `1h30m`.
 pub mod maybe {
     use serde::{Serialize, Serializer};
 

@@ -21,7 +21,8 @@ impl Starvation {
     pub fn start(process: &Process, slice: Duration, period: Duration) -> Result<Starvation> {
         let pid = Pid::from_raw(process.pid().try_into()?).context("no process id")?;
         let (end, ended) = mpsc::channel();
-        // A task would wait for the clients on its thread, which would lengthen the slices.
+        // Use a thread. An async task could be held up by the clients on the same runtime, and the
+        // process would then run for longer than `slice`.
         let thread = thread::spawn(move || {
             for (signal, time) in [(Signal::STOP, period - slice), (Signal::CONT, slice)]
                 .into_iter()

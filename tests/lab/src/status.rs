@@ -69,7 +69,8 @@ impl Status {
             .with_context(|| format!("/status has an unexpected format: {text}"))
     }
 
-    /// Number of control-plane nodes whose record the agent has, itself included.
+    /// Number of control-plane nodes that the agent knows by gossip, live or not. Its own node
+    /// counts too, if it is a control-plane node.
     pub fn control_plane_members(&self) -> usize {
         self.count_control_plane_members(|_| true)
     }

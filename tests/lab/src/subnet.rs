@@ -50,8 +50,9 @@ impl Subnet {
         )
     }
 
-    /// Changes the subnet to 10.A.B.0/24, which a [`Machine`](crate::machine::Machine) can reach. All
-    /// addresses but those of machines belong to the test's namespace.
+    /// Changes the subnet from loopback to 10.A.B.0/24, so that a
+    /// [`Machine`](crate::machine::Machine) can reach it from its own network namespace. Every
+    /// address that no `Machine` has is local to the test's namespace.
     pub fn routed(mut self) -> Result<Subnet> {
         ensure!(netns::is_inside(), "a routed subnet needs a namespace");
         self.network[0] = 10;

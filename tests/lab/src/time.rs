@@ -15,7 +15,7 @@ pub const START_TIMEOUT: Duration = secs(20);
 pub const TIMEOUT: Duration = secs(10);
 pub const POLL_INTERVAL: Duration = millis(20);
 
-/// What an ordinary run adds to each promised time.
+/// Extra time for a busy machine. It is added to each promised time, unless the run is strict.
 const SLACK: Duration = secs(60);
 
 /// Whether this run checks the promised times. It then needs an idle machine, and agents need an
@@ -33,8 +33,10 @@ pub fn allowed(promised: Duration) -> Duration {
     }
 }
 
-/// Whether a check applies that needs `took` to be at most `limit`, as a fault does that must be
-/// too short for a reset. A busy machine lengthens such a time. A strict run makes every check.
+/// Whether a test should go on with a check that holds only if `took` is at most `limit`.
+///
+/// For example, a fault of 3 s must reset nothing, but a busy machine can stretch it until a reset
+/// is right. With `PRISMESH_BOUNDS=strict`, no check is skipped.
 pub fn was_in_time(took: Duration, limit: Duration) -> bool {
     is_strict() || took <= limit
 }

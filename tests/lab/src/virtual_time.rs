@@ -1,12 +1,13 @@
 //! Tests in virtual time that take the same course in each run:
 //! `#[tokio::test(crate = "lab::virtual_time")]`.
 //!
-//! A paused clock alone does not make a test repeatable. `select!`, hash tables and libraries such as
-//! chitchat draw random numbers, which the [seed](crate::seed) has to determine. tokio also mixes
-//! the number of earlier runtimes of the process into those of `select!`. Each test therefore runs
-//! in a process of its own.
+//! A paused clock alone does not make a test repeatable. `select!`, hash tables and libraries such
+//! as chitchat draw random numbers, which the [seed](crate::seed) has to determine. The random
+//! numbers of `select!` also depend on how many runtimes the process has created before. Each test
+//! therefore runs in a process of its own.
 //!
-//! This module has the items of tokio that the code of the attribute uses.
+//! `crate = ...` makes the attribute use this module in place of `tokio`, so the module provides
+//! the items that the generated code needs.
 
 pub use tokio::pin;
 
@@ -16,7 +17,7 @@ pub mod runtime {
 
     use crate::{own_process, seed};
 
-    /// Set in the process of a test.
+    /// This environment variable is set in the child process that runs a single test.
     const INSIDE: &str = "PRISMESH_INSIDE_VIRTUAL_TIME";
 
     pub struct Builder;

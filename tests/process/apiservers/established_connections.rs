@@ -1,5 +1,5 @@
-//! What must not reset an established connection, whatever the health state of its endpoint, and
-//! what must.
+//! Which faults of an apiserver make the agent reset established connections, and which must not,
+//! even if they change the apiserver's health state.
 
 use lab::apiserver::Options;
 use lab::fault::Fault;
@@ -12,7 +12,8 @@ use crate::support::raw_client::{
 };
 use crate::support::*;
 
-/// How long connections stay quiet. Every needless reset that was ever found came earlier.
+/// How long the tests leave connections idle. Every needless reset that we have found so far came
+/// within this time.
 const QUIET_TIME: Duration = secs(9);
 
 /// Starts an agent whose clients all use the apiserver on host 11, with changed options. It knows a
@@ -166,7 +167,8 @@ fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
     })
 }
 
-/// The kernel retransmits the requests 51 s after it first sent them.
+/// Because of TCP's back-off, the first retransmission after the outage comes only 51 s after the
+/// requests were sent. The connections must survive until then.
 #[test]
 #[ignore = "slow: a minute"]
 fn a_gap_of_the_whole_network_for_30_s_resets_no_connection() -> Result<()> {
@@ -205,7 +207,8 @@ fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
         }
         sleep_until(end).await;
         drop(blackhole);
-        // After 5 s without an ack a reset is right.
+        // A busy machine can stretch the packet loss. After 5 s without an ACK the agent may
+        // rightly reset connections, so skip the checks then.
         if !was_in_time(connected.elapsed(), millis(4_800)) {
             return agent.check_no_panic().await;
         }
@@ -229,7 +232,8 @@ async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> 
     apiserver.suspend()?;
     sleep(secs(3)).await;
     apiserver.resume()?;
-    // After 4 s a reset is right.
+    // A busy machine can stretch the suspension. After 4 s the agent may rightly reset connections,
+    // so skip the check then.
     if was_in_time(begin.elapsed(), millis(3_800)) {
         sleep(secs(3)).await;
         check_all_kept(&mut clients, &agent).await?;
@@ -248,7 +252,8 @@ async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> R
     let env = TestEnv::new().await?;
     env.create_keyring()?;
     let mut apiserver = env.start_apiserver(11).await?;
-    // Only an apiserver's own node probes it often.
+    // Run the agent as this apiserver's own control-plane node. Only that node probes `/readyz`
+    // often enough to notice lost etcd in time.
     let agent = env.agent().gossip(env.keyring()).apiserver(11);
     let agent = agent.endpoint(12).start_ready(&[11]).await?;
     let mut like_exec = [RawClient::connect(&env, &agent).await?];
@@ -283,7 +288,8 @@ async fn a_starved_apiserver_loses_its_http_2_connections_and_no_others() -> Res
     let mut like_exec = [RawClient::connect(&env, &agent).await?];
     let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
     let _other = start_fallback(&env, &agent).await?;
-    // Promise 2: the other apiserver must have been healthy for this long.
+    // Clients fail over from a starved apiserver only if another has been healthy for 30 s (promise
+    // 2 in docs/design/ARCHITECTURE.md).
     sleep(secs(30)).await;
     let (mut rest, deadline) = (Vec::new(), Instant::now() + allowed(secs(10)));
     let end = loop {
@@ -300,20 +306,21 @@ async fn a_starved_apiserver_loses_its_http_2_connections_and_no_others() -> Res
     agent.check_no_panic().await
 }
 
-/// It accepts no new connections and serves the established ones, like a load balancer at its
-/// connection limit.
+/// An apiserver without free file descriptors accepts no new connections, but serves the
+/// established ones, like a load balancer at its connection limit.
 #[tokio::test]
 async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> {
     let (env, [apiserver, _other], agent) = start_with_fallback(|_| ()).await?;
     let mut clients = connect_nine(&env, &agent).await?;
-    // Fewer than it has open already, so that a closed probe connection makes no room for another
-    // one.
+    // The limit is below the number of descriptors that the apiserver has open. So it cannot accept
+    // a new connection even after it has closed one.
     lab::netns::run(&format!("prlimit --pid={} --nofile=8", apiserver.pid()))?;
     let mut active = clients.pop().context("nine clients")?;
     let begin = Instant::now();
     let mut down = false;
     while begin.elapsed() < if down { secs(14) } else { allowed(secs(14)) } {
-        // Pings still work, so only a new client shows the fault.
+        // The agent's pings use an established connection and still succeed, so it notices the
+        // fault only when a new client fails.
         let _ = env.client(&agent, "/")?.get(secs(1)).await;
         active
             .get("/still-there")
@@ -348,7 +355,8 @@ async fn a_client_that_pauses_for_90_s_after_the_close_gets_all_bytes() -> Resul
     agent.check_all_stayed_ready().await
 }
 
-/// Only a keepalive tells this client from one that has half-closed its connection and waits.
+/// The agent needs a TCP keepalive to tell a client that has closed its socket from a client that
+/// has only stopped sending and still waits for an answer.
 #[tokio::test]
 #[ignore = "takes 70 s"]
 async fn a_connection_to_a_stuck_apiserver_is_freed_after_its_client_closed() -> Result<()> {

@@ -4,8 +4,8 @@ use lab::apiserver::{ConnectionMode, Options};
 
 use crate::support::*;
 
-/// What the apiserver does (it follows "an apiserver that ..."), the change of its options, its
-/// state, and part of the reason.
+/// A test case: a description that completes "an apiserver that ...", a function that changes the
+/// apiserver's options, the expected health state, and a part of the expected reason.
 type Case<'a> = (
     &'static str,
     &'a dyn Fn(&mut Options),
@@ -88,7 +88,7 @@ async fn each_misbehaviour_leads_to_its_state_and_status_names_the_reason() -> R
             .await
             .context(name)?;
     }
-    // The states must last.
+    // Wait and check again, to show that the states are not transient.
     sleep(secs(3)).await;
     for (host, (name, _, state, reason)) in (101..).zip(cases) {
         let endpoint = env.endpoint(host);
@@ -104,7 +104,8 @@ async fn each_misbehaviour_leads_to_its_state_and_status_names_the_reason() -> R
                 && upstream["reason"].to_string().contains(reason)
                 && (name == "is healthy" || unwrapped(&shown).contains(reason))
         };
-        // In an ordinary run a late probe may have changed the state for a moment.
+        // A late probe may have changed the state for a moment. `wait_until` therefore retries
+        // despite the limit of zero, except in a strict run (`PRISMESH_BOUNDS=strict`).
         let what = format!("an apiserver that {name} is {state}: {reason}");
         wait_until(&what, Duration::ZERO, is_explained)
             .await

@@ -1,6 +1,6 @@
-//! Established connections through a load balancer, to endpoints from a DNS name, and past a full
-//! accept queue. The same must not reset them as in [`super::established_connections`], where the
-//! agent knows the apiservers by address.
+//! Established connections through a load balancer, to endpoints from a DNS name, and to a server
+//! whose accept queue is full. They must survive the same faults as in
+//! [`super::established_connections`], where the agent knows the apiservers by address.
 
 use std::net::SocketAddr;
 
@@ -19,7 +19,8 @@ use crate::support::*;
 
 const NAME: &str = "api.cluster.example";
 const LOAD_BALANCER_HOST: u8 = 21;
-/// How long connections stay quiet. Every needless reset that was ever found came earlier.
+/// How long the tests leave connections idle, to see whether the agent resets them. All wrong
+/// resets found so far came within this time.
 const QUIET_TIME: Duration = secs(9);
 
 /// How the agent is configured with the apiservers.
@@ -148,7 +149,8 @@ fn a_closed_port_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
             tokio::try_join!(one.get("/slow?ms=9000"), other.get("/slow?ms=9000"))
         });
         sleep(millis(500)).await;
-        // One after the other, so that it happens to all connections.
+        // Shut both apiservers down in turn, so that each connection sees its apiserver close the
+        // port.
         setup.apiservers[0].terminate()?;
         sleep(secs(4)).await;
         setup.apiservers[1].terminate()?;
@@ -220,7 +222,8 @@ fn only_connections_to_the_unreachable_address_of_a_name_are_reset() -> Result<(
             .push(client);
         }
         let mut uploading = reachable.pop().context("two clients")?;
-        // The upload takes longer than the resets.
+        // This upload to the reachable address is still running when the agent resets the
+        // connections to the unreachable address, and must survive that.
         let upload = tokio::spawn(async move { uploading.upload(20_000_000, 8_000).await });
         sleep(millis(500)).await;
         let blackhole = Blackhole::start(setup.env.endpoint(11).ip())?;
@@ -319,8 +322,8 @@ async fn a_full_accept_queue_resets_nothing_and_delays_no_new_client() -> Result
         .load_balancer(12)
         .start_ready(&[11, 12])
         .await?;
-    // The queue holds one connection. While that is a probe, a client is sent to the other
-    // apiserver.
+    // Repeat until nine clients are on api-11. Its accept queue holds only one connection, so while
+    // a probe occupies the queue, the agent sends a client to the other apiserver.
     let (mut clients, begin) = (Vec::new(), Instant::now());
     while clients.len() < 9 {
         ensure!(

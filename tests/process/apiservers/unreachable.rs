@@ -8,7 +8,8 @@ use crate::support::*;
 /// Runs a test in a namespace whose first routing rules can be changed.
 fn with_routing_rules(body: impl Future<Output = Result<()>>) -> Result<()> {
     in_namespace(async {
-        // The table of the machine's own addresses usually comes first.
+        // The rule for local addresses normally comes first, and would match the apiservers on
+        // loopback. Move it back, so that the test's rules come before it.
         run("ip rule add pref 1000 lookup local")?;
         run("ip rule del pref 0")?;
         body.await
@@ -35,7 +36,8 @@ async fn one_unreachable() -> Result<()> {
             .wait_for_state(env.endpoint(11), "down", TIMEOUT)
             .await
             .context(action)?;
-        // An agent that has no connection for pings yet sees the error of its dial.
+        // Start a second agent. It has no connection to the endpoint yet, so it must dial, and can
+        // report the dial's errno.
         let late = env.agent().node("late", 32);
         let late = late.endpoints(&[11, 12]).start_ready(&[12]).await?;
         late.wait_for_state(env.endpoint(11), "down", TIMEOUT)

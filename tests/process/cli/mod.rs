@@ -96,7 +96,8 @@ fn admin(status: &'static str, body: &'static str) -> SocketAddr {
     let addr = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        // A second request must be refused, however late this thread ends.
+        // Close the listener before answering, so that a second request is refused even if this
+        // thread is slow to end.
         drop(listener);
         let mut request = [0; 1024];
         let read = stream.read(&mut request).unwrap();

@@ -69,8 +69,9 @@ async fn clients_in_the_backlog_at_the_end_of_a_drain_are_answered() -> Result<(
     Ok(())
 }
 
-/// 200 clients wait. The upstream answers one probe, and after that 21 other clients find no
-/// upstream.
+/// 200 clients wait in the agent's queue for an upstream. One successful probe lets them dial
+/// again, and they return to the queue. When the attempts of 21 slower clients fail afterwards,
+/// that must not make the 200 dial once more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn a_client_that_finds_no_upstream_releases_no_other_client() -> Result<()> {
@@ -103,7 +104,8 @@ async fn a_client_that_finds_no_upstream_releases_no_other_client() -> Result<()
         redialled,
     )
     .await?;
-    // A second probe may have released them once more. No late client has failed yet.
+    // A second probe may have made the waiting clients dial once more. Let those dials finish
+    // before counting; no `CLOSE_LATE` client has failed by then.
     sleep(millis(300)).await;
     ensure!(
         begin.elapsed() < LATE - millis(800),

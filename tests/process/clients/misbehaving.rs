@@ -66,7 +66,8 @@ async fn an_incomplete_client_hello_blames_no_apiserver() -> Result<()> {
     for client in &mut closed {
         client.shutdown().await?;
     }
-    // Longer than the first-byte timeout, and than it takes until an endpoint is down.
+    // Wait longer than the agent waits for an apiserver's first byte, and longer than it needs to
+    // mark an endpoint `down`.
     sleep(secs(4)).await;
     agent.check_all_stayed_ready().await?;
     drop((waiting, closed));
@@ -91,14 +92,15 @@ async fn a_client_hello_that_arrives_byte_by_byte_is_answered() -> Result<()> {
     let hello = client_hello()?;
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
-        // Not all at once: an overloaded apiserver would rightly be blamed for being late.
+        // Spread the clients out. A burst could overload an apiserver, which the agent would then
+        // rightly consider unhealthy.
         sleep(millis(20)).await;
         let (hello, proxy) = (hello.clone(), agent.proxy);
         clients.spawn(async move {
             let mut client = TcpStream::connect(proxy).await?;
             client.set_nodelay(true)?;
-            // A ClientHello has more than a thousand bytes, and must be complete after 10 s: delays
-            // must not add up.
+            // The agent allows 10 s for the whole ClientHello, which has over a thousand bytes. Use
+            // `interval`, because the delays of that many `sleep` calls could add up to more.
             let mut ticks = interval(millis(3));
             for byte in hello {
                 ticks.tick().await;
@@ -143,7 +145,8 @@ async fn a_client_reset_ends_the_upstream_connection_and_blames_nothing() -> Res
     let client = env.client(&agent, "/watch")?;
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
-        // Not all at once: an overloaded apiserver would rightly be blamed for being late.
+        // Spread the clients out. A burst could overload an apiserver, which the agent would then
+        // rightly consider unhealthy.
         sleep(millis(20)).await;
         let client = client.clone();
         clients.spawn(async move { watch_and_reset(&client).await });

@@ -15,8 +15,8 @@ const BUSY_CONNECTIONS: u32 = 500;
 const MAX_KIB_PER_CONNECTION: f64 = 32.0;
 /// A connection whose write has waited this long has full buffers.
 const FULL_AFTER: Duration = millis(500);
-/// The smallest TCP segments. The kernel's buffers grow with the segments, and are not measured
-/// here.
+/// A small maximum segment size for TCP. It keeps the kernel's socket buffers small, which this
+/// test does not measure.
 const SEGMENT_BYTES: u32 = 536;
 
 fn socket(addr: SocketAddr) -> Result<TcpSocket> {
@@ -36,7 +36,8 @@ fn start_flooding_upstream(env: &TestEnv, addr: SocketAddr) -> Result<()> {
     socket.bind(addr)?;
     let flood = |_, mut stream: TcpStream| async move {
         loop {
-            // The first byte is that of a handshake record. The agent looks at no others.
+            // 22 is the type of a TLS handshake record. The agent checks only the first byte of the
+            // answer.
             stream.write_all(&[22; 16 * 1024]).await?;
         }
     };
@@ -47,7 +48,8 @@ fn start_flooding_upstream(env: &TestEnv, addr: SocketAddr) -> Result<()> {
 async fn fill_connection(proxy: SocketAddr) -> Result<TcpStream> {
     let mut stream = socket(proxy)?.connect(proxy).await?;
     stream.write_all(&client_hello_for(CLIENT_NAME)?).await?;
-    // It may send more only after the upstream has answered.
+    // Wait for the upstream's answer, because a client may send nothing beyond its ClientHello
+    // before that.
     stream.peek(&mut [0]).await?;
     while let Ok(written) = timeout(FULL_AFTER, stream.write_all(&[0; 16 * 1024])).await {
         written?;
@@ -65,7 +67,8 @@ async fn a_connection_busy_in_both_directions_takes_at_most_32_kib() -> Result<(
     let mut filling = JoinSet::new();
     for _ in 0..BUSY_CONNECTIONS {
         filling.spawn(fill_connection(agent.proxy));
-        // Not all at once: the upstream would be late.
+        // Space the connections out. With all at once, the upstream would answer too late for the
+        // agent.
         sleep(millis(3)).await;
     }
     let mut clients = Vec::new();
@@ -107,8 +110,8 @@ const PROXY_VARIABLE: &str = "ADVERSARIAL_PROXY";
 
 /// Starts this test program again, with [`client_process`] as its only test.
 fn start_client_process(env: &TestEnv, name: &str, proxy: SocketAddr) -> Result<Process> {
-    // Real apiservers have other machines. Here the clients could take their CPU, and they would
-    // rightly be blamed as late.
+    // Run the clients at a low priority. They share this machine with the apiservers, and could
+    // slow those so much that the agent would rightly consider them unhealthy.
     let mut command = std::process::Command::new("nice");
     command
         .arg(std::env::current_exe()?)

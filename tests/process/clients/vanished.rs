@@ -97,7 +97,8 @@ fn vanished_clients_cost_little_memory_and_are_closed() -> Result<()> {
 async fn connect(client: &Client, path: Option<&str>) -> Result<Vec<Connection>> {
     let mut connections = Vec::new();
     for _ in 0..CLIENTS {
-        // Not all at once: an overloaded apiserver would rightly be blamed for being late.
+        // Space the connections out. All at once would overload the apiserver, and the agent would
+        // rightly notice that it answers late.
         sleep(millis(20)).await;
         let mut connection = client.connect().await?;
         if let Some(path) = path {

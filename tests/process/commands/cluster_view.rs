@@ -1,4 +1,5 @@
-//! `prismesh status --cluster` and the page, while parts of a cluster of real agents fail.
+//! `prismesh status --cluster` and the agent's web page, while parts of a cluster of real agents
+//! fail.
 
 use std::path::PathBuf;
 
@@ -177,8 +178,8 @@ async fn a_worker_names_the_check_that_fails_on_another_node() -> Result<()> {
 
 const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)><script>alert(2)</script>";
 
-/// Lets 5,000 more workers report to `cp-1`, each every 20 s, until the result is dropped. Some of them
-/// disagree, and one has a hostile name.
+/// Imitates 5,000 more workers, each of which gossips to `cp-1` every 20 s, until the result is
+/// dropped. A few of them report an apiserver as down, and one has HTML in its name.
 fn add_workers(env: &TestEnv, cluster: &Cluster) -> Result<AbortOnDropHandle<()>> {
     let keyring = read_keyring(&cluster.lab.keyring())?;
     let mut workers = Vec::new();
@@ -213,7 +214,7 @@ fn add_workers(env: &TestEnv, cluster: &Cluster) -> Result<AbortOnDropHandle<()>
         loop {
             for worker in &mut workers {
                 pace.tick().await;
-                // Like a real worker, it repairs a lost report with the next one.
+                // Ignore errors. As with a real worker, the next message replaces a lost one.
                 let _ = worker.report(&cipher, to).await;
             }
         }

@@ -26,7 +26,7 @@ async fn a_total_outage_is_one_error_and_its_rejections_are_limited() -> Result<
     let client = env.client(&agent, "/")?;
     join_all((0..50).map(|_| client.get(START_TIMEOUT))).await;
     let (succeeded, text) = run_prismesh(&["status", "--admin", &agent.admin.to_string()])?;
-    // In the verdict, and for each endpoint.
+    // "refused" appears once in the verdict, and once for each of the two endpoints.
     ensure!(!succeeded && text.matches("refused").count() == 3, "{text}");
     let _apiserver = env.start_apiserver(11).await?;
     agent

@@ -1,5 +1,6 @@
-//! What `doctor` takes from the node: kubelet's process, pods and the unit. Each
-//! test has empty directories in place of those of the machine.
+//! What `doctor` finds out from the node itself: about kubelet's process, the pods and the systemd
+//! unit. Each test mounts empty directories over `/var/lib` and `/var/log`, to hide the machine's
+//! own files.
 
 use std::fs;
 use std::path::Path;
@@ -121,7 +122,7 @@ fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
         drop(exempt);
         let _kubelet = kubelet(&env, &path, &[proxy]).await?;
         expect_check(&checks(&env.agent())?, "kubelet", "error", "NO_PROXY")?;
-        // An address of loopback never goes to a proxy.
+        // kubelet does not use `HTTPS_PROXY` for a loopback address, so `NO_PROXY` is not needed.
         kubeconfig(&env, agent.proxy, "kubernetes")?;
         expect_check(&checks(&env.agent())?, "kubelet", "success", "")
     })

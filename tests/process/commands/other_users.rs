@@ -14,7 +14,7 @@ use crate::support::*;
 /// No account has this number.
 const OTHER: u32 = 64_991;
 
-/// Answers every request with this status.
+/// Imitates an agent's admin port at `addr`: answers every request with `status` as its JSON body.
 fn impostor(addr: SocketAddr, status: &Value) -> Result<()> {
     let (body, (bound, is_bound)) = (status.to_string(), mpsc::channel());
     std::thread::spawn(move || -> Result<()> {
@@ -72,7 +72,8 @@ async fn no_command_follows_a_link_of_another_user() -> Result<()> {
     let keys = fs::read(env.keyring())?;
     let up = link_as_other(env.dir(), &home.join("up"))?;
     let link = link_as_other(&of_root, &home.join("link"))?;
-    // The user can give a link of root any name.
+    // This link belongs to root, but lies in the user's directory. The user could have renamed it,
+    // so it must not be trusted either.
     symlink(&of_root, home.join("renamed"))?;
     let renamed = home.join("renamed").display().to_string();
     for args in [

@@ -13,7 +13,8 @@ use crate::support::*;
 
 const SOCKET: &str = "agent-state/socket";
 
-/// Sends a report over a new connection, and returns the agent's report.
+/// Acts as the root service: sends `report` over a new connection to the agent's Unix socket, and
+/// returns the first message of the agent.
 pub(crate) async fn send(env: &TestEnv, report: &Value) -> Result<Value> {
     wait_until("the agent listens", START_TIMEOUT, async || {
         UnixStream::connect(env.path(SOCKET)).is_ok()
@@ -26,7 +27,8 @@ pub(crate) async fn send(env: &TestEnv, report: &Value) -> Result<Value> {
     Ok(serde_json::from_str(&line)?)
 }
 
-/// A report without findings, whose check was made so many seconds ago.
+/// A report of the root service that has no findings, and says that the service checked the
+/// clients' paths `age` seconds ago.
 fn report(age: f64) -> Result<Value> {
     let uptime = fs::read_to_string("/proc/uptime")?;
     let seconds: f64 = uptime.split(' ').next().context("no uptime")?.parse()?;
@@ -69,7 +71,8 @@ async fn a_stale_report_is_never_protected() -> Result<()> {
             .context(stale)?;
     }
 
-    // The service freezes after this report.
+    // A check must also expire if the root service freezes and sends nothing more. The second
+    // report below has a check that is about to become too old.
     send(&env, &report(0.0)?).await?;
     agent.wait_for_verdict("protected", "").await?;
     send(&env, &report(29.5)?).await?;

@@ -1,4 +1,5 @@
-//! The statements that a test checks, with their measurements.
+//! Collects the assertions of a test with their measured values, so that all of them can be
+//! printed.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::support::MachineLock;
 
-/// The time for a strict or for an ordinary run.
+/// Returns `strict` if this run checks the promised times (`PRISMESH_BOUNDS=strict`), and
+/// `ordinary` otherwise.
 pub(crate) fn strict_or_ordinary(strict: Duration, ordinary: Duration) -> Duration {
     if is_strict() { strict } else { ordinary }
 }
@@ -52,9 +54,10 @@ impl fmt::Display for Checks {
     }
 }
 
-/// Waits for this test's turn, whatever `--test-threads` says. Each test loads a whole cluster. In a
-/// strict run, it would measure any test beside it. In an ordinary run on a busy machine, eight
-/// clusters make TLS handshakes so slow that apiservers stay suspect.
+/// Limits how many of these tests run at once, whatever `--test-threads` says, because each puts a
+/// whole cluster under load. In a strict run, which checks times, a test runs alone, or others
+/// would distort its measurements. Otherwise two may run: on a busy machine, eight clusters slow
+/// TLS handshakes so much that apiservers stay `suspect`.
 #[tokio::main(flavor = "current_thread")]
 async fn wait_for_turn() -> (SemaphorePermit<'static>, MachineLock) {
     static CLUSTERS: Semaphore = Semaphore::const_new(2);
@@ -71,7 +74,8 @@ pub(crate) fn check_guarantee_as_root(test: impl AsyncFnOnce(&mut Checks) -> Res
     if Need::Nftables.is_missing() {
         return;
     }
-    // The process in the namespace takes its own lock.
+    // The test runs itself again inside a namespace. Only the outer process waits for its turn
+    // here, because the inner process takes its own lock.
     let _turn = (!netns::is_inside()).then(wait_for_turn);
     let check = || {
         check_guarantee(test);

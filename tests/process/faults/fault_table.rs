@@ -115,7 +115,8 @@ fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
     check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.mark_fault();
-        // The times count from before the signal, because the watches must last until 5 s after it.
+        // Start the clock before SIGTERM is sent. The watches must last for 5 s after the signal,
+        // and a clock that started later would make them seem to end too early.
         cluster.cluster.begin(FIRST, Fault::Terminated)?;
         let left = cluster
             .wait_until(allowed(millis(1500)), async |cluster| {
@@ -154,8 +155,8 @@ fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
 fn an_unreachable_control_plane_node_fails_no_request() {
     check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
-        // The node whose apiserver serves the first worker's watch, so that there is a watch to be
-        // reset.
+        // Choose the node whose apiserver serves the first worker's watch, so that the fault hits
+        // at least one watch.
         let worker = cluster.cluster.apiservers.len();
         let watched = cluster.watched_server(worker);
         let node = cluster
@@ -171,7 +172,8 @@ fn an_unreachable_control_plane_node_fails_no_request() {
             &[Target::Apiserver(node), Target::Node(node)],
             Fault::Unreachable,
         )?;
-        // The agent is killed only now, so that no other node hears of its end.
+        // Kill the agent only now that its packets are dropped. As in a power loss, no other node
+        // then hears that it has ended.
         drop(agent);
         check_unreachable(&mut cluster, &server, had_watches, checks).await;
         Ok(())
@@ -182,7 +184,9 @@ fn an_unreachable_control_plane_node_fails_no_request() {
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
     check_guarantee(async |checks| {
-        // Only clients of the agent's own port wait. A redirect ends, as the next test shows.
+        // This cluster has no redirect, so its clients dial the agent's own port, and wait there.
+        // With a redirect, a long outage sends them back to the load balancer, as the next test
+        // shows.
         let mut cluster = LoadedCluster::start_with(ClusterConfig::default()).await?;
         cluster.begin(&[0, 1, 2].map(Target::Apiserver), Fault::Killed)?;
         cluster.sleep_until(secs(5)).await;
@@ -210,12 +214,13 @@ fn the_redirect_ends_without_apiservers_and_returns_with_them() {
     check_guarantee_as_root(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[0, 1, 2].map(Target::Apiserver), Fault::Killed)?;
-        // The load balancer has no backend either, so clients first wait at the agent.
+        // The load balancer has no backend either. The agent therefore keeps the redirect and lets
+        // clients wait for `CLIENT_WAIT_TIMEOUT`, before the redirect expires.
         let limit = CLIENT_WAIT_TIMEOUT + secs(4);
         for agent in cluster.cluster.nodes.iter().flat_map(|node| &node.agent) {
             agent.wait_for_log(&["has expired"], limit).await?;
         }
-        // Only the redirect can serve the clients from now on.
+        // Kill the load balancer, so that the watches can only come back through the redirect.
         cluster.cluster.begin(Target::LoadBalancer, Fault::Killed)?;
         cluster.cluster.spawn(FIRST)?;
         cluster.restart_clock();
@@ -297,7 +302,8 @@ fn a_recovered_apiserver_is_used_again() {
     });
 }
 
-/// The old agent resets requests that take over a second, which a busy machine can cause.
+/// At shutdown, the old agent resets connections that are over a second old. On a busy machine a
+/// request can take that long, and would fail.
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
@@ -315,7 +321,8 @@ fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
             .wait_until(secs(20), async |cluster| cluster.all_watch())
             .await;
         cluster.finish(checks).await;
-        // The drain of 5 s begins when the redirect has expired.
+        // After SIGTERM, the agent first waits for the redirect to expire, and then drains its
+        // connections for 5 s.
         let expiry = millis(2500);
         cluster.check_watch_of_node_ended(worker, millis(4500), expiry + secs(7), checks);
         Ok(())

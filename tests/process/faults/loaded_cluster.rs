@@ -1,7 +1,8 @@
-//! A cluster under load: three control-plane nodes and two workers, on each ten new TLS connections
-//! per second and two watches. The proxy copies one watch and splices the other, so each fault hits
-//! both data paths. Its methods `check_*` add what was guaranteed, and what was measured, to the
-//! [`Checks`] of a test.
+//! A cluster under load: three control-plane nodes and two workers. Each node opens ten TLS
+//! connections per second, and keeps two watches. The proxy forwards one watch by copying and the
+//! other with `splice`, so each fault hits both data paths.
+//!
+//! Each method `check_*` adds a guarantee and its measured value to the test's [`Checks`].
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::checks::{Checks, strict_or_ordinary};
 
-/// Interval between two new connections of each half of a node's clients.
+/// Interval between two requests of a load generator. Each node has two generators.
 const REQUEST_INTERVAL: Duration = millis(200);
 const REQUEST_TIMEOUT: Duration = secs(30);
 /// Limit for starting a new watch after one has ended.
@@ -34,7 +35,8 @@ pub(crate) fn with_redirect() -> ClusterConfig {
     }
 }
 
-/// Half of the clients of a node.
+/// One request generator and one watch on a node. Each node has two of these: one with a small
+/// watch, and one with a large watch.
 struct NodeClients {
     node: usize,
     log: RequestLog,
@@ -93,7 +95,8 @@ impl LoadedCluster {
             });
         }
         sleep(strict_or_ordinary(secs(10), secs(3))).await;
-        // Faults hit api-1, but a late first byte sends even its own node's watches elsewhere.
+        // The tests break api-1, so it must serve a watch. Even its own node's agent uses another
+        // apiserver if api-1 answers a ClientHello late, so restart a watch until one is on api-1.
         let client = cluster.client(Target::Node(0), "/watch")?;
         let is_watched = async || {
             let servers: Option<Vec<String>> = clients
@@ -142,8 +145,9 @@ impl LoadedCluster {
         }
     }
 
-    /// Lets all times count from now on. To be called once a fault has taken effect: until then a
-    /// server may accept a request that dies with it.
+    /// Sets the time of the fault to now. Call it once the fault has taken effect: until then, the
+    /// failing server can still accept a request, which would wrongly count as sent after the
+    /// fault.
     pub(crate) fn restart_clock(&mut self) {
         self.fault = Instant::now();
     }
@@ -205,7 +209,7 @@ impl LoadedCluster {
             .collect()
     }
 
-    /// The same for one node.
+    /// The requests of one node that began at least `after` after the fault.
     pub(crate) fn requests_of(&self, node: usize, after: Duration) -> Vec<Request> {
         let of_node = self.clients.iter().filter(|clients| clients.node == node);
         of_node
@@ -255,7 +259,8 @@ impl LoadedCluster {
         }
     }
 
-    /// No request that began at least `after` the fault took more than `late` longer than usual.
+    /// Checks that no request took more than `late` longer than usual. Ignores requests that began
+    /// before `after` had passed since the fault. Only a strict run makes this check.
     pub(crate) fn check_latency(&self, late: Duration, after: Duration, checks: &mut Checks) {
         if !is_strict() {
             return;
@@ -306,7 +311,8 @@ impl LoadedCluster {
         self.watch_ends(server).iter().all(Option::is_some)
     }
 
-    /// The watches that this apiserver served have ended between these times.
+    /// Checks that each watch that `server` served at the time of the fault has ended between
+    /// `earliest` and `latest` after the fault.
     pub(crate) fn check_watches_ended(
         &self,
         server: &str,

@@ -1,5 +1,5 @@
-//! Apiservers that answer wrongly: the health state that follows on every node, while no client
-//! fails.
+//! Apiservers that answer wrongly. Every node must give them the right health state, and no client
+//! may fail.
 
 use anyhow::Result;
 use lab::apiserver::{ConnectionMode, Options};
@@ -60,7 +60,8 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
     (
         "answers /readyz with 404",
         |options, _| options.readyz_status = 404,
-        // A node that has the status `down` from gossip does not probe at once.
+        // A node that has heard by gossip that the apiserver is down does not probe it at once, so
+        // it may still show `down`.
         "down or not-ready",
     ),
     (
@@ -89,7 +90,8 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn a_misbehaving_apiserver_gets_its_state_and_fails_no_client() {
     check_guarantee_as_root(async |checks| {
-        // An agent makes only a few handshakes a minute, so each case has its own cluster.
+        // Each case gets a new cluster. An agent probes an apiserver only a few times a minute, so
+        // earlier cases would delay the probes of later ones.
         for (description, change, state) in MISBEHAVIOURS {
             let mut cluster = LoadedCluster::start().await?;
             cluster.mark_fault();
@@ -136,8 +138,8 @@ async fn check_state(
         .wait_until_listening()
         .await?;
     cluster.restart_clock();
-    // The state of the previous apiserver may be the expected one by chance, so the state must
-    // last.
+    // The agents may still show the state of the killed apiserver, which can equal the expected
+    // state. Wait, so that the check sees the state of the new process.
     tokio::time::sleep(secs(2)).await;
     let took = cluster
         .wait_until(allowed(secs(8)), async |cluster| {

@@ -16,9 +16,11 @@ use crate::support::attacker::{CLUSTER, Impostor, read_keyring};
 use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER};
 use crate::support::*;
 
-/// A flood has used up what the budget had saved after this time.
+/// The agent allows gossip and the admin port a burst of CPU time before it throttles them. After
+/// this time, a flood has used up that burst.
 const WARM_UP: Duration = millis(400);
-/// Long enough for 100 liveness checks, and for a slightly faster flood to fill the kernel's queue.
+/// How long the agent is measured under a flood. That is enough for 100 liveness checks, and for
+/// the kernel's queue to fill even if the flood is only slightly faster than the agent.
 const MEASUREMENT: Duration = secs(5);
 const QUIET_MEASUREMENT: Duration = millis(1_200);
 
@@ -62,8 +64,8 @@ fn connect(from: Option<SocketAddr>, to: SocketAddr) -> Option<Socket> {
     Some(socket)
 }
 
-/// Sends these bytes again and again on 100 connections, and replaces those that the agent closes.
-/// Unless it `is_patient`, it replaces each connection after one round.
+/// Sends `bytes` again and again on 100 connections. With `is_patient`, a connection is replaced
+/// only when the agent closes it. Otherwise each is replaced after one round.
 fn requests(to: SocketAddr, bytes: Vec<u8>, is_patient: bool) -> Step {
     let is_open = |result: std::io::Result<usize>| {
         result.map_or_else(|error| error.kind() == ErrorKind::WouldBlock, |n| n > 0)
@@ -108,7 +110,8 @@ struct Figures {
     cpu: f64,
 }
 
-/// `slowest_check` is [`None`] if a liveness check failed.
+/// Measures the median time of new connections, the slowest liveness check and the agent's CPU use
+/// during `span`. `slowest_check` is [`None`] if a liveness check failed.
 fn measure(agent: &Agent, span: Duration) -> Result<Figures> {
     let (hello, pid, admin) = (client_hello()?, agent.process.pid(), agent.admin);
     let (begun, cpu) = (Instant::now(), procfs::cpu(pid)?);
@@ -132,7 +135,8 @@ fn measure(agent: &Agent, span: Duration) -> Result<Figures> {
         stream.read_exact(&mut [0])?;
         times.push(dialled.elapsed());
         drop(stream);
-        // At random, so that connections do not fall into step with the pauses of the flood's work.
+        // The agent handles a flood in bursts, with pauses between them. Sleep for a random time,
+        // so that the connections do not keep arriving at the same point of that cycle.
         std::thread::sleep(Duration::from_micros(rand::random_range(0..10_000)));
     }
     times.sort();
@@ -152,7 +156,8 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
     let mut impostor = Impostor::new(env.gossip_addr(44), record);
     let mut push = impostor.report(&cipher, to_control_plane).await?;
     (push.nonce, push.serial) = (None, u64::MAX);
-    // A signature that only the whole verification can reject.
+    // Take the valid signature of another message. It is well formed, so the agent must pay for a
+    // whole verification to reject it.
     let signed = cipher
         .seal(None, Kind::Update, b"")
         .ok()
@@ -245,7 +250,8 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
         cluster.worker.check_all_stayed_ready().await?;
         cluster.control_plane.check_all_stayed_ready().await?;
     }
-    // Single quiet measurements differ by a factor of two, so all floods share their median.
+    // Single measurements without a flood vary by a factor of two, so compare each flood with the
+    // median of them all.
     quiet.sort();
     let quiet = quantile(&quiet, 0.5).context("there are floods")?;
     let mut missed = Vec::new();

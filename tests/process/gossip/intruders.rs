@@ -24,8 +24,8 @@ async fn agents_with_another_key_or_cluster_learn_and_change_nothing() -> Result
         .set_flag("--cluster", "other")
         .start_ready(&[12])
         .await?;
-    // Their datagrams cannot be opened, so they get no answer. The reason is in the log of the
-    // control plane.
+    // The control-plane agent cannot decrypt the intruders' datagrams, so it does not answer them.
+    // Only its own log gives the reason.
     for intruder in [&with_other_key, &of_other_cluster] {
         intruder
             .wait_for_log(&["WARN", "isolated", "no answer from"], secs(18))
@@ -73,7 +73,7 @@ async fn agents_with_another_key_or_cluster_learn_and_change_nothing() -> Result
 }
 
 const JUNK_DATAGRAMS: usize = 1_000_000;
-/// Number of threads that send them.
+/// Number of threads that send the junk datagrams.
 const SENDERS: usize = 4;
 /// Memory that the junk may cost.
 const MAX_GROWTH_KIB: f64 = 16.0 * 1024.0;
@@ -94,7 +94,7 @@ fn junk(number: usize) -> Vec<u8> {
     }
 }
 
-/// Sends the share of one thread.
+/// Sends one thread's part of the `JUNK_DATAGRAMS`.
 fn send_junk(from: SocketAddr, to: SocketAddr) -> std::io::Result<()> {
     let socket = UdpSocket::bind(from)?;
     let junk: Vec<Vec<u8>> = (0..1600).map(junk).collect();
@@ -105,7 +105,7 @@ fn send_junk(from: SocketAddr, to: SocketAddr) -> std::io::Result<()> {
         .enumerate()
     {
         if number % 250 == 0 {
-            // Otherwise the kernel would drop most of them before the agent could read them.
+            // Pause, or the kernel would drop most datagrams before the agent could read them.
             std::thread::sleep(millis(10));
         }
         socket.send_to(datagram, to)?;
@@ -209,7 +209,7 @@ async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
     for _ in 0..20 {
         let _ = client.get(secs(1)).await;
     }
-    // It is not used even if there is no other endpoint.
+    // The worker does not use the forged endpoint even if no other endpoint works.
     cluster.apiserver.kill();
     env.check_gets_no_client(&forged, worker, secs(5)).await
 }

@@ -55,7 +55,8 @@ impl Pinger {
             .map(|_| begin.elapsed())
     }
 
-    /// As [`Pinger::ping`], for a datagram that must return, however late.
+    /// Whether a datagram returns. Waits longer than [`Pinger::ping`], unless the run checks strict
+    /// time bounds.
     fn returns(&self, bytes: usize) -> Result<bool> {
         self.socket.set_read_timeout(Some(allowed(secs(1))))?;
         let has_returned = self.ping(bytes).is_some();
@@ -234,7 +235,8 @@ fn connection_attempts_are_counted_without_retransmitted_syns() -> Result<()> {
         });
         connected?;
         let counters = network.counters(TEST_HOST, SECOND);
-        // The kernel repeats the SYN more than once if this test is late with the link.
+        // Four connections and one retransmission make five SYNs. On a busy machine, the test may
+        // restore the link so late that the kernel retransmits more often.
         let is_repeated = counters.syns == 5 || counters.syns > 5 && !is_strict();
         ensure!(
             counters.connection_attempts == 4 && is_repeated,

@@ -106,8 +106,9 @@ async fn liveness_checks_succeed_while_others_open_many_connections() -> Result<
     agent.check_no_panic().await
 }
 
-/// Blocks, because kubelet is a process of its own. In the runtime of a flood, the check would send
-/// its request only when all clients of the flood have had their turn.
+/// Requests `/healthz`, as kubelet's liveness probe does. It uses blocking calls: as a task in the
+/// same runtime as a flood, it would have to wait for all of the flood's tasks, which kubelet does
+/// not.
 pub(crate) fn check_liveness(admin: SocketAddr) -> std::io::Result<String> {
     let mut stream = std::net::TcpStream::connect(admin)?;
     stream.set_read_timeout(Some(TIMEOUT))?;

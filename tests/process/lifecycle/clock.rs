@@ -21,7 +21,7 @@ const HOUR: i64 = 3600;
 /// Time for everything that a wrong clock could disturb: probes, gossip, and resets (3 s after a
 /// failed probe).
 const REACTION_TIME: Duration = secs(4);
-/// Enough watches for both apiservers.
+/// Enough watches that each of the two apiservers is likely to get one.
 const WATCHES: usize = 6;
 
 /// The machine's clock with an offset in seconds.
@@ -192,7 +192,8 @@ async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Res
         worker.check_serves(&env).await?;
     }
 
-    // The cache that is written now must be usable after the clock has gone back by ten hours.
+    // A new node joins while the worker's clock is wrong. What the worker saves on disk now must
+    // still be usable after its clock has gone back by ten hours.
     let _newcomer = ShiftedAgent::start(
         &env,
         43,

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::support::raw_client::{RawClient, check_all_kept, connect_nine};
 use crate::support::*;
 
-/// A service manager whose agents have the static endpoint 11.
+/// A stand-in for systemd, whose agents use the apiserver on host 11 as a static endpoint.
 struct Manager(ServiceManager);
 
 impl Manager {
@@ -24,14 +24,16 @@ impl Manager {
         self.0.agent.clone()
     }
 
-    /// Sends the signal of a restart, and returns what is stored when the agent has ended.
+    /// Signals the agent to hand over, and waits for its exit. Returns the socket that it has left
+    /// in the file descriptor store, which carries its connections.
     async fn end(&self, mut agent: Agent) -> Result<Option<OwnedFd>> {
         let stored = self.0.end(&mut agent.process).await?;
         agent.check_logged(usize::from(!self.0.has_store), &["until the drain ends"])?;
         Ok(stored)
     }
 
-    /// Starts the next agent, and waits until it has emptied the store.
+    /// Starts the next agent, and waits until it has removed the stored connections from the
+    /// service manager's file descriptor store.
     async fn start(&self, agent: &AgentBuilder, stored: &OwnedFd) -> Result<Agent> {
         let agent = agent.spawn_with_sockets(&[("handover", stored)])?;
         self.0.wait_until_taken_over().await.map(|()| agent)
@@ -54,7 +56,8 @@ async fn hand_over_nine(env: &TestEnv) -> Result<(Process, Manager, Vec<RawClien
     Ok((apiserver, manager, clients, stored))
 }
 
-/// A FIN would be another error of the TLS library.
+/// Checks that each client got a TCP reset. After a FIN, the TLS library would report another kind
+/// of error.
 async fn check_are_reset(clients: &mut [RawClient]) -> Result<()> {
     for client in clients {
         let read = timeout(TIMEOUT, client.0.read_u8()).await?;
@@ -69,7 +72,7 @@ async fn connect_pair(agent: &Agent, server: &TcpListener) -> Result<[TcpStream;
     let mut client = connect_and_send(agent.proxy, b"?").await?;
     loop {
         let (mut upstream, _) = timeout(START_TIMEOUT, server.accept()).await??;
-        // The others are probes.
+        // Only the client sends `?`. All other connections are the agent's health checks.
         if upstream.read_u8().await.is_ok_and(|byte| byte == b'?') {
             upstream.write_u8(b'!').await?;
             client.read_u8().await?;
@@ -96,7 +99,7 @@ async fn blocked_spliced_and_half_closed_connections_lose_no_byte() -> Result<()
         tokio::spawn(async move { sender.write_all(&content).await });
         receivers.push(receiver);
     }
-    // More than one datagram can carry.
+    // 130 connections have 260 sockets, and one datagram of the handover carries at most 253.
     let mut idle = Vec::new();
     for _ in 0..130 {
         idle.push(connect_pair(&agent, &server).await?);

@@ -82,7 +82,8 @@ async fn both_families_can_listen_at_the_same_port() {
     if Need::Ipv6.is_missing() {
         return;
     }
-    // IPv4 first, because other tests occupy many of its ports.
+    // Let the kernel choose the port for IPv4. Other tests use many IPv4 ports, so a port that is
+    // free for IPv6 might be taken for IPv4.
     let v4 = RealListener::bind((Ipv4Addr::UNSPECIFIED, 0).into()).expect("binds");
     let port = v4.local_addr().expect("bound").port();
     RealListener::bind((Ipv6Addr::UNSPECIFIED, port).into()).expect("the other family is free");

@@ -62,9 +62,9 @@ async fn with_port_0_the_chosen_port_is_in_the_log_and_the_status() -> Result<()
 async fn a_name_that_resolves_to_the_own_listener_is_ignored() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    // `localhost` is the only name that can be resolved without a name server. It is not in the
-    // test's subnet.
-    // A socket that does not listen keeps the port from other tests, and lets the agent bind it.
+    // Only `localhost` resolves without a name server, so the agent must listen on 127.0.0.1, which
+    // all tests share. Reserve a port there with a socket that is bound but does not listen. Other
+    // tests then do not get the port, but the agent can still bind it.
     let reservation = tokio::net::TcpSocket::new_v4()?;
     reservation.set_reuseaddr(true)?;
     reservation.bind("127.0.0.1:0".parse()?)?;

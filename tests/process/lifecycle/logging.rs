@@ -165,7 +165,7 @@ async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> 
             let length = reader.read(&mut buffer)?;
             log.extend_from_slice(&buffer[..length]);
             if String::from_utf8_lossy(&log).contains("log lines were dropped") {
-                // The pipe must stay open. It will be full again soon.
+                // Keep the pipe open without reading it, so that it fills up again.
                 std::mem::forget(reader);
                 return Ok(true);
             }
@@ -213,7 +213,8 @@ async fn lines_for_the_journal_have_a_priority_and_no_time() -> Result<()> {
     for (number, (shell, format, start)) in [
         (journal, "human", "<3>ERROR "),
         (journal, "json", r#"<3>{"level":"ERROR""#),
-        // The variable was meant for another stream. The line begins with the year.
+        // `JOURNAL_STREAM` does not match the agent's standard error. The agent therefore logs as
+        // usual, and the line begins with the year.
         ("export JOURNAL_STREAM=1:1", "human", "2"),
     ]
     .into_iter()

@@ -1,5 +1,5 @@
-//! An agent follows the root service's file while its node joins, changes its role and leaves. The
-//! tests write that file themselves.
+//! An agent follows `agent.yaml` while its node joins a cluster, changes its role and leaves. The
+//! root service normally writes that file; here the tests do.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -79,7 +79,8 @@ impl Node {
     }
 }
 
-/// Waits until an agent lists the node once, as live and with this role, and its view agrees.
+/// Waits until `observer` lists the peer `node` exactly once, as alive and with this role. Then
+/// checks that `status --cluster` counts all three nodes.
 async fn wait_for_role(observer: &Agent, role: &str) -> Result<()> {
     let has_role = async || {
         let status = observer.status().await.unwrap_or_default();
@@ -161,7 +162,8 @@ async fn a_node_that_leaves_forgets_its_cluster() -> Result<()> {
     let mut agent = node.manager.agent.start().await?;
     agent.reload(RELOADED).await?;
     ensure!(fs::read(state.join("running"))?.is_empty(), "a crash");
-    // The old apiserver still runs, and had connections at the restart.
+    // The node has left the cluster, so the agent must not use the old apiserver, although that
+    // still runs and had connections at the restart.
     ensure!(env.client(&agent, "/")?.get(secs(1)).await.is_err());
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! What a running agent survives, its next start survives too, except for a wrong configuration. Each
-//! test breaks one file, port or address at a time, and starts a worker again that knows its
-//! apiserver only from gossip.
+//! A fault that a running agent survives must not prevent its next start either, unless it is a
+//! wrong configuration. Each test breaks one file, port or address at a time, and then restarts a
+//! worker that knows its apiserver only from gossip.
 
 use std::fs::{self, Permissions};
 use std::net::{TcpListener, UdpSocket};
@@ -27,7 +27,9 @@ struct Setup {
 }
 
 impl Setup {
-    /// Lets the worker serve once, with files of its own and these further settings.
+    /// Starts an apiserver and a control-plane agent, and runs the worker's agent once to check
+    /// that it serves. The worker has its own CA file, keyring and configuration file, to which
+    /// `settings` adds.
     async fn start(settings: impl FnOnce(&TestEnv) -> Result<String>) -> Result<Setup> {
         let env = TestEnv::new().await?;
         env.create_keyring()?;
@@ -176,7 +178,7 @@ async fn the_gossip_port_is_bound_when_it_becomes_free() -> Result<()> {
 #[tokio::test]
 async fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
     let setup = Setup::start(no_settings).await?;
-    // An outgoing connection has the port.
+    // Occupy the admin port by making it the source port of an outgoing connection.
     let worker = setup.worker.clone().node("worker", WORKER + 1);
     let (server, client) = (
         TcpListener::bind(setup.env.endpoint(99))?,
@@ -198,7 +200,8 @@ async fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
         "error",
         &worker.admin.to_string(),
     )?;
-    // The reset frees the port at once.
+    // Closing the server first resets the connection, which frees the admin port without
+    // `TIME_WAIT`.
     drop(server);
     drop(taken);
     while systemd.receive().await? != "STATUS=" {}

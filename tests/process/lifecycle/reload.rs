@@ -233,7 +233,8 @@ async fn a_failed_reload_is_repeated_until_it_succeeds() -> Result<()> {
     let mut setup = Setup::start().await?;
     let (keyring, other) = (setup.env.keyring(), setup.env.path("other"));
     setup.env.create_keyring_at(&other)?;
-    // The repair changes only the mode, not the content that the agent watches.
+    // The reload fails because all users can read the keyring. Repairing the mode does not change
+    // the content, which is what the agent watches, so only a retry can find the repair.
     std::fs::write(
         &keyring,
         std::fs::read_to_string(&keyring)? + &std::fs::read_to_string(&other)?,

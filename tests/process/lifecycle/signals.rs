@@ -19,8 +19,8 @@ async fn a_suspended_agent_resets_nothing_and_blames_no_apiserver() -> Result<()
     let env = TestEnv::new().await?;
     let (_apiservers, mut agent, watcher) = start_with_watch(&env).await?;
     let client = env.client(&agent, "/")?;
-    // Longer than the timeout of a probe, and than it takes until an unreachable connection is
-    // reset.
+    // Suspend the agent for longer than the timeout of a probe, and longer than it would wait
+    // before it resets the connections to an unreachable apiserver.
     let duration = if is_strict() { secs(10) } else { secs(4) };
     agent.process.suspend()?;
     let pending = tokio::spawn(async move { client.get(secs(30)).await });
@@ -52,7 +52,9 @@ async fn after_sigterm_the_agent_accepts_clients_until_its_drain_ends() -> Resul
     agent.process.terminate()?;
     while begin.elapsed() < DRAIN_TIMEOUT - millis(500) {
         if let Err(error) = client.get(TIMEOUT).await {
-            // In an ordinary run the drain may also end during a slow request.
+            // A request may fail only once the drain is over. With `PRISMESH_BOUNDS=strict`, only
+            // the dial may fail. Otherwise the machine may be busy, and the drain may end during a
+            // request.
             let is_too_late = begin.elapsed() >= DRAIN_TIMEOUT
                 && (error.message.starts_with("connect:") || !is_strict());
             ensure!(
@@ -91,7 +93,8 @@ async fn check_exits_immediately(mut agent: Agent) -> Result<()> {
     let begin = Instant::now();
     let status = agent.stop().await?;
     let output = agent.process.output();
-    // Even an ordinary run must tell an immediate exit from a drain.
+    // A run without strict time bounds allows 60 s more. Keep the limit below the drain timeout, so
+    // that a drain still fails this check.
     let limit = allowed(secs(2)).min(DRAIN_TIMEOUT - millis(500));
     ensure!(
         status.success() && begin.elapsed() < limit,
@@ -106,7 +109,7 @@ async fn a_second_sigterm_ends_the_drain() -> Result<()> {
     let env = TestEnv::new().await?;
     let (_apiservers, mut agent, _watcher) = start_with_watch(&env).await?;
     agent.process.terminate()?;
-    // Two signals count as one until the first is handled.
+    // Wait until the agent has handled the first SIGTERM. Two pending signals would merge into one.
     agent
         .wait_for_log(&["stopping: serving until the drain ends"], TIMEOUT)
         .await?;

@@ -11,7 +11,7 @@ use crate::support::*;
 async fn systemd_is_notified_of_start_liveness_and_stop() -> Result<()> {
     let env = TestEnv::new().await?;
     let begin = Instant::now();
-    // It is ready without an apiserver.
+    // No apiserver runs. The agent must report that it is ready nevertheless.
     let systemd = ServiceManager::with_watchdog(env.agent().endpoint(11), secs(5))?;
     let mut agent = systemd.agent.clone().spawn()?;
     ensure!(systemd.receive().await? == "READY=1");
@@ -95,7 +95,8 @@ async fn neither_a_pause_of_3_s_nor_3_percent_of_a_core_trips_the_watchdog() -> 
         let client = env.client(&agent, "/")?;
         downloads.spawn(async move { client.download_with_pause(1 << 40, Duration::ZERO).await });
     }
-    // A thread of its own, so that the downloads do not lengthen the agent's turns.
+    // Suspend and resume the agent from a separate thread. On this runtime, the downloads would
+    // delay the signals, and the agent would run for longer than planned.
     let starving = std::thread::spawn(move || {
         let turns = [(millis(1_490), secs(3)); 3]
             .into_iter()

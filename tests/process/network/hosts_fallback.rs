@@ -17,7 +17,8 @@ const HOSTS: &str = "/etc/hosts";
 const ORIGINAL: &str = "127.0.0.1 localhost\n# no final newline";
 const LAST_ANSWER: &str = "/var/lib/prismesh-root/last-answer.json";
 const IN_USE: &str = "/etc/hosts has its last addresses";
-/// Look-ups must fail for 10 s, and each takes 7 s if the server is silent.
+/// The time allowed for the root service to notice that the name no longer resolves. Look-ups must
+/// fail for 10 s, and each takes 7 s if the name server is silent.
 const NOTICED: Duration = secs(30);
 
 fn addresses() -> Vec<IpAddr> {
@@ -44,8 +45,9 @@ struct Node {
     reply: Arc<Mutex<Reply>>,
 }
 
-/// Runs a test on a node whose root service has seen the name alive, and is not running. The name
-/// server is 127.0.0.2. A forwarder at 127.0.0.53 prefers /etc/hosts, as systemd-resolved does.
+/// Runs a test on a node whose root service has resolved the load balancer's name, saved the
+/// answer, and been killed. The name server is 127.0.0.2. A forwarder at 127.0.0.53 prefers
+/// /etc/hosts, as systemd-resolved does.
 fn with_node(body: impl AsyncFnOnce(Node) -> Result<()>) -> Result<()> {
     let test = async {
         let env = TestEnv::new().await?;

@@ -200,7 +200,7 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()>
         )
         .await?;
         setup.network.set_round_trip(FIRST, millis(30));
-        // A path counts as longer only after several slow pings in a row.
+        // The agent raises its estimate of a round trip only after several slow pings in a row.
         let replaced = wait_until("the one at 20 ms is preferred", secs(15), async || {
             prefers(SECOND).await
         })
@@ -238,7 +238,8 @@ fn jitter(round_trip: Duration, duration: Duration, max_changes_of_best: usize) 
         }
         let agent = setup.start_ready_agent().await?;
         let client = setup.env.client(&agent, "/")?;
-        // At first the ranking is based on few samples.
+        // Warm up for 3 s. The agent has few samples of the round trips at first, so changes of its
+        // ranking in that time are not counted.
         RequestStats::measure(&client, millis(50), secs(3))
             .await
             .check_none_failed(&agent)?;

@@ -21,9 +21,9 @@ const NAME: &str = "api.cluster.example";
 const FIRST: &str = "127.0.0.53:53";
 const SECOND: &str = "127.0.0.54:53";
 const IPV6: &str = "fd00::11";
-/// Limit where the first answer is enough.
+/// The time allowed for a look-up that does not have to wait for a silent name server.
 const ONE_ANSWER: Duration = secs(1);
-/// Limit where a silent name server must be given up first.
+/// Time limit for cases in which the resolver must first wait for a query to time out.
 const ONE_TIMEOUT: Duration = secs(4);
 /// Go waits this long for an address family that gets no answer.
 const GO_TIMEOUT: Duration = secs(10);

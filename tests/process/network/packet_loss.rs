@@ -12,7 +12,8 @@ use crate::support::*;
 const NEAREST: u8 = 11;
 const FAR: [u8; 2] = [12, 13];
 const ALL: [u8; 3] = [NEAREST, FAR[0], FAR[1]];
-/// Larger packets are lost in a path MTU black hole that is too narrow even for the agent's packets.
+/// The emulated path silently drops packets above this size in bytes (an MTU black hole). Even the
+/// agent's packets can be larger.
 const PATH_MTU: usize = 1_200;
 
 #[test]
@@ -52,7 +53,7 @@ fn an_mtu_black_hole_from_an_apiserver_fails_no_client() -> Result<()> {
 /// handshakes do not.
 fn mtu_black_hole((from, to): (u8, u8), duration: Duration) -> Result<()> {
     with_distant_apiservers(&ALL, async |setup| {
-        // That of Go 1.26 has 1,532 bytes.
+        // The ClientHello must exceed the MTU, as that of Go 1.26 does with its 1,532 bytes.
         let hello = client_hello()?.len();
         ensure!(
             hello > PATH_MTU,
@@ -85,7 +86,9 @@ fn mtu_black_hole((from, to): (u8, u8), duration: Duration) -> Result<()> {
             "no packet was too large"
         );
         requests.check_none_failed(&agent)?;
-        // Small pings pass, so only a probe shows the fault. After 8 s, no client may dial there.
+        // Pings are small enough to pass, so only a probe's TLS handshake shows the fault. The
+        // agent must stop dialling that apiserver within 8 s, which is 80 dials at ten requests a
+        // second.
         ensure!(dials <= 80.0, "{dials} dials into it\n{}", agent.log());
         ensure!(changes.state <= 4, "{changes:?}\n{}", agent.log());
         agent.check_no_panic().await
@@ -144,7 +147,8 @@ fn random_loss(loss: f64, duration: Duration, max: RankingChanges) -> Result<()>
             requests.summary()
         ));
         requests.check_none_failed(&agent)?;
-        // Three standard deviations more than what the loss itself causes.
+        // A dial that loses its SYN or SYN-ACK (the share `lost`) goes to another apiserver. Allow
+        // 20% more than that, plus three standard deviations for chance.
         let chance = 3.0 * (lost / requests.count() as f64).sqrt();
         ensure!(
             elsewhere <= 1.2 * lost + chance,

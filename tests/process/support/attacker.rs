@@ -10,7 +10,8 @@ use crate::support::*;
 
 pub(crate) use lab::agent::CLUSTER;
 
-/// Holds no socket, so that a test can have thousands.
+/// A fake worker in gossip. It binds a socket only while it sends a report, so that a test can have
+/// thousands.
 pub(crate) struct Impostor {
     address: SocketAddr,
     record: Record,
@@ -28,7 +29,8 @@ impl Impostor {
         }
     }
 
-    /// Reports to a control-plane node, and returns the answer.
+    /// Sends this worker's gossip message (a `Report`) to a control-plane node, and returns the
+    /// answer.
     pub(crate) async fn report(&mut self, cipher: &Cipher, to: SocketAddr) -> Result<Update> {
         let socket = UdpSocket::bind(self.address).await?;
         let report = encode(&Report {

@@ -89,7 +89,7 @@ impl Browser {
         Ok(())
     }
 
-    /// With the messages of the console.
+    /// Chromium's standard error, which includes the messages of the JavaScript console.
     pub(crate) fn log(&self) -> String {
         self.process.stderr()
     }
@@ -113,7 +113,8 @@ impl Browser {
         if let Some(session) = &self.session {
             command["sessionId"] = session.clone();
         }
-        // Chromium appends to the file, so earlier answers can go.
+        // Discard the earlier answers. Chromium writes in append mode, so truncating its file is
+        // safe.
         fs::write(&self.answers, "")?;
         self.process.write_line(&format!("{command}\0"))?;
         let mut found = None;

@@ -17,7 +17,8 @@ impl FakeAgent {
         let _ = fs::remove_file(&path);
         let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
         socket.bind(&SockAddr::unix(path)?)?;
-        // The kernel names the user of the thread that has called `listen`.
+        // The root service checks which user owns the socket. The kernel reports the user of the
+        // thread that called `listen`, so call it on a thread that runs as `user`.
         let listen = move || -> Result<Socket> {
             let user = rustix::process::Uid::from_raw(user);
             set_thread_res_uid(user, user, user)?;

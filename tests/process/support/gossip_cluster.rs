@@ -19,7 +19,7 @@ pub(crate) fn gossip_agent(env: &TestEnv, name: &str, host: u8) -> AgentBuilder 
         .seed(WORKER)
 }
 
-/// The same on a control-plane node, which publishes the apiserver on another host.
+/// As `gossip_agent`, for a control-plane node. It announces the apiserver on the host `apiserver`.
 pub(crate) fn control_plane_agent(
     env: &TestEnv,
     name: &str,

@@ -1,5 +1,5 @@
-//! Agents inside the test process, for tests that replace a seam of `src/world/mod.rs`: a process
-//! cannot be given another clock, or a socket that panics, from outside.
+//! Agents inside the test process, for tests that replace an implementation of a trait in
+//! `src/world/mod.rs`. A separate process cannot be given another clock, or a socket that panics.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,8 +49,8 @@ pub(crate) struct InProcessAgent {
 }
 
 impl InProcessAgent {
-    /// Starts an agent. `replace` may exchange seams, and `wrap_engine` may observe or replace the
-    /// engine.
+    /// Starts an agent. `replace` may swap its sockets and its other interfaces to the outside
+    /// (`World`). `wrap_engine` may observe or replace the engine.
     pub(crate) async fn start(
         env: &TestEnv,
         sources: &Sources,

@@ -1,4 +1,4 @@
-//! What the tests start from. Most files of tests import all of this module.
+//! Helpers that the tests share. Most test files import all of this module.
 
 pub(crate) mod attacker;
 pub(crate) mod browser;
@@ -135,9 +135,10 @@ pub(crate) fn in_namespace(body: impl Future<Output = Result<()>>) -> Result<()>
     netns::run_test_inside(|| tokio::runtime::Runtime::new()?.block_on(body))
 }
 
-/// The same for tests that need the machine for themselves.
+/// As `in_namespace`, but no other test runs at the same time.
 pub(crate) fn in_namespace_alone(body: impl Future<Output = Result<()>>) -> Result<()> {
-    // The process in the namespace runs no other test, and its `TestEnv` takes the lock.
+    // Only the outer process locks here. The process in the namespace runs this function again, and
+    // would deadlock when its `TestEnv` takes the same lock.
     let _machine = (!netns::is_inside()).then(|| MACHINE.blocking_write());
     netns::run_test_inside(|| tokio::runtime::Runtime::new()?.block_on(body))
 }

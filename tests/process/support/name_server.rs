@@ -32,7 +32,8 @@ pub(crate) enum Reply {
     After(Duration, Box<Reply>),
     /// All addresses over TCP. Over UDP only the first one, marked as truncated.
     Truncated(Vec<IpAddr>),
-    /// These addresses in a message that announces an additional record, which is missing.
+    /// A malformed reply: it has these addresses, and announces an additional record that is
+    /// missing.
     MissingRecord(Vec<IpAddr>),
 }
 
@@ -56,7 +57,7 @@ pub(crate) enum Protocols {
     Both,
     /// TCP connections are refused.
     Udp,
-    /// Datagrams are ignored.
+    /// Only TCP is served. Queries over UDP are ignored.
     Tcp,
 }
 

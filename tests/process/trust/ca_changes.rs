@@ -80,8 +80,8 @@ impl Setup {
                     "{name} does not serve: {}",
                     agent.log()
                 );
-                // A slow probe can keep it out of the latency band for seconds, and it gets no
-                // connection meanwhile.
+                // Start a watch only while this apiserver is among those that get new connections.
+                // After a slow answer, the agent can rank it below the other apiserver for seconds.
                 if agent
                     .upstream(self.env.endpoint(*host))
                     .await?
@@ -149,7 +149,7 @@ async fn a_rotation_of_the_ca_under_load_fails_and_delays_no_client() -> Result<
     let setup = Setup::start().await?;
     let env = &setup.env;
     setup.trust(&[&setup.second_ca])?;
-    // At first both apiservers have certificates of the old CA, here the second one.
+    // In this test `second_ca` is the old CA. At first both apiservers have its certificates.
     replace_certificate(&setup.second_ca, "api-11", &setup.options[0])?;
     env.create_keyring()?;
     // One endpoint is known by gossip only, so it is not used while it is unverified.
@@ -248,7 +248,7 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
         .await?;
     ensure!(watchers.iter().all(is_undisturbed), "{}", agent.log());
     agent.check_ready(env.endpoint(11)).await?;
-    // A CA that vanishes stays in force.
+    // If the CA file is deleted, the agent keeps using the CA that it has loaded.
     std::fs::remove_file(&ca)?;
     agent.reload("reload failed").await?;
     ensure!(agent.state(env.endpoint(12)).await == "down");
@@ -299,7 +299,7 @@ async fn endpoints_outside_allow_cidrs_get_no_new_clients() -> Result<()> {
     wait_until("the endpoint gets no new clients", TIMEOUT, is_unused).await?;
     agent.check_logged(1, &["WARN", &outside.to_string(), "outside allow-cidrs"])?;
     ensure!(watchers.iter().all(is_undisturbed), "{}", agent.log());
-    // When it is allowed again, it is learned again, and written to the cache.
+    // Once the endpoint is allowed again, the agent uses it again, and stores it in `learnt.json`.
     write_allowed_networks(&file, &[env.subnet.cidr()])?;
     agent.reload(RELOADED).await?;
     agent

@@ -187,7 +187,8 @@ impl RogueSetup {
             .await?;
         sleep(secs(2)).await;
         for _ in 0..20 {
-            // Probes use another server name.
+            // The agent's probes send another server name, so this name shows in the rogue server's
+            // log only if a client has reached it.
             let client = self
                 .env
                 .client(agent, "/")?

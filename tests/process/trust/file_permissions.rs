@@ -30,8 +30,9 @@ impl SharedDir {
             .prefix("prismesh-user-")
             .permissions(fs::Permissions::from_mode(0o755))
             .tempdir()?;
-        // If this process wrote the copy, a starting child of another test could hold it open:
-        // "Text file busy".
+        // Let `install` make the copy. If this process wrote it, a child that another test forks
+        // meanwhile could inherit the open file, and running the copy would fail with "Text file
+        // busy".
         output(
             command("install")
                 .args(["-m", "755"])
@@ -212,8 +213,8 @@ fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<(
             "a Secret with mode {mode:o}: {errors}"
         );
     }
-    // LoadCredential=: a file of root with an access list, whose mask shows as the mode of the
-    // group, or a file of the user.
+    // systemd's `LoadCredential=` provides one of two kinds of file: root's, with an ACL whose mask
+    // appears as the group's mode, or one that the service's user owns.
     let credentials = shared.path("credentials");
     fs::create_dir(&credentials)?;
     for access in [(ROOT, USER, 0o440), (USER, USER, 0o400)] {
@@ -227,7 +228,8 @@ fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<(
     Ok(())
 }
 
-/// The link was created while other users could write the directory.
+/// Another user may have planted a symbolic link at a time when the directory was writable for that
+/// user.
 #[tokio::test]
 async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Result<()> {
     if Need::Root.is_missing() {
@@ -311,7 +313,6 @@ async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Resul
     agent.check_no_panic().await
 }
 
-/// With `umask 077` for the file and `umask 022` for the directory.
 #[test]
 fn a_new_keyring_is_private_in_a_directory_that_all_can_enter() -> Result<()> {
     if Need::Root.is_missing() {

@@ -79,7 +79,8 @@ impl Runner {
             report.verdict.add(seed, with.verdict);
             timelines = [with.timeline, without.timeline];
         }
-        // The run without prismesh needs a load balancer. If the plan has none, no fault hits it.
+        // Compare the two runs only if the plan has a load balancer. Otherwise the run without
+        // prismesh gets an extra one that no fault hits, which would be unfair.
         if plan.cluster.balancer.is_some() {
             report.verdict.compare(&report.with, &report.without);
         }

@@ -25,7 +25,8 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    /// Returns whether only known failures have occurred.
+    /// Runs all plans. Returns false if a plan breaks a promise that is not among its known
+    /// failures.
     pub(super) async fn execute(self) -> Result<bool> {
         let files = self.files.into_iter().map(|file| (Some(file), None));
         let random = (1..=self.random.unwrap_or(0)).map(|number| (None, Some(number)));

@@ -21,25 +21,29 @@ const FAR_MARGIN: u32 = 10;
 const MAX_PINGS_PER_MINUTE: usize = 240;
 const MAX_HANDSHAKES_PER_MINUTE: usize = 10;
 
-/// Checks that a new connection succeeds if an apiserver is usable. This counts as promise 7 if the
-/// node depended on apiservers that it had discovered earlier, and as promise 1 otherwise.
+/// Checks that a new connection succeeds if an apiserver is usable. This counts as promise 7 (a
+/// node remembers the control plane) if the node depended on apiservers that it had discovered
+/// earlier, and as promise 1 (new connections succeed) otherwise.
 pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (node, opened) = (record.client(connection).node, connection.opened);
     let (until, has_answer) = match (connection.answer, connection.ended) {
-        // The handshake alone is no success if the apiserver has long been unable to serve.
+        // The handshake succeeded, but the client then timed out. That counts as a failure if the
+        // apiserver had already been failing for `FAILOVER_TIME`, so that the agent should have
+        // avoided it.
         (Some(answer), Some((_, End::TimedOut))) if opened >= FAILOVER_TIME => {
             let is_stale =
                 record.has_failed(node, answer.apiserver, opened - FAILOVER_TIME, answer.at);
             (answer.at, !is_stale)
         }
         (Some(answer), _) => (answer.at, true),
-        // A server that has just taken over an address answers before any agent can know of it.
+        // Not judged: the run or the client ended first, or the client met a wrong certificate. A
+        // server that has just taken over an address answers before any agent can know of it.
         (None, None | Some((_, End::Done | End::Distrusted))) => return,
         (None, Some((at, _))) => (at, false),
     };
     let mut usable = record.healthy(node, opened, until);
-    // Exclude addresses that a server outside the cluster held recently. Promise 5 forbids using
-    // them until the agent has verified them again.
+    // Exclude addresses that a server outside the cluster held recently. No byte may go to such a
+    // server (promise 5), so the agent must check the certificate again before it uses the address.
     usable.retain(|apiserver| {
         let is_genuine = |state: &State| !state.server(*apiserver).mode.is_stranger();
         (record.history).throughout(opened.saturating_sub(MEMORY), opened, is_genuine)

@@ -11,7 +11,8 @@ use crate::sim::plan::{Node, Plan};
 
 /// A node must know an apiserver once gossip about it has been possible for this long, in ms.
 const DISCOVERY_TIME: Ms = 5_000;
-/// A path with a longer round trip in ms is not a working path: a TLS handshake takes a second.
+/// The longest round trip of a healthy path, in ms. Beyond it, connecting with TLS takes about a
+/// second or more.
 const MAX_ROUND_TRIP: u32 = 300;
 
 /// A path that loses at most this share of its packets, and an apiserver whose answers take at most
@@ -136,8 +137,9 @@ impl Record<'_> {
         })
     }
 
-    /// Whether the node can find this apiserver without saved state or third nodes: the apiserver
-    /// is local, listed in the Service, or a reachable seed peer.
+    /// Whether the node can find this apiserver without its saved state, and without hearing of it
+    /// from another node. That is so if the apiserver is the node's own, is listed in the Service
+    /// `kubernetes`, or runs on a reachable seed peer.
     pub(super) fn is_told(&self, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
         let is_live_seed =
             self.seeds.contains(&apiserver) && gossips(self.history.at(at), node, apiserver);

@@ -1,4 +1,5 @@
-//! All states of the modelled world, by time. The judge reads only this and the log.
+//! All states of the modelled world, by time. The checks of the promises (`sim::judge`) see a run
+//! only through this history and the log.
 
 use std::sync::Arc;
 

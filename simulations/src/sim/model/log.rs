@@ -11,7 +11,7 @@ pub(crate) struct Log {
     pub(crate) requests: Vec<Request>,
     /// The health checks that each agent has sent, keyed by node and apiserver.
     pub(crate) checks: BTreeMap<(MachineId, MachineId), Checks>,
-    /// When an agent process has started on a node, in order.
+    /// For each node, the times at which an agent process started, earliest first.
     pub(crate) agent_starts: BTreeMap<MachineId, Vec<Ms>>,
 }
 
@@ -20,9 +20,9 @@ pub(crate) struct Log {
 pub(crate) struct Client {
     pub(crate) node: MachineId,
     pub(crate) kind: ClientKind,
-    /// When the client started, and when it renewed its lease.
+    /// The client's start time, followed by the time of each renewal of its lease.
     pub(crate) renewals: Vec<Ms>,
-    /// When the client started, and when its watch had an event.
+    /// The client's start time, followed by the time of each event on its watch.
     pub(crate) events: Vec<Ms>,
 }
 
@@ -51,8 +51,9 @@ impl ClientKind {
         !matches!(self, ClientKind::Fresh | ClientKind::Download)
     }
 
-    /// The longest time without a renewal that keeps the lease, in ms. A leader of client-go pauses
-    /// for 2 s, and then tries for 10 s. A node is `NotReady` after 50 s.
+    /// The longest time, in ms, that the client can go without a renewal and still keep its lease.
+    /// A client-go leader waits 2 s after a renewal, and then tries for 10 s. A node is `NotReady`
+    /// after 50 s.
     pub(crate) fn lease_duration(self) -> Option<Ms> {
         match self {
             ClientKind::Leader | ClientKind::Pod => Some(12_000),
@@ -91,7 +92,7 @@ pub(crate) struct Answer {
 pub(crate) enum End {
     /// The client had finished, or its node lost power.
     Done,
-    /// The apiserver announced the end.
+    /// The apiserver sent an HTTP/2 GOAWAY.
     GoAway,
     TimedOut,
     /// The certificate is not the cluster's.

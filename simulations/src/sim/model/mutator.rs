@@ -1,11 +1,13 @@
-//! Deliberate defects, one for each promise. They show that the judge notices a broken promise.
+//! Deliberate defects of the agent, one for each promise in docs/design/ARCHITECTURE.md. They show
+//! that the module `judge`, which checks each run, notices a broken promise.
 //!
 //! A mutator acts on the agent's sockets, files or settings, and never on its engine. It therefore
-//! works with any engine.
+//! keeps working when the engine changes.
 
 use serde::{Deserialize, Serialize};
 
-/// The discriminant is the number of the promise.
+/// A deliberate defect. Its discriminant is the number of the promise that it breaks;
+/// docs/design/ARCHITECTURE.md lists the promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 pub(crate) enum Mutator {
     /// Breaks promise 1: the agent accepts only one client at a time

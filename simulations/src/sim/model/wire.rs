@@ -148,7 +148,7 @@ pub(crate) enum Verb {
     Event,
     /// GOAWAY before the connection closes.
     GoAway,
-    /// GOAWAY while open requests continue.
+    /// A GOAWAY that only forbids new requests. Open ones, such as watches, continue.
     NoMore,
 }
 

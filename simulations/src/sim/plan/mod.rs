@@ -17,7 +17,8 @@ pub(crate) mod shrink;
 /// Sanity limits. A larger value is probably a typo, and the simulation would never finish.
 const MAX_NODES: usize = 16_384;
 const MAX_DURATION: Ms = 7 * 24 * 3_600_000;
-/// All agents of up to 5,000 nodes have started by then.
+/// In a cluster of up to 5,000 nodes, all agents have started by this time. A fault of an agent may
+/// not begin earlier.
 const START_TIME: Ms = 5_000;
 /// systemd's watchdog ends an agent that is frozen for longer.
 const MAX_FREEZE: Ms = 6_000;
@@ -39,8 +40,8 @@ pub(crate) struct Cluster {
     pub(crate) zones: Vec<Vec<u32>>,
     /// Each node has a kubelet.
     pub(crate) nodes: Vec<NodeGroup>,
-    /// The zone of the load balancer. With one, clients are redirected to the agent. Without one,
-    /// they are pointed at the agent.
+    /// The zone of the load balancer, if the cluster has one. Clients then dial the load balancer,
+    /// and are redirected to the agent. Without a load balancer, they dial the agent directly.
     pub(crate) balancer: Option<u8>,
     /// The seed peers of all nodes. By default, these are the control-plane nodes.
     pub(crate) seeds: Option<Names>,
@@ -175,7 +176,7 @@ pub(crate) enum Fault {
     Balancer {
         mode: Mode,
     },
-    /// Machines are without power. From the time 0 on, this models nodes that join later.
+    /// Machines are without power. If the fault begins at time 0, it models nodes that join later.
     PowerOff {
         of: Names,
     },

@@ -25,7 +25,8 @@ use crate::sim::plan::{Cluster, Node};
 
 const GOSSIP_PORT: u16 = 7447;
 const JITTER: f64 = 0.1;
-/// The number of distinct node start times. It is small, because each adds a state to the history.
+/// Nodes start at one of this many moments. The number is small, because the run's history stores
+/// another state of the world for each moment.
 const START_MOMENTS: Ms = 50;
 
 pub(super) struct LiveCluster {

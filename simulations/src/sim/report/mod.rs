@@ -17,7 +17,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// The broken promises that are no known failures, each with an example.
+    /// The broken promises that `known_failures` does not list, each with an example.
     pub(crate) fn new_failures(&self) -> impl Iterator<Item = (usize, &str)> {
         let broken = self.verdict.broken();
         broken.filter(|(promise, _)| !self.known_failures.contains(promise))

@@ -11,7 +11,7 @@ use crate::gossip::crypto::KeyId;
 const MINUTE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Node {
-    /// The node's gossip record. Its `observations` are indexed by apiserver.
+    /// What the node gossips about itself. `observations[i]` is its view of apiserver `i`.
     pub(crate) record: Record,
     pub(crate) away: Option<Duration>,
     has_duplicate_name: bool,

@@ -15,7 +15,8 @@ pub(super) enum Departure {
     Resets,
 }
 
-/// Closes or resets a connection, after the proxy's kernel has acknowledged everything.
+/// Closes or resets a connection. Keeps the socket until the proxy's kernel has acknowledged all
+/// bytes sent, so that none is lost.
 pub(super) async fn leave(mut stream: TcpStream, departure: Departure) {
     match departure {
         Departure::Closes => stream.shutdown().await.expect("half-closed"),

@@ -273,8 +273,9 @@ impl Table {
         Ok(messages)
     }
 
-    /// Reads the table back from the kernel, to detect changes by other programs. [`None`] if its
-    /// number of sets, chains or rules already differs from this definition.
+    /// Reads the table back from the kernel. Comparing two snapshots shows whether another program
+    /// has changed the table. Returns [`None`] if the numbers of sets, chains or rules show already
+    /// that the kernel's table differs from `self`.
     pub(super) fn snapshot(&self) -> io::Result<Option<Snapshot>> {
         let Some(table) = self.read_table()? else {
             return Ok(self.rules.is_empty().then_some(Snapshot(Vec::new())));

@@ -72,9 +72,10 @@ pub(crate) struct Pod {
     steering: Option<Steering>,
     /// The destination addresses that the pod's DNAT rule currently matches.
     steered: Vec<SocketAddr>,
-    /// When the pod last failed to reach any ready apiserver, and the backoff before the next try.
+    /// When test connections from the pod last failed to all ready apiservers, and how long the
+    /// root service waits before it tests the pod again.
     unreachable: Option<(Instant, Duration)>,
-    /// When the pod's sockets were last listed, and the agent's failover request that applied then.
+    /// When the pod's sockets were last listed, and the plan that was in force at that time.
     scanned: Option<(Instant, Arc<SteeringPlan>)>,
     reset_rounds: TokenBucket,
     /// The inodes of the sockets that stayed open after the last TCP reset. The next reset may use
@@ -115,8 +116,9 @@ impl Pod {
         }
     }
 
-    /// Enters the pod's network namespace, and applies `plan`: leads new API connections to healthy
-    /// apiservers, and resets those to failed ones. Returns the time until the next call is due.
+    /// Enters the pod's network namespace, and applies `plan`: sends new API connections to a
+    /// healthy apiserver, and resets connections to failed apiservers. Returns how long to wait
+    /// before the next call.
     pub(crate) async fn visit(&mut self, plan: &Arc<SteeringPlan>) -> Duration {
         let plan = if self.name.is_none() && plan.skips_host_network {
             &Arc::new(SteeringPlan::new(plan.cluster_ip))
@@ -234,8 +236,8 @@ impl Pod {
         Ok(connections)
     }
 
-    /// Installs or renews the DNAT rule to a ready apiserver, if the pod needs it. Returns whether
-    /// the rule is in effect.
+    /// If the pod may connect to an apiserver that must be avoided, installs or renews a DNAT rule
+    /// that sends its new connections to a ready apiserver. Returns whether the rule is in effect.
     fn steer(&mut self, plan: &SteeringPlan) -> io::Result<bool> {
         let is_at_risk = |avoided: &SocketAddr| {
             plan.listed.contains(avoided) || self.outcome.connected_to.contains(avoided)
@@ -312,9 +314,9 @@ impl Pod {
         if !self.has_table {
             return Ok(());
         }
-        // The kernel translates established connections only while the namespace has NAT rules, so
-        // removing a pod's table would break the connections that it has steered. Keep the table
-        // until none of them is left. The host's namespace has kube-proxy's NAT rules anyway.
+        // Keep a pod's table while any connection still depends on its DNAT. The kernel stops
+        // translating even established connections once a namespace has no NAT rules. The host's
+        // table (`name` is `None`) can go at once, because kube-proxy's NAT rules remain there.
         if self.name.is_some() {
             if !was_steered && plan.is_urgent() {
                 return Ok(());
@@ -362,16 +364,19 @@ impl Pod {
         Ok(())
     }
 
-    /// Whether our DNAT rule would send this client's next connection to a ready apiserver. It does
-    /// not if the client dials a specific apiserver instead of the ClusterIP.
+    /// Whether our DNAT rule would send this client's next connection to a ready apiserver. That
+    /// requires the client to dial the ClusterIP. If the CNI replaces the ClusterIP in `connect()`,
+    /// the socket does not show what was dialled, so assume that it was the ClusterIP.
     fn is_steered_to_target(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         socket.remote == plan.cluster_ip
             || (self.steering).is_some_and(|one| one.translates_at_connect)
     }
 
-    /// Whether resetting this connection helps its client. It does if the client's next connection
-    /// would go to a ready apiserver. If no apiserver is ready, it helps only a client that awaits
-    /// a response, because a new connection does not have to wait out TCP's retransmission backoff.
+    /// Whether resetting this connection helps its client.
+    ///
+    /// It helps if the client's next connection would go to a ready apiserver. If none is ready, it
+    /// helps only a client that awaits a response: TCP retransmits its request less and less often,
+    /// so a new connection would recover sooner.
     fn gains_from_reset(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         if self.outcome.is_steered {
             self.is_steered_to_target(plan, socket)
@@ -441,9 +446,10 @@ fn translation_of(socket: &Socket) -> io::Result<Option<SocketAddr>> {
         .filter(|server| *server != socket.remote))
 }
 
-/// Finds the apiserver of a pod's socket when Cilium runs alongside kube-proxy. Cilium replaces the
-/// ClusterIP as packets leave the pod, so the node's conntrack has no entry for the ClusterIP. This
-/// function therefore looks for an entry from the socket to each of `apiservers`.
+/// Finds which apiserver a pod's socket leads to, when Cilium runs alongside kube-proxy.
+///
+/// Cilium replaces the ClusterIP before the node's conntrack sees the packet, so the conntrack
+/// entry has the apiserver as its destination. Each of `apiservers` is therefore looked up in turn.
 fn translation_before_conntrack(
     socket: &Socket,
     apiservers: &[SocketAddr],

@@ -14,8 +14,7 @@ pub(crate) struct SteeringPlan {
     /// The current endpoints of the Service `kubernetes`.
     pub(crate) listed: BTreeSet<SocketAddr>,
     pub(crate) avoided: BTreeSet<SocketAddr>,
-    /// The ready apiservers in `listed`, to which pods may be steered. If there are none, a pod's
-    /// connection is reset only if the pod has sent data and received nothing since.
+    /// The ready apiservers in `listed`, to which pods' new connections may be sent.
     pub(crate) targets: Vec<SocketAddr>,
     pub(crate) evicted: BTreeMap<SocketAddr, Duration>,
     pub(crate) skips_host_network: bool,

@@ -23,7 +23,7 @@ const AFTER_NAT: i32 = -90;
 /// expiring. No real connection uses port 0.
 const RENEWAL_PORT: u16 = 0;
 
-/// A handle without rules, used to query or remove the table.
+/// The pod's nftables table without any rules, which is enough to query or remove that table.
 pub(super) fn empty(cluster_ip: SocketAddr) -> Table {
     Table::named("prismesh-pods", cluster_ip.ip())
 }
@@ -42,8 +42,8 @@ pub(super) fn table(
         table.set(set, SetKey::Socket, STEERING_EXPIRY);
     }
     table.chain("first-output", ("filter", Hook::Output, FIRST));
-    // In the host's network namespace (`node_source` is set), run before kube-proxy's NAT, which
-    // would otherwise choose the apiserver.
+    // In the host's network namespace (`node_source` is set), this chain must run before
+    // kube-proxy's NAT rules, which would otherwise choose the apiserver.
     let priority = node_source.map_or(AFTER_NAT, |_| BEFORE_NAT);
     table.chain("nat-output", ("nat", Hook::Output, priority));
 
@@ -75,8 +75,9 @@ pub(super) fn table(
         .drop();
     table.add("first-output", "the steering is renewed", &rule);
 
-    // Reset the connections in `CLIENTS` and `SERVERS` by answering their packets with a RST.
-    // Exempt the RST from NAT, so that it reaches the client unchanged. See `../reset.rs`.
+    // To reset a connection, the root service puts its two addresses in the sets `CLIENTS` and
+    // `SERVERS` (see `../reset.rs`). The first rule answers the client's packets with a RST. The
+    // second exempts that RST from NAT, so that it reaches the client unchanged.
     let of_reset = |client, server| {
         (tcp(&table).found_in(Field::Socket(client), CLIENTS))
             .found_in(Field::Socket(server), SERVERS)
@@ -94,11 +95,12 @@ pub(super) fn table(
     table
 }
 
-/// Restarts the timeout of `destination` in the nftables set [`STEERED`]. Returns false if the set
-/// no longer contains it. `own` is any local address in the current network namespace.
+/// Keeps `destination` from expiring in the nftables set [`STEERED`]. Returns false if it is no
+/// longer in the set. `own` is any local address in the current network namespace.
 ///
-/// This sends a packet that makes a rule update the set. Updating the set directly would make a
-/// running `iptables-restore` start over, so that kube-proxy might never finish in a large cluster.
+/// The function sends a packet, and a rule that matches this packet refreshes the element. Writing
+/// to the set directly would make a running `iptables-restore` start over, so that kube-proxy might
+/// never finish in a large cluster.
 pub(super) fn renew(destination: SocketAddr, own: IpAddr) -> bool {
     // Sending is expected to fail, because the renewal rule drops the packet.
     let _ = send_syn(destination, SocketAddr::new(own, RENEWAL_PORT));

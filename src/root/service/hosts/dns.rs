@@ -17,15 +17,15 @@ const UPSTREAM_FILES: [&str; 3] = [
     "/run/dnsmasq/resolv.conf",
 ];
 
-/// Whether the name servers in `resolv_conf` only repeat prismesh's entry in `/etc/hosts` when they
-/// return `addresses`. Tests this by looking up the alias `MARK`, which exists only in that entry.
+/// Whether `addresses`, an answer from the name servers in `resolv_conf`, came from prismesh's own
+/// entry in `/etc/hosts` and not from real DNS.
 pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> bool {
     let leads_there = async |name: String| {
         let answer = ask_name_servers(resolv_conf, &name).await;
         answer.is_ok_and(|answer| answer.addrs.iter().any(|ip| addresses.contains(ip)))
     };
-    // `MARK` is an alias that exists only in prismesh's entry, so a server that resolves it has
-    // read that entry. The second lookup rules out wildcard DNS servers, which resolve every name.
+    // The second lookup, of a name that does not exist, rules out wildcard DNS servers, which
+    // resolve every name.
     !addresses.is_empty()
         && leads_there(format!("{MARK}.")).await
         && !leads_there(format!("no-{MARK}.")).await
@@ -34,7 +34,8 @@ pub(super) async fn echoes(resolv_conf: &'static str, addresses: &[IpAddr]) -> b
 /// Whether the upstream servers of a local DNS forwarder resolve `name`. False if they are unknown.
 pub(super) async fn resolves_upstream(name: &str) -> bool {
     for path in UPSTREAM_FILES {
-        // An upstream server may itself be a local forwarder that answers from `/etc/hosts`.
+        // Ignore an answer that only repeats prismesh's entry in `/etc/hosts`: the upstream server
+        // may itself be a local forwarder that reads that file.
         if Path::new(path).exists()
             && let Ok(answer) = ask_name_servers(path, name).await
             && !echoes(path, &answer.addrs).await

@@ -20,7 +20,8 @@ use crate::world::real::has_route;
 
 pub(super) struct Fallback {
     last: LastAnswer,
-    /// [`None`] while the name is known to resolve.
+    /// The current DNS outage of the load balancer's name; [`None`] while DNS is known to resolve
+    /// it.
     outage: Option<Outage>,
     due: Instant,
 }
@@ -31,9 +32,9 @@ pub(super) struct Fallback {
 struct LastAnswer {
     name: String,
     addresses: Vec<IpAddr>,
-    /// Whether the upstream servers of the node's DNS forwarder (such as dnsmasq) also resolved the
-    /// name when these addresses were learnt. With split DNS they never do, so their failure to
-    /// resolve it is no sign of an outage.
+    /// Whether the servers behind the node's DNS forwarder (such as dnsmasq) could resolve the name
+    /// when `addresses` last changed. If not, as with split DNS, their failure to resolve it now is
+    /// no sign of an outage.
     is_known_upstream: bool,
 }
 

@@ -36,11 +36,11 @@ impl HostsFile {
         }
     }
 
-    /// Replaces prismesh's lines by `entry`, which may be empty. Writes nothing if they already
-    /// match.
+    /// Replaces prismesh's lines in `/etc/hosts` by `entry`, which may be empty. Writes nothing if
+    /// they already match.
     ///
-    /// Exits the process if another program has replaced the file, because the root service must
-    /// restart to mount the new one.
+    /// Exits the process if another program, such as `sed -i`, has replaced the file. The root
+    /// service's bind mount then points to the deleted file, and only a restart mounts the new one.
     pub(super) fn set_entry(&self, entry: &str) -> Result<()> {
         for _ in 0..MAX_EDITS {
             let version = version();
@@ -110,8 +110,9 @@ fn append(lines: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Rewrites `/etc/hosts` in place from the content `old` to the shorter `new`. `read` is the file's
-/// version from when `old` was read. Does nothing if the file has changed since.
+/// Rewrites `/etc/hosts` in place, from the content `old` to the shorter content `new`. Does
+/// nothing if the file has changed since `old` was read; `read` is the file's `Version` at that
+/// time.
 fn shrink(old: &[u8], new: &[u8], read: Option<Version>) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(PATH)?;
     let same = old.iter().zip(new).take_while(|(a, b)| a == b).count();

@@ -45,9 +45,9 @@ pub(crate) fn remove() -> Result<()> {
     HostsFile::new().set_entry("")
 }
 
-/// Waits until the DNS name that needs the `/etc/hosts` fallback differs from `current`, and
-/// returns the new name. That is the load balancer's name, or `None` if the fallback is off or no
-/// name is redirected. If `current` is `None`, returns as soon as there is a configuration.
+/// Waits for the load balancer's DNS name in the configuration to differ from `current`, and
+/// returns the new name: `None` if the `/etc/hosts` fallback is off or no name is redirected. Pass
+/// `None` as `current` to wait only for the first configuration.
 async fn next_name(reloads: &mut Reloads, current: Option<&Option<String>>) -> Option<String> {
     loop {
         if let Some(config) = &*reloads.borrow_and_update() {

@@ -1,9 +1,10 @@
 //! Decides whether a name needs its fallback entry in `/etc/hosts` during a DNS outage. No I/O.
 //!
-//! A local DNS forwarder may itself read `/etc/hosts`, and answer with that entry. Such an *echo*
-//! hides whether DNS has recovered, so a *trial* removes the entry to find out. If DNS is still
-//! down, clients cannot resolve the name for a few seconds. Trials are therefore rare, and none
-//! runs while the upstream DNS servers are known to fail.
+//! A local DNS forwarder, such as dnsmasq, may answer from `/etc/hosts` (an *echo*). Lookups then
+//! succeed whether or not DNS has recovered. To find out, prismesh removes the entry (a *trial*).
+//!
+//! If DNS is still down, a trial leaves clients unable to resolve the name for a few seconds. So
+//! trials are rare, and none runs while the upstream DNS servers are known to fail.
 
 use std::time::Duration;
 
@@ -53,12 +54,13 @@ impl Outage {
             // `MIN_OUTAGE`.
             Symptom::NoAddress => return has_entry || self.trials > 0 || age >= MIN_OUTAGE,
             Symptom::EchoOfDeadName => return true,
-            // The entry is no longer in `/etc/hosts`, but the local DNS forwarder still answers
-            // with it. Clients can resolve the name, so do not put the entry back.
+            // prismesh has removed its entry from `/etc/hosts`, but the local DNS forwarder still
+            // returns that entry's addresses. Clients can resolve the name, so do not put the entry
+            // back.
             _ if !has_entry => return false,
-            // Upstream DNS works, so remove the entry. But if lookups failed after an earlier
-            // removal, the local DNS forwarder may have cached "no such name". In that case, wait
-            // `MAX_TTL` for its cache to expire.
+            // Upstream DNS works, so remove the entry. If it was removed before and had to be
+            // restored (`trials > 0`), wait `MAX_TTL` first: the local DNS forwarder may still have
+            // "no such name" in its cache.
             Symptom::EchoOfLiveName => self.trials == 0 || age >= MAX_TTL,
             Symptom::Echo => age >= MAX_TTL * (1 << self.trials.min(MAX_DOUBLINGS)),
         };

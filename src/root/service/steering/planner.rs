@@ -19,14 +19,15 @@ use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::is_own_address;
 
-/// How often the plan for steering pods may change in a burst. After that, one change is allowed
-/// per [`POD_SEARCH_INTERVAL`], because each must be applied in every pod's network namespace.
+/// The burst size of the token bucket that limits changes to the pods' failover plan. It refills by
+/// one per [`POD_SEARCH_INTERVAL`]. Changes are costly, because the root service applies each in
+/// every pod's network namespace.
 const MAX_PLAN_CHANGES: u32 = 12;
 
 pub(super) struct Planner {
     pub(super) plan: watch::Sender<Arc<SteeringPlan>>,
-    /// When `orders`, the agent's last request to fail pods over, expires. From then on, the
-    /// request counts as empty.
+    /// When `orders`, the agent's latest instructions for the failover of pods, expire. After that,
+    /// the planner acts as if there were none.
     pub(super) expiry: watch::Sender<Instant>,
     orders: PodOrders,
     changes: TokenBucket,
@@ -96,9 +97,9 @@ impl Planner {
         let evicted = orders.evicted.iter().map(|(one, time)| (one.addr(), *time));
         plan.evicted = evicted.collect();
         plan.evicted.retain(|one, _| plan.avoided.contains(one));
-        // Leave `hostNetwork` pods alone while this node's apiserver fails, so that kube-vip
-        // notices the fault. The agent normally asks for this, but check here too: an agent without
-        // the signing keyring acts as a worker, and does not know that the apiserver is local.
+        // Do not fail `hostNetwork` pods over while this node's apiserver fails, so that kube-vip
+        // notices the fault. Do not rely on the agent to ask for this: without the signing keyring,
+        // it runs as a worker and does not know that the apiserver is local.
         plan.skips_host_network =
             orders.skips_host_network || plan.avoided.iter().copied().any(is_own_address);
         plan

@@ -65,7 +65,8 @@ impl Tasks {
         Ok(())
     }
 
-    /// Waits until any pod's task has applied the plan, and records the outcome. Cancel-safe.
+    /// Waits until the task of any pod has applied the failover plan in that pod's network
+    /// namespace, and records the outcome. Cancel-safe.
     pub(super) async fn next_outcome(&mut self) {
         let (name, outcome) = self.outcomes.recv().await.expect("`visited` is open");
         self.resets += outcome.resets;
@@ -95,8 +96,8 @@ impl Tasks {
         status
     }
 
-    /// Reports problems with steering. The findings are only warnings, because an untrusted pod can
-    /// cause some of them.
+    /// Reports problems with the failover of pods. They are only warnings: an untrusted pod can
+    /// cause some of them, and must not be able to degrade the node's verdict.
     pub(super) fn assess(&self) -> Result<()> {
         if self.pods.len() == 1 && netlink::has_peer_namespaces()? {
             bail!(Finding::warning(

@@ -22,9 +22,9 @@ pub(crate) const PREPARE: [&str; 5] = [
     "tc qdisc add dev lo ingress_block 2 egress_block 1 clsact",
 ];
 
-/// Each filter has a preference of its own, by which it is removed.
+/// Each `tc` filter gets a unique preference (`pref`), by which it is deleted later.
 static NEXT_PREFERENCE: AtomicU32 = AtomicU32::new(0);
-/// The kernel assigns higher preferences itself.
+/// How many `tc` filter preferences are used in rotation. The kernel assigns higher numbers itself.
 const PREFERENCES: u32 = 40_000;
 
 /// Which packets of an address are dropped.
@@ -71,7 +71,8 @@ impl Drop for Blackhole {
 
 /// Lets the packets of an IPv4 address pass all blackholes, for as long as the namespace exists.
 pub fn exempt(addr: IpAddr) -> Result<()> {
-    // The first filter that matches ends the search, and these filters have no action.
+    // `tc` stops at the first filter that matches. These filters come first (`pref 1`) and have no
+    // action, so the packets never reach a blackhole's filter.
     ["src", "dst"].into_iter().try_for_each(|field| {
         let filter = format!("pref 1 protocol ip u32 match ip {field} {addr}/32 classid 1:1");
         change_filters("add", &filter)
@@ -85,7 +86,8 @@ pub(crate) fn include(device: &str) -> Result<()> {
     ))
 }
 
-/// Changes both blocks with one process, so that a short fault stays short.
+/// Changes the filters of both directions with a single run of `tc`. Starting `tc` twice would
+/// lengthen a short fault.
 fn change_filters(verb: &str, filter: &str) -> Result<()> {
     let (input, mut commands) = std::io::pipe()?;
     for block in [1, 2] {

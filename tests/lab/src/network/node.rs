@@ -43,7 +43,8 @@ impl NodeNetwork {
 
 impl Drop for NodeNetwork {
     fn drop(&mut self) {
-        // Sockets keep a namespace for a while, and the next node may have the same address.
+        // Delete the link explicitly. Lingering sockets keep the namespace alive for a while, and
+        // the next node may need the same address.
         let _ = netns::run(&format!("ip link delete {}", self.ip));
     }
 }

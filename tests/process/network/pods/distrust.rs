@@ -12,7 +12,8 @@ use super::node::*;
 use crate::support::fake_agent::FakeAgent;
 use crate::support::*;
 
-/// Orders the service to evict from one address at once, and to steer to another.
+/// Acts as the agent: tells the root service to reset pods' connections to `from` at once, and to
+/// send their new connections to `to`.
 fn order(link: &mut UnixStream, from: &str, to: &str) -> Result<()> {
     let evicted = json!({from: {"secs": 0, "nanos": 0}});
     let orders = json!({"avoided": [from], "targets": [to], "evicted": evicted});
@@ -25,7 +26,8 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
         let node = Node::new(Network::Routed).await?;
         node.add_pod("cni-1", 1)?;
         let (network, pod) = (node.network, node.client(Some("cni-1"))?);
-        // 3 is a real apiserver that is not listed.
+        // Start a fourth apiserver (index 3) with a valid certificate, which the root service's
+        // list of apiservers does not contain.
         shell("ip -n servers address add 10.0.1.13 dev node")?;
         let cluster_ip = network.cluster_ip().ip();
         let _unlisted = start_apiserver(&node.env, 3, network.apiserver(3), cluster_ip).await?;
@@ -35,7 +37,8 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
 
         for (user, target) in [(USER + 1, 1), (USER, 3)] {
             let mut link = FakeAgent::listen(&node.env, user)?.accept().await?;
-            // The service closes the connection of another user.
+            // The write may fail, because the root service closes the socket if the fake agent runs
+            // as the wrong user.
             let _ = order(&mut link, &addresses[0], &addresses[target]);
             sleep(secs(2)).await;
             ensure!(
@@ -57,7 +60,7 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
         let resets = watcher.streams().len() - 1;
         ensure!((1..=6).contains(&resets), "{resets} resets");
 
-        // A flood of orders does not flood the log.
+        // An agent that keeps changing where pods should go must not flood the root service's log.
         let changes = || service.output().matches("steers pods from").count();
         let (began, before) = (Instant::now(), changes());
         for round in 0..500 {
@@ -130,8 +133,9 @@ fn a_pod_that_fights_its_steering_delays_no_other_pod() -> Result<()> {
                 .is_ok_and(|status| status["pods"]["untouched"] == 3)
         };
         wait_until("the pods are found", START_TIMEOUT, has_visited).await?;
-        // One pod has a table of our name with other content, and one has endless chains and no answers.
-        // In a user namespace, one message to the kernel cannot hold all the chains.
+        // Two hostile pods: `cni-a` has its own table with the name that prismesh uses, and `cni-b`
+        // has 5,000 chains and drops all incoming packets. The chains are added in batches, because
+        // in a user namespace one netlink message cannot hold them all.
         shell(
             "ip netns exec cni-a nft 'table ip prismesh-pods { set steered { type mark; }; }'
             ip netns exec cni-b nft add table ip many
@@ -200,7 +204,8 @@ fn pods_are_steered_without_ptrace_and_beside_a_flood_of_sockets() -> Result<()>
         node.set_fault(0, Fault::EtcdLost, true)?;
         check_has_left(&watcher, began).await?;
 
-        // A larger flood does no more harm, because the thread that steers does not scan.
+        // The root service's main thread redirects the pods, and must leave the scan of all sockets
+        // to other threads. Otherwise a larger flood would delay the failover.
         let process = procfs::process::Process::new(service.pid().try_into()?)?;
         let [steering, all] = [process.task_main_thread()?.stat()?, process.stat()?]
             .map(|stat| stat.utime + stat.stime);

@@ -1,4 +1,5 @@
-//! Pods are steered and reset during a fault, and left alone otherwise.
+//! While an apiserver fails, the root service resets pods' connections to it, and *steers* their
+//! new connections to another apiserver by DNAT. At other times it leaves pods alone.
 
 use lab::fault::Fault;
 use lab::process::command;
@@ -13,7 +14,9 @@ mod node;
 
 const POD: &str = "cni-1";
 
-/// `begin` makes the first apiserver fail, for as long as its result lives.
+/// Checks that the watches of a pod and of the node fail over from the first apiserver. After
+/// waiting for `calm`, it calls `begin` to start the fault, and keeps the returned value until the
+/// end.
 async fn check_fault<T>(
     network: Network,
     calm: Duration,
@@ -25,7 +28,8 @@ async fn check_fault<T>(
     let (service, agent) = node.protect().await?;
     let (pod, host) = (node.client(Some(POD))?, node.client(None)?);
     let moving = [start_watch(&pod).await?, start_watch(&host).await?];
-    // Neither a namespace that is no pod's, nor a monitor of that apiserver, is touched.
+    // These watches must not be reset: one from a network namespace that belongs to no pod, and two
+    // that dial the failing apiserver by its own address, as a monitoring tool would.
     let first = network.apiserver(0);
     let staying = [
         start_watch(&node.client(Some("vpn"))?).await?,
@@ -83,7 +87,8 @@ fn a_pod_leaves_a_machine_without_power() -> Result<()> {
     }))
 }
 
-/// Promise 2: another apiserver must have been healthy for 30 s.
+/// The fault begins after 30 s, because clients fail over from a starved apiserver only if another
+/// has been healthy for that long (promise 2 in docs/design/ARCHITECTURE.md).
 #[test]
 fn a_pod_with_ipv6_leaves_a_starved_apiserver() -> Result<()> {
     in_namespace_as_root(check_fault(Network::RoutedIpv6, secs(30), |node| {
@@ -91,7 +96,8 @@ fn a_pod_with_ipv6_leaves_a_starved_apiserver() -> Result<()> {
     }))
 }
 
-/// kube-vip as a DaemonSet is such a client. It must lose its lease, so that the VIP moves.
+/// A client in the host's network must not fail over from its own node's apiserver. kube-vip as a
+/// DaemonSet is such a client, and must lose its lease so that the VIP moves.
 #[test]
 fn the_host_network_sees_a_hang_of_its_own_apiserver() -> Result<()> {
     in_namespace_as_root(async {
@@ -126,8 +132,9 @@ fn the_node_is_steered_although_it_has_the_cluster_ip() -> Result<()> {
         node.set_fault(0, Fault::PortClosed, true)?;
         wait_until_steered(&node.client(None)?, true).await?;
 
-        // Each transaction would make kube-proxy's `iptables-restore` begin again.
-        // A late probe may change the target, but a renewal would show in each period.
+        // The root service must renew the steering without nftables transactions, because each
+        // would make kube-proxy's `iptables-restore` start over. A late probe may change the target
+        // apiserver and cause one transaction, so any 5 s without a transaction are enough.
         let is_quiet =
             async || shell("timeout 5 nft monitor || true").is_ok_and(|all| all.is_empty());
         wait_until("5 s pass without a transaction", TIMEOUT, is_quiet).await?;
@@ -149,7 +156,8 @@ fn a_pause_a_shutdown_and_a_stall_of_all_etcd_cut_nothing() -> Result<()> {
         let watcher = start_watch(&pod).await?;
         let is_untouched = async || tables_of(POD).is_ok_and(|tables| tables.is_empty());
 
-        // A busy machine would lengthen the pause.
+        // A pause of up to 3 s must reset nothing. A busy machine lengthens the pause, so use the
+        // full 3 s only in a strict run (`PRISMESH_BOUNDS=strict`).
         let (first, began) = (node.network.apiserver(0), Instant::now());
         node.apiservers[0].suspend()?;
         sleep(if is_strict() { secs(3) } else { secs(2) }).await;
@@ -211,14 +219,16 @@ fn steering_ends_with_either_process_and_its_connections_last() -> Result<()> {
     })
 }
 
-/// As Calico does, the node judges a pod's packets after kube-proxy's translation.
+/// Network policies must allow and deny the same pods during a fault. As with Calico, the test's
+/// policies filter a pod's packets on the node, after kube-proxy has translated the ClusterIP.
 #[test]
 fn each_policy_keeps_its_verdict_during_a_fault() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new(Network::Routed).await?;
         #[rustfmt::skip]
         let policies = [
-            // The rule, whether the pod reaches the API, and whether it may go elsewhere.
+            // Each row has a firewall rule, whether the pod can reach the API under it, and whether
+            // the pod may fail over to another apiserver.
             ("drop", false, false),
             ("ip daddr 10.0.0.0/8 reject", false, false),
             ("ip daddr != 10.0.1.10-10.0.1.12 drop", true, true),
@@ -275,7 +285,8 @@ fn pods_that_cannot_be_covered_are_named_and_left_alone() -> Result<()> {
         for (host, name) in (1..).zip([POD, "cni-gvisor", "cni-kata", "cni-mesh"]) {
             node.add_pod(name, host)?;
         }
-        // CRI-O mounts the node's own network too. It is no pod, and kube-proxy is no service mesh.
+        // CRI-O also mounts the node's own network namespace among those of the pods. The root
+        // service must not mistake it for a pod, or kube-proxy's rules in it for a service mesh.
         shell("ip netns attach 01234567-89ab-cdef-0123-456789abcdef $$")?;
         let (_service, agent) = node.protect().await?;
         shell(
@@ -310,7 +321,8 @@ fn pods_that_are_not_found_or_cannot_be_reset_are_named() -> Result<()> {
         let (_service, agent) = node.protect().await?;
         agent.wait_for_note("no pod was found").await?;
 
-        // As with eBPF, the node's conntrack does not see the translation.
+        // Translate the ClusterIP outside the node. As with an eBPF data plane, the node's
+        // conntrack then does not show which apiserver a pod uses.
         let (cluster_ip, first) = (node.network.cluster_ip().ip(), node.network.apiserver(0));
         shell(&format!(
             "nft flush ruleset
@@ -320,12 +332,13 @@ fn pods_that_are_not_found_or_cannot_be_reset_are_named() -> Result<()> {
         node.add_pod(POD, 2)?;
         let watcher = start_watch(&node.client(Some(POD))?).await?;
         let warning = "but not reset, such as the pod 10.0.2.2";
-        // The search for pods takes up to 10 s, and a new pod gets as long to start.
+        // The root service finds the pod within 10 s, and warns only 10 s later.
         let has_begun = async || agent.check_note(warning).await.is_ok();
         wait_until("the warning begins", 2 * START_TIMEOUT, has_begun).await?;
         agent.wait_for_verdict("protected", warning).await?;
 
-        // The warning ends with its cause, also after the two visits that each new pod gets.
+        // The warning must last while the watch is open, and end when it closes. Wait first until
+        // the root service has made the two checks that every new pod gets.
         sleep(secs(12)).await;
         agent.check_note(warning).await?;
         drop(watcher);
@@ -356,7 +369,8 @@ fn a_service_that_stops_leaves_only_the_tables_that_are_in_use() -> Result<()> {
         let began = Instant::now();
         service.terminate()?;
         ensure!(service.wait_for_exit(TIMEOUT).await?.success());
-        // The service gives the removal a second.
+        // At its exit, the root service spends at most a second on removing unused tables. If it
+        // took longer, as on a busy machine, some tables may remain.
         if was_in_time(began.elapsed(), secs(1)) {
             ensure!(!tables().contains("prismesh"), "{}", tables());
         }
@@ -389,7 +403,8 @@ fn of_250_pods_all_are_steered_at_once_and_none_is_kept_alive() -> Result<()> {
         let mut node = Node::new(Network::Routed).await?;
         let (service, agent) = node.protect().await?;
         let idle_cpu = async || {
-            // New pods are visited twice, and the first checks of the path are frequent.
+            // Wait until the root service is idle: it inspects each new pod twice, and checks
+            // connectivity more often just after its start.
             sleep(secs(25)).await;
             let both = || {
                 Ok::<_, anyhow::Error>(
@@ -420,7 +435,8 @@ fn of_250_pods_all_are_steered_at_once_and_none_is_kept_alive() -> Result<()> {
         node.apiservers[0].suspend()?;
         let is_ordered = async || service.output().contains("steers pods from");
         wait_until("the order", TIMEOUT, is_ordered).await?;
-        // conntrack starts with the rules, so only a steered pod tracks this datagram.
+        // conntrack starts in a pod's namespace only when the root service loads its rules there.
+        // So a pod that tracks this datagram has the rules.
         let is_tracked = || {
             std::net::UdpSocket::bind("127.0.0.1:0")?.send_to(b"x", "127.0.0.1:9")?;
             std::fs::read_to_string("/proc/thread-self/net/stat/nf_conntrack")

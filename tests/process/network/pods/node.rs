@@ -1,7 +1,8 @@
-//! A node with pods. The test's namespace is the node, and the namespace `servers` has three apiservers.
+//! A node with pods. The test's namespace is the node, and the namespace `servers` has three
+//! apiservers.
 //!
-//! The node's kube-proxy sends all connections to the first apiserver. A client that reaches another
-//! apiserver was therefore steered.
+//! The node's kube-proxy sends all connections to the first apiserver. If a client reaches another
+//! apiserver, prismesh must therefore have *steered* it there, by rewriting its destination.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
@@ -211,7 +212,8 @@ impl Node {
         )
     }
 
-    /// A client of the ClusterIP in a pod, or without a name in the node's own network.
+    /// A client of the ClusterIP. It runs in the named pod, or with `None` in the node's own
+    /// network.
     pub(super) fn client(&self, pod: Option<&str>) -> Result<Client> {
         let client = self.env.client_of(self.network.cluster_ip(), "/api")?;
         Ok(match pod {
@@ -237,7 +239,7 @@ impl Node {
     }
 }
 
-/// Its certificate covers `covered`.
+/// Starts an apiserver in the namespace `servers`, with a certificate for the address `covered`.
 pub(super) async fn start_apiserver(
     env: &TestEnv,
     index: u8,
@@ -277,7 +279,8 @@ pub(super) async fn wait_until_steered(client: &Client, is_wanted: bool) -> Resu
     wait_until(&what, START_TIMEOUT, has_server).await
 }
 
-/// A watch at the first apiserver. On a busy machine, a late probe can steer pods for a moment.
+/// Starts watches until one reaches the first apiserver. On a busy machine, a late probe can make
+/// prismesh send pods to another apiserver for a moment.
 pub(super) async fn start_watch(client: &Client) -> Result<Watcher> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
@@ -299,7 +302,8 @@ pub(super) async fn start_watch_anywhere(client: &Client) -> Result<Watcher> {
     Ok(watcher)
 }
 
-/// The watch has got a real reset in time for a leader, and has resumed at another apiserver.
+/// Checks that the watch got a TCP reset, soon enough after `fault` for a leader to keep its lease,
+/// and has resumed at another apiserver.
 pub(super) async fn check_has_left(watcher: &Watcher, fault: Instant) -> Result<()> {
     let has_left = async || {
         watcher
@@ -314,7 +318,8 @@ pub(super) async fn check_has_left(watcher: &Watcher, fault: Instant) -> Result<
     let took = *ended - fault;
     print_measurement(&format!("a pod's connection was reset after {took:?}"));
     ensure!(took < allowed(LEADER_LIMIT), "{took:?}");
-    // After an abort, client-go would list everything again.
+    // The error must be a TCP reset. After an abort by `SOCK_DESTROY`, client-go would list
+    // everything again instead of resuming its watches.
     ensure!(error.contains("reset"), "{error}");
     ensure!(streams.len() == 2, "{} connections", streams.len());
     Ok(())

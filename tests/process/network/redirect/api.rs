@@ -17,7 +17,7 @@ use super::node::*;
 use crate::support::*;
 
 const APISERVER: &str = "192.0.2.11:6443";
-/// Refuses all probes.
+/// An apiserver that answers `/readyz` with 401.
 const HARDENED: &str = "192.0.2.12:6443";
 const RELAY: &str = "192.0.2.66:6443";
 
@@ -171,7 +171,7 @@ fn a_node_follows_its_cluster_while_a_named_file_is_missing() -> Result<()> {
 fn a_listed_relay_cannot_hide_the_repair_of_the_list() -> Result<()> {
     in_namespace_as_root(async {
         let node = enabled_node(json!({"token": "a"})).await?;
-        // The relay, and 31 dead addresses.
+        // At first, the Service lists host 66, which is `RELAY`, and 31 addresses without a server.
         let (list, listed) = watch::channel(66..98);
         let api = api_with(listed);
         serve(&node, LOAD_BALANCER, api.clone())?;
@@ -223,7 +223,8 @@ fn the_output_of_a_credential_program_is_never_published() -> Result<()> {
         let exec = json!({"command": "/bin/sh", "args": ["/etc/credentials"]});
         let node = enabled_node(json!({"exec": exec})).await?;
         let fails = "echo SECRET; echo SECRET >&2; exit 1";
-        // A new client runs the program twice, and its first request renews an expired token.
+        // The Kubernetes client runs the program twice when it is created. Those two runs return an
+        // expired token, so the first request runs the program again, and that run fails.
         let expired =
             json!({"status": {"token": "a", "expirationTimestamp": "2000-01-01T00:00:00Z"}});
         let fails_later = format!(
@@ -235,7 +236,8 @@ fn the_output_of_a_credential_program_is_never_published() -> Result<()> {
             ("renewal", &fails_later),
         ] {
             node.etc.write("credentials", script)?;
-            // The service logs each finding that it publishes.
+            // The root service logs each problem that it reports, so checking the log for the
+            // secret also covers those reports.
             let mut service = node
                 .start_service(name, USER, "cannot follow the API")
                 .await?;

@@ -23,7 +23,8 @@ fn a_watch_survives_the_reload_of_a_real_firewall() -> Result<()> {
         for _ in 0..3 {
             shell(&format!("\"${FIREWALL}\" reload"))?;
         }
-        // The root service would reset a connection that it takes for lost within 8 s.
+        // Watch for 8 s. If the root service wrongly concluded that the reloads had broken the
+        // connection, it would reset the connection within that time.
         let later = Instant::now() + secs(8);
         wait_until("the same watch goes on", secs(8) + TIMEOUT, async || {
             (watcher.current())

@@ -1,10 +1,11 @@
-//! The redirect on hosts with VIPs, or with an agent whose user has a common number.
+//! The redirect on a node that holds the VIP, and with an agent whose user ID containers may use
+//! too.
 
 use super::node::*;
 use crate::support::*;
 
-/// The node takes the load balancer's address in each of these ways, and gives it up again. A way is
-/// a command of `ip` with the word `add`.
+/// Checks that the agent notices when its node takes the load balancer's address, and gives it up
+/// again. Each of `ways` has the arguments of an `ip ... add` command that assigns the address.
 async fn check_vip(address: &str, ways: &[&str]) -> Result<()> {
     let mut node = Node::new(address).await?;
     node.agent = node

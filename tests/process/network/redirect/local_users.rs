@@ -9,7 +9,8 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::node::*;
 use crate::support::*;
 
-/// A redirect without heartbeats has ended after this time.
+/// The redirect has expired this long after the agent's last heartbeat, the connection with which
+/// the agent keeps it active.
 const EXPIRED: Duration = Duration::from_secs(3);
 
 async fn start(node: &Node) -> Result<(Process, Agent)> {
@@ -33,7 +34,8 @@ fn pauses_inside_requests_make_no_apiserver_suspect() -> Result<()> {
             Ok(())
         })
         .await?;
-        // Each round takes 3 s, so each client pauses for 8.5 s.
+        // Writing to all 30 clients takes 3 s. With the 5.5 s after that, each client pauses for
+        // 8.5 s between the head of its request and the body.
         let head = "POST /upload HTTP/1.1\r\nhost: kubernetes\r\ncontent-length: 2\r\n\r\n";
         for (part, pause) in [(head, 5_500), ("a", 1_000)] {
             for connection in &mut held {
@@ -43,7 +45,8 @@ fn pauses_inside_requests_make_no_apiserver_suspect() -> Result<()> {
             }
             sleep(millis(pause)).await;
         }
-        // On a busy machine a probe can fail, so only this reason is ruled out.
+        // On a busy machine, a failed probe can rightly make an apiserver `suspect`. So only check
+        // that the log does not name a client as the reason.
         agent.check_logged(0, &["suspect", "a client"])?;
         wait_for_path(LOAD_BALANCER, Path::Agent).await.map(drop)
     })
@@ -92,8 +95,10 @@ fn ports_that_a_user_has_just_used_do_not_stop_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         let agent = node.agent.start_ready(&[11]).await?;
-        // conntrack remembers each of these connections, and so must change the port of each
-        // heartbeat, and of the root service's check.
+        // Leave a conntrack entry from each of 300 ports to the agent. A later connection from such
+        // a port collides with the entry once it is redirected, so NAT changes its source port.
+        // That hits the agent's heartbeats, and the connection with which the root service tests
+        // the redirect.
         shell(
             "nft 'table ip firewall { chain input {
                 type filter hook input priority 0; ct state established accept; }; }'
@@ -102,12 +107,14 @@ fn ports_that_a_user_has_just_used_do_not_stop_the_redirect() -> Result<()> {
         for port in 62_000..62_300 {
             socket_at(port)?.connect(agent.proxy).await?;
         }
-        // Not earlier, because the agent would take some of these ports.
+        // Force all new connections onto those ports. If this came earlier, the agent's own
+        // connections would occupy some of the ports that the loop above binds.
         shell("echo 62000 62299 >/proc/sys/net/ipv4/ip_local_port_range")?;
         let (_, older) = connect(LOAD_BALANCER).await?;
         let _service = node.load().await?;
         wait_for_path(LOAD_BALANCER, Path::Agent).await?;
-        // This needs both the heartbeats and the check.
+        // The root service resets the older connection only if both the agent's heartbeats and its
+        // own test connection have reached the agent.
         check_is_reset(older).await
     })
 }

@@ -34,7 +34,8 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         let (path, mut older) = connect(LOAD_BALANCER).await?;
         ensure!(path == Path::Direct);
 
-        // conntrack starts with the rules, and sees a packet of the server first, as on a watch.
+        // conntrack tracks connections only once the rules are loaded. Let the first packet that it
+        // sees on the older connection come from the server, as happens on a watch.
         agent.process.suspend()?;
         let service = node.load().await?;
         let mut server = node.server_of(&older)?;
@@ -63,7 +64,8 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         shell("nft flush ruleset")?;
         wait_for_path(LOAD_BALANCER, Path::Agent).await?;
 
-        // The load balancer answers no probe, so its clients do not wait for the hold-down.
+        // Connections that bypassed the agent are normally reset only after a waiting period, the
+        // hold-down. This load balancer answers no probe, so the agent cuts that period short.
         agent.process.kill();
         wait_for_path(LOAD_BALANCER, Path::Direct).await?;
         let (_, older) = connect(LOAD_BALANCER).await?;
@@ -71,7 +73,8 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         wait_for_path(LOAD_BALANCER, Path::Agent).await?;
         check_is_reset(older).await?;
 
-        // Without any path, the redirect lasts for as long as clients wait.
+        // Now neither an apiserver nor the load balancer works. The agent keeps the redirect for
+        // `CLIENT_WAIT_TIMEOUT`, so that clients can wait out a short outage, and then pauses it.
         node.apiserver.kill();
         let is_paused =
             async || (agent.notes().await).contains("no apiserver answers the agent directly");
@@ -133,7 +136,8 @@ fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
             timeout(allowed(TIMEOUT), direct.read_u8()).await??;
         }
 
-        // A busy machine can lose the note of the stop.
+        // On a busy machine, the agent may fail to record its clean shutdown, which then counts as
+        // a crash. So try repeatedly.
         let mut stops = 0;
         eventually(async || {
             agent.stop().await?;
@@ -164,7 +168,8 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         let mut agent = node.agent.start_ready(&[11]).await?;
         let mut service = node.load().await?;
         let address = |host| format!("192.0.2.{host}:6443");
-        // Two rounds are enough, unless a busy machine lets the redirect expire.
+        // When the name resolves to the next address, the previous address must stay redirected.
+        // Try four changes instead of two, because a busy machine can let the redirect expire.
         let mut is_redirected = false;
         for (next, previous) in [(10, 11), (11, 10)].repeat(2) {
             host.store(next, Relaxed);
@@ -177,12 +182,14 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         service.kill();
         agent.process.suspend()?;
         shell("nft flush set ip prismesh active")?;
-        // The test stands in for the frozen agent. A report with a check follows the first reconcile.
+        // Wait until the new root service has applied its rules once. After that, it sends the
+        // agent a check result, which has the field `subject`. The agent is frozen, so the test
+        // listens at the agent's socket instead.
         let socket = fake_agent::FakeAgent::listen(&node.env, USER)?;
         let _service = node.start_service("second", USER, "").await?;
         socket.wait_for_report("subject").await?;
         agent.process.resume()?;
-        // The last answer was this address.
+        // The name no longer resolves, but the address of its last DNS answer is still redirected.
         wait_for_path(&address(10), Path::Agent).await.map(drop)
     })
 }
@@ -219,7 +226,7 @@ fn doctor_names_only_a_program_that_bypasses_the_agent() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         let older = connect(LOAD_BALANCER).await?;
-        // A running service would reset the older connection.
+        // Load the rules, and kill the root service, which would otherwise reset `older`.
         node.load().await?.kill();
         let _agent = node.agent.start_ready(&[11]).await?;
         let this = format!("(pid {})", std::process::id());
@@ -238,9 +245,11 @@ fn on_the_node_of_a_daemon_set_the_commands_see_the_redirect() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         let _service = node.load().await?;
-        // The agent would find this test's load balancer down, which speaks no TLS.
+        // Configure the apiserver on host 11 as the load balancer. The test's own load balancer
+        // speaks no TLS, so the agent would report it as down.
         let agent = node.agent.load_balancer(11).start_ready(&[11]).await?;
-        // The chart's volume, and what `disable` leaves of the package. Only the command sees these mounts.
+        // Imitate a node with the Helm chart's volume, and with the files that `prismesh disable`
+        // leaves behind. The script has its own mount namespace, so only `doctor` sees these files.
         let (program, admin) = (node.env.prismesh.display(), agent.admin);
         let script = format!(
             "mount -t tmpfs none /var/lib; mount -t tmpfs none /etc
@@ -280,13 +289,15 @@ fn the_verdict_follows_the_clients_path_and_not_the_heartbeat() -> Result<()> {
         let agent = node.agent.start_ready(&[11]).await?;
         agent.wait_for_verdict("protected", "").await?;
 
-        // The agent remembers the address, and a client does not.
+        // The load balancer's name stops resolving. The agent still has the address, but new
+        // clients cannot look it up, so the node is unprotected.
         node.etc.write("hosts", "")?;
         agent
             .wait_for_verdict("unprotected", "does not resolve")
             .await?;
 
-        // Another program's rule takes the clients, but not the heartbeats.
+        // Another program's DNAT rule diverts the clients' port. The agent's heartbeats, which keep
+        // the redirect active, use another port and still arrive.
         shell(
             "nft 'table ip other { chain output {
                 type nat hook output priority -120; ip daddr 192.0.2.10 tcp dport 6443 dnat to 192.0.2.11; }; }'",
@@ -302,7 +313,8 @@ fn the_verdict_follows_the_clients_path_and_not_the_heartbeat() -> Result<()> {
 fn a_certificate_that_only_the_agent_accepts_protects_nothing() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new(LOAD_BALANCER).await?;
-        // The agent still uses such an apiserver, because its own clock may be wrong.
+        // The agent accepts an expired certificate, because the node's clock may be wrong. Clients
+        // reject it.
         let (env, address) = (&node.env, LOAD_BALANCER.parse::<SocketAddr>()?.ip());
         let expired = env.ca.expired_server_certificate("expired", &[address])?;
         node.apiserver.kill();
@@ -322,7 +334,8 @@ fn a_reload_can_turn_the_redirect_on() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         let _service = node.load().await?;
-        // The reload changes no resolved address.
+        // The agent knows this address from the start, so the reload adds only `redirect`, and
+        // changes no resolved address.
         let settings = format!("load-balancers: [{LOAD_BALANCER}]\n");
         let file = node.env.path("config.yaml");
         fs::write(&file, &settings)?;
@@ -346,7 +359,7 @@ async fn check_saved_ruleset(load_balancer: &str) -> Result<()> {
     wait_for_path(load_balancer, Path::Agent).await?;
     let saved = node.env.path("ruleset");
     let saved = saved.display();
-    // nft cannot load some rules of ufw, with or without prismesh.
+    // Leave out ufw's `xt` rules: nft lists them but cannot load them, with or without prismesh.
     shell(&format!(
         "nft add table inet firewall; nft list ruleset | grep -vw xt >{saved}"
     ))?;
@@ -357,7 +370,7 @@ async fn check_saved_ruleset(load_balancer: &str) -> Result<()> {
     ))?;
     wait_for_path(load_balancer, Path::Direct).await?;
 
-    // The restored rules mean the same as the loaded rules.
+    // The restored rules must work like the original ones: they redirect again once an agent runs.
     let _agent = node.agent.name("second").start_ready(&[11]).await?;
     wait_for_path(load_balancer, Path::Agent).await.map(drop)
 }
@@ -439,7 +452,8 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
         let rules = "nft list chain ip prismesh nat-output";
         let before = shell(rules)?;
 
-        // An agent without heartbeats still has its connections.
+        // Stop the root service while the agent hangs and the redirect has expired. The rules must
+        // stay even then, because the agent still holds connections.
         agent.process.suspend()?;
         shell("nft flush set ip prismesh active")?;
         service.terminate()?;
@@ -447,7 +461,8 @@ fn the_rules_outlive_the_root_service_while_the_agent_runs() -> Result<()> {
         agent.process.resume()?;
         wait_for_path(LOAD_BALANCER, Path::Agent).await?;
 
-        // The next service keeps the sets, so that the redirect has no gap.
+        // A new root service must keep the nftables sets, or the redirect would be interrupted. A
+        // set that was created again would have another handle.
         let table = "nft --handle list table ip prismesh | grep -E '^(table|.set)'";
         let handles = shell(table)?;
         node.start_service("second", USER, LOADED).await?.kill();
@@ -468,7 +483,8 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
             .flag("--listen", "127.0.0.1:7555")
             .flag("--steer-pods", "192.0.2.96:443");
         node.write_config()?;
-        // The service reports on pods only after the reconcile that has read the edit.
+        // The edit also turns on `--steer-pods`. Once `/status` shows pods, the root service must
+        // have read the new listener too.
         let has_edit = async || {
             first
                 .status()
@@ -477,7 +493,8 @@ fn the_rules_follow_a_new_listener_only_when_the_agent_does() -> Result<()> {
         };
         wait_until("the edit is applied", TIMEOUT, has_edit).await?;
         if shell("nft list ruleset")?.contains(":7555") {
-            // Only a redirect that has expired before, as on a busy machine, has nothing to lose.
+            // The rules may point at the new port this early only if the redirect had expired,
+            // which can happen on a busy machine.
             ensure!(first.metric("prismesh_redirect_expiries_total").await? > 0.0);
         }
 

@@ -95,7 +95,7 @@ pub(super) async fn dial_as_nobody(to: SocketAddr) -> Result<TcpStream> {
 }
 
 pub(super) async fn wait_for_path(address: &str, path: Path) -> Result<Duration> {
-    // A connection to an agent that has just frozen gets no answer.
+    // Limit each attempt: a connection that is redirected to a frozen agent gets no answer.
     let takes_path = async || {
         let connected = timeout(allowed(millis(300)).min(secs(2)), connect(address)).await;
         matches!(connected, Ok(Ok((taken, _))) if taken == path)
@@ -105,8 +105,8 @@ pub(super) async fn wait_for_path(address: &str, path: Path) -> Result<Duration>
         .with_context(|| shell("nft list sets").unwrap_or_default())
 }
 
-/// Repeats a check until it passes. On a busy machine the redirect can expire at any moment, and is
-/// then held down.
+/// Repeats a check until it passes or times out. On a busy machine, the redirect can expire at any
+/// moment, and then needs some time to recover fully.
 pub(super) async fn eventually(mut check: impl AsyncFnMut() -> Result<()>) -> Result<()> {
     let mut result = Ok(());
     let passes = async || {
@@ -138,7 +138,8 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// The agent is not started, and no rule is loaded.
+    /// Sets up the node and its servers, but neither starts the agent nor loads the redirect's
+    /// rules.
     pub(super) async fn new(address: &str) -> Result<Node> {
         shell(NETWORK)?;
         let listener = inside("servers", || TcpListener::bind(address))?;
@@ -184,7 +185,8 @@ impl Node {
         NameServer::start("127.0.0.53:53".parse()?, Protocols::Both, answer).await
     }
 
-    /// Sends the agent's own connections to [`LOAD_BALANCER`] to the apiserver.
+    /// Makes [`LOAD_BALANCER`] look healthy to the agent, by routing the agent's own connections
+    /// for that address to the apiserver.
     pub(super) fn let_load_balancer_answer_probes(&self) -> Result<()> {
         let apiserver = self.env.endpoint(11);
         shell(&format!(
@@ -222,7 +224,8 @@ impl Node {
         self.start_service("root", USER, LOADED).await
     }
 
-    /// An agent that runs from the root service's file, as with the unit.
+    /// An agent that reads the configuration file that the root service writes, as it does under
+    /// systemd.
     pub(super) fn agent_of_service(&self) -> AgentBuilder {
         let agent = self
             .agent

@@ -37,14 +37,16 @@ fn another_site_at_the_address_gets_its_connections_unchanged() -> Result<()> {
         }
         agent.wait_for_log(&["other.example"], TIMEOUT).await?;
 
-        // Clients of the listener are never passed on, nor those that another rule leads there.
+        // A client that dials the agent's listener always gets an apiserver, whatever name it asks
+        // for. So does a client that another program's DNAT rule sends to the listener.
         wait_for_apiserver("127.0.0.1:7445", "other.example").await?;
         shell(
             "nft 'add table ip other; add chain ip other out { type nat hook output priority 0; };
             add rule ip other out ip daddr { 192.0.2.20, 192.0.2.99 } tcp dport 6443 dnat to 127.0.0.1:7445'",
         )?;
         wait_for_apiserver("192.0.2.99:6443", "other.example").await?;
-        // That rule also leads the agent's own dial back to the agent.
+        // The agent tries to pass this connection through, but the rule above routes the agent's
+        // own dial back to the agent. The client must reach an apiserver, and not loop.
         wait_for_apiserver(ECHO_V4, "other.example").await
     })
 }
@@ -61,7 +63,8 @@ fn passthrough_connections_have_their_own_limit_and_survive_a_restart() -> Resul
         for _ in 0..3 {
             clients.push(pass_on(&agent, ECHO_V4, &hello).await?);
         }
-        // The successor has to decide about this client before it has probed an apiserver.
+        // This client completes its ClientHello during the restart. The next agent must then choose
+        // between an apiserver and passthrough before it has probed any apiserver.
         let (own, address) = (client_hello()?, ECHO_V4.parse()?);
         let mut undecided = connect_and_send(address, &own[..9]).await?;
 
@@ -110,7 +113,8 @@ fn a_client_of_one_apiservers_address_reaches_no_other_apiserver() -> Result<()>
                 > 0.0
         );
         pass_on(&agent, ECHO_V4, &unnamed).await?;
-        // This address is only a load balancer's.
+        // Unlike the two addresses above, this one is not configured as an apiserver's own. So the
+        // agent may send its clients to any apiserver, even without a server name.
         wait_for_apiserver(ECHO_V6, "fd00:96::1").await?;
 
         let checks = format!("{:?}", checks(&node.agent)?);

@@ -1,4 +1,5 @@
-//! What flushes, firewalls and expiries do to established connections.
+//! What happens to established connections when nftables or conntrack is flushed, a firewall blocks
+//! packets, or the redirect expires.
 
 use std::io::{self, ErrorKind};
 
@@ -43,7 +44,8 @@ impl Protected {
     }
 }
 
-/// An idle connection through the agent. The load balancer speaks no TLS.
+/// Opens an idle TLS connection through the agent. The test's load balancer speaks no TLS, so a
+/// successful request proves that the connection was redirected.
 async fn connect_through_agent(node: &Node, address: &str) -> Result<Connection> {
     let client = node.env.client_of(address.parse()?, "/")?;
     wait_for_path(address, Path::Agent).await?;
@@ -77,7 +79,8 @@ async fn error_of(client: &mut (impl AsyncRead + Unpin)) -> Result<ErrorKind> {
 async fn check_flushes(address: &'static str) -> Result<()> {
     let mut host = Protected::start(address).await?;
     let mut connection = host.connect().await?;
-    // First the agent's keepalive finds conntrack empty, and then the client's request does.
+    // The connection must survive two flushes of conntrack. After the first, the next packet is the
+    // agent's TCP keepalive. After the second, it is the client's request.
     flush_conntrack()?;
     let repairs = r#"prismesh_redirect_repairs_total{object="conntrack"}"#;
     host.agent
@@ -88,10 +91,12 @@ async fn check_flushes(address: &'static str) -> Result<()> {
     ask(&mut connection).await.context("the second flush")?;
     ensure!(host.agent.metric(LOST).await? == 0.0);
 
-    // The service has never seen the second connection, and the kernel forgets both.
+    // Open a second connection while the root service is suspended, so that the service never sees
+    // it. The flushes below then make the kernel forget the NAT of both connections.
     host.service.suspend()?;
     let unseen = host.connect().await?;
-    // A load balancer that works would answer a late ACK with a reset of its own.
+    // Silence the load balancer. It would answer a stray ACK of these connections with a reset, but
+    // the test needs the reset to come from prismesh.
     shell(
         "ip netns exec servers nft 'table inet dead { chain input {
             type filter hook input priority 0; tcp dport 6443 drop; }; }'
@@ -133,7 +138,8 @@ fn a_new_firewall_rule_ends_only_the_connections_that_it_blocks() -> Result<()> 
                 "nft 'table ip firewall { chain input {
                     type filter hook input priority 0; ct state new tcp dport 7445 drop; }; }'",
             )?;
-            // This dial meets the firewall before the redirect has expired.
+            // The redirect is still active, but the firewall blocks the agent's port. The client
+            // must reach the load balancer nevertheless.
             ensure!(connect(LOAD_BALANCER).await?.0 == Path::Direct);
             host.agent.wait_for_note("heartbeats do not arrive").await?;
             ask(&mut connection).await?;
@@ -150,7 +156,9 @@ fn a_reset_without_effect_is_repeated_before_the_socket_is_aborted() -> Result<(
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
         let (_, mut older) = connect(LOAD_BALANCER).await?;
-        // The client sends no challenge ACK for the first SYN, as just after a keepalive.
+        // To reset a socket, the root service sends it a SYN, and answers its challenge ACK with a
+        // RST. Drop the first SYN, so that no challenge ACK comes, as can happen just after a
+        // keepalive.
         shell(&format!(
             "nft 'table ip loss {{ chain input {{ type filter hook input priority 0;
                 iif lo tcp dport {} tcp flags syn limit rate 1/minute burst 1 packets drop; }}; }}'",
@@ -173,7 +181,8 @@ fn returning_rules_do_not_break_a_dial_that_has_gone_direct() -> Result<()> {
         let socket = TcpSocket::new_v4()?;
         socket.bind("0.0.0.0:0".parse()?)?;
         let port = socket.local_addr()?.port();
-        // conntrack keeps the translation of the first SYN. The second SYN meets no rules.
+        // Drop the first SYN after it was redirected, so that conntrack remembers the translation.
+        // The rules are then flushed, and the retransmitted SYN goes directly to the server.
         shell(&format!(
             "nft 'table ip firewall {{ chain input {{
                 type filter hook input priority 0; tcp sport {port} counter drop; }}; }}'"
@@ -185,8 +194,9 @@ fn returning_rules_do_not_break_a_dial_that_has_gone_direct() -> Result<()> {
         };
         wait_until("the SYN is dropped", TIMEOUT, is_dropped).await?;
         shell("nft flush ruleset")?;
-        // This firewall survives the flush. It drops the answer, which does not fit conntrack's entry,
-        // until the service has deleted that entry.
+        // The rules of `ufw-legacy` survive the flush. They drop the load balancer's answer,
+        // because conntrack still has the redirected first SYN, until the root service deletes that
+        // entry.
         if std::env::var("FIREWALL").is_ok_and(|name| name == "ufw-legacy") {
             host.service.resume()?;
             timeout(allowed(secs(8)), dial).await???;
@@ -211,7 +221,8 @@ fn returning_rules_do_not_break_a_dial_that_has_gone_direct() -> Result<()> {
 fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
-        // The agent's probes find a working load balancer.
+        // Route the agent's own connections to the load balancer's address to a healthy apiserver,
+        // so that the agent considers the load balancer ready.
         shell(&format!(
             "nft 'table ip probes {{ chain output {{ type nat hook output priority 0;
                 meta skuid {USER} ip daddr 192.0.2.10 tcp dport 6443 dnat to {}; }}; }}'",
@@ -252,7 +263,7 @@ fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Resu
 fn a_connection_that_another_rule_translates_is_named_and_not_reset() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new("0.0.0.0:6443").await?;
-        // As many addresses as one answer can have.
+        // 16 addresses: the most that prismesh takes from one DNS answer.
         let addresses: Vec<_> = (10..26).map(|host| [192, 0, 2, host].into()).collect();
         let answer = move |question: &Question| match question.ipv6 {
             true => Reply::NoData,
@@ -284,11 +295,13 @@ fn a_connection_that_missed_a_stable_redirect_is_reset() -> Result<()> {
         let (_, older) = connect(LOAD_BALANCER).await?;
         let _service = node.load().await?;
         let _agent = node.agent.start_ready(&[11]).await?;
-        // This reset shows that the redirect is stable.
+        // The root service resets connections that bypass the agent only once it considers the
+        // redirect stable. Wait for such a reset, to know that this state is reached.
         check_is_reset(older).await?;
         let socket = TcpSocket::new_v4()?;
         socket.bind("0.0.0.0:0".parse()?)?;
-        // This translation changes nothing, and leaves the same trace as a short expiry.
+        // Make one connection bypass the agent, as if the redirect had expired for a moment: an
+        // earlier NAT rule translates the load balancer's address to itself.
         shell(&format!(
             "nft 'table ip gap {{ chain output {{ type nat hook output priority -120;
                 ip daddr 192.0.2.10 tcp sport {} dnat to 192.0.2.10; }}; }}'",

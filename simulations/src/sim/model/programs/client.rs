@@ -70,7 +70,7 @@ impl Client {
         let get =
             async |session: &mut Session| timeout(REQUEST_TIMEOUT, session.ask(Verb::Get)).await?;
         let mut end = self.connect(get).await;
-        // client-go repeats a read after a reset.
+        // client-go retries a GET after a reset or a GOAWAY.
         if matches!(end, End::Broken | End::GoAway) {
             end = self.connect(get).await;
         }

@@ -12,7 +12,7 @@ pub(crate) mod prober;
 pub(crate) mod root_service;
 pub(crate) mod session;
 
-/// Reads the next record. Data that is not TLS is an `InvalidData` error.
+/// Reads the next TLS record. Data that is not TLS is an `InvalidData` error.
 pub(crate) async fn next_record(
     stream: &mut (impl AsyncRead + Unpin),
     read: &mut Vec<u8>,

@@ -1,5 +1,5 @@
-//! Models how the root service redirects and resets a pod's connections. The model omits the CNI,
-//! and the root service's validation of the agent's orders.
+//! Models how the root service redirects and resets a pod's connections when the agent tells it to.
+//! The model omits the CNI, and the root service's validation of what the agent asks for.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::sim::model::world::host::Host;
 const VISIT_TIME: Duration = Duration::from_millis(300);
 const VISIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Carries out the orders of one agent, until that agent ends.
+/// Redirects and resets the pod's connections as the node's agent requests, until that agent ends.
 pub(crate) async fn serve(host: Host, mut orders: watch::Receiver<PodOrders>) {
     while orders
         .wait_for(|orders| !orders.avoided.is_empty())

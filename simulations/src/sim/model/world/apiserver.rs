@@ -1,7 +1,7 @@
 //! Modelled apiservers, which behave as their [`Mode`] says.
 //!
-//! They have no tasks: arriving data and queued events drive them, under the world's lock. A hung
-//! apiserver continues its work afterwards, because a paused process loses nothing.
+//! They have no tasks: arriving data and queued events drive them, under the world's lock. When a
+//! hang ends, the apiserver handles the requests that arrived meanwhile, as a paused process would.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ pub(crate) struct Apiservers {
 #[derive(Debug)]
 struct ServedConnection {
     server: SocketAddr,
-    /// Received data that is not a complete record yet.
+    /// Received data that is not a complete TLS record yet.
     read: Vec<u8>,
     /// Bytes that have arrived and that the process has not read.
     unread: usize,

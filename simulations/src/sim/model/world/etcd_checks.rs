@@ -29,12 +29,12 @@ struct Check {
     has_failed: bool,
 }
 
-/// A request on its way through the checks.
+/// A `/readyz` request that is passing through the two checks of etcd.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Readyz {
     pub(super) server: SocketAddr,
     pub(super) conn: ConnId,
-    /// The answer, as far as it is known.
+    /// The response to send. Each check that fails sets its status to `ETCD_FAILED`.
     pub(super) answer: Frame,
     /// Index of the next check.
     pub(super) check: usize,
@@ -71,7 +71,8 @@ impl Core {
         self.prepare(request.conn, 0, request.answer.encode());
     }
 
-    /// Ends the check of a waiting request, unless it has ended before.
+    /// Gives a request that waits for etcd the result of its check, and moves it on to the next
+    /// check. Does nothing if the request no longer waits.
     pub(super) fn finish_etcd_check(&mut self, number: u64, has_failed: bool) {
         let etcd = &mut self.apiservers.etcd;
         let Some(mut request) = etcd.waiting.remove(&number) else {

@@ -1,8 +1,8 @@
 //! Implements prismesh's interfaces to the outside (`Net`, `Datagram`, `Resolver`, `Store`,
 //! `WallClock`) on a modelled machine.
 //!
-//! Calls of a stalled agent wait. Calls of a dead one fail, or wait forever where the caller would
-//! only retry.
+//! While the modelled agent process is stalled, its calls to these interfaces wait. Once it is
+//! dead, they fail, or never return if an error would only make the caller retry.
 
 use std::future::{Future, poll_fn};
 use std::io;

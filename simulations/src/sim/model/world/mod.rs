@@ -62,7 +62,7 @@ pub(crate) struct Core {
     pub(crate) mutator: Option<Mutator>,
 }
 
-/// What a node's pod and its root service share.
+/// The state that a node's modelled pod shares with the root service of that node.
 #[derive(Default)]
 pub(crate) struct Pod {
     /// The apiserver of the pod's established connection.
@@ -123,7 +123,8 @@ pub(crate) enum WorldEvent {
     Watches,
 }
 
-/// Whether an agent's call into the world may proceed.
+/// Whether an agent's operation, such as a read from a socket, may proceed. That depends on whether
+/// its modelled process is running, stalled or dead.
 pub(crate) enum Gate {
     Open,
     /// The process is stalled, and its call waits.

@@ -10,7 +10,8 @@ mod net;
 mod prober;
 mod server;
 
-/// Runs each of these on real sockets, between two modelled machines, and on one modelled machine.
+/// Runs each named test three times: on real sockets, between two modelled machines, and on one
+/// modelled machine.
 macro_rules! holds_everywhere {
     ($($name:ident)*) => {
         mod on_real_sockets {

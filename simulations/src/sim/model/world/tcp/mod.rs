@@ -58,7 +58,8 @@ struct ListenSocket {
     ip: IpAddr,
     queue: VecDeque<ConnId>,
     acceptor: Option<Waker>,
-    /// The socket stays open until the next process listens at its port, as with a socket unit.
+    /// Whether the socket outlives its process, so that the next process can take it over, as with
+    /// a systemd socket unit.
     is_kept: bool,
 }
 
@@ -98,7 +99,8 @@ pub(crate) struct End {
     error: Option<io::ErrorKind>,
     /// The owner knows of the error.
     error_reported: bool,
-    /// An agent's connection to an upstream, with its keepalive settings.
+    /// Whether this is an agent's end of a connection to an upstream. Such an end sends TCP
+    /// keepalives.
     upstream_side: bool,
     finished: bool,
     reset_on_drop: bool,
@@ -127,7 +129,8 @@ struct Flow {
     retry: Option<Ms>,
     /// Since when data is unacknowledged.
     unacknowledged_since: Option<Ms>,
-    /// Earliest arrival of the next piece: TCP keeps the order.
+    /// The earliest time at which the next segment may arrive, so that it does not overtake an
+    /// earlier one.
     last: Ms,
     /// Bytes in flight or unread.
     buffered: usize,
@@ -136,7 +139,7 @@ struct Flow {
     /// Bytes that were sent over a working path.
     delivered: u64,
     retransmissions: u32,
-    /// When data was last sent for the first time.
+    /// When new data was last sent. Retransmissions do not count.
     sent: Ms,
 }
 
@@ -148,8 +151,8 @@ pub(crate) enum Piece {
 }
 
 impl Conn {
-    /// Whether this end's ACK was piggybacked on a reply that got lost, so that this end
-    /// retransmits too.
+    /// Whether the ACK for this end's data was lost together with the peer's reply, which carried
+    /// it. This end then retransmits too.
     fn awaits_lost_ack(&self, end: usize) -> bool {
         let lost = self.flows[1 - end].unacknowledged_since;
         lost.is_some_and(|at| at < self.flows[end].sent + MIN_RETRANSMIT_TIMEOUT)

@@ -201,7 +201,8 @@ impl Core {
         let Some(since) = conn.broken else { return };
         for end in 0..2 {
             let timeout = match self.tcp.conns.get(&id) {
-                // Data in flight is sent again instead; see `send_again`.
+                // Keepalives time out only on an idle connection. With unacknowledged data, the
+                // retransmission timeout applies instead; see `send_again`.
                 Some(Conn { ends, flows, .. })
                     if ends[end].upstream_side
                         && ends[end].held
@@ -262,7 +263,8 @@ impl Core {
             }
             self.remove_if_closed(id);
         }
-        // The load balancer listens again as soon as its machine has power.
+        // Remove only the listeners of agents. The load balancer's listener stays, so that it
+        // accepts again as soon as its machine has power.
         let stays = |at: MachineId, socket: &ListenSocket| at != machine || socket.run.is_none();
         self.tcp
             .listeners

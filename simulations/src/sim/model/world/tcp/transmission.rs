@@ -3,7 +3,8 @@
 use super::*;
 
 impl Core {
-    /// Sends a piece. The caller has checked that the window is open.
+    /// Sends data, a FIN or a reset from the end `from`. The caller has checked that the window is
+    /// open.
     pub(crate) fn send(&mut self, id: ConnId, from: usize, piece: Piece) {
         let Some(conn) = self.tcp.conns.get_mut(&id) else {
             return;
