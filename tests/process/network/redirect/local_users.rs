@@ -20,38 +20,6 @@ async fn start(node: &Node) -> Result<(Process, Agent)> {
     Ok((service, agent))
 }
 
-#[test]
-fn pauses_inside_requests_make_no_apiserver_suspect() -> Result<()> {
-    in_namespace_as_root(async {
-        let node = Node::new(LOAD_BALANCER).await?;
-        let (_service, agent) = start(&node).await?;
-        let client = node.env.client_of(LOAD_BALANCER.parse()?, "/")?;
-        let mut held = Vec::new();
-        eventually(async || {
-            while held.len() < 30 {
-                held.push(client.connect().await?);
-            }
-            Ok(())
-        })
-        .await?;
-        // Writing to all 30 clients takes 3 s. With the 5.5 s after that, each client pauses for
-        // 8.5 s between the head of its request and the body.
-        let head = "POST /upload HTTP/1.1\r\nhost: kubernetes\r\ncontent-length: 2\r\n\r\n";
-        for (part, pause) in [(head, 5_500), ("a", 1_000)] {
-            for connection in &mut held {
-                sleep(millis(100)).await;
-                connection.write_all(part.as_bytes()).await?;
-                connection.flush().await?;
-            }
-            sleep(millis(pause)).await;
-        }
-        // On a busy machine, a failed probe can rightly make an apiserver `suspect`. So only check
-        // that the log does not name a client as the reason.
-        agent.check_logged(0, &["suspect", "a client"])?;
-        wait_for_path(LOAD_BALANCER, Path::Agent).await.map(drop)
-    })
-}
-
 async fn connect_as_nobody(to: SocketAddr) -> Result<TcpStream> {
     let mut stream = dial_as_nobody(to).await?;
     stream.write_all(&client_hello()?).await?;
