@@ -195,9 +195,8 @@ impl Sweep {
         })
     }
 
-    /// Whether resets of connections that bypass the agent are overdue. They start in
-    /// `Phase::Stable`, which the redirect normally reaches after `REDIRECT_HOLD_DOWN`. This is
-    /// true after twice that time.
+    /// Whether the connections that bypass the agent have waited twice as long as usual to be
+    /// reset. Their resets normally start once the redirect has worked for `REDIRECT_HOLD_DOWN`.
     pub(crate) fn is_overdue(&self) -> bool {
         self.unstable >= 2 * REDIRECT_HOLD_DOWN
     }

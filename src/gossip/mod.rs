@@ -105,9 +105,9 @@ impl Gossip {
         self.change(|protocol, now| protocol.set_keyring(now, keyring));
     }
 
-    /// Stops gossip. A control-plane node first asks all nodes to send it their state again. After
-    /// a restart, the new agent process thus soon learns their addresses, which it needs to push
-    /// changes to them.
+    /// Stops gossip. As its last message, a control-plane node asks all nodes to contact it again.
+    /// They retry, and so reach the next agent process after a restart. That process learns their
+    /// addresses from these messages, and needs them to announce changes.
     pub(crate) async fn leave(&self) {
         self.running.abort();
         self.task.protocol.lock().push_last(Instant::now());

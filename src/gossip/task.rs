@@ -194,8 +194,8 @@ impl Task {
         };
 
         let (now, mut protocol) = (Instant::now(), self.protocol.lock());
-        // Tell chitchat about each live control-plane node that it does not know. This way it needs
-        // no seed list, and finds the other nodes again after a long partition.
+        // Tell the membership library chitchat about each live control-plane node that it does not
+        // know. The library then needs no seeds of its own, and recovers from a long partition.
         for member in protocol.contacts.live(now) {
             if !members.contains(&member.sighting.address) {
                 chitchat.contact(member.sighting.address);

@@ -274,8 +274,8 @@ fn reaction(action: Action, demo: &Demo, statuses: &[Status]) -> Option<String> 
     }
 }
 
-/// Everything works again after the last phase, so the pending requests end soon. Those that do not
-/// count as failed.
+/// Everything works again after the last phase, so the pending requests end soon. A request that is
+/// still pending after the timeout counts as failed.
 async fn wait_for_pending_requests(demo: &Demo) {
     let begin = Instant::now();
     while begin.elapsed() < FINAL_REQUESTS_TIMEOUT {

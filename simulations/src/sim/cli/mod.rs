@@ -33,7 +33,7 @@ pub enum SimulatorCommand {
         #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
         html: Option<PathBuf>,
     },
-    /// Run many files and random faults, and fail if one breaks a promise.
+    /// Run many scenarios, from files or with random faults. Fails if any run breaks a promise.
     Sweep(sweep::Sweep),
     /// Print the smallest cluster and the fewest faults that still break a promise.
     Shrink {

@@ -26,8 +26,8 @@ const MAX_PLAN_CHANGES: u32 = 12;
 
 pub(super) struct Planner {
     pub(super) plan: watch::Sender<Arc<SteeringPlan>>,
-    /// When `orders`, the agent's latest instructions for the failover of pods, expire. After that,
-    /// the planner acts as if there were none.
+    /// The expiry time of `orders`, the agent's latest instructions for the failover of pods. After
+    /// that time, the planner acts as if there were none.
     pub(super) expiry: watch::Sender<Instant>,
     orders: PodOrders,
     changes: TokenBucket,
