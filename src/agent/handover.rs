@@ -243,9 +243,9 @@ mod tests {
         r#"{"histories":[["10.0.0.9:6443",{"good":252,"late":3,"unanswered":2,"unreachable":0,"newest":"Unanswered"}]],"#,
         r#""connections":[{"client":{"unsent":5,"end":null},"upstream":null},"#,
         r#"{"client":{"unsent":0,"end":{"WriteFailed":{"is_broken_pipe":true}}},"upstream":[{"unsent":3,"end":null},"#,
-        r#"{"endpoint":"10.0.0.9:6443","is_http2":true,"is_foreign":false}]},"#,
+        r#"{"endpoint":"10.0.0.9:6443","is_http2":true,"is_passthrough":false}]},"#,
         r#"{"client":{"unsent":0,"end":"Complete"},"upstream":[{"unsent":0,"end":"ReadFailed"},"#,
-        r#"{"endpoint":"[fd00::1]:6443","is_http2":false,"is_foreign":true}]}]}"#,
+        r#"{"endpoint":"[fd00::1]:6443","is_http2":false,"is_passthrough":true}]}]}"#,
         "\nhelloend"
     );
 

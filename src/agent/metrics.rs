@@ -379,7 +379,7 @@ pub(super) mod tests {
         };
         let config = flags.validate(None).unwrap();
         let keyring =
-            Keyring::parse(b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n")
+            Keyring::parse(b"prismesh-signing-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n")
                 .unwrap();
         let world = World {
             datagram: Arc::new(Unused),

@@ -53,7 +53,6 @@ pub(crate) struct Route {
     pub(crate) is_http2: bool,
     /// The connection was redirected to the proxy but is not meant for this cluster. `endpoint` is
     /// then the address that the client dialled.
-    #[serde(rename = "is_foreign")]
     pub(crate) is_passthrough: bool,
 }
 

@@ -121,8 +121,8 @@ async fn secrets(sources: &Sources) -> Vec<String> {
     // How secrets begin: the two kinds of gossip key, PEM, base64-encoded PEM, and a JSON web
     // token.
     const KNOWN: [&str; 5] = [
-        "prismesh-full-1",
-        "prismesh-reader-1",
+        "prismesh-signing-1",
+        "prismesh-verify-only-1",
         "-----BEGIN",
         "LS0tLS1",
         "eyJ",

@@ -75,8 +75,8 @@ impl KeyKind {
     /// The prefix that marks a key of this kind in a keyring file.
     const fn prefix(self) -> &'static str {
         match self {
-            KeyKind::Signing => "prismesh-full-1:",
-            KeyKind::VerifyOnly => "prismesh-reader-1:",
+            KeyKind::Signing => "prismesh-signing-1:",
+            KeyKind::VerifyOnly => "prismesh-verify-only-1:",
         }
     }
 

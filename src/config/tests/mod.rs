@@ -522,7 +522,7 @@ fn written_settings_give_the_same_configuration_without_other_files() {
     let again = Settings::from_yaml(Path::new("f"), settings.to_yaml().as_bytes()).unwrap();
     assert_eq!(again.validate(Some("host")), Ok(good(more)));
     let shown = settings.to_commented_yaml();
-    assert!(!shown.contains("abc.def") && !shown.contains("prismesh-full"));
+    assert!(!shown.contains("abc.def") && !shown.contains("prismesh-signing"));
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub(crate) struct Shared {
 impl Shared {
     /// Reads the cluster name and the keyrings from the Secret; [`None`] if it has no keyring yet.
     pub(crate) fn parse(secret: &Secret) -> Result<Option<Shared>> {
-        let verify_only = bytes(secret, "reader-keyring");
+        let verify_only = bytes(secret, "verify-only-keyring");
         if verify_only.is_empty() {
             return Ok(None);
         }
@@ -61,7 +61,10 @@ impl Shared {
     pub(crate) fn to_secret(&self) -> Secret {
         let data = [
             ("cluster", self.cluster.clone().into()),
-            ("reader-keyring", self.verify_only.verify_only_text().into()),
+            (
+                "verify-only-keyring",
+                self.verify_only.verify_only_text().into(),
+            ),
             ("sealed-keyring", self.sealed.clone()),
         ];
         Secret {

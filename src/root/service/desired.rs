@@ -393,7 +393,7 @@ mod tests {
             assert_eq!(after.text(File::Agent), before.text(File::Agent));
             assert_eq!(after.text(File::Accepted), "kept");
             assert_eq!(
-                after.text(File::Agent).contains("prismesh-reader"),
+                after.text(File::Agent).contains("prismesh-verify-only"),
                 is_enabled
             );
             let problem = format!("{:#}", after.problem.unwrap());
@@ -419,7 +419,7 @@ mod tests {
             node.signing_keyring = had_signing_keyring.then(Keyring::random);
             let desired = reconcile(Some(node), "", None);
             assert_eq!(
-                desired.text(File::Agent).contains("prismesh-full"),
+                desired.text(File::Agent).contains("prismesh-signing"),
                 gets_signing_keyring
             );
             assert_eq!(

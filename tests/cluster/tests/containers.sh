@@ -162,8 +162,8 @@ hosted() {
 }
 
 secret() {
-    local keys garbage='"stringData": {"reader-keyring": "garbage"}'
-    stored_keys() { kubectl -n kube-system get secrets prismesh-chart{,-sealing-key} -o json | jq '.items[].data | .key // .["reader-keyring"]'; }
+    local keys garbage='"stringData": {"verify-only-keyring": "garbage"}'
+    stored_keys() { kubectl -n kube-system get secrets prismesh-chart{,-sealing-key} -o json | jq '.items[].data | .key // .["verify-only-keyring"]'; }
     is_repaired() { all_are_protected && [[ $keys != *null* && $(stored_keys) == "$keys" ]]; }
     apply_chart
     all_are_protected

@@ -33,8 +33,8 @@ privileges() {
         lacks serviceaccount on $node cat "$agent/mounts"
     done
     agent=/proc/$(agent_of worker-1)
-    prints prismesh-reader-1 on worker-1 cat "$agent/root/var/lib/prismesh-root/agent.yaml"
-    lacks 'prismesh-full-1|token' on worker-1 cat "$agent/root/var/lib/prismesh-root/agent.yaml"
+    prints prismesh-verify-only-1 on worker-1 cat "$agent/root/var/lib/prismesh-root/agent.yaml"
+    lacks 'prismesh-signing-1|token' on worker-1 cat "$agent/root/var/lib/prismesh-root/agent.yaml"
     quietly may worker get secret/prismesh-chart
     fails_with '^no\b' may worker update secret/prismesh-chart
     fails_with '^no\b' may worker get secret/prismesh-chart-sealing-key

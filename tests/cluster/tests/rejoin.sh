@@ -3,7 +3,7 @@ source "$(dirname "$0")/../guides.sh"
 
 # has_keyring MACHINE signing|verify-only
 has_keyring() {
-    local -A prefixes=([signing]=prismesh-full ["verify-only"]=prismesh-reader)
+    local -A prefixes=([signing]=prismesh-signing ["verify-only"]=prismesh-verify-only)
     within 120 prints "^${prefixes[$2]}" keyring_of "$1"
 }
 

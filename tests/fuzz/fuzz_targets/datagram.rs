@@ -8,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 use prismesh::internal::gossip::{Cipher, Keyring, fuzz};
 
 /// A fixed key, so that a finding can be reproduced.
-const KEY: &[u8] = b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n";
+const KEY: &[u8] = b"prismesh-signing-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n";
 
 static KEYRING: LazyLock<Keyring> = LazyLock::new(|| Keyring::parse(KEY).expect("one key"));
 

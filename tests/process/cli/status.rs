@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use super::{Directory, admin, error_line, out};
 
-const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
+const STATUS: &str = r#"{"node":"w1","role":"worker","cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
 "admin":"127.0.0.1:7446","gossip":"[::]:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
 "started_s_ago":3.5,"verdict":{"level":"degraded","reason":"no CA","covered":[],"not_covered":[],"checked_s_ago":null,
 "findings":[{"level":"degraded","reason":"no CA","remedy":"set one"}]},"upstreams":[

@@ -6,7 +6,7 @@ use super::*;
 const CLUSTER: &str = "prod";
 
 /// A signing key line whose secret is the bytes 0 to 31.
-const SIGNING: &str = "prismesh-full-1:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+const SIGNING: &str = "prismesh-signing-1:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 fn keyring(text: &str) -> Keyring {
     Keyring::parse(text.as_bytes()).unwrap()
@@ -159,11 +159,11 @@ fn a_bad_file_names_its_line_and_problem() {
     assert_eq!(error("\nsecret!\n"), at(2, KeyringProblem::NotAKey));
     assert_eq!(error(b"# x\n\xff\xfe\n"), at(2, KeyringProblem::NotText));
     assert_eq!(
-        error("prismesh-full-1:secret!"),
+        error("prismesh-signing-1:secret!"),
         at(1, KeyringProblem::NotAKey)
     );
     assert_eq!(
-        error("prismesh-full-2:AAAA"),
+        error("prismesh-signing-2:AAAA"),
         at(1, KeyringProblem::NotAKey)
     );
     assert_eq!(error("c2hvcnQ="), at(1, KeyringProblem::NotAKey));
@@ -172,7 +172,7 @@ fn a_bad_file_names_its_line_and_problem() {
         at(2, KeyringProblem::NotAKey)
     );
     assert_eq!(
-        error("prismesh-full-1:c2hvcnQ="),
+        error("prismesh-signing-1:c2hvcnQ="),
         at(
             1,
             KeyringProblem::Length {
@@ -276,7 +276,7 @@ fn every_error_says_what_would_be_right() {
         (KeyringProblem::NotText, "prismesh key generate"),
         (
             KeyringProblem::NotAKey,
-            "expected `prismesh-full-1:` or `prismesh-reader-1:`",
+            "expected `prismesh-signing-1:` or `prismesh-verify-only-1:`",
         ),
         (
             KeyringProblem::Length {
@@ -348,9 +348,9 @@ fn a_clone_of_a_keyring_shares_its_secrets() {
 fn line() -> impl Strategy<Value = Vec<u8>> {
     let bytes = proptest::collection::vec(any::<u8>(), 0..70);
     let prefix = proptest::sample::select(vec![
-        "prismesh-full-1:",
-        "prismesh-reader-1:",
-        "prismesh-reader-1: ",
+        "prismesh-signing-1:",
+        "prismesh-verify-only-1:",
+        "prismesh-verify-only-1: ",
         "#",
         "",
     ]);
