@@ -79,8 +79,8 @@ impl ClusterView {
                     self.summarise(self.ready_apiservers(), live);
                 }
             }
-            // `--nodes` is absent or too low, so it cannot show that a silent node was deleted. Each
-            // silent node remains a problem.
+            // `--nodes` is absent or too low, so it cannot show that a silent node was deleted.
+            // Each silent node remains a problem.
             _ => {}
         }
         self.judged()

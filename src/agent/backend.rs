@@ -32,7 +32,7 @@ use crate::world::real::ProcessStats;
 use crate::world::{BoxFuture, World};
 
 /// Builds a query for the policy engine's task, given the channel for the reply.
-type Question<T> = fn(oneshot::Sender<T>) -> Command;
+type Query<T> = fn(oneshot::Sender<T>) -> Command;
 
 /// The addresses at which this agent listens, with the ports that were really bound.
 #[derive(Debug)]
@@ -145,13 +145,13 @@ impl AdminBackend {
     }
 
     /// Queries the task that runs the policy engine. Fails after `HEALTH_TIMEOUT`.
-    pub(super) async fn ask_in_time<T>(&self, command: Question<T>) -> Result<T, Unavailable> {
+    pub(super) async fn ask_in_time<T>(&self, command: Query<T>) -> Result<T, Unavailable> {
         let answer = timeout(admin::HEALTH_TIMEOUT, self.ask_driver(command)).await;
         answer.unwrap_or(Err(Unavailable::DriverStuck))
     }
 
     /// Queries the task that runs the policy engine, without a timeout.
-    async fn ask_driver<T>(&self, command: Question<T>) -> Result<T, Unavailable> {
+    async fn ask_driver<T>(&self, command: Query<T>) -> Result<T, Unavailable> {
         let (reply, answer) = oneshot::channel();
         // Ignore a failed send: it drops `reply`, so the next line returns `DriverEnded`.
         let _ = self.commands.send(command(reply)).await;

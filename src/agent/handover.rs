@@ -33,7 +33,7 @@ use tracing::error;
 use crate::agent::service_manager::{self, MAX_DESCRIPTORS, StoredSocket};
 use crate::engine::Endpoint;
 use crate::engine::event::History;
-use crate::proxy::handover::{Connection, DirectionEnd, Handover, Route, Side};
+use crate::proxy::handover::{ClientConnection, DirectionEnd, Handover, Route, Side};
 use crate::world::real::{socket_of, stream_of};
 
 /// The format version of the state passed to the next agent process. Raise it only if an older
@@ -98,7 +98,7 @@ impl Sender {
     /// Sending failed. The connections that were not queued for the next agent are reset.
     pub(super) fn send(self, handover: Handover) -> io::Result<()> {
         let connections = &handover.connections;
-        let sides = || connections.iter().flat_map(Connection::sides);
+        let sides = || connections.iter().flat_map(ClientConnection::sides);
         let sockets: Option<Vec<BorrowedFd<'_>>> = sides()
             .map(|side| socket_of(&*side.stream).map(AsFd::as_fd))
             .collect();
@@ -118,10 +118,11 @@ impl Sender {
             unsent: side.unsent.len() as u64,
             end: side.end,
         };
-        let connection_state = |Connection { client, upstream }: &Connection| ConnectionState {
-            client: side_state(client),
-            upstream: upstream.as_ref().map(|it| (side_state(&it.0), it.1)),
-        };
+        let connection_state =
+            |ClientConnection { client, upstream }: &ClientConnection| ConnectionState {
+                client: side_state(client),
+                upstream: upstream.as_ref().map(|it| (side_state(&it.0), it.1)),
+            };
         let state = State {
             histories: handover.histories,
             connections: connections.iter().map(connection_state).collect(),
@@ -216,7 +217,7 @@ fn read(
         })
     };
     for ConnectionState { client, upstream } in state.connections.into_iter().take(limit) {
-        let connection = Connection {
+        let connection = ClientConnection {
             client: side(client)?,
             upstream: match upstream {
                 Some((upstream, route)) => Some((side(upstream)?, route)),
@@ -264,7 +265,10 @@ mod tests {
     #[tokio::test]
     async fn the_state_of_version_1_is_read() {
         let handover = read_state(VERSION_1, 5, 3);
-        let sides = handover.connections.iter().flat_map(Connection::sides);
+        let sides = handover
+            .connections
+            .iter()
+            .flat_map(ClientConnection::sides);
         let unsent: Vec<&[u8]> = sides.map(|side| &side.unsent[..]).collect();
         assert_eq!(unsent, [&b"hello"[..], b"", b"end", b"", b""]);
         assert_eq!(handover.histories.len(), 1);

@@ -31,12 +31,12 @@ pub(crate) fn start(config: &Config, log: &'static Log) -> anyhow::Result<()> {
 
 /// Writes the reason why the agent exits, whether or not logging has started.
 pub(crate) fn fatal(log: &'static Log, reason: &impl Display) {
-    let prefix = Lines::new(log, LogFormat::Human).prefix(Level::ERROR);
+    let prefix = LogWriter::new(log, LogFormat::Human).prefix(Level::ERROR);
     log.line(format!("{prefix}prismesh: {reason}\n").as_bytes());
 }
 
 fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
-    let writer = Lines::new(
+    let writer = LogWriter::new(
         log,
         if is_json {
             LogFormat::Json
@@ -68,10 +68,10 @@ fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
     }
 }
 
-/// The log writer. `tracing-subscriber` gets a new `Lines` for each event, and passes the whole
+/// The log writer. `tracing-subscriber` gets a new `LogWriter` for each event, and passes the whole
 /// event in one `write` call.
 #[derive(Clone, Copy)]
-struct Lines {
+struct LogWriter {
     log: &'static Log,
     format: LogFormat,
     is_journal: bool,
@@ -80,9 +80,9 @@ struct Lines {
     admitted: Option<u64>,
 }
 
-impl Lines {
-    fn new(log: &'static Log, format: LogFormat) -> Lines {
-        Lines {
+impl LogWriter {
+    fn new(log: &'static Log, format: LogFormat) -> LogWriter {
+        LogWriter {
             log,
             format,
             is_journal: service_manager::is_logging_to_journal(),
@@ -102,14 +102,14 @@ impl Lines {
     }
 }
 
-impl MakeWriter<'_> for Lines {
-    type Writer = Lines;
+impl MakeWriter<'_> for LogWriter {
+    type Writer = LogWriter;
 
-    fn make_writer(&self) -> Lines {
+    fn make_writer(&self) -> LogWriter {
         *self
     }
 
-    fn make_writer_for(&self, event: &Metadata<'_>) -> Lines {
+    fn make_writer_for(&self, event: &Metadata<'_>) -> LogWriter {
         // Skip rate limiting at the debug and trace levels, where the operator wants every line.
         let admitted = if LevelFilter::current() >= LevelFilter::DEBUG {
             Some(0)
@@ -119,7 +119,7 @@ impl MakeWriter<'_> for Lines {
                 event.line().unwrap_or_default(),
             )
         };
-        Lines {
+        LogWriter {
             level: *event.level(),
             admitted,
             ..*self
@@ -127,7 +127,7 @@ impl MakeWriter<'_> for Lines {
     }
 }
 
-impl io::Write for Lines {
+impl io::Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if let Some(suppressed) = self.admitted {
             let text = with_count(&String::from_utf8_lossy(line), self.format, suppressed);

@@ -59,7 +59,7 @@ async fn run(
     mut orders: mpsc::UnboundedReceiver<PingOrder>,
     events: mpsc::Sender<Event>,
 ) {
-    let mut task = Task {
+    let mut task = PingTask {
         world: &world,
         endpoint,
         current: None,
@@ -71,7 +71,7 @@ async fn run(
     }
 }
 
-struct Task<'w> {
+struct PingTask<'w> {
     world: &'w World,
     endpoint: Endpoint,
     current: Option<Connection>,
@@ -100,7 +100,7 @@ enum Progress {
     Handshake(SharedStream, PingHandshake),
 }
 
-impl Task<'_> {
+impl PingTask<'_> {
     /// Executes the engine's commands until there is an event to report. Returns [`None`] when the
     /// channel closes.
     async fn next_event(

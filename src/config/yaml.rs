@@ -133,7 +133,7 @@ struct File<'a> {
 }
 
 /// A line and a column, from 1.
-type Place = (u64, u64);
+type Position = (u64, u64);
 
 impl File<'_> {
     /// Deserialises the file. An empty file yields `T::default()`.
@@ -147,7 +147,7 @@ impl File<'_> {
     }
 
     /// The file's top-level keys with their positions, in file order. Fails on an unknown key.
-    fn keys(&self) -> Result<Vec<(Place, String)>, ConfigError> {
+    fn keys(&self) -> Result<Vec<(Position, String)>, ConfigError> {
         let mapping: HashMap<Spanned<String>, IgnoredAny> =
             self.parse().map_err(|error| self.invalid(&error))?;
         let mut keys: Vec<_> = mapping

@@ -2,7 +2,7 @@
 //! agent, so the root service applies the decision in each pod's network namespace.
 //!
 //! The root service cannot tell a pod's HTTP/2 connections from `exec` sessions, which cannot
-//! resume. It therefore resets connections only when their apiserver fails, never to rebalance.
+//! resume. It therefore resets connections only when their apiserver fails, never to move them.
 
 use std::collections::BTreeMap;
 

@@ -117,7 +117,7 @@ enum State {
 }
 
 #[derive(Clone, Copy)]
-struct Connection {
+struct TrackedConnection {
     state: State,
     /// The number of resets ordered for this connection so far.
     attempts: u32,
@@ -158,7 +158,7 @@ impl Retries {
 #[derive(Default)]
 pub(crate) struct Sweep {
     /// The connections of the last scan.
-    connections: BTreeMap<Inode, Connection>,
+    connections: BTreeMap<Inode, TrackedConnection>,
     scanned_at: Moment,
     phase: Phase,
     /// When a scan last saw a change: a new `Phase`, repaired firewall rules, or a connection that
@@ -233,7 +233,7 @@ impl Sweep {
                 state = State::Bypassing;
             }
             let attempts = known.map_or(0, |known| known.attempts);
-            connections.insert(inode, Connection { state, attempts });
+            connections.insert(inode, TrackedConnection { state, attempts });
             // Do not reset a socket that is still connecting. It was recorded above, so a later
             // scan can reset it once it has connected.
             if matches!(path, ClientPath::Dialling) {

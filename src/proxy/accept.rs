@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::clients::ConnectionPermit;
-use super::handover::Connection;
+use super::handover::ClientConnection;
 use super::stats::RejectReason;
 use super::{ProxyState, session};
 use crate::world::{Listener, Stream};
@@ -111,7 +111,7 @@ impl AcceptLoop {
 fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>) {
     match shared.clients.admit() {
         Some(permit) => {
-            let connection = Connection::of_client(client, Vec::new());
+            let connection = ClientConnection::of_client(client, Vec::new());
             tokio::spawn(serve(shared.clone(), connection.into(), permit));
         }
         None => {
@@ -123,7 +123,7 @@ fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>) {
 
 pub(super) async fn serve(
     shared: Arc<ProxyState>,
-    connection: Box<Connection>,
+    connection: Box<ClientConnection>,
     permit: ConnectionPermit,
 ) {
     session::serve(&shared, connection, &permit).await;
@@ -143,7 +143,7 @@ mod tests {
         let permit = shared.clients.admit().expect("there is capacity");
         let task = serve(
             shared,
-            Connection::of_client(Box::new(pair().0), Vec::new()).into(),
+            ClientConnection::of_client(Box::new(pair().0), Vec::new()).into(),
             permit,
         );
         let size = size_of_val(&task);

@@ -21,7 +21,7 @@ pub(super) const DRAIN_MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Clients {
     max_connections: usize,
-    table: Mutex<Table>,
+    table: Mutex<ClientTable>,
     /// The number of connected clients. Changes only while `table` is locked.
     open: watch::Sender<usize>,
     /// The number of established connections to each upstream. Upstreams without connections are
@@ -37,7 +37,7 @@ pub(super) struct Clients {
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct ClientTable {
     next_id: u64,
     /// Clients that have neither sent a complete ClientHello nor been answered, oldest first. At
     /// the connection limit, they are disconnected to make room for new clients.
@@ -107,7 +107,7 @@ impl Clients {
         self.issue_permit(&mut table)
     }
 
-    fn issue_permit(self: &Arc<Clients>, table: &mut Table) -> ConnectionPermit {
+    fn issue_permit(self: &Arc<Clients>, table: &mut ClientTable) -> ConnectionPermit {
         let id = table.next_id;
         table.next_id += 1;
         let evicted = CancellationToken::new();

@@ -12,7 +12,7 @@ use crate::world::Stream;
 /// The state that an agent passes to the new agent process on a restart.
 #[derive(Default)]
 pub struct Handover {
-    pub(crate) connections: Vec<Connection>,
+    pub(crate) connections: Vec<ClientConnection>,
     /// Each endpoint's recent health history, so that a restart does not delay a failover.
     pub(crate) histories: Vec<(Endpoint, History)>,
     /// The number of connections that could not be transferred, and were therefore reset.
@@ -20,7 +20,7 @@ pub struct Handover {
 }
 
 /// A client connection that no task is serving: just accepted, or paused for an agent restart.
-pub(crate) struct Connection {
+pub(crate) struct ClientConnection {
     pub(crate) client: Side,
     /// [`None`] if no upstream has been chosen yet. In that case, `client.unsent` holds everything
     /// that the client has sent.
@@ -56,10 +56,10 @@ pub(crate) struct Route {
     pub(crate) is_passthrough: bool,
 }
 
-impl Connection {
+impl ClientConnection {
     /// A connection that has no upstream yet. `sent` is what the client has sent so far.
-    pub(super) fn of_client(stream: Box<dyn Stream>, sent: Vec<u8>) -> Connection {
-        Connection {
+    pub(super) fn of_client(stream: Box<dyn Stream>, sent: Vec<u8>) -> ClientConnection {
+        ClientConnection {
             client: Side::new(stream, sent),
             upstream: None,
         }

@@ -34,7 +34,7 @@ use tokio_util::task::TaskTracker;
 
 use self::accept::HealthPing;
 use self::clients::{Clients, DRAIN_MIN_CONNECTION_AGE};
-use self::handover::Connection;
+use self::handover::ClientConnection;
 use self::replay_budget::ReplayBudget;
 use self::state::ProxyState;
 pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
@@ -182,7 +182,7 @@ impl Proxy {
 
     /// Closes the listeners, stops forwarding, and returns all connections still open, so that they
     /// can be passed to the new agent process on a restart.
-    pub(crate) async fn pause(&self) -> Vec<Connection> {
+    pub(crate) async fn pause(&self) -> Vec<ClientConnection> {
         self.closing.cancel();
         self.accept_loops.wait().await;
         self.shared.clients.handover.cancel();
@@ -193,7 +193,7 @@ impl Proxy {
 
     /// Resumes the connections inherited from the previous agent process. `lost` is the number of
     /// connections that could not be transferred; they are counted as rejections.
-    pub(crate) fn resume(&self, connections: Vec<Connection>, lost: u32) {
+    pub(crate) fn resume(&self, connections: Vec<ClientConnection>, lost: u32) {
         for connection in connections {
             let permit = self.shared.clients.admit_inherited();
             if connection.upstream.is_some() {

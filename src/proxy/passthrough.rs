@@ -1,7 +1,7 @@
 //! Finds and dials the original destination of a connection that is not meant for this cluster.
 //!
 //! [`ownership`](crate::engine::ownership) decides which connections these are. They do not affect
-//! endpoint health, and are never reset for failover or rebalancing.
+//! endpoint health, and are never reset for failover, or to move their clients.
 
 use tokio::time::{sleep_until, timeout};
 

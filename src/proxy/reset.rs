@@ -1,4 +1,4 @@
-//! Resets established connections for failover or rebalancing, so that their clients reconnect.
+//! Resets established connections, so that their clients reconnect to a healthy or better endpoint.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

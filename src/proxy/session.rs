@@ -16,7 +16,7 @@ use super::attempt::Attempt;
 use super::clients::ConnectionPermit;
 use super::dial::Dials;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
-use super::handover::{Connection, Route, Side};
+use super::handover::{ClientConnection, Route, Side};
 use super::passthrough;
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
@@ -57,7 +57,7 @@ struct Established {
 /// Serves a connection until it ends, or until a restart passes it to the new agent process.
 pub(super) async fn serve(
     shared: &Arc<ProxyState>,
-    connection: Box<Connection>,
+    connection: Box<ClientConnection>,
     permit: &ConnectionPermit,
 ) {
     let mut reset_requested = pin!(permit.reset_requested().fuse());
@@ -94,7 +94,7 @@ impl Established {
 
     async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
         let (endpoint, stats) = (self.route.endpoint, &self.stats);
-        // Register the connection, so that it can be reset for failover or rebalancing. Skip
+        // Register the connection, so that it can be reset to move its client elsewhere. Skip
         // connections that are not meant for this cluster.
         let _listed =
             (!self.route.is_passthrough).then(|| permit.forwarding(endpoint, stats.clone()));
@@ -118,7 +118,10 @@ impl Established {
             (None, _) => {
                 let [client, upstream] = self.pair.pause();
                 let upstream = Some((upstream, self.route));
-                shared.paused.lock().push(Connection { client, upstream });
+                shared
+                    .paused
+                    .lock()
+                    .push(ClientConnection { client, upstream });
             }
         }
     }
@@ -128,7 +131,7 @@ impl Established {
 /// Returns [`None`] if the connection ends, or the agent restarts, before an upstream answers.
 async fn establish(
     shared: &Arc<ProxyState>,
-    Connection { client, upstream }: Connection,
+    ClientConnection { client, upstream }: ClientConnection,
     permit: &ConnectionPermit,
     reset_requested: &mut (impl Future<Output = RejectReason> + Unpin),
 ) -> Option<Established> {
@@ -164,7 +167,7 @@ async fn establish(
             return None;
         }
         Err(Hangup::Handover) => {
-            let connection = Connection::of_client(client, buffer.bytes_from(0).to_vec());
+            let connection = ClientConnection::of_client(client, buffer.bytes_from(0).to_vec());
             shared.paused.lock().push(connection);
             return None;
         }

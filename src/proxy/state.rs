@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
 use super::clients::Clients;
-use super::handover::Connection;
+use super::handover::ClientConnection;
 use super::replay_budget::ReplayBudget;
 use super::stats::{DialOutcome, Stats, UpstreamCounts};
 use super::wait_queue::WaitQueue;
@@ -30,7 +30,7 @@ pub(super) struct ProxyState {
     pub(super) clients: Arc<Clients>,
     /// On a restart, each task leaves its connection here for [`Proxy::pause`](super::Proxy::pause)
     /// to collect.
-    pub(super) paused: Mutex<Vec<Connection>>,
+    pub(super) paused: Mutex<Vec<ClientConnection>>,
 }
 
 impl ProxyState {

@@ -50,7 +50,7 @@ pub(crate) struct Drill {
 
 /// What `--json` prints.
 #[derive(Default, Serialize)]
-struct Report {
+struct DrillResult {
     node: String,
     passed: bool,
     /// The first check that failed.
@@ -84,7 +84,7 @@ impl Drill {
         let config = (agent_config().await).context("prismesh does not run on this node")?;
         let host = (config.redirect.as_ref())
             .context("this node has no redirect, so a drill would prove nothing")?;
-        let mut report = Report::prepare(host).await?;
+        let mut report = DrillResult::prepare(host).await?;
         let reader = LeaseReader::new(&config, host).await?;
         (reader.renewal().await).context("kubelet's lease cannot be read before the drill")?;
         if !self.json {
@@ -94,7 +94,7 @@ impl Drill {
             ask()?;
             // Check again, because the state may have changed while the prompt waited for the
             // operator.
-            report = Report::prepare(host).await?;
+            report = DrillResult::prepare(host).await?;
         }
         let result = unless_interrupted(self.cut_and_check(&reader, &mut report)).await;
         report.failure = result.err().map(|error| format!("{error:#}"));
@@ -114,7 +114,7 @@ impl Drill {
 
     /// Blocks the load balancer, and checks that the API stays reachable. The block ends when this
     /// function returns or is cancelled.
-    async fn cut_and_check(&self, reader: &LeaseReader, report: &mut Report) -> Result<()> {
+    async fn cut_and_check(&self, reader: &LeaseReader, report: &mut DrillResult) -> Result<()> {
         let began = Instant::now();
         let cut = Cut::begin(&report.addresses, DURATION)?;
         let began_at = real::SystemClock.unix_millis();
@@ -231,9 +231,9 @@ impl LeaseReader {
     }
 }
 
-impl Report {
+impl DrillResult {
     /// Checks the node before a drill. Fails if the drill would do harm, or would prove nothing.
-    async fn prepare(host: &HostPort) -> Result<Report> {
+    async fn prepare(host: &HostPort) -> Result<DrillResult> {
         let status = agent_status().await?;
         let addresses = addresses_to_cut(host, &status).await?;
         let verdict = &status.verdict;
@@ -256,11 +256,11 @@ impl Report {
                 findings.push(Finding::warning(reason, "restart it before the drill"));
             }
         }
-        Ok(Report {
+        Ok(DrillResult {
             node: status.node,
             addresses,
             findings,
-            ..Report::default()
+            ..DrillResult::default()
         })
     }
 

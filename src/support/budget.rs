@@ -26,10 +26,10 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 const TURN: Duration = Duration::from_micros(200);
 
 #[derive(Default)]
-pub(crate) struct Budget(Mutex<Account>);
+pub(crate) struct Budget(Mutex<Balance>);
 
 #[derive(Default)]
-struct Account {
+struct Balance {
     working_since: Option<Instant>,
     paid_at: Option<Instant>,
     /// The time spent working since the last sleep or yield.

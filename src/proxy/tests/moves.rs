@@ -1,4 +1,4 @@
-//! Tests of rebalancing: the proxy resets one idle HTTP/2 connection, so that its client
+//! Tests of moving clients: the proxy resets one idle HTTP/2 connection, so that its client
 //! reconnects.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

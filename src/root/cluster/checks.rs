@@ -15,14 +15,14 @@ use crate::support::text::list;
 use crate::world::real::{RealNet, SystemClock};
 
 /// Why an endpoint must not be redirected, and the remedy to show to the operator.
-pub(super) type Refusal = (String, &'static str);
+pub(super) type Objection = (String, &'static str);
 
 /// The remedy if the Service `kubernetes` does not list the apiservers.
 pub(super) const LIST_APISERVERS: &str = "with k0s, give the controllers --disable-components=endpoint-reconciler; \
     otherwise name the apiservers in the setting service-endpoints";
 
 /// Fails if the endpoint's name belongs to a provider of hosted control planes.
-pub(super) fn is_not_hosted(endpoint: &HostPort) -> Result<(), Refusal> {
+pub(super) fn is_not_hosted(endpoint: &HostPort) -> Result<(), Objection> {
     let name = endpoint.host.to_string();
     if HOSTED_DOMAINS.iter().any(|domain| name.ends_with(domain)) {
         return Err((
@@ -40,7 +40,7 @@ pub(super) async fn load_balancer(
     ca: &[u8],
     endpoint: &HostPort,
     addresses: &[SocketAddr],
-) -> Result<bool, Refusal> {
+) -> Result<bool, Objection> {
     let name = endpoint.host.to_string();
     let inspections = join_all(addresses.iter().map(|address| inspect(ca, *address, &name))).await;
     let Some(inspection) = inspections.into_iter().flatten().next() else {
@@ -71,7 +71,7 @@ pub(super) async fn load_balancer(
 pub(super) async fn setting_covers_kubelet(
     setting: &str,
     kubelet: &HostPort,
-) -> Result<(), Refusal> {
+) -> Result<(), Objection> {
     // Skip an invalid value here, because config validation reports it.
     let Ok(setting) = setting.parse::<HostPort>() else {
         return Ok(());
@@ -100,7 +100,7 @@ pub(super) async fn apiservers(
     endpoint: &HostPort,
     name: &str,
     addresses: &[SocketAddr],
-) -> Result<(), Refusal> {
+) -> Result<(), Objection> {
     if addresses.is_empty() {
         let reason =
             "found no address of the Service `kubernetes`, as with k0s or a hosted control plane";

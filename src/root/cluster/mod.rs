@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use self::checks::Refusal;
+use self::checks::Objection;
 pub(crate) use self::endpoint::ClusterEndpoint;
 use self::endpoint::{LocatedServer, Location};
 use crate::config::{HostPort, Settings};
@@ -175,7 +175,10 @@ impl Cluster {
             .retain(|_, minutes| *minutes < MAX_SILENT_MINUTES);
     }
 
-    async fn find_endpoint(&self, inputs: &ClusterInputs<'_>) -> Result<ClusterEndpoint, Refusal> {
+    async fn find_endpoint(
+        &self,
+        inputs: &ClusterInputs<'_>,
+    ) -> Result<ClusterEndpoint, Objection> {
         let ClusterInputs {
             enrolment,
             kubeconfig,
@@ -284,7 +287,7 @@ impl Cluster {
         &self,
         server: &HostPort,
         inputs: &ClusterInputs<'_>,
-    ) -> Result<ClusterEndpoint, Refusal> {
+    ) -> Result<ClusterEndpoint, Objection> {
         let (addresses, apiservers) = (resolve(server).await, self.apiservers());
         let operator = inputs.operator;
         let relies_on_list = operator.static_endpoints.is_none();

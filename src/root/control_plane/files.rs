@@ -26,14 +26,14 @@ pub(super) struct ControlPlaneFiles {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct Journal {
-    pointed: BTreeMap<Program, Entry>,
+    pointed: BTreeMap<Program, JournalEntry>,
     /// The programs that still need a restart to load their changed kubeconfig.
     to_restart: BTreeSet<Program>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Entry {
+struct JournalEntry {
     earlier_server: String,
     /// The `server` URLs that prismesh has written to this kubeconfig. There are several if the
     /// cluster's endpoint has changed.
@@ -44,13 +44,13 @@ struct Entry {
 
 #[derive(Default)]
 pub(super) struct EditPlan {
-    changes: Vec<Change>,
+    changes: Vec<KubeconfigEdit>,
     /// The journal to write before the edits, so that an interrupted run can be resumed.
     journal: Journal,
     is_restore: bool,
 }
 
-struct Change {
+struct KubeconfigEdit {
     program: Program,
     path: PathBuf,
     old: String,
@@ -127,7 +127,7 @@ impl ControlPlaneFiles {
                 choose(&file, entry, endpoint).with_context(|| path.display().to_string())?;
             if new != file.server() || journal.to_restart.contains(&program) {
                 plan.journal.to_restart.insert(program);
-                plan.changes.push(Change {
+                plan.changes.push(KubeconfigEdit {
                     program,
                     path,
                     old: file.server().to_owned(),
@@ -198,15 +198,15 @@ impl ControlPlaneFiles {
 /// edit.
 fn choose(
     file: &ClientFile,
-    entry: Option<Entry>,
+    entry: Option<JournalEntry>,
     endpoint: Option<&HostPort>,
-) -> Result<(String, Entry)> {
+) -> Result<(String, JournalEntry)> {
     let ca = file.field("certificate-authority-data").map(str::to_owned);
     let mut entry = match entry {
         Some(entry) if entry.ca == ca && entry.endpoints.contains(file.server()) => entry,
         // prismesh did not write the kubeconfig's current `server`, so save that URL as the one to
         // restore later.
-        _ => Entry {
+        _ => JournalEntry {
             earlier_server: file.server().to_owned(),
             endpoints: BTreeSet::new(),
             ca,
@@ -230,7 +230,7 @@ fn choose(
     Ok((server, entry))
 }
 
-impl Change {
+impl KubeconfigEdit {
     fn set(&self, server: &str, restart: &mut impl FnMut(Program) -> Result<()>) -> Result<()> {
         ClientFile::read(&self.path)?
             .set_server(server)

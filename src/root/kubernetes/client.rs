@@ -204,7 +204,7 @@ impl Stored {
 
 #[derive(Debug, thiserror::Error)]
 #[error("the API answers {code}: {message}")]
-struct Refusal {
+struct ApiRefusal {
     code: u16,
     message: String,
 }
@@ -213,7 +213,7 @@ struct Refusal {
 /// types.
 pub(crate) fn explain(error: kube::Error) -> anyhow::Error {
     match error {
-        kube::Error::Api(status) => anyhow!(Refusal {
+        kube::Error::Api(status) => anyhow!(ApiRefusal {
             code: status.code,
             message: status.message
         }),
@@ -244,7 +244,7 @@ fn without_output(error: &AuthError) -> anyhow::Error {
 /// Whether the API has answered with this status, for an error from [`explain`].
 pub(crate) fn is_refused(error: &anyhow::Error, status: StatusCode) -> bool {
     error
-        .downcast_ref::<Refusal>()
+        .downcast_ref::<ApiRefusal>()
         .is_some_and(|refusal| refusal.code == status)
 }
 

@@ -31,7 +31,7 @@ const TCP: [u8; 1] = [6];
 /// The local and the remote address of a socket.
 pub(super) type Tuple = [SocketAddr; 2];
 
-struct Entry {
+struct ConntrackEntry {
     other_end: Tuple,
     status: u32,
     is_open: bool,
@@ -59,7 +59,7 @@ pub(super) fn forget(socket: Tuple) -> io::Result<()> {
     request(IPCTNL_MSG_CT_DELETE, socket).map(drop)
 }
 
-fn find(socket: Tuple) -> io::Result<Option<Entry>> {
+fn find(socket: Tuple) -> io::Result<Option<ConntrackEntry>> {
     let Some(answers) = request(IPCTNL_MSG_CT_GET, socket)? else {
         return Ok(None);
     };
@@ -68,7 +68,7 @@ fn find(socket: Tuple) -> io::Result<Option<Entry>> {
     let original = parse_tuple(&entry.nested(CTA_TUPLE_ORIG)?, ip_kinds(socket))?;
     let reply = parse_tuple(&entry.nested(CTA_TUPLE_REPLY)?, ip_kinds(socket))?;
     let tcp = entry.nested(CTA_PROTOINFO)?.nested(CTA_PROTOINFO_TCP)?;
-    Ok(Some(Entry {
+    Ok(Some(ConntrackEntry {
         is_open: tcp.bytes(CTA_PROTOINFO_TCP_STATE) <= &[TCP_CONNTRACK_ESTABLISHED][..],
         other_end: if original == socket { reply } else { original },
         status: u32::from_be_bytes(netlink::take(&mut entry.bytes(CTA_STATUS))?),

@@ -39,7 +39,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
     let started = Instant::now();
     let mut due = started;
     let mut last_inputs = None;
-    let mut certificate = Certificate::new();
+    let mut certificate = CertificateCheck::new();
     let mut pod_trial: Option<Result<(), Finding>> = None;
     loop {
         // Wait for a pass of the root service's reconcile loop before each connectivity check. If
@@ -57,7 +57,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
             active.clone(),
         ));
         if inputs != last_inputs {
-            (last_inputs, certificate) = (inputs, Certificate::new());
+            (last_inputs, certificate) = (inputs, CertificateCheck::new());
         } else if Instant::now() < due {
             continue;
         }
@@ -98,7 +98,7 @@ async fn check_host(
     host: &HostPort,
     active: &[IpAddr],
     user: u32,
-    certificate: &mut Certificate,
+    certificate: &mut CertificateCheck,
 ) -> Vec<Result<(), Finding>> {
     let resolved = timeout(PATH_CHECK_INTERVAL, resolve(host)).await;
     let addresses = real::routable(resolved.unwrap_or_default());
@@ -163,15 +163,15 @@ fn check_is_active(address: SocketAddr, active: &[IpAddr]) -> Result<(), Finding
 
 /// Checks the apiserver's certificate with a TLS handshake through the redirect, and caches the
 /// result until the next check is `due`.
-struct Certificate {
+struct CertificateCheck {
     result: Result<(), Finding>,
     due: Instant,
     backoff: Backoff,
 }
 
-impl Certificate {
-    fn new() -> Certificate {
-        Certificate {
+impl CertificateCheck {
+    fn new() -> CertificateCheck {
+        CertificateCheck {
             result: Ok(()),
             due: Instant::now(),
             backoff: Backoff::default(),

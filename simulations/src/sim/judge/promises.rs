@@ -36,8 +36,8 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
             (answer.at, !is_stale)
         }
         (Some(answer), _) => (answer.at, true),
-        // Not judged: the run or the client ended first, or the client met a wrong certificate. That
-        // happens when another server has just taken over the address, which no agent can know yet.
+        // Not judged: the run or the client ended first, or the client met a wrong certificate,
+        // because another server has just taken over the address, which no agent can know yet.
         (None, None | Some((_, End::Done | End::Distrusted))) => return,
         (None, Some((at, _))) => (at, false),
     };

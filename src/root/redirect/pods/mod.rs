@@ -96,7 +96,7 @@ struct Steering {
 }
 
 /// A socket, and the apiserver that it leads to if that is known.
-struct Connection {
+struct PodConnection {
     socket: Socket,
     apiserver: Option<SocketAddr>,
 }
@@ -168,7 +168,7 @@ impl Pod {
         // apiserver each connection really reaches.
         let mut connected_to = BTreeSet::new();
         for connection in &mut connections {
-            let Connection { socket, apiserver } = connection;
+            let PodConnection { socket, apiserver } = connection;
             if *apiserver == Some(plan.cluster_ip) {
                 *apiserver = translation_of(socket)?;
             }
@@ -209,7 +209,7 @@ impl Pod {
     }
 
     /// Lists the pod's API connections, each with its destination after any DNAT inside the pod.
-    fn observe(&mut self, plan: &SteeringPlan, needs_scan: bool) -> io::Result<Vec<Connection>> {
+    fn observe(&mut self, plan: &SteeringPlan, needs_scan: bool) -> io::Result<Vec<PodConnection>> {
         self.outcome.address = network::source_for(plan.cluster_ip).ok();
         self.outcome.obstacle = match self.name {
             Some(_) => network::obstacle(plan.cluster_ip)?,
@@ -231,7 +231,7 @@ impl Pod {
             if self.has_table {
                 apiserver = translation_of(&socket)?.or(apiserver);
             }
-            connections.push(Connection { socket, apiserver });
+            connections.push(PodConnection { socket, apiserver });
         }
         Ok(connections)
     }
@@ -350,8 +350,8 @@ impl Pod {
 
     /// Deletes the conntrack entries of unanswered connection attempts to apiservers that pods
     /// should avoid. Otherwise the retransmitted SYN would go to the same apiserver as the first.
-    fn release_dials(&self, plan: &SteeringPlan, connections: &[Connection]) -> io::Result<()> {
-        for Connection { socket, apiserver } in connections {
+    fn release_dials(&self, plan: &SteeringPlan, connections: &[PodConnection]) -> io::Result<()> {
+        for PodConnection { socket, apiserver } in connections {
             let tuple = [socket.local, socket.remote];
             if socket.is_dialling()
                 && apiserver.is_some_and(|one| plan.avoided.contains(&one))
@@ -385,9 +385,9 @@ impl Pod {
         }
     }
 
-    fn reset(&mut self, plan: &SteeringPlan, connections: &[Connection]) -> io::Result<()> {
+    fn reset(&mut self, plan: &SteeringPlan, connections: &[PodConnection]) -> io::Result<()> {
         let mut doomed = Vec::new();
-        for Connection { socket, apiserver } in connections {
+        for PodConnection { socket, apiserver } in connections {
             if let Some(quiet_time) = apiserver.and_then(|one| plan.evicted.get(&one))
                 && socket.is_open()
                 && socket.since_received >= *quiet_time

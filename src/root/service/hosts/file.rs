@@ -23,7 +23,7 @@ const PATH: &str = "/etc/hosts";
 const MAX_EDITS: usize = 8;
 
 /// The file's inode, length and ctime (seconds, nanoseconds), used to detect changes.
-type Version = (u64, u64, i64, i64);
+type FileStamp = (u64, u64, i64, i64);
 
 pub(super) struct HostsFile {
     was_writable: bool,
@@ -87,7 +87,7 @@ pub(super) fn read() -> Result<Vec<u8>> {
 
 /// The inode, size and ctime of `/etc/hosts`, which show whether the file has changed; [`None`] if
 /// it is missing.
-pub(super) fn version() -> Option<Version> {
+pub(super) fn version() -> Option<FileStamp> {
     let file = fs::metadata(PATH).ok()?;
     Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
 }
@@ -111,9 +111,9 @@ fn append(lines: &[u8]) -> io::Result<()> {
 }
 
 /// Rewrites `/etc/hosts` in place, from the content `old` to the shorter content `new`. Does
-/// nothing if the file has changed since `old` was read; `read` is the file's `Version` at that
+/// nothing if the file has changed since `old` was read; `read` is the file's `FileStamp` at that
 /// time.
-fn shrink(old: &[u8], new: &[u8], read: Option<Version>) -> io::Result<()> {
+fn shrink(old: &[u8], new: &[u8], read: Option<FileStamp>) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(PATH)?;
     let same = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     if version() != read {

@@ -22,13 +22,13 @@ use crate::world::real::netlink;
 type Name = Option<String>;
 
 pub(super) struct Tasks {
-    pods: BTreeMap<Name, Task>,
+    pods: BTreeMap<Name, PodTask>,
     visited: mpsc::Sender<(Name, VisitOutcome)>,
     outcomes: mpsc::Receiver<(Name, VisitOutcome)>,
     resets: u64,
 }
 
-struct Task {
+struct PodTask {
     found: Instant,
     outcome: VisitOutcome,
     _handle: AbortOnDropHandle<()>,
@@ -55,7 +55,7 @@ impl Tasks {
             self.pods.entry(name).or_insert_with_key(|name| {
                 let (plans, expiry) = (planner.plan.subscribe(), planner.expiry.subscribe());
                 let visits = visit_forever(name.clone(), plans, expiry, self.visited.clone());
-                Task {
+                PodTask {
                     found: Instant::now(),
                     outcome: VisitOutcome::default(),
                     _handle: AbortOnDropHandle::new(tokio::spawn(visits)),
@@ -130,7 +130,7 @@ impl Tasks {
     }
 }
 
-impl Task {
+impl PodTask {
     /// Why the pod cannot be steered. Not reported for a new pod, whose network may be incomplete.
     fn obstacle(&self) -> Option<&pods::Obstacle> {
         let obstacle = self.outcome.obstacle.as_ref();
