@@ -198,7 +198,15 @@ fn pods_are_steered_without_ptrace_and_beside_a_flood_of_sockets() -> Result<()>
         }
         let service = node.start_service(as_in_unit(&node)?).await?;
         let agent = node.start_agent().await?;
-        agent.wait_for_verdict("protected", "pod").await?;
+        // Not the verdict's reason, which is soon the warning that the load balancer is down.
+        let covers_pods = async || {
+            let status = agent.status().await.unwrap_or_default();
+            status["verdict"]["covered"].to_string().contains("pods")
+        };
+        agent
+            .wait_until("pods are covered", START_TIMEOUT, covers_pods)
+            .await?;
+        agent.wait_for_verdict("protected", "").await?;
         let watcher = start_watch(&node.client(Some("cni-1"))?).await?;
         let began = Instant::now();
         node.set_fault(0, Fault::EtcdLost, true)?;
