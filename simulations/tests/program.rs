@@ -26,6 +26,7 @@ fn expect(arguments: &str, code: i32, parts: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "computes for minutes: .ci/run promises"]
 fn all_scenarios_keep_the_promises_but_for_known_failures() {
     let folder = std::fs::read_dir(SCENARIOS).expect("a folder");
     let names = folder.flatten().map(|entry| entry.file_name());
@@ -36,6 +37,7 @@ fn all_scenarios_keep_the_promises_but_for_known_failures() {
 }
 
 #[test]
+#[ignore = "computes for minutes: .ci/run promises"]
 fn each_promise_is_broken_by_its_mutator() {
     for (promise, mutator, scenario) in [
         (1, "one-connection", "apiserver-loses-etcd"),
