@@ -26,7 +26,7 @@ fn expect(arguments: &str, code: i32, parts: &[&str]) -> String {
 }
 
 #[test]
-#[ignore = "computes for minutes: .ci/run promises"]
+#[ignore = "computes for long: .ci/run long-tests"]
 fn all_scenarios_keep_the_promises_but_for_known_failures() {
     let folder = std::fs::read_dir(SCENARIOS).expect("a folder");
     let names = folder.flatten().map(|entry| entry.file_name());
@@ -37,7 +37,7 @@ fn all_scenarios_keep_the_promises_but_for_known_failures() {
 }
 
 #[test]
-#[ignore = "computes for minutes: .ci/run promises"]
+#[ignore = "computes for long: .ci/run long-tests"]
 fn each_promise_is_broken_by_its_mutator() {
     for (promise, mutator, scenario) in [
         (1, "one-connection", "apiserver-loses-etcd"),
@@ -90,6 +90,7 @@ lasts: 14s";
 }
 
 #[test]
+#[ignore = "computes for long: .ci/run long-tests"]
 fn shrink_removes_the_faults_that_a_failure_does_not_need() {
     let shrink = "shrink --cluster apiserver-loses-etcd.yaml --mutator resets-early --promise 3";
     let smallest = expect(shrink, 0, &["# Breaks promise 3", "hung"]);

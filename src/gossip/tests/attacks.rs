@@ -186,6 +186,7 @@ async fn a_hostile_seed_displaces_no_control_plane_node() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
+#[ignore = "computes for long: .ci/run long-tests"]
 async fn reports_from_any_number_of_addresses_need_bounded_memory() {
     let lan = Lan::new();
     let now = Instant::now();

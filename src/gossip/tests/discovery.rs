@@ -152,6 +152,7 @@ async fn a_long_partition_heals_although_the_seed_is_dead() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
+#[ignore = "computes for long: .ci/run long-tests"]
 async fn with_30_percent_loss_a_record_is_nearly_always_live() {
     let lan = Lan::new();
     let (_control_plane, worker) = lan.cluster().await;
