@@ -8,6 +8,7 @@ tests:
       - {series: 'prismesh_verdict{level="protected"}', values: 0+0x30}
       - {series: 'prismesh_client_rejections_total{reason="queue_timeout"}', values: 0+5x30}
       - {series: 'prismesh_gossip_dropped_total{reason="forged"}', values: 0+5x30}
+      - {series: 'prismesh_gossip_isolated', values: 1+0x30}
       - {series: 'prismesh_upstream_state{state="ready"}', values: 0+0x30}
       - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="worker",endpoint="vip"}', values: 0+0x30}
       - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="holder",endpoint="vip"}', values: 1+0x30}
@@ -19,6 +20,7 @@ tests:
           - {labels: '{alertname="PrismeshNotProtected"}', value: 1}
           - {labels: '{alertname="PrismeshClientsFailing"}', value: 1}
           - {labels: '{alertname="PrismeshForgedGossip"}', value: 1}
+          - {labels: '{alertname="PrismeshGossipIsolated"}', value: 1}
           - {labels: '{alertname="PrismeshLoadBalancerDown"}', value: 1}
           - {labels: '{alertname="PrismeshApiserverNotReady"}', value: 1}
 
@@ -32,9 +34,38 @@ tests:
       - {series: 'prismesh_upstream_state{state="ready"}', values: 1+0x30}
       - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="worker",endpoint="IPv4"}', values: 1+0x30}
       - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="worker",endpoint="IPv6"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="refused",endpoint="hardened"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{state="unverified",source="load_balancer",instance="refused",endpoint="hardened"}', values: 1+0x30}
+      - {series: 'prismesh_gossip_isolated', values: 0 1 1 0+0x30}
       - {series: 'prismesh_verdict{level="protected",instance="short gap"}', values: 1 1 0 1+0x30}
       - {series: 'prismesh_client_rejections_total{reason="shutdown"}', values: 0+5x30}
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertstate="firing"}[30m])
         eval_time: 30m
         exp_samples: []
+
+  - name: of two clusters with the same addresses, the alerts name the failing one
+    interval: 1m
+    input_series:
+      - {series: 'prismesh_upstream_state{cluster="small",state="ready",source="load_balancer",instance="a-1",endpoint="vip"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{cluster="large",state="ready",source="load_balancer",instance="b-1",endpoint="vip"}', values: 1+0x30}
+      - {series: 'prismesh_upstream_state{cluster="large",state="ready",source="load_balancer",instance="b-2",endpoint="vip"}', values: 1+0x30}
+      - {series: 'prismesh_upstream_state{cluster="small",state="ready",source="service",instance="a-1",endpoint="cp-1"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{cluster="large",state="ready",source="service",instance="b-1",endpoint="cp-1"}', values: 1+0x30}
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{cluster="small"}', value: 2}
+
+  - name: without the label cluster, load balancers are told apart by their addresses
+    interval: 1m
+    input_series:
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="a-1",endpoint="small-vip"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="b-1",endpoint="large-vip"}', values: 1+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="b-2",endpoint="large-vip"}', values: 1+0x30}
+    promql_expr_test:
+      - expr: count by (endpoint) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{endpoint="small-vip"}', value: 1}

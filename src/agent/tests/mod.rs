@@ -17,7 +17,9 @@ async fn the_dashboard_names_only_existing_metrics_labels_and_values() {
     let file: Value = serde_json::from_slice(&fs::read(DASHBOARD).unwrap()).unwrap();
     for panel in file["panels"].as_array().unwrap() {
         for target in panel["targets"].as_array().unwrap() {
-            check_query(target["expr"].as_str().unwrap(), &families);
+            let query = target["expr"].as_str().unwrap();
+            check_query(query, &families);
+            assert!(query.contains(r#"cluster="$cluster""#), "{query}");
         }
     }
 }
@@ -48,6 +50,9 @@ fn check_query(query: &str, families: &[Family]) {
     let mut known = BTreeSet::from([
         "avg",
         "by",
+        "cluster",
+        "group_left",
+        "on",
         "increase",
         "instance",
         "job",

@@ -1,9 +1,10 @@
-# Alert rules for Prometheus. They expect that the scrape job is named `prismesh`.
+# Alert rules for Prometheus. They expect that the scrape job's name begins with `prismesh`.
+# If one Prometheus watches several clusters, give their targets a label `cluster`, or a job each.
 groups:
   - name: prismesh
     rules:
       - alert: PrismeshAgentDown
-        expr: up{job="prismesh"} == 0
+        expr: up{job=~"prismesh.*"} == 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -28,16 +29,29 @@ groups:
         annotations:
           summary: Gossip with the cluster's key has a wrong signature
           description: "If no node has a wrong `cluster`, rotate the keys."
+      - alert: PrismeshGossipIsolated
+        expr: prismesh_gossip_isolated == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The node hears no gossip, so it notices lost etcd too late to save leases
+          description: "`prismesh status` there says what the node observes. Check that UDP port 7447 is open."
       # The redirect hides this fault from all other monitors on the nodes.
       - alert: PrismeshLoadBalancerDown
-        expr: avg(max by (instance) (prismesh_upstream_state{source="load_balancer",state="ready"})) <= 0.5
+        # A node counts as served if any address of its load balancer works. `unverified` answers /readyz with 401 or 403.
+        expr: >-
+          avg by (cluster, job, endpoint) (
+            0 * prismesh_upstream_state{source="load_balancer",state="ready"}
+            + on (cluster, job, instance) group_left
+            max by (cluster, job, instance) (prismesh_upstream_state{source="load_balancer",state=~"ready|unverified"})
+          ) <= 0.5
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: At least half of the nodes get no ready answer through the load balancer
           description: "Clients without prismesh, such as laptops and CI, depend on it. `prismesh status` shows how it fails."
       - alert: PrismeshApiserverNotReady
-        expr: min by (endpoint) (prismesh_upstream_state{source!="load_balancer",state="ready"}) == 0
+        expr: min by (cluster, job, endpoint) (prismesh_upstream_state{source!="load_balancer",state="ready"}) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
