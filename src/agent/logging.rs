@@ -3,8 +3,10 @@
 //! The journal adds its own time to each line, and reads the line's priority from a prefix such as
 //! `<3>`. Lines for the journal therefore have that prefix and no time.
 
+use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
+use std::net::SocketAddr;
 
 use anyhow::Context as _;
 use tracing::level_filters::LevelFilter;
@@ -13,10 +15,10 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::agent::log::Log;
+use crate::agent::log::{self, Log};
 use crate::agent::service_manager;
 use crate::config::{Config, LogFormat};
-use crate::support::log_limit;
+use crate::support::log_limit::{self, Origin};
 use crate::support::text::takes_colour;
 
 /// Starts logging as configured. A subscriber that is already installed, as in a test, stays.
@@ -27,6 +29,11 @@ pub(crate) fn start(config: &Config, log: &'static Log) -> anyhow::Result<()> {
     // An error means that a subscriber is installed already.
     let _ = subscriber(filter, config.log_format == LogFormat::Json, log).try_init();
     Ok(())
+}
+
+/// Writes the lines that the rate limit has postponed.
+pub(super) async fn release_postponed() -> Infallible {
+    log_limit::release_postponed(|line| log::start().line(line.as_bytes())).await
 }
 
 /// Writes the reason why the agent exits, whether or not logging has started.
@@ -76,8 +83,8 @@ struct LogWriter {
     format: LogFormat,
     is_journal: bool,
     level: Level,
-    /// The number of lines suppressed before this event; `None` if the rate limit drops this event.
-    admitted: Option<u64>,
+    /// The event's name, which consists of its source file and line.
+    statement: &'static str,
 }
 
 impl LogWriter {
@@ -87,7 +94,7 @@ impl LogWriter {
             format,
             is_journal: service_manager::is_logging_to_journal(),
             level: Level::INFO,
-            admitted: Some(0),
+            statement: "",
         }
     }
 
@@ -110,18 +117,9 @@ impl MakeWriter<'_> for LogWriter {
     }
 
     fn make_writer_for(&self, event: &Metadata<'_>) -> LogWriter {
-        // Skip rate limiting at the debug and trace levels, where the operator wants every line.
-        let admitted = if LevelFilter::current() >= LevelFilter::DEBUG {
-            Some(0)
-        } else {
-            log_limit::admit(
-                event.file().unwrap_or_default(),
-                event.line().unwrap_or_default(),
-            )
-        };
         LogWriter {
             level: *event.level(),
-            admitted,
+            statement: event.name(),
             ..*self
         }
     }
@@ -129,10 +127,23 @@ impl MakeWriter<'_> for LogWriter {
 
 impl io::Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if let Some(suppressed) = self.admitted {
-            let text = with_count(&String::from_utf8_lossy(line), self.format, suppressed);
-            self.log
-                .line(format!("{}{text}", self.prefix(self.level)).as_bytes());
+        let text = String::from_utf8_lossy(line);
+        let format = |suppressed| {
+            let text = with_count(&text, self.format, suppressed);
+            format!("{}{text}", self.prefix(self.level))
+        };
+        // Skip rate limiting at the debug and trace levels, where the operator wants every line.
+        let lines = if LevelFilter::current() >= LevelFilter::DEBUG {
+            vec![format(0)]
+        } else {
+            let origin = Origin {
+                statement: self.statement.to_owned(),
+                endpoint: endpoint_in(&text),
+            };
+            log_limit::submit(origin, format)
+        };
+        for line in lines {
+            self.log.line(line.as_bytes());
         }
         Ok(line.len())
     }
@@ -140,6 +151,14 @@ impl io::Write for LogWriter {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// The value of the field `endpoint` in a formatted line, whatever its format and colours are.
+fn endpoint_in(line: &str) -> Option<SocketAddr> {
+    let (_, rest) = line.split_once("endpoint")?;
+    let is_separator =
+        |character: char| !character.is_ascii_hexdigit() && !".:[]".contains(character);
+    rest.split(is_separator).find_map(|word| word.parse().ok())
 }
 
 /// Adds the field `suppressed` to a formatted line: the number of earlier lines that the rate limit
@@ -175,5 +194,23 @@ mod tests {
             with_count("{\"a\":1}\n", LogFormat::Json, 7),
             "{\"suppressed\":7,\"a\":1}\n"
         );
+    }
+
+    #[test]
+    fn the_endpoint_is_found_in_each_format() {
+        for (line, endpoint) in [
+            (
+                "INFO endpoint added endpoint=10.0.0.1:6443 a=1",
+                "10.0.0.1:6443",
+            ),
+            (r#"{"endpoint":"[fd00::1]:6443"}"#, "[fd00::1]:6443"),
+            (
+                "endpoint\x1b[0m\x1b[2m=\x1b[0m10.0.0.1:6443",
+                "10.0.0.1:6443",
+            ),
+            ("datagrams from 10.0.0.1:7447", "none"),
+        ] {
+            assert_eq!(endpoint_in(line), endpoint.parse().ok(), "{line}");
+        }
     }
 }

@@ -205,6 +205,7 @@ impl Process<'_> {
             stop = self.follow_files(files) => stop,
             () = self.feed_watchdog() => Stop::Drain,
             never = self.agent.backend.follow_verdict() => match never {},
+            never = super::logging::release_postponed() => match never {},
             () = service_manager::retry_notifications() => Stop::Drain,
         }
     }

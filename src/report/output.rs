@@ -206,17 +206,29 @@ pub(crate) fn print_error(line: &str) {
 /// each call site separately.
 #[track_caller]
 pub(crate) fn print_with_priority(priority: &str, line: &str) {
-    let caller = std::panic::Location::caller();
-    let suffix = match log_limit::admit(caller.file(), caller.line()) {
-        None => return,
-        Some(0) => String::new(),
-        Some(count) => format!(" suppressed={count}"),
+    let origin = log_limit::Origin {
+        statement: std::panic::Location::caller().to_string(),
+        endpoint: None,
     };
-    let _ = writeln!(
-        io::stderr().lock(),
-        "{priority}prismesh: {}{suffix}",
-        printable(line)
-    );
+    let format = |suppressed| match suppressed {
+        0 => format!("{priority}prismesh: {}", printable(line)),
+        _ => format!(
+            "{priority}prismesh: {} suppressed={suppressed}",
+            printable(line)
+        ),
+    };
+    for line in log_limit::submit(origin, format) {
+        write_error(&line);
+    }
+}
+
+/// Prints the lines of [`print_error`] that the rate limit has postponed.
+pub(crate) async fn release_postponed() -> std::convert::Infallible {
+    log_limit::release_postponed(write_error).await
+}
+
+fn write_error(line: &str) {
+    let _ = writeln!(io::stderr().lock(), "{line}");
 }
 
 /// Reports a failure and returns the exit code of the process.

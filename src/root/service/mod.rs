@@ -32,7 +32,7 @@ use crate::config::Config;
 use crate::engine::policy::HEARTBEAT_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::names::{Names, SystemResolver};
-use crate::report::output::{Failure, print_error};
+use crate::report::output::{Failure, print_error, release_postponed};
 use crate::report::user::check_is_uncommon;
 
 mod agent_link;
@@ -88,6 +88,7 @@ impl Service {
             never = steering::run(agent_report.subscribe(), &problems, reloads.clone()) => match never {},
             never = probe_token::run(agent, agent_report.subscribe()) => match never {},
             never = hosts::run(agent, &problems, reloads) => match never {},
+            never = release_postponed() => match never {},
             _ = terminate.recv() => {}
         }
 
