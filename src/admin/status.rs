@@ -72,9 +72,10 @@ impl Status {
 
     /// An endpoint of this peer that answers probes.
     pub(crate) fn answering_endpoint(&self, peer: &PeerStatus) -> Option<Endpoint> {
-        let answering = self.upstreams.iter().filter(|upstream| {
-            matches!(upstream.state, HealthState::Ready | HealthState::NotReady)
-        });
+        let answering = self
+            .upstreams
+            .iter()
+            .filter(|upstream| upstream.is_usable() || upstream.state == HealthState::NotReady);
         answering
             .map(|upstream| upstream.endpoint)
             .find(|endpoint| peer.endpoints.contains(endpoint))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
-use tracing::{error, info, warn};
+use tracing::{debug, error, info, warn};
 
 use super::counters::Counters;
 use super::endpoints;
@@ -20,6 +20,7 @@ use crate::engine::event::{
     Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PingEvent, PodOrders,
     ProbeRequest, ResetReason,
 };
+use crate::engine::policy::LASTING_FAULT_TIME;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, Gossip, News};
@@ -343,12 +344,16 @@ fn log(notice: &Notice, prober: &dyn Prober) {
         Notice::HealthChanged {
             endpoint,
             from,
-            to: to @ HealthState::Down,
+            to,
             reason,
         } => {
-            warn!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health state changed");
+            debug!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health transition");
         }
-        Notice::HealthChanged {
+        Notice::FaultLasts { endpoint, reason } => {
+            let minutes = LASTING_FAULT_TIME.as_secs() / 60;
+            warn!(%endpoint, reason, "the endpoint has not been ready for {minutes} minutes");
+        }
+        Notice::HealthSettled {
             endpoint,
             from,
             to,
@@ -372,7 +377,7 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             score: Some(score),
         } => {
             let best: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
-            info!(
+            debug!(
                 best = best.join(" "),
                 reason = score.to_string(),
                 "best upstream changed"
@@ -393,7 +398,10 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             is_dry_run,
         } => {
             let (evidence, reason) = (reason.to_string(), reason.as_str());
-            if *is_dry_run {
+            if *connections == 0 {
+                // An apiserver that starts looks hung for some seconds.
+                info!(%endpoint, reason, evidence, "the agent has no connections to evict");
+            } else if *is_dry_run {
                 warn!(%endpoint, reason, evidence, connections, "connections would be evicted, but the setting `evict` is false");
             } else {
                 warn!(%endpoint, reason, evidence, connections, "evicting connections");

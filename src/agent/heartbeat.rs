@@ -166,11 +166,15 @@ impl Heartbeat {
         let had_expired = schedule.has_expired();
         let is_due = schedule.handle_tick(now, &situation);
         if schedule.has_expired() && !had_expired && !is_stopping {
-            backend.conditions.lock().redirect_expiries += 1;
-            warn!(
-                "the redirect of {} has expired: no heartbeat arrived for {HEARTBEAT_EXPIRY:?}",
-                redirect.address
-            );
+            let address = redirect.address;
+            if situation.is_local {
+                info!("the redirect of {address} has ended, because this node has that address");
+            } else {
+                backend.conditions.lock().redirect_expiries += 1;
+                warn!(
+                    "the redirect of {address} has expired: no heartbeat arrived for {HEARTBEAT_EXPIRY:?}"
+                );
+            }
         }
         if is_due {
             let to = redirect.heartbeat_address(schedule.is_stable());

@@ -79,10 +79,19 @@ impl AdminBackend {
             ));
         }
         findings.extend(of_parts);
-        let no_keys = conditions
-            .waiting
-            .get(&WaitingFor::Keyring)
-            .map(|reason| Finding::warning(reason, NO_KEYS_REMEDY));
+        // The keys come from the root service. If it reports a problem, name only that cause.
+        let no_keys = match conditions.waiting.get(&WaitingFor::Keyring) {
+            Some(reason)
+                if conditions
+                    .root
+                    .findings
+                    .iter()
+                    .all(|finding| finding.level == Level::Protected) =>
+            {
+                Some(Finding::warning(reason, NO_KEYS_REMEDY))
+            }
+            _ => None,
+        };
         let held = conditions.redirects.iter().find(|one| one.path().is_none());
         let mut verdict = judge(Facts {
             findings,

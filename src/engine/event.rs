@@ -366,6 +366,18 @@ pub enum Notice {
         to: HealthState,
         reason: String,
     },
+    /// A changed state has lasted for a second. `from` is the previous state that did.
+    HealthSettled {
+        endpoint: Endpoint,
+        from: HealthState,
+        to: HealthState,
+        reason: String,
+    },
+    /// The endpoint has not been ready for longer than a restart takes.
+    FaultLasts {
+        endpoint: Endpoint,
+        reason: String,
+    },
     /// The set of best upstreams changed.
     BestChanged {
         /// The best upstreams, all equally good; empty if no endpoint is eligible.

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, ResetReason};
 use super::monitor::Monitor;
+use super::policy::LASTING_FAULT_TIME;
 use super::selection::{Distance, Locality, Score, UpstreamPath};
-use super::{Endpoint, Source};
+use super::{Endpoint, Moment, Source};
 
 /// An endpoint as `/status` shows it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -37,6 +38,12 @@ pub struct Explanation {
     /// Whether the endpoint has declined HTTP/2, so that it cannot be pinged.
     #[serde(default)]
     pub lacks_http2: bool,
+    /// Whether the Service `kubernetes` lists other apiservers, and not this one.
+    #[serde(default)]
+    pub last_resort: bool,
+    /// Seconds since the endpoint was last `ready` for a second; 0 while it is.
+    #[serde(default)]
+    pub unready_s: u64,
 }
 
 #[cfg(test)]
@@ -56,6 +63,8 @@ impl Explanation {
             best: false,
             readiness_unknown: false,
             lacks_http2: false,
+            last_resort: false,
+            unready_s: 0,
         }
     }
 }
@@ -65,22 +74,38 @@ impl Explanation {
         self.eligible && self.state != HealthState::Down
     }
 
+    /// Whether the endpoint is ready, as far as this node is allowed to know.
+    pub(crate) fn is_usable(&self) -> bool {
+        self.state == HealthState::Ready
+            || self.state == HealthState::Unverified && self.readiness_unknown
+    }
+
+    pub(super) fn has_lasting_fault(&self) -> bool {
+        self.unready_s >= LASTING_FAULT_TIME.as_secs()
+    }
+
     /// Describes the endpoint that `monitor` tracks. `best` is the best score among all endpoints;
     /// the endpoint is marked as best if it has that score.
-    pub(super) fn of(monitor: &Monitor, best: Option<Score>) -> Explanation {
-        let reason = if !monitor.is_answering() || monitor.score.is_some() {
-            health(monitor)
+    pub(super) fn of(monitor: &Monitor, best: Option<Score>, now: Moment) -> Explanation {
+        let exclusion = if !monitor.is_answering() || monitor.score.is_some() {
+            None
         } else if monitor.retired.is_some() {
-            "gets no new connections: no source names it any more".to_owned()
+            Some("gets no new connections: no source names it any more")
         } else if monitor.entry.is_last_resort {
-            "a last resort: the Service `kubernetes` does not list it".to_owned()
+            Some("a last resort: the Service `kubernetes` does not list it")
         } else {
-            health(monitor)
+            None
+        };
+        // An apiserver that fails `/readyz` soon leaves the Service. Name the cause first.
+        let reason = match (exclusion, monitor.reported_state()) {
+            (None, _) => health(monitor),
+            (Some(exclusion), HealthState::Ready) => exclusion.to_owned(),
+            (Some(exclusion), _) => format!("{}; {exclusion}", health(monitor)),
         };
         let milliseconds = |time: Duration| time.as_secs_f64() * 1e3;
         Explanation {
             endpoint: monitor.endpoint,
-            state: monitor.state(),
+            state: monitor.reported_state(),
             reason,
             sources: monitor.entry.sources.clone(),
             rtt: monitor.latency.estimate(),
@@ -91,6 +116,8 @@ impl Explanation {
             best: monitor.score.is_some() && monitor.score == best,
             readiness_unknown: monitor.is_readiness_unknown(),
             lacks_http2: monitor.pinger.lacks_http2(),
+            last_resort: monitor.entry.is_last_resort,
+            unready_s: monitor.tracker.unready_time(now).as_secs(),
         }
     }
 }

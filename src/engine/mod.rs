@@ -16,6 +16,7 @@
 //! | [`moves`] | when working connections are moved to a better endpoint |
 //! | [`pods`] | which apiservers pods use |
 //! | [`publishing`] | what this node gossips |
+//! | [`state_tracker`] | which changes of health are worth reporting |
 //!
 //! [`redirect`], [`sweep`], [`ownership`] and [`verdict`] are pure too, but are not part of
 //! [`Engine`]: the agent and the root service call them directly.
@@ -40,6 +41,7 @@ mod publishing;
 mod readiness;
 pub(crate) mod redirect;
 pub(crate) mod selection;
+mod state_tracker;
 pub(crate) mod sweep;
 #[cfg(test)]
 mod tests;
@@ -60,6 +62,7 @@ use monitor::{Context, Monitor};
 use moves::Moves;
 use pinger::PingSchedule;
 use publishing::HealthPublisher;
+use state_tracker::Transition;
 
 /// At startup, the load balancer is withheld for up to this long while apiservers are discovered.
 /// Otherwise all the node's clients would connect through it, and could stay there for days.
@@ -163,7 +166,7 @@ impl Engine {
         let mut monitors = Vec::from_iter(self.monitors.values());
         monitors.retain(|one| one.retired.is_none() || one.connections > 0);
         monitors.sort_by_key(|one| (one.score.is_none(), one.score));
-        let explain = |monitor| Explanation::of(monitor, best);
+        let explain = |monitor| Explanation::of(monitor, best, self.now);
         monitors.into_iter().map(explain).collect()
     }
 
@@ -270,7 +273,8 @@ impl Engine {
             };
             let source = entry.sources[0];
             (self.effects).push(Effect::Notice(Notice::EndpointAdded { endpoint, source }));
-            let mut monitor = Monitor::new(endpoint, tag, entry.clone(), self.settings.seed);
+            let mut monitor =
+                Monitor::new(self.now, endpoint, tag, entry.clone(), self.settings.seed);
             monitor
                 .latency
                 .set_peer_rtt(self.peer_rtts.get(&tag).copied());
@@ -384,17 +388,26 @@ impl Engine {
 
     fn log_health(&mut self) {
         for monitor in self.monitors.values_mut() {
-            let to = monitor.state();
-            let from = std::mem::replace(&mut monitor.logged_state, to);
-            if from != to {
-                monitor.state_since = self.now;
-                self.effects.push(Effect::Notice(Notice::HealthChanged {
-                    endpoint: monitor.endpoint,
+            let (endpoint, to) = (monitor.endpoint, monitor.reported_state());
+            let Some(transition) = monitor.tracker.update(self.now, to) else {
+                continue;
+            };
+            let reason = explain::health(monitor);
+            self.effects.push(Effect::Notice(match transition {
+                Transition::Changed { from } => Notice::HealthChanged {
+                    endpoint,
                     from,
                     to,
-                    reason: explain::health(monitor),
-                }));
-            }
+                    reason,
+                },
+                Transition::Settled { from } => Notice::HealthSettled {
+                    endpoint,
+                    from,
+                    to,
+                    reason,
+                },
+                Transition::FaultLasts => Notice::FaultLasts { endpoint, reason },
+            }));
         }
 
         // An outage begins when all endpoints are `Down`. It ends only when an endpoint answers,
@@ -584,7 +597,7 @@ impl Engine {
             learnt.retain(|endpoint| {
                 self.monitors.get(endpoint).is_some_and(|one| {
                     let is_gone = one.state() == HealthState::Down
-                        && self.now >= one.state_since + policy::SILENT_MEMBER_TIME;
+                        && self.now >= one.tracker.since() + policy::SILENT_MEMBER_TIME;
                     one.retired.is_none() && (is_named(one) || !is_gone)
                 })
             });

@@ -28,6 +28,7 @@ use super::membership::Entry;
 use super::pinger::{OVERLOAD_INTERVALS, Pinger};
 use super::readiness::Readiness;
 use super::selection::{Candidate, Distance, Locality, Score, UpstreamPath};
+use super::state_tracker::StateTracker;
 use super::{Endpoint, EndpointTag, Moment};
 
 const MAX_HANDSHAKE_BURST: u32 = 5;
@@ -79,9 +80,7 @@ pub(super) struct Monitor {
     pub(super) failure: Option<FailureStreak>,
     /// Set while the failure detector wants this endpoint's connections reset.
     pub(super) eviction: Option<Eviction>,
-    /// The health state that was logged last.
-    pub(super) logged_state: HealthState,
-    pub(super) state_since: Moment,
+    pub(super) tracker: StateTracker,
     /// The endpoint's current rank; [`None`] if it is not eligible for new connections.
     pub(super) score: Option<Score>,
     last_probe: Option<Moment>,
@@ -110,7 +109,13 @@ pub(super) struct FailureStreak {
 }
 
 impl Monitor {
-    pub(super) fn new(endpoint: Endpoint, tag: EndpointTag, entry: Entry, seed: u64) -> Monitor {
+    pub(super) fn new(
+        now: Moment,
+        endpoint: Endpoint,
+        tag: EndpointTag,
+        entry: Entry,
+        seed: u64,
+    ) -> Monitor {
         Monitor {
             endpoint,
             tag,
@@ -124,8 +129,7 @@ impl Monitor {
             certificate: None,
             failure: None,
             eviction: None,
-            logged_state: HealthState::Unverified,
-            state_since: Moment::START,
+            tracker: StateTracker::new(now),
             score: None,
             last_probe: None,
             next_probe: Moment::START,
@@ -148,6 +152,16 @@ impl Monitor {
             HealthState::NotReady
         } else {
             HealthState::Ready
+        }
+    }
+
+    /// The state that operators and other nodes see. An apiserver that denies access to `/readyz`
+    /// gets clients, because it may only refuse anonymous requests. It is not reported as ready,
+    /// because it may also be starting.
+    pub(super) fn reported_state(&self) -> HealthState {
+        match self.state() {
+            HealthState::Ready if self.is_readiness_unknown() => HealthState::Unverified,
+            state => state,
         }
     }
 

@@ -78,6 +78,12 @@ pub(crate) const MAX_WAITING_CLIENTS: usize = 1024;
 /// reading.
 pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 
+// Reports.
+
+/// An endpoint that is not ready for this long needs an operator. A restart, an upgrade and most
+/// reboots take less.
+pub(crate) const LASTING_FAULT_TIME: Duration = Duration::from_mins(5);
+
 // Limits on known nodes and endpoints.
 
 /// A silent control-plane node, or a remembered apiserver address that is down, is forgotten after

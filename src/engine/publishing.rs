@@ -65,7 +65,7 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
         // Omit the RTT to the local apiserver: other nodes estimate their RTT from this value, and
         // would think that the apiserver is near them.
         rtt: one.latency.own_estimate().filter(|_| !one.entry.is_local()),
-        state: one.state(),
+        state: one.reported_state(),
         connections: one.connections,
     };
     let local = monitors.values().find(|one| one.entry.is_local());

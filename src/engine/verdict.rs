@@ -265,6 +265,7 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
         findings.extend(of_check);
     }
 
+    findings.extend(judge_redundancy(facts.endpoints));
     findings.extend(judge_gossip(&facts));
     findings.extend(judge_load_balancer(facts.endpoints));
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
@@ -384,6 +385,31 @@ fn judge_load_balancer(endpoints: &[Explanation]) -> Option<Finding> {
     ))
 }
 
+/// Warns if this node has been left with one of several apiservers for longer than a restart takes.
+fn judge_redundancy(endpoints: &[Explanation]) -> Option<Finding> {
+    // A failed apiserver leaves the Service's list, so count the departed ones too. Any other last
+    // resort may only be a second address of a listed apiserver.
+    let apiservers = endpoints.iter().filter(|endpoint| {
+        !is_load_balancer(&endpoint.sources)
+            && (!endpoint.last_resort || endpoint.sources.contains(&Source::Departed))
+    });
+    let (lost, left): (Vec<_>, Vec<_>) =
+        apiservers.partition(|apiserver| !apiserver.is_usable() && apiserver.has_lasting_fault());
+    let ([only], [example, ..]) = (&left[..], &lost[..]) else {
+        return None;
+    };
+    Some(Finding::warning(
+        format!(
+            "this node has nowhere to fail over to: of {} apiservers, it can use only {} ({}: {})",
+            lost.len() + 1,
+            only.endpoint,
+            example.endpoint,
+            example.reason
+        ),
+        "check the other apiservers, and the firewalls on the way to them",
+    ))
+}
+
 /// Reports if no apiserver is ready, or if readiness is unknown. A single failed apiserver is not
 /// reported, because failover handles it.
 fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
@@ -405,17 +431,21 @@ fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
             REMEDY,
         ));
     }
-    apiservers.retain(|one| one.state == HealthState::Ready);
+    apiservers.retain(|apiserver| apiserver.is_usable());
     if apiservers.is_empty() {
         return Some(Finding::degraded(
             format!("no apiserver is ready ({example})"),
             REMEDY,
         ));
     }
-    let unknown = apiservers
+    // A starting apiserver refuses probes too. While another one is ready, it gets no clients.
+    let has_ready = apiservers
         .iter()
-        .find(|one| one.readiness_unknown)?
-        .endpoint;
+        .any(|apiserver| !apiserver.readiness_unknown);
+    apiservers.retain(|apiserver| {
+        apiserver.readiness_unknown && (!has_ready || apiserver.has_lasting_fault())
+    });
+    let unknown = apiservers.first()?.endpoint;
     Some(Finding::degraded(
         format!(
             "readiness unknown: {unknown} refuses probes, so it would get clients even without etcd"
@@ -475,7 +505,7 @@ mod tests {
         let ready = || known(Service, Ready);
         let refusing = Explanation {
             readiness_unknown: true,
-            ..ready()
+            ..known(Service, HealthState::Unverified)
         };
         for (endpoints, level, reason) in [
             (
@@ -484,7 +514,7 @@ mod tests {
                 "the load balancer 10.0.0.1:6443 is down: the reason",
             ),
             (vec![ready(), known(Service, Down)], Protected, "listener"),
-            (vec![ready(), refusing], Degraded, "readiness unknown"),
+            (vec![refusing], Degraded, "readiness unknown"),
             (vec![known(Service, NotReady)], Degraded, "the reason"),
             (vec![known(Gossip, Down)], Unprotected, "the reason"),
             (vec![known(LoadBalancer, Ready)], Unprotected, "is known"),

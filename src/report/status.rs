@@ -127,9 +127,7 @@ fn text(status: &admin::Status) -> Text {
     text.paragraph("");
     let row = |upstream: &Explanation| -> [Span; 7] {
         let (mark, endpoint) = (if upstream.best { '*' } else { ' ' }, upstream.endpoint);
-        let is_fine = upstream.state == HealthState::Ready
-            && upstream.eligible
-            && !upstream.readiness_unknown;
+        let is_fine = upstream.state == HealthState::Ready && upstream.eligible;
         let reason = (!is_fine).then_some(&upstream.reason);
         [
             format!("{mark} {endpoint}").into(),

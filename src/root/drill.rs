@@ -38,6 +38,10 @@ const DURATION: Duration = Duration::from_secs(20);
 /// can succeed merely because the load balancer is reachable again.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// How long a passed drill waits for the agent to notice the end of the cut. The load balancer may
+/// really be down.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+
 #[derive(Debug, Args)]
 pub(crate) struct Drill {
     /// Do not ask
@@ -99,6 +103,9 @@ impl Drill {
         let result = unless_interrupted(self.cut_and_check(&reader, &mut report)).await;
         report.failure = result.err().map(|error| format!("{error:#}"));
         report.passed = report.failure.is_none();
+        if report.passed {
+            let _ = timeout(RECOVERY_TIMEOUT, wait_for_recovery(&report.addresses)).await;
+        }
 
         if self.json {
             print_json(&report)?;
@@ -139,6 +146,20 @@ impl Drill {
         ensure!(report.lease_renewed, "kubelet has not renewed its lease");
         sleep_until(began + DURATION).await;
         Ok(())
+    }
+}
+
+/// Waits until the agent reaches one of `addresses` again. Until then, `prismesh status` would warn
+/// that the load balancer is down.
+async fn wait_for_recovery(addresses: &[SocketAddr]) {
+    while let Ok(status) = agent_status().await {
+        let mut upstreams = status.upstreams.iter();
+        if upstreams
+            .any(|upstream| addresses.contains(&upstream.endpoint.addr()) && upstream.is_usable())
+        {
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 

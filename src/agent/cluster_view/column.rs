@@ -9,8 +9,8 @@ pub(super) struct Column<'a> {
     pub(super) kind: ColumnKind,
     /// The server's addresses. There is always at least one.
     pub(super) endpoints: Vec<Endpoint>,
-    /// This node's view of the healthiest address in `endpoints`; [`None`] if this node uses none
-    /// of them.
+    /// This node's view of the healthiest address in `endpoints`, preferably one that the Service
+    /// lists; [`None`] if this node uses none of them.
     pub(super) best: Option<&'a Explanation>,
 }
 

@@ -19,6 +19,7 @@ enum Trait {
     Degraded,
     NoVerdict,
     NoApiserver,
+    OneApiserver,
     /// The nodes share an opinion of one apiserver. Holds that apiserver's index in `columns`, and
     /// whether the nodes consider it ready.
     Finds(usize, bool),
@@ -74,7 +75,11 @@ impl<'a> Findings<'a> {
                 (_, None) => None,
             }
         });
-        if votes.clone().any(|(_, is_ready)| is_ready) {
+        let ready = votes.clone().filter(|(_, is_ready)| *is_ready).count();
+        if ready == 1 {
+            add(Trait::OneApiserver);
+        }
+        if ready > 0 {
             votes.for_each(|(place, is_ready)| add(Trait::Finds(place, is_ready)));
         } else if record.verdict == Some(Level::Protected) {
             // The node sees no ready apiserver, but still calls itself `protected`. The check of
@@ -136,6 +141,9 @@ impl<'a> Findings<'a> {
         let is_unannounced = column.kind == ColumnKind::Unannounced;
         let text = sentence(name, state, &best.reason);
         match state {
+            HealthState::Ready if best.last_resort => Some(ClusterFinding::problem(format!(
+                "{name} is ready, but the Service does not list it. If this lasts, check its etcd and its advertised address"
+            ))),
             HealthState::Ready if is_unannounced && best.sources.contains(&Source::Service) => {
                 Some(ClusterFinding::problem(format!(
                     "No gossip from the node of {name}, which the Service lists"
@@ -166,6 +174,14 @@ impl<'a> Findings<'a> {
             Trait::Degraded => format!("{nodes} degraded; `prismesh status` there says why"),
             Trait::NoVerdict => format!("No verdict yet from {nodes}"),
             Trait::NoApiserver => format!("No apiserver is ready for {nodes}"),
+            Trait::OneApiserver => {
+                // If no node has a second apiserver, the apiservers' own findings say enough.
+                let is_used = |reason: &&Trait| matches!(reason, Trait::Finds(_, true));
+                if self.groups.keys().filter(is_used).count() < 2 {
+                    return None;
+                }
+                format!("{nodes} can use only one apiserver, and cannot fail over")
+            }
             Trait::Finds(place, is_ready) => {
                 let others = self.groups.get(&Trait::Finds(place, !is_ready))?.count;
                 let column = &self.columns[place];

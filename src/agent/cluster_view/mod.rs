@@ -113,7 +113,7 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
         .collect();
     let present: Vec<Endpoint> = known
         .iter()
-        .filter(|one| is_listed(one) || one.state <= HealthState::NotReady)
+        .filter(|one| is_listed(one) || one.is_usable() || one.state == HealthState::NotReady)
         .map(|one| one.endpoint)
         .filter(|endpoint| !taken.contains(endpoint))
         .collect();
@@ -135,7 +135,7 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
     let mut add = |name: &str, kind, mut endpoints: Vec<Endpoint>| {
         endpoints.retain(|one| !columns.iter().any(|other| other.endpoints.contains(one)));
         let best = known.iter().filter(|one| endpoints.contains(&one.endpoint));
-        let best = best.min_by_key(|one| (one.state, one.endpoint));
+        let best = best.min_by_key(|one| (one.last_resort, one.state, one.endpoint));
         columns.extend((!endpoints.is_empty()).then(|| Column {
             name: name.to_owned(),
             kind,

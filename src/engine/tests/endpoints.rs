@@ -2,19 +2,6 @@
 
 use super::*;
 
-impl Harness {
-    /// Simulates a control-plane node that gossips its apiserver's address and status.
-    fn announce(&mut self, number: u8, status: ApiserverState) {
-        let mut records = self.engine.inputs.records.clone();
-        records.push(MemberRecord {
-            reason: String::new(),
-            status: Some(status),
-            endpoints: vec![apiserver(number)],
-        });
-        self.handle(Event::Records(records));
-    }
-}
-
 #[test]
 fn without_a_list_the_apiservers_of_gossip_come_first() {
     let mut node = Harness::new(&[]);

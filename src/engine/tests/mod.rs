@@ -10,6 +10,7 @@ use super::{Endpoint, Engine, EngineSettings, Moment, Source, Tick, policy};
 mod endpoints;
 mod evictions;
 mod redirect;
+mod reports;
 
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 /// The last octet of the load balancer's IP address.
@@ -98,6 +99,18 @@ impl Harness {
             server_name: None,
         }));
         self.handle(Event::Configured(self.configuration.clone()));
+    }
+
+    /// Simulates a control-plane node that gossips its apiserver's address and status.
+    fn announce(&mut self, number: u8, status: ApiserverState) {
+        let mut records = self.engine.inputs.records.clone();
+        records.retain(|record| record.endpoints != [apiserver(number)]);
+        records.push(MemberRecord {
+            reason: String::new(),
+            status: Some(status),
+            endpoints: vec![apiserver(number)],
+        });
+        self.handle(Event::Records(records));
     }
 
     fn set(&mut self, number: u8, server: Server) {

@@ -35,7 +35,8 @@ pub(super) fn is_not_hosted(endpoint: &HostPort) -> Result<(), Objection> {
     Ok(())
 }
 
-/// Fails if the load balancer at these addresses terminates TLS. Returns whether it has answered.
+/// Fails if the load balancer at these addresses does not show an apiserver's certificate. Returns
+/// whether it has answered.
 pub(super) async fn load_balancer(
     ca: &[u8],
     endpoint: &HostPort,
@@ -48,12 +49,12 @@ pub(super) async fn load_balancer(
     };
     if !inspection.names.contains(APISERVER_NAME) {
         let reason = format!(
-            "the certificate at {endpoint} is not an apiserver's, so the load balancer terminates TLS. Redirected \
-             clients would get another certificate, and lose what the load balancer adds to requests"
+            "the certificate at {endpoint} lacks the name {APISERVER_NAME}, which an apiserver's usual certificate has"
         );
         return Err((
             reason,
-            "let the load balancer pass TLS through, or give --no-redirect",
+            "if the load balancer terminates TLS, let it pass TLS through, or give --no-redirect. If the apiservers \
+             themselves serve that certificate, name the endpoint in the setting `redirect`",
         ));
     }
     if let Some(problem) = inspection.rejection {

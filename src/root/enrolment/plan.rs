@@ -282,7 +282,7 @@ fn enrolment(options: &Options) -> (Enrolment, PathBuf) {
 fn add_advice(error: anyhow::Error, node: &Enrolment) -> anyhow::Error {
     let text = format!("{error:#}");
     let advice = if text.contains("system:anonymous") {
-        "The client certificate has not arrived: the load balancer terminates TLS"
+        "The apiserver has seen no credentials. Check whether the load balancer terminates TLS"
     } else if is_refused(&error, StatusCode::FORBIDDEN) && !node.has_credentials() {
         "A token gets this right from one `prismesh enable` with an administrator's kubeconfig. Until then, join this \
          node first"

@@ -75,8 +75,8 @@ impl Problems {
             // error. See sd-daemon(3).
             let priority = match level {
                 _ if !is_logging_to_journal() => "",
-                Level::Protected => "<4>",
-                Level::Degraded | Level::Unprotected => "<3>",
+                Level::Protected | Level::Degraded => "<4>",
+                Level::Unprotected => "<3>",
             };
             print_with_priority(priority, &finding.to_string());
             findings.insert(topic, finding);

@@ -254,10 +254,10 @@ impl Watcher<'_> {
         let remedy = if self.node.is_pod() {
             "run `helm upgrade --reuse-values`, which restores the RBAC roles"
         } else {
-            "run `prismesh enable` once on a control-plane node, or on any node with --admin-kubeconfig"
+            "run `prismesh enable` on a control-plane node, or here with --admin-kubeconfig"
         };
         bail!(Finding::degraded(
-            "this node has no RBAC permissions to watch the list of apiservers and to read the keys, and polls the list instead",
+            "this node has no RBAC permissions yet to read the keys and to watch the apiservers",
             remedy,
         ))
     }

@@ -69,10 +69,13 @@ impl AgentBuilder {
             dir: lab.dir().to_owned(),
             subnet: lab.subnet.clone(),
         };
-        let builder = builder
+        let mut builder = builder
             .flag("--cluster", CLUSTER)
             .flag("--gossip-listen", "off")
             .flag("--log-format", "human");
+        if is_strict() {
+            builder = builder.logging_flaps();
+        }
         builder
             .flag("--ca", lab.ca.cert_file())
             .node("agent", DEFAULT_HOST)
@@ -97,6 +100,12 @@ impl AgentBuilder {
             name: name.into(),
             ..self
         }
+    }
+
+    /// Lets the agent log each change of a health state and of the best upstream, however short.
+    /// That also lifts the log's rate limit.
+    pub fn logging_flaps(self) -> Self {
+        self.set_flag("--log-level", "info,prismesh::agent::driver=debug")
     }
 
     /// Runs another executable.
@@ -586,7 +595,7 @@ impl Agent {
         self.wait_for_log(&["state changed", "to=\"ready\""], TIMEOUT)
             .await?;
         for state in states {
-            self.check_logged(0, &["state changed", &format!("to=\"{state}\"")])?;
+            self.check_logged(0, &["health", &format!("to=\"{state}\"")])?;
         }
         self.check_no_panic().await
     }

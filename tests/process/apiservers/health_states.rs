@@ -64,8 +64,18 @@ async fn each_misbehaviour_leads_to_its_state_and_status_names_the_reason() -> R
             "not-ready",
             "times out",
         ),
-        ("answers 401", &readyz(401), "ready", "readiness unknown"),
-        ("answers 403", &readyz(403), "ready", "readiness unknown"),
+        (
+            "answers 401",
+            &readyz(401),
+            "unverified",
+            "readiness unknown",
+        ),
+        (
+            "answers 403",
+            &readyz(403),
+            "unverified",
+            "readiness unknown",
+        ),
         ("answers 404", &readyz(404), "down", "answered 404"),
         ("answers 429", &readyz(429), "not-ready", "answered 429"),
         (

@@ -19,9 +19,16 @@ async fn a_short_outage_does_not_change_the_exit_code() -> Result<()> {
     Ok(())
 }
 
+async fn start_with_default_log() -> Result<(TestEnv, Vec<Process>, Agent)> {
+    let env = TestEnv::new().await?;
+    let agent = env.agent().without_flag("--log-level");
+    let (apiservers, agent) = env.start_with_apiservers(agent, &[11, 12]).await?;
+    Ok((env, apiservers, agent))
+}
+
 #[tokio::test]
 async fn a_total_outage_is_one_error_and_its_rejections_are_limited() -> Result<()> {
-    let (env, apiservers, agent) = TestEnv::start(&[11, 12]).await?;
+    let (env, apiservers, agent) = start_with_default_log().await?;
     drop(apiservers);
     let client = env.client(&agent, "/")?;
     join_all((0..50).map(|_| client.get(START_TIMEOUT))).await;
@@ -32,9 +39,33 @@ async fn a_total_outage_is_one_error_and_its_rejections_are_limited() -> Result<
     agent
         .wait_for_log(&["INFO", "can be reached again"], TIMEOUT)
         .await?;
-    agent.check_logged(20, &["rejected a client"])?;
+    // The last postponed line counts the others.
+    agent.check_logged(1, &["rejected a client", "total=50", "suppressed="])?;
+    let lines = agent.log_lines(&["rejected a client"]).len();
+    ensure!((21..=23).contains(&lines), "{}", agent.log());
     for words in ["ERROR", "can be reached again"] {
         agent.check_logged(1, &[words])?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restart_of_an_apiserver_is_logged_without_a_warning() -> Result<()> {
+    let (env, mut apiservers, agent) = start_with_default_log().await?;
+    let endpoint = env.endpoint(11).to_string();
+    let recovery = ["state changed", &endpoint, "to=\"ready\""];
+    agent.wait_for_log(&recovery, TIMEOUT).await?;
+    // A starting apiserver accepts connections some time before it answers them.
+    apiservers[0].signal(rustix::process::Signal::STOP)?;
+    agent
+        .wait_for_log(&["evict", &endpoint], START_TIMEOUT)
+        .await?;
+    apiservers[0].kill();
+    apiservers[0] = env.start_apiserver(11).await?;
+    let has_recovered = async || agent.log_lines(&recovery).len() >= 2;
+    wait_until("the recovery is logged", START_TIMEOUT, has_recovered).await?;
+    for words in ["WARN", "best upstream"] {
+        agent.check_logged(0, &[words])?;
     }
     Ok(())
 }

@@ -68,7 +68,7 @@ impl Setup {
             .wait_for_log(&["prismesh started"], START_TIMEOUT)
             .await?;
         agent
-            .wait_for_log(&["best upstream changed"], TIMEOUT)
+            .wait_for_log(&["state changed", "to=\"ready\""], TIMEOUT)
             .await?;
         self.env.check_serves(&agent).await?;
         Ok(agent)

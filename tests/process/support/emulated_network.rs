@@ -74,7 +74,7 @@ impl DistantApiservers {
 
     /// Starts an agent, and waits until it considers all apiservers ready.
     pub(crate) async fn start_ready_agent(&self) -> Result<Agent> {
-        let agent = self.agent()?.start().await?;
+        let agent = self.agent()?.logging_flaps().start().await?;
         for host in self.apiservers.keys() {
             agent
                 .wait_for_state(self.endpoint(*host)?, "ready", START_TIMEOUT)
@@ -174,7 +174,7 @@ pub(crate) struct RankingChanges {
 impl RankingChanges {
     pub(crate) fn count(agent: &Agent) -> RankingChanges {
         RankingChanges {
-            state: agent.log_lines(&["state changed"]).len(),
+            state: agent.log_lines(&["health transition"]).len(),
             best: agent.log_lines(&["best upstream changed"]).len(),
         }
     }

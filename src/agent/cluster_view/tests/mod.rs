@@ -168,10 +168,20 @@ fn the_minority_disagrees_also_if_it_is_this_node() {
     let mut cluster = Cluster::new(2, 2);
     cluster.nodes[3].record.observations[1].state = Down;
     let worker = "1 of 4 nodes cannot use cp-2 [worker-2] reported";
-    cluster.check(false, &[worker]);
+    let alone = "can use only one apiserver, and cannot fail over";
+    cluster.check(
+        false,
+        &[&format!("1 node {alone} [worker-2] reported"), worker],
+    );
     cluster.nodes[2].record.observations[1].state = Down;
     let tie = "2 of 4 nodes cannot use cp-2 [worker-1 worker-2] reported";
-    cluster.check(false, &[tie]);
+    cluster.check(
+        false,
+        &[
+            &format!("2 nodes {alone} [worker-1 worker-2] reported"),
+            tie,
+        ],
+    );
 
     cluster.set_state(1, Ready);
     (
@@ -179,7 +189,45 @@ fn the_minority_disagrees_also_if_it_is_this_node() {
         cluster.nodes[0].record.observations[1].state,
     ) = (Down, Down);
     let own = "1 of 4 nodes cannot use cp-2 [cp-1]";
-    cluster.check(false, &["cp-2 is down: the reason []", own]);
+    cluster.check(
+        false,
+        &[
+            "cp-2 is down: the reason []",
+            &format!("1 node {alone} [cp-1]"),
+            own,
+        ],
+    );
+}
+
+#[test]
+fn a_node_with_only_one_of_several_apiservers_is_named() {
+    let mut cluster = Cluster::new(3, 4);
+    for worker in &mut cluster.nodes[3..] {
+        worker.record.observations[0].state = Down;
+        worker.record.observations[1].state = Down;
+    }
+    let findings = [
+        "4 nodes can use only one apiserver, and cannot fail over [worker-1 worker-2 worker-3 worker-4] reported",
+        "3 of 7 nodes can use cp-1 [cp-1 cp-2 cp-3]",
+        "3 of 7 nodes can use cp-2 [cp-1 cp-2 cp-3]",
+    ];
+    cluster.check(false, &findings);
+}
+
+#[test]
+fn a_ready_apiserver_that_the_service_does_not_list_is_a_problem() {
+    let mut cluster = Cluster::new(2, 1);
+    // An unlisted second address of a listed apiserver is no problem.
+    cluster.nodes[1].record.endpoints.push(endpoint(9));
+    cluster
+        .known
+        .push(Explanation::example(endpoint(9), Source::Gossip, Ready));
+    cluster.known[1].last_resort = true;
+    cluster.check(true, &[]);
+
+    cluster.known[2].last_resort = true;
+    let unlisted = "cp-2 is ready, but the Service does not list it. If this lasts, check its etcd and its advertised address []";
+    cluster.check(false, &[unlisted]);
 }
 
 #[test]
@@ -234,7 +282,8 @@ fn a_node_that_lacks_an_announced_apiserver_disagrees() {
     cluster.check(true, &[]);
     cluster.nodes[3].record.observations.remove(1);
     let lacking = "1 of 4 nodes cannot use cp-2 [worker-2] reported";
-    cluster.check(false, &[lacking]);
+    let alone = "1 node can use only one apiserver, and cannot fail over [worker-2] reported";
+    cluster.check(false, &[alone, lacking]);
 
     // A node gossips about at most `MAX_OBSERVATIONS` apiservers. In a cluster with more, an
     // apiserver that a node does not mention causes no finding.

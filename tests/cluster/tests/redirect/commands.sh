@@ -87,7 +87,7 @@ refusals() {
     use_port() { on worker-3 "sed -Ei 's/(10.88.0.10):[0-9]+/\1:$1/' /etc/kubernetes/kubelet.conf"; }
     for port in 8443 8444; do
         use_port $port
-        refuses worker-3 'terminates TLS'
+        refuses worker-3 '(if|whether) the load balancer terminates TLS'
     done
     use_port 443
     refuses worker-3 --dedicated-port

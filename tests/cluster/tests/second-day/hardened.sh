@@ -62,7 +62,7 @@ edit_apiserver() {
 # readiness_is_unknown NODE true|false: this holds for all three apiservers, and all are in use.
 readiness_is_unknown() {
     on "$1" prismesh status --json |
-        jq -e "[.upstreams[] | select(.sources != [\"load_balancer\"] and .state == \"ready\" and .readiness_unknown == $2)] | length == 3"
+        jq -e "[.upstreams[] | select(.sources != [\"load_balancer\"] and .state == if $2 then \"unverified\" else \"ready\" end and .readiness_unknown == $2)] | length == 3"
 }
 
 # Six leaders that connect to the load balancer's address. Each names its lease after a hostname of its own.

@@ -112,6 +112,21 @@ fn clients_of_a_full_agent_go_to_the_load_balancer() -> Result<()> {
 }
 
 #[test]
+fn gaining_the_vip_ends_the_redirect_without_a_warning() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new(LOAD_BALANCER).await?;
+        node.let_load_balancer_answer_probes()?;
+        let _service = node.load().await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent.wait_for_log(&["is redirected"], TIMEOUT).await?;
+        let vip = LOAD_BALANCER.parse::<SocketAddr>()?.ip();
+        lab::netns::run(&format!("ip address add {vip}/32 dev lo"))?;
+        agent.wait_for_log(&["has ended"], TIMEOUT).await?;
+        agent.check_logged(0, &["WARN", "redirect"])
+    })
+}
+
+#[test]
 fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new(LOAD_BALANCER).await?;
