@@ -9,6 +9,7 @@ use tokio::time::{Instant, interval_at};
 use tokio_rustls::client::TlsStream;
 
 use super::outcome;
+use super::read_limit::LimitedStream;
 use super::timeout::within;
 use super::trust::Trust;
 use super::verify::ObservedCertificate;
@@ -70,11 +71,12 @@ pub(super) async fn handshake(
     request: &ProbeRequest,
     trust: &Trust,
     protocols: &[&[u8]],
-) -> Result<(TlsStream<Box<dyn Stream>>, ObservedCertificate), ProbeOutcome> {
+) -> Result<(TlsStream<LimitedStream>, ObservedCertificate), ProbeOutcome> {
     let name = trust
         .server_name_for(request.server_name.as_deref())
         .ok_or_else(|| ProbeOutcome::LocalError("the server name is invalid".to_owned()))?;
     let (connector, observed) = trust.connector(protocols);
+    let stream = LimitedStream::new(stream);
     let stream = within(request.limits.handshake, connector.connect(name, stream))
         .await
         .ok_or(ProbeOutcome::HandshakeTimedOut)?

@@ -23,10 +23,12 @@ use crate::engine::event::{Certificate, ProbeOutcome, ProbeRequest, ProbeResult}
 use crate::support::mutex::Mutex;
 use crate::world::{BoxFuture, Clock, Net, PingHandshake, Prober, Stream};
 
+mod chain_limit;
 mod connection;
 mod http;
 mod inspection;
 mod outcome;
+mod read_limit;
 mod refusals;
 #[cfg(test)]
 mod tests;
@@ -34,9 +36,11 @@ mod timeout;
 mod trust;
 mod verify;
 
+pub(crate) use chain_limit::LimitedVerifier;
 pub use connection::dial;
 use http::{HTTP1, HTTP2, Http2Pings};
 pub(crate) use inspection::Inspection;
+use read_limit::LimitedStream;
 use refusals::Refusals;
 pub use trust::Trust;
 pub(crate) use trust::with_identity;
@@ -97,7 +101,7 @@ impl TlsProber {
         request: &ProbeRequest,
         trust: &Trust,
         protocols: &[&[u8]],
-    ) -> Result<(TlsStream<Box<dyn Stream>>, ObservedCertificate), ProbeOutcome> {
+    ) -> Result<(TlsStream<LimitedStream>, ObservedCertificate), ProbeOutcome> {
         let (stream, observed) = connection::handshake(stream, request, trust, protocols).await?;
         let chain = observed.chain.clone();
         (self.state.lock().certificates).insert(request.endpoint, chain);

@@ -3,8 +3,9 @@
 use std::error::Error as _;
 use std::io;
 
-use rustls::{AlertDescription, CertificateError};
+use rustls::{AlertDescription, CertificateError, OtherError};
 
+use super::chain_limit::ChainTooLarge;
 use crate::engine::event::ProbeOutcome;
 use crate::world::connection_error::ConnectionError;
 
@@ -25,6 +26,7 @@ pub(super) fn of_stream(error: &io::Error) -> ProbeOutcome {
         None if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::TimedOut => {
             of_dial(error)
         }
+        None if error.kind() == io::ErrorKind::QuotaExceeded => ProbeOutcome::NotHttp,
         None => ProbeOutcome::Refused,
     }
 }
@@ -34,6 +36,9 @@ pub(super) fn of_tls(error: &rustls::Error) -> ProbeOutcome {
     match error {
         rustls::Error::InvalidMessage(_) => ProbeOutcome::NotTls,
         rustls::Error::InvalidCertificate(error) => of_certificate(error),
+        rustls::Error::Other(OtherError(cause)) if cause.is::<ChainTooLarge>() => {
+            ProbeOutcome::Untrusted(cause.to_string())
+        }
         // The server speaks TLS, but no HTTP.
         rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)
         | rustls::Error::NoApplicationProtocol => ProbeOutcome::NotHttp,

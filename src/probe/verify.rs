@@ -17,11 +17,8 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
+use super::chain_limit;
 use crate::support::mutex::Mutex;
-
-/// An expired chain is verified again as of each certificate's expiry date. This limits how many
-/// intermediate certificates are tried. Clusters normally have at most one.
-const MAX_INTERMEDIATES: usize = 4;
 
 /// The certificates of a CA file.
 #[derive(Debug)]
@@ -154,6 +151,7 @@ pub(super) fn verify_chain(
     let Some(bundle) = ca else {
         return Ok(is_outside_validity(end_entity, now));
     };
+    chain_limit::check(intermediates)?;
     let verify_at = |time| match bundle.certificates.iter().any(|known| known == end_entity) {
         true => verify_bundled(end_entity, server_name, time),
         false => bundle
@@ -208,10 +206,7 @@ fn verify_ignoring_validity(
         Err(error) if is_about_validity(&error) => error,
         verified => return verified.map(|()| false),
     };
-    let intermediates = intermediates
-        .iter()
-        .take(MAX_INTERMEDIATES)
-        .filter_map(validity);
+    let intermediates = intermediates.iter().filter_map(validity);
     for Validity { not_after, .. } in validity(end_entity).into_iter().chain(intermediates) {
         let Ok(end) = u64::try_from(not_after) else {
             continue;

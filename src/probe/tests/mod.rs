@@ -3,5 +3,6 @@
 mod algorithms;
 mod credentials;
 mod fixture;
+mod limits;
 mod pings;
 mod servers;

@@ -16,6 +16,7 @@ use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessR
 use kube::api::PostParams;
 use kube::client::{AuthError, ConfigExt as _};
 use kube::{Api, Config, Resource};
+use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -27,7 +28,7 @@ use super::transport::Transport;
 use crate::config::HostPort;
 use crate::engine::ownership::DIRECT_PROTOCOL;
 use crate::engine::policy::RETRY_INTERVAL;
-use crate::probe::with_identity;
+use crate::probe::{LimitedVerifier, with_identity};
 
 pub(crate) struct Client {
     kube: kube::Client,
@@ -141,6 +142,14 @@ fn tls(config: &Config) -> Result<ClientConfig> {
         !config.accept_invalid_certs,
         "it has insecure-skip-tls-verify"
     );
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(ca.into_iter().map(CertificateDer::from));
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+        .build()
+        .context("its certificate-authority is invalid")?;
+    let verifier = Arc::new(LimitedVerifier(verifier));
+
     let user = &config.auth_info;
     let key = user.client_key_data.as_ref().map(|key| key.expose_secret());
     let key = embedded_or_file(key, user.client_key.as_deref())?;
@@ -151,17 +160,17 @@ fn tls(config: &Config) -> Result<ClientConfig> {
     let (Some(chain), Some(key)) = (chain, key) else {
         // Discard the original error: it may quote a private key that an `exec` plugin has printed.
         let tls = config.rustls_client_config().ok();
-        return tls.context("the kubeconfig's CA, client certificate or key is invalid");
+        let mut tls = tls.context("the kubeconfig's CA, client certificate or key is invalid")?;
+        tls.dangerous().set_certificate_verifier(verifier);
+        return Ok(tls);
     };
 
     // Build the TLS config here, because kube rejects X.509 v1 client certificates.
     // `openssl x509 -req` creates such certificates, and apiservers accept them.
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(ca.into_iter().map(CertificateDer::from));
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
     let chain = CertificateDer::pem_slice_iter(&chain).map_while(Result::ok);
     let key = PrivateKeyDer::from_pem_slice(&key).context("the client key is not PEM")?;
     Ok(with_identity(builder, chain.collect(), key)?)
@@ -265,7 +274,8 @@ mod tests {
 
     fn config(server: &str) -> Config {
         let mut config = Config::new(format!("https://{server}").parse().unwrap());
-        config.root_cert = Some(Vec::new());
+        let ca = rcgen::generate_simple_self_signed([]).unwrap();
+        config.root_cert = Some(vec![ca.cert.der().to_vec()]);
         config
     }
 
@@ -298,5 +308,31 @@ mod tests {
             () = close_each => panic!("the listener has failed"),
         }
         assert_eq!(connections, 2);
+    }
+
+    #[tokio::test]
+    async fn more_than_four_intermediates_are_refused_with_any_credentials() {
+        let server = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let chain = vec![server.cert.der().clone(); 6];
+        let tls = rustls::ServerConfig::builder()
+            .with_no_client_auth()
+            .with_single_cert(chain, server.signing_key.into());
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls.unwrap()));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut config = config(&listener.local_addr().unwrap().to_string());
+        config.root_cert = Some(vec![server.cert.der().to_vec()]);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let _ = acceptor.accept(stream).await;
+            }
+        });
+
+        for identity in [None, Some("tests/certificates/version-1-client.pem")] {
+            config.auth_info.client_certificate = identity.map(str::to_owned);
+            config.auth_info.client_key = identity.map(str::to_owned);
+            let client = Client::new(&Kubeconfig::new(config.clone()).unwrap(), &[]).unwrap();
+            let error = explain(client.kube.apiserver_version().await.unwrap_err());
+            assert!(error.to_string().contains("the limit is 4"), "{error}");
+        }
     }
 }

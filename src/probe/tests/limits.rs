@@ -1,0 +1,82 @@
+//! The limits on what a server can make a probe or a ping connection process.
+
+use std::future::poll_fn;
+
+use super::fixture::*;
+use crate::engine::event::ProbeOutcome;
+use crate::world::{Net as _, Prober as _};
+
+async fn outcome(ca: &TestCa, identity: &TestIdentity) -> ProbeOutcome {
+    let server = Server::tls(identity.tls(), Behaviour::Answers(status(200))).await;
+    Fixture::with_ca(ca).outcome(server.endpoint).await
+}
+
+/// A server certificate for `kubernetes` and `count` further names.
+fn with_names(ca: &TestCa, count: usize) -> TestIdentity {
+    let name = |number| format!("ip-10-0-128-{number}.eu-central-1.compute.internal");
+    let others: Vec<String> = (0..count).map(name).collect();
+    let mut names: Vec<&str> = others.iter().map(String::as_str).collect();
+    names.push("kubernetes");
+    ca.server(&names, VALID)
+}
+
+#[tokio::test]
+async fn four_intermediates_and_a_thousand_names_are_accepted() {
+    let root = TestCa::new();
+    let mut authorities = vec![root.intermediate(VALID)];
+    for level in 0..3 {
+        authorities.push(authorities[level].intermediate(VALID));
+    }
+    let mut identity = with_names(&authorities[3], 1_000);
+    identity.chain.truncate(1);
+    identity
+        .chain
+        .extend(authorities.iter().rev().map(TestCa::root));
+    assert_eq!(outcome(&root, &identity).await, answered(200));
+}
+
+#[tokio::test]
+async fn more_than_four_intermediates_or_16_kib_of_them_are_untrusted() {
+    let ca = TestCa::new();
+    let large = with_names(&ca, 400).chain.remove(0);
+    for intermediates in [vec![ca.root(); 5], vec![large]] {
+        let mut identity = ca.server(&["kubernetes"], VALID);
+        identity.chain.truncate(1);
+        identity.chain.extend(intermediates);
+        let outcome = outcome(&ca, &identity).await;
+        assert!(
+            matches!(&outcome, ProbeOutcome::Untrusted(why) if why.contains("the limit is 4")),
+            "{outcome:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_probe_ends_when_the_server_has_sent_too_much() {
+    let ca = TestCa::new();
+    let answer = "HTTP/1.1 102 Processing\r\n\r\n".repeat(12_000) + &status(200);
+    let tls = ca.server(&["kubernetes"], VALID).tls();
+    let server = Server::tls(tls, Behaviour::Answers(answer)).await;
+    let outcome = Fixture::with_ca(&ca).outcome(server.endpoint).await;
+    assert_eq!(outcome, ProbeOutcome::NotHttp);
+}
+
+#[tokio::test]
+async fn a_ping_connection_ends_when_the_server_has_sent_too_much() {
+    const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const UNKNOWN_FRAME: &[u8] = &[0, 0, 0, 99, 0, 0, 0, 0, 0];
+    let ca = TestCa::new();
+    let mut tls = ca.server(&["kubernetes"], VALID).tls();
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    let frames = [SETTINGS, &UNKNOWN_FRAME.repeat(32_000)].concat();
+    let server = Server::tls(tls, Behaviour::Sends(frames)).await;
+
+    let (fixture, endpoint) = (Fixture::with_ca(&ca), server.endpoint);
+    let stream = fixture.net.connect(endpoint.addr()).await.unwrap();
+    let prober = fixture.prober().await;
+    let opened = prober.open_for_pings(stream, request(endpoint)).await;
+    let mut pings = opened.unwrap().1.unwrap();
+    let answer = poll_fn(|cx| pings.poll_answer(cx));
+    let ended = tokio::time::timeout(request(endpoint).limits.answer, answer).await;
+    assert_eq!(ended, Ok(false));
+}
