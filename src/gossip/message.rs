@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::crypto::KeyId;
+use crate::config::keyring::MAX_KEYS;
 use crate::engine::event::{ApiserverState, HealthState, Observation, Role};
 use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use crate::engine::verdict::Level;
@@ -133,9 +134,16 @@ impl Record {
             && is_printable(&self.version)
             && self.reason.len() <= MAX_REASON_BYTES
             && is_printable(&self.reason)
+            && self.keys.len() <= MAX_KEYS
             && self.observations.len() <= MAX_OBSERVATIONS
             && self.endpoints.len() <= MAX_ENDPOINTS_PER_MEMBER
             && self.members.len() <= MAX_MEMBERS
+    }
+}
+
+impl Update {
+    pub(super) fn is_valid(&self) -> bool {
+        self.round_trips.len() <= MAX_ROUND_TRIPS && self.record.is_valid()
     }
 }
 

@@ -356,7 +356,7 @@ impl GossipProtocol {
     /// costly.
     fn handle_update(&mut self, now: Instant, opened: &Opened) -> Result<(), DropReason> {
         let update = message::decode::<Update>(&opened.plaintext)
-            .filter(|update| update.record.is_valid())
+            .filter(Update::is_valid)
             .ok_or(DropReason::Malformed)?;
         if let Some(nonce) = update.nonce {
             let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;

@@ -2,11 +2,13 @@
 //! no key or a worker's key.
 
 use super::*;
+use crate::config::keyring::MAX_KEYS;
+use crate::engine::EndpointTag;
 use crate::engine::event::ApiserverState::{Ready, WithoutEtcd};
 use crate::engine::event::Role;
 use crate::gossip::cookies::Header;
 use crate::gossip::crypto::{Cipher, Kind};
-use crate::gossip::message::{self, Record, Referral, Report, Update};
+use crate::gossip::message::{self, MAX_ROUND_TRIPS, Record, Referral, Report, RoundTrip, Update};
 use crate::gossip::protocol::GossipProtocol;
 use crate::gossip::reporters::MAX_NODES;
 use crate::gossip::stats::DropReason;
@@ -157,6 +159,44 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
         assert!(node.statuses().values().all(|one| *one == Some(Ready)));
     }
     assert_eq!(control_plane[0].peers(), ["node-2", "node-3", "node-9"]);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_record_may_name_as_many_keys_as_a_keyring_holds_and_no_more() {
+    let lan = Lan::new();
+    let control_plane = lan.control_plane(1, &[]);
+    let workers = [(8, MAX_KEYS), (9, MAX_KEYS + 1)].map(|(host, count)| {
+        let (worker, keys) = (lan.worker(host, &[1]), lan.keyring.key_ids().repeat(count));
+        let set_keys = |own: &mut Record| own.keys = keys;
+        worker
+            .gossip
+            .change(|protocol, now| protocol.change_record(now, set_keys));
+        worker
+    });
+    sleep(secs(10)).await;
+    assert_eq!(control_plane.peers(), ["node-8"]);
+    assert!(dropped(&control_plane, DropReason::Malformed) > 0);
+    drop(workers);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn an_update_with_too_many_round_trips_is_dropped() {
+    let lan = Lan::new();
+    let (seed, worker) = (lan.bind(at(1)), lan.worker(9, &[1]));
+    let (cipher, mut buffer) = (Cipher::new(&lan.keyring, CLUSTER), [0; 1_200]);
+    let length = seed.receive(&mut buffer).await.unwrap().length;
+    let request = cipher.open(&buffer[..length]).unwrap().plaintext;
+    let report: Report = message::decode(Header::split(&request).unwrap().1).unwrap();
+    let mut update = Update {
+        nonce: Some(report.nonce),
+        round_trips: vec![RoundTrip::new(EndpointTag(1), None); MAX_ROUND_TRIPS + 1],
+        ..Update::default()
+    };
+    update.record.name = "node-1".to_owned();
+    let datagram = cipher.seal(None, Kind::Update, &message::encode(&update));
+    seed.send(at(9), &datagram.unwrap()).await.unwrap();
+    sleep(secs(1)).await;
+    assert_eq!(dropped(&worker, DropReason::Malformed), 1);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

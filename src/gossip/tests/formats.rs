@@ -6,6 +6,7 @@ use std::path::Path;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 use super::*;
+use crate::config::keyring::MAX_KEYS;
 use crate::engine::event::{HealthState, Observation, Role};
 use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
 use crate::engine::{Endpoint, EndpointTag};
@@ -108,7 +109,7 @@ fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
 }
 
 #[test]
-fn the_largest_update_fits_into_a_datagram() {
+fn the_largest_update_is_valid_and_fits_into_a_datagram() {
     let address: SocketAddr = "[fd00::1]:65535".parse().unwrap();
     let observation = Observation {
         endpoint: EndpointTag(1),
@@ -126,10 +127,11 @@ fn the_largest_update_fits_into_a_datagram() {
     let (record, keyring) = (&mut update.record, Keyring::random());
     (record.name, record.version) = ("n".repeat(253), "v".repeat(64));
     record.reason = "r".repeat(MAX_REASON_BYTES);
-    record.keys = keyring.key_ids().repeat(8);
+    record.keys = keyring.key_ids().repeat(MAX_KEYS);
     record.observations = vec![observation; MAX_OBSERVATIONS];
     record.endpoints = vec![Endpoint::from(address); MAX_ENDPOINTS_PER_MEMBER];
     record.members = vec![address; MAX_MEMBERS];
+    assert!(record.is_valid());
     let cipher = Cipher::new(&keyring, CLUSTER);
     assert!(cipher.seal(None, Kind::Update, &encode(&update)).is_ok());
 }

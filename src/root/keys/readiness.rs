@@ -12,12 +12,12 @@ pub(super) fn warn_of_absent_nodes(status: &Status, keys: &[String]) {
         .peers
         .iter()
         .filter(|peer| !peer.alive && peer.keys != keys);
-    let away: Vec<&str> = away.map(|peer| &*peer.name).collect();
+    let away: Vec<String> = away.map(|peer| peer.name.clone()).collect();
     if !away.is_empty() {
         print_error(&format!(
             "warning: {} nodes that are away have not followed, and may return isolated; enabled nodes then fetch the keyring by themselves: {}",
             away.len(),
-            away.join(", ")
+            first_names(&away)
         ));
     }
 }
@@ -50,17 +50,22 @@ pub(super) fn not_ready(status: &Status, keys: &[String]) -> Option<String> {
         .map(|peer| format!("{} at {}", peer.name, peer.address))
         .chain(own.map(str::to_owned))
         .collect();
-    let (named, more) = behind.split_at(behind.len().min(MAX_NAMED_NODES));
-    let named = printable(&named.join(", "));
-    let more = if more.is_empty() {
-        String::new()
-    } else {
-        format!(" and {} more", more.len())
-    };
+    let named = first_names(&behind);
     let (count, all) = (behind.len(), 1 + status.peers.len());
     (count > 0).then(|| {
-        format!("{count} of {all} nodes have not followed, or have not reported their keys: {named}{more}")
+        format!(
+            "{count} of {all} nodes have not followed, or have not reported their keys: {named}"
+        )
     })
+}
+
+fn first_names(nodes: &[String]) -> String {
+    let (named, more) = nodes.split_at(nodes.len().min(MAX_NAMED_NODES));
+    let named = printable(&named.join(", "));
+    match more.len() {
+        0 => named,
+        count => format!("{named} and {count} more"),
+    }
 }
 
 #[cfg(test)]

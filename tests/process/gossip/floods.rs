@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use lab::{procfs, stats::quantile};
-use prismesh::internal::gossip::{Cipher, Kind, Record, encode};
+use prismesh::internal::engine::EndpointTag;
+use prismesh::internal::engine::event::{HealthState, Observation};
+use prismesh::internal::gossip::{Cipher, Keyring, Kind, Record, encode};
 use socket2::{Domain, Socket, Type};
 
 use crate::lifecycle::admin_port::check_liveness;
@@ -105,6 +107,7 @@ fn held_connections(to: SocketAddr, bytes: Vec<u8>) -> Step {
 struct Figures {
     /// From the dial of a client to the first byte of the apiserver.
     median: Duration,
+    slowest: Duration,
     slowest_check: Option<Duration>,
     /// The agent's share of one core.
     cpu: f64,
@@ -142,6 +145,7 @@ fn measure(agent: &Agent, span: Duration) -> Result<Figures> {
     times.sort();
     Ok(Figures {
         median: quantile(&times, 0.5).context("no connection")?,
+        slowest: *times.last().context("no connection")?,
         cpu: (procfs::cpu(pid)? - cpu).div_duration_f64(begun.elapsed()),
         slowest_check: checks.join().ok().flatten(),
     })
@@ -260,6 +264,7 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
             median,
             slowest_check,
             cpu,
+            ..
         } = figures;
         let ratio = median.div_duration_f64(quiet);
         print_measurement(&format!(
@@ -270,5 +275,61 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
         }
     }
     ensure!(missed.is_empty(), "{missed:?}");
+    Ok(())
+}
+
+/// The largest valid record of a worker. Its texts double in JSON.
+fn largest_record(number: u16, keyring: &Keyring) -> Record {
+    let observe = |tag| Observation {
+        endpoint: EndpointTag(tag),
+        rtt: Some(millis(1)),
+        state: HealthState::Ready,
+        connections: u32::MAX,
+    };
+    Record {
+        name: format!("{number:\">253}"),
+        version: "\"".repeat(64),
+        keys: keyring.key_ids().repeat(8),
+        observations: (0..16).map(observe).collect(),
+        reason: "r".repeat(64),
+        ..Record::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load: needs an optimised build and an idle machine"]
+async fn all_reports_work_with_16_000_of_the_largest_records() -> Result<()> {
+    let cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
+    let (env, agent) = (&cluster.env, &cluster.control_plane);
+    let keyring = read_keyring(&env.keyring())?;
+    let cipher = Cipher::new(&keyring, CLUSTER);
+    for number in 0..16_000 {
+        let record = largest_record(number, &keyring);
+        let mut impostor = Impostor::new(env.subnet.addr(100, 10_000 + number), record);
+        impostor
+            .report(&cipher, env.gossip_addr(CONTROL_PLANE))
+            .await?;
+    }
+
+    let admin = agent.admin.to_string();
+    for (command, expected) in [
+        (&["status"][..], "first"),
+        (&["status", "--cluster"], "of 16002 nodes live"),
+        (&["peers"], "15999"),
+    ] {
+        let (_, text) = run_prismesh(&[command, &["--admin", &admin]].concat())?;
+        ensure!(text.contains(expected), "{command:?}: {text:.1000}");
+    }
+    for path in ["/metrics", "/cluster.json", "/status"] {
+        let request = format!("GET {path} HTTP/1.0\r\n\r\n").into_bytes();
+        let _flood = Flood::start(requests(agent.admin, request, true));
+        let slowest = measure(agent, MEASUREMENT)?.slowest;
+        let memory = procfs::memory(agent.process.pid())?.resident >> 20;
+        print_measurement(&format!(
+            "{path}: slowest client {slowest:.1?}; {memory} MiB"
+        ));
+    }
+    let is_over = async || agent.check_no_panic().await.is_ok();
+    wait_until("the admin port serves again", TIMEOUT, is_over).await?;
     Ok(())
 }
