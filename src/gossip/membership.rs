@@ -103,7 +103,15 @@ impl Membership {
         let Some(message) = decode(message) else {
             return false;
         };
-        let _ = self.incoming.try_send((from, message));
+        // Each message can add members, so stop at the limit until the restart.
+        let is_full = self
+            .handle
+            .chitchat()
+            .try_lock()
+            .is_ok_and(|chitchat| chitchat.node_states().len() > MAX_KNOWN_MEMBERS);
+        if !is_full {
+            let _ = self.incoming.try_send((from, message));
+        }
         true
     }
 
@@ -176,5 +184,29 @@ impl Socket for Queues {
             let message = self.received.recv().await;
             message.ok_or_else(|| anyhow::anyhow!("gossip has ended"))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn chitchat_gets_no_message_while_it_knows_too_many_members() {
+        let address = |port| SocketAddr::from(([10, 0, 0, 1], port));
+        let mut membership = Membership::start(address(1)).await.unwrap();
+        membership.contact(address(2));
+        let (_, own_syn) = membership.next_message().await.unwrap();
+        for port in 2..400 {
+            let mut syn = own_syn[..4].to_vec();
+            1_u16.serialize(&mut syn);
+            ChitchatId::new("", 0, address(port)).serialize(&mut syn);
+            // The heartbeat, the versions and the empty name of the cluster.
+            syn.extend([0; 26]);
+            assert!(membership.receive(address(2), &syn));
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let chitchat = membership.handle.chitchat().lock_owned().await;
+        assert_eq!(chitchat.node_states().len(), MAX_KNOWN_MEMBERS + 1);
     }
 }
