@@ -1,22 +1,22 @@
-//! Sends one DNS query to the name servers. The hickory crate provides the message encoding and the
-//! TCP transport.
+//! Sends one DNS query to the name servers. The hickory crate provides the message encoding.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::net::tcp::TcpClientStream;
-use hickory_resolver::net::xfer::FirstAnswer as _;
-use hickory_resolver::net::{DnsHandle as _, NetError};
+use hickory_resolver::net::NetError;
 use hickory_resolver::proto::op::{Header, Message, MessageType, Query, ResponseCode};
 use hickory_resolver::proto::rr::Record;
 use hickory_resolver::proto::serialize::binary::{BinDecodable as _, BinDecoder};
-use tokio::net::UdpSocket;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::conf::Conf;
 use crate::world::address::wildcard_for;
+
+/// The rest of a longer answer is ignored. This holds about 500 IPv4 addresses.
+const MAX_ANSWER_BYTES: usize = 8 << 10;
 
 /// Queries the name servers in order, each with the timeout `limit`, and returns the first answer
 /// (empty for NXDOMAIN). The order matters, because later servers may not know an internal name.
@@ -64,7 +64,7 @@ async fn over_udp(
     socket.connect(server).await?;
     socket.send(&request.to_vec()?).await?;
     let receive = async {
-        let mut buffer = vec![0; 4096];
+        let mut buffer = vec![0; MAX_ANSWER_BYTES];
         loop {
             let length = socket.recv(&mut buffer).await?;
             if let Some(answer) = parse_answer(request, &buffer[..length]) {
@@ -89,14 +89,17 @@ async fn over_tcp(
     limit: Duration,
 ) -> Result<Message, NetError> {
     let exchange = async {
-        let runtime = TokioRuntimeProvider::default();
-        let connection =
-            TcpClientStream::exchange(server, None, limit, None, runtime.clone()).await?;
-        let answer = connection
-            .send(request.clone().into())
-            .first_answer()
+        // Each message follows its length in two bytes (RFC 1035, section 4.2.2).
+        let query = request.to_vec()?;
+        let length = u16::try_from(query.len()).map_err(io::Error::other)?;
+        let mut stream = TcpStream::connect(server).await?;
+        stream
+            .write_all(&[&length.to_be_bytes()[..], &query].concat())
             .await?;
-        Ok(answer.into_message())
+        let length = usize::from(stream.read_u16().await?);
+        let mut answer = vec![0; length.min(MAX_ANSWER_BYTES)];
+        stream.read_exact(&mut answer).await?;
+        parse_answer(request, &answer).ok_or_else(|| "does not answer the query".into())
     };
     timeout(limit, exchange)
         .await
@@ -105,8 +108,8 @@ async fn over_tcp(
 
 /// Parses a DNS response; [`None`] if it does not match the request. Like Go's resolver, ignores
 /// malformed data after the answer section.
-fn parse_answer(request: &Message, datagram: &[u8]) -> Option<Message> {
-    let mut decoder = BinDecoder::new(datagram);
+fn parse_answer(request: &Message, bytes: &[u8]) -> Option<Message> {
+    let mut decoder = BinDecoder::new(bytes);
     let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
     if metadata.id != request.metadata.id
         || metadata.message_type != MessageType::Response
@@ -141,5 +144,34 @@ mod tests {
             |answer| answer.queries[0].name = "other.".parse().unwrap()
         ));
         assert!(parse_answer(&request, b"noise").is_none());
+    }
+
+    #[tokio::test]
+    async fn only_the_first_8_kib_of_an_answer_are_read() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = listener.local_addr().unwrap();
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut query = vec![0; stream.read_u16().await.unwrap().into()];
+            stream.read_exact(&mut query).await.unwrap();
+            let mut answer = Message::from_vec(&query).unwrap().into_response();
+            let ip = std::net::IpAddr::from([10, 0, 0, 1]);
+            answer.add_answers(vec![
+                Record::from_rdata(".".parse().unwrap(), 60, ip.into());
+                2_000
+            ]);
+            let answer = answer.to_vec().unwrap();
+            stream
+                .write_u16(answer.len().try_into().unwrap())
+                .await
+                .unwrap();
+            let _ = stream.write_all(&answer).await;
+            stream
+        };
+        let mut request = Message::query();
+        request.add_query(Query::new());
+        let (answer, _) = tokio::join!(over_tcp(server, &request, Duration::from_mins(1)), serve);
+        // The header and the query take 17 bytes, and each record 15.
+        assert_eq!(answer.unwrap().answers.len(), (8_192 - 17) / 15);
     }
 }
