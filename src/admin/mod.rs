@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::ready;
 use std::time::Duration;
 
+use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::server::conn::http1;
@@ -35,7 +36,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -80,6 +81,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_HEAD: usize = 16 << 10;
 /// Maximum lifetime of a connection.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+/// Limits the memory for clients that read slowly. `/status` is the only answer that grows with the
+/// number of nodes, up to 20 MB.
+const MAX_UNSENT_STATUSES: usize = 4;
 
 /// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted.
 /// Open connections end with the task.
@@ -95,6 +99,7 @@ pub(crate) fn serve(
         rejections,
         budget: Budget::default(),
         queue: Mutex::default(),
+        unsent_statuses: Arc::new(Semaphore::new(MAX_UNSENT_STATUSES)),
     });
     tokio::spawn(async move { accept(&*listener, &server).await })
 }
@@ -179,6 +184,8 @@ async fn serve_request(
     http1::Builder::new()
         .keep_alive(false)
         .max_buf_size(MAX_HEAD)
+        // Otherwise hyper may copy a body into its buffer, and so release the body's permit early.
+        .writev(true)
         .serve_connection(TokioIo::new(stream), service)
         .await
 }
@@ -216,18 +223,25 @@ async fn answer(request: Request<Incoming>, server: &Server) -> HttpResponse {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return method_not_allowed("GET, HEAD");
     }
-    if has_data {
-        if let Some(rejection) = server.check_host(&request) {
-            return rejection;
-        }
-        server.wait_for_turn().await;
+    if has_data && let Some(rejection) = server.check_host(&request) {
+        return rejection;
     }
     let answer = match path {
         "/healthz" => Ok(check(server.healthy().await)),
         "/readyz" => Ok(check(backend.ready())),
-        "/metrics" => backend.metrics().await.map(scrape),
-        "/status" => backend.status().await.map(|status| json(&status)),
-        "/cluster.json" => backend.cluster().await.map(|view| json(&view)),
+        "/metrics" => {
+            let _turn = server.wait_for_turn().await;
+            backend.metrics().await.map(scrape)
+        }
+        "/status" => {
+            let permit = server.unsent_statuses.clone().acquire_owned().await.ok();
+            let _turn = server.wait_for_turn().await;
+            backend.status().await.map(|status| json(&status, permit))
+        }
+        "/cluster.json" => {
+            let _turn = server.wait_for_turn().await;
+            backend.cluster().await.map(|view| json(&view, None))
+        }
         _ => Ok(file.map_or_else(|| text(StatusCode::OK, HELP), page_file)),
     };
     answer.unwrap_or_else(|reason| check(Err(reason)))
@@ -260,12 +274,30 @@ fn scrape(metrics: Metrics) -> HttpResponse {
     }
 }
 
-fn json(content: &impl Serialize) -> HttpResponse {
+/// The response keeps `permit` until its body has been sent or dropped.
+fn json(content: &impl Serialize, permit: Option<OwnedSemaphorePermit>) -> HttpResponse {
     match serde_json::to_vec_pretty(content) {
-        Ok(encoded) => respond(StatusCode::OK, "application/json", encoded),
+        Ok(encoded) => {
+            let body = Bytes::from_owner(Body {
+                encoded,
+                _permit: permit,
+            });
+            respond(StatusCode::OK, "application/json", body)
+        }
         Err(error) => text(
             StatusCode::INTERNAL_SERVER_ERROR,
             format!("cannot encode the answer: {error}\n"),
         ),
+    }
+}
+
+struct Body {
+    encoded: Vec<u8>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for Body {
+    fn as_ref(&self) -> &[u8] {
+        &self.encoded
     }
 }

@@ -9,7 +9,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::{Request, Response, StatusCode};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use tokio::time::timeout;
 
 use super::backend::{Backend, HEALTH_TIMEOUT, Unavailable};
@@ -27,8 +27,9 @@ pub(super) struct Server {
     pub(super) address: SocketAddr,
     pub(super) rejections: Arc<Rejections>,
     pub(super) budget: Budget,
-    /// Held while a request waits for `budget`, so that throttled requests resume one at a time.
     pub(super) queue: Mutex<()>,
+    /// Each answer to `/status` holds a permit until it has been sent.
+    pub(super) unsent_statuses: Arc<Semaphore>,
 }
 
 impl Server {
@@ -38,9 +39,11 @@ impl Server {
     }
 
     /// Throttles an expensive request until the admin port's CPU time budget allows more work.
-    pub(super) async fn wait_for_turn(&self) {
-        let _first = self.queue.lock().await;
+    /// Hold the guard during the work, so that the next request sees what this one has cost.
+    pub(super) async fn wait_for_turn(&self) -> MutexGuard<'_, ()> {
+        let turn = self.queue.lock().await;
         self.budget.pause().await;
+        turn
     }
 
     /// Returns a 421 response unless `Host` refers to this agent, to prevent DNS rebinding.

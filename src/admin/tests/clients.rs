@@ -160,6 +160,48 @@ async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
     }
 }
 
+#[tokio::test(crate = "lab::virtual_time")]
+async fn simultaneous_expensive_requests_leave_the_thread_between_them() {
+    let cost = Duration::from_millis(100);
+    let clients = served(FakeBackend { cost, ..HEALTHY });
+    let mut waiting = Vec::new();
+    for _ in 0..MAX_CONNECTIONS {
+        waiting.push(connect(&clients).await);
+    }
+    sleep(Duration::from_millis(1)).await;
+    for client in &mut waiting {
+        client.write_all(STATUS).await.unwrap();
+    }
+    for _ in 0..100 {
+        let begun = Instant::now();
+        sleep(Duration::from_millis(1)).await;
+        assert!(begun.elapsed() < 3 * cost, "{:?}", begun.elapsed());
+    }
+}
+
+const STATUS: &[u8] = b"GET /status HTTP/1.0\r\n\r\n";
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_fifth_status_waits_until_one_of_four_has_been_read() {
+    let clients = served(HEALTHY);
+    let mut slow = Vec::new();
+    for _ in 0..5 {
+        let (mut near, far) = duplex(64);
+        clients.send(Some(far)).await.unwrap();
+        near.write_all(STATUS).await.unwrap();
+        sleep(Duration::from_millis(1)).await;
+        slow.push(near);
+    }
+    assert!(
+        timeout(Duration::from_secs(1), slow[4].read_u8())
+            .await
+            .is_err()
+    );
+    assert!(healthz(&clients).await.ends_with("ok\n"));
+    slow[0].read_to_end(&mut Vec::new()).await.unwrap();
+    slow[4].read_u8().await.unwrap();
+}
+
 /// Sends each request from its source address before the admin port starts accepting. Returns the
 /// responses, with an empty string for each connection that was reset.
 #[expect(

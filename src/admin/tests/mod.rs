@@ -67,8 +67,12 @@ impl Backend for FakeBackend {
         self.ready.clone()
     }
     fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>> {
-        compute_for(self.cost);
-        Box::pin(async { Ok(a_status()) })
+        Box::pin(async {
+            // The agent also waits, for its driver, before it does most of the work.
+            yield_now().await;
+            compute_for(self.cost);
+            Ok(a_status())
+        })
     }
     fn cluster(&self) -> BoxFuture<'_, Result<ClusterView, Unavailable>> {
         compute_for(self.cost);
