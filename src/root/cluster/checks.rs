@@ -119,10 +119,12 @@ pub(super) async fn apiservers(
             "let this node reach the apiservers directly, or name them in the setting service-endpoints",
         ));
     }
-    for (address, has_answered) in addresses.iter().zip(answers) {
-        // Skip servers that are down or belong to another cluster: the agent sends them no clients.
-        if has_answered
-            && let Some(as_client) = inspect(ca, *address, name).await
+    // Skip servers that are down or belong to another cluster: the agent sends them no clients.
+    let answering = addresses.iter().zip(answers).filter(|(_, answer)| *answer);
+    let inspections =
+        answering.map(async |(address, _)| (address, inspect(ca, *address, name).await));
+    for (address, inspection) in join_all(inspections).await {
+        if let Some(as_client) = inspection
             && let Some(problem) = as_client.rejection
         {
             let reason =

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use anyhow::Result;
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use self::checks::Objection;
@@ -165,12 +166,13 @@ impl Cluster {
         if self.listed.is_empty() {
             return;
         }
-        for (address, minutes) in &mut self.departed {
+        let checks = self.departed.iter_mut().map(async |(address, minutes)| {
             *minutes += 1;
             if minutes.is_multiple_of(MINUTES_BETWEEN_CHECKS) && answers(*address).await {
                 *minutes = 0;
             }
-        }
+        });
+        join_all(checks).await;
         self.departed
             .retain(|_, minutes| *minutes < MAX_SILENT_MINUTES);
     }
@@ -400,6 +402,23 @@ mod tests {
                 Vec::from_iter(expected.iter().copied().map(at))
             );
         }
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn departed_addresses_are_checked_all_at_once() {
+        const SILENCE: std::time::Duration = std::time::Duration::from_secs(5);
+        let mut cluster = Cluster {
+            listed: [at(1)].into(),
+            departed: (2..33).map(|host| (at(host), 9)).collect(),
+            ..Cluster::default()
+        };
+        let began = tokio::time::Instant::now();
+        let is_silent = async |_| {
+            tokio::time::sleep(SILENCE).await;
+            false
+        };
+        cluster.age(is_silent).await;
+        assert_eq!(began.elapsed().as_secs(), SILENCE.as_secs());
     }
 
     #[test]

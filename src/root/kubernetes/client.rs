@@ -270,6 +270,8 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::timeout;
+
     use super::*;
 
     fn config(server: &str) -> Config {
@@ -334,5 +336,16 @@ mod tests {
             let error = explain(client.kube.apiserver_version().await.unwrap_err());
             assert!(error.to_string().contains("the limit is 4"), "{error}");
         }
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn silent_apiservers_are_not_awaited_one_by_one() {
+        let bind = |_| std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let silent: Vec<_> = (0..32).map(bind).collect();
+        let addresses: Vec<_> = silent.iter().flat_map(|port| port.local_addr()).collect();
+        let kubeconfig = Kubeconfig::new(config(&addresses[0].to_string())).unwrap();
+        let client = Client::new(&kubeconfig, &addresses).unwrap();
+        let answer = timeout(Duration::from_secs(40), client.kube.apiserver_version()).await;
+        assert!(matches!(answer, Ok(Err(_))));
     }
 }

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use http_body_util::{Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
@@ -20,7 +22,7 @@ use rand::seq::SliceRandom as _;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::config::HostPort;
@@ -35,6 +37,8 @@ pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size limit of a response body, with room for the largest Secret (1 MiB before base64). A watch
 /// that reaches the limit is restarted.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
+/// The delay between the dials of two addresses, as in Happy Eyeballs (RFC 8305).
+const DIAL_DELAY: Duration = Duration::from_millis(250);
 
 type Connection = http2::SendRequest<Full<Bytes>>;
 
@@ -105,19 +109,38 @@ impl Transport {
     }
 
     async fn connect(&self) -> Result<Connection> {
-        let mut problem = anyhow!("its name cannot be resolved");
-        for address in resolve(&self.server).await {
-            match self.connect_to(address, &self.server_name).await {
+        let addresses = resolve(&self.server).await;
+        let problem = match self.connect_to_any(&addresses, &self.server_name).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error.unwrap_or_else(|| anyhow!("its name cannot be resolved")),
+        };
+        self.connect_to_any(&self.apiservers, APISERVER_NAME)
+            .await
+            .map_err(|_| problem.context(format!("cannot connect to the API at {}", self.server)))
+    }
+
+    /// Returns the first connection that succeeds. The error is the last one, or [`None`] if there
+    /// is no address.
+    async fn connect_to_any(
+        &self,
+        addresses: &[SocketAddr],
+        name: &str,
+    ) -> Result<Connection, Option<anyhow::Error>> {
+        let mut dials = FuturesUnordered::new();
+        for (place, address) in (0..).zip(addresses) {
+            dials.push(async move {
+                sleep(DIAL_DELAY * place).await;
+                self.connect_to(*address, name).await
+            });
+        }
+        let mut problem = None;
+        while let Some(result) = dials.next().await {
+            match result {
                 Ok(connection) => return Ok(connection),
-                Err(error) => problem = error,
+                Err(error) => problem = Some(error),
             }
         }
-        for address in &self.apiservers {
-            if let Ok(connection) = self.connect_to(*address, APISERVER_NAME).await {
-                return Ok(connection);
-            }
-        }
-        Err(problem.context(format!("cannot connect to the API at {}", self.server)))
+        Err(problem)
     }
 
     async fn connect_to(&self, address: SocketAddr, name: &str) -> Result<Connection> {
