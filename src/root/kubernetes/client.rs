@@ -270,9 +270,14 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::{StreamExt as _, stream};
+    use http_body_util::StreamBody;
+    use hyper::body::Frame;
     use tokio::time::timeout;
 
     use super::*;
+    use crate::root::kubernetes::objects::Objects;
+    use crate::root::state::ApiAccess;
 
     fn config(server: &str) -> Config {
         let mut config = Config::new(format!("https://{server}").parse().unwrap());
@@ -336,6 +341,35 @@ mod tests {
             let error = explain(client.kube.apiserver_version().await.unwrap_err());
             assert!(error.to_string().contains("the limit is 4"), "{error}");
         }
+    }
+
+    /// A client whose responses begin and never end, as through a very slow relay.
+    fn behind_slow_relay() -> (Client, ApiAccess) {
+        let service = tower::service_fn(async |_| {
+            let frames = stream::pending::<Result<Frame<bytes::Bytes>, BoxError>>();
+            Ok::<_, BoxError>(hyper::Response::new(StreamBody::new(frames)))
+        });
+        let client = Client {
+            kube: kube::Client::new(service, "default"),
+            bypasses_agent: false,
+        };
+        let kubeconfig = "kubelet.conf".into();
+        (client, ApiAccess::Machine { kubeconfig })
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn a_slow_relay_cannot_keep_a_watch_open_for_over_30_minutes() {
+        let (client, access) = behind_slow_relay();
+        let mut changes = Objects::default().watch(&client, &access).await.unwrap();
+        let end = timeout(Duration::from_mins(30), changes.next()).await;
+        assert!(matches!(end, Ok(Some(Ok(None)))));
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn a_slow_relay_cannot_hold_up_a_read_for_over_a_minute() {
+        let (client, access) = behind_slow_relay();
+        let read = timeout(Duration::from_secs(61), Objects::fetch(&client, &access)).await;
+        assert!(matches!(read, Ok(Err(_))));
     }
 
     #[tokio::test(crate = "lab::virtual_time")]

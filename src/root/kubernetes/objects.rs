@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::stream::{self, LocalBoxStream};
@@ -15,6 +16,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Api;
 use kube::api::{WatchEvent, WatchParams};
 use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
 
 use super::client::{Client, explain, is_refused};
 use super::cluster_info::cluster_in;
@@ -28,6 +30,8 @@ pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const NAME: &str = "prismesh";
 /// The range of a watch's random timeout, in seconds. The jitter spreads the nodes' reconnects.
 const WATCH_SECONDS: Range<u32> = 1_200..1_800;
+/// The time for reading all objects. Without it, a relay could pass a response on for hours.
+const FETCH_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The API objects that a node reads. An object is [`None`] if RBAC forbids reading it, and empty
 /// if it does not exist.
@@ -54,6 +58,11 @@ pub(crate) enum ObjectUpdate {
 
 impl Objects {
     pub(crate) async fn fetch(client: &Client, access: &ApiAccess) -> Result<Objects> {
+        let objects = timeout(FETCH_TIMEOUT, Objects::get_each(client, access)).await;
+        objects.ok().context("the API answers too slowly")?
+    }
+
+    async fn get_each(client: &Client, access: &ApiAccess) -> Result<Objects> {
         let slice: Option<EndpointSlice> = get(&client.api("default"), "kubernetes").await?;
         let listed = match &slice {
             // The EndpointSlice `kubernetes` does not exist, so read the Endpoints object. k0s may
@@ -187,9 +196,10 @@ async fn watch<K>(
 where
     K: Clone + Debug + Default + DeserializeOwned + 'static,
 {
+    let seconds = rand::random_range(WATCH_SECONDS);
     let parameters = WatchParams::default()
         .fields(&format!("metadata.name={name}"))
-        .timeout(rand::random_range(WATCH_SECONDS))
+        .timeout(seconds)
         .disable_bookmarks();
     // An empty resource version starts the watch at the latest state. "0" would let an apiserver
     // that has lost etcd answer from its stale cache, for example with old gossip keys.
@@ -204,7 +214,10 @@ where
                 WatchEvent::Error(status) => Err(explain(kube::Error::Api(status))),
             }
         });
+    // Do not wait for the apiserver to end the watch: a relay can hold back that end, and with it
+    // the repair of a forged list.
     Ok(changes
+        .take_until(sleep(Duration::from_secs(seconds.into())))
         .map_ok(Some)
         .chain(stream::iter([Ok(None)]))
         .boxed_local())

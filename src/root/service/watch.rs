@@ -34,6 +34,8 @@ use crate::support::text::list;
 /// How often the stored cluster state is recomputed without a watch event. This must be one minute,
 /// because [`Cluster::count_minute`] measures time by counting its calls.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// The time for a repair of the Secrets, during which the watches are not read.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(
     node: &Enrolment,
@@ -280,7 +282,10 @@ impl Watcher<'_> {
             pod::fetch_sealing_key(client, self.node, self.agent).await?;
             pod::fill_secret(client, self.node, secret).await
         };
-        let result = repair.await.map_err(|error| self.about_secret(&error));
+        let result = timeout(REPAIR_TIMEOUT, repair)
+            .await
+            .unwrap_or_else(|_| Err(anyhow!("the API answers too slowly")))
+            .map_err(|error| self.about_secret(&error));
         self.problems.update(Topic::Repair, &result);
     }
 
