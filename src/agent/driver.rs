@@ -206,7 +206,7 @@ impl Driver {
             .set_redirected(endpoints::redirected(&self.config, &resolved));
         self.dispatch(Event::Configured(Configuration {
             endpoints: endpoints::configured(&self.config, &resolved),
-            allowed_networks: self.config.allow_cidrs.clone(),
+            allowlist: self.config.allow_cidrs.clone(),
             has_redirect: self.config.redirect.is_some(),
             steers_pods: self.config.steer_pods.is_some(),
             evicts: self.config.evict,

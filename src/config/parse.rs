@@ -11,11 +11,14 @@ use tracing_subscriber::EnvFilter;
 
 use super::error::{InvalidValue, quoted};
 use super::types::{ConfiguredEndpoint, Host, HostPort, LogFormat};
+use crate::engine::allowlist::AllowedNetwork;
 
 /// Maximum length of a cluster's ID, in bytes.
 const MAX_CLUSTER_LENGTH: usize = 64;
 /// Maximum length of a node's name, in bytes. Kubernetes has the same limit.
 const MAX_NODE_LENGTH: usize = 253;
+/// The port of an entry in `allow-cidrs` that names none: kube-apiserver's default.
+const APISERVER_PORT: &str = "6443";
 
 pub(super) fn cluster(text: &str) -> Result<String, InvalidValue> {
     let problem = match text {
@@ -259,13 +262,25 @@ pub(super) fn server_name(text: &str) -> Result<String, InvalidValue> {
     }
 }
 
-pub(super) fn network(text: &str) -> Result<IpNet, InvalidValue> {
-    const FIX: &str = "write ADDRESS/PREFIX, such as 10.0.0.0/8 or fd00::/8";
+pub(super) fn network(text: &str) -> Result<AllowedNetwork, InvalidValue> {
+    const FIX: &str =
+        "write ADDRESS/PREFIX[:PORT], such as 10.0.0.0/8, fd00::/8 or 10.0.0.0/8:8443";
     check_single(text)?;
-    let network: Result<IpNet, _> = text.parse();
-    network
-        .map(|net| net.trunc())
-        .map_err(|_| InvalidValue::new(format!("{} is not a network", quoted(text)), FIX))
+    let (network, port) = match text.rsplit_once(':') {
+        Some((network, port)) if network.contains('/') => (network, port),
+        _ => (text, APISERVER_PORT),
+    };
+    let port = digits(port).and_then(|port| port.parse().ok());
+    match (network.parse::<IpNet>(), port) {
+        (Ok(network), Some(port @ 1..)) => Ok(AllowedNetwork {
+            network: network.trunc(),
+            port,
+        }),
+        _ => Err(InvalidValue::new(
+            format!("{} is not a network", quoted(text)),
+            FIX,
+        )),
+    }
 }
 
 pub(super) fn max_connections(text: &str) -> Result<usize, InvalidValue> {
@@ -446,7 +461,19 @@ mod tests {
 
     #[test]
     fn networks_numbers_and_filters_are_checked() {
-        assert_eq!(network("10.1.2.3/8").unwrap().to_string(), "10.0.0.0/8");
+        for (text, expected, port) in [
+            ("10.1.2.3/8", "10.0.0.0/8", 6443),
+            ("10.0.0.0/8:443", "10.0.0.0/8", 443),
+            ("fd00::1/128", "fd00::1/128", 6443),
+            ("fd00::/64:8443", "fd00::/64", 8443),
+        ] {
+            let allowed = network(text).unwrap();
+            assert_eq!(allowed.network.to_string(), expected);
+            assert_eq!(allowed.port, port);
+        }
+        for port in ["", "0", "+1", "65536", "1:2"] {
+            assert!(network(&format!("10.0.0.0/8:{port}")).is_err(), "{port:?}");
+        }
         for bad in ["10.0.0.0", "10.0.0.0/33", "fd00::/129", "x/8", ""] {
             assert!(network(bad).is_err(), "{bad:?}");
         }

@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use hyper::header::HeaderValue;
-use ipnet::IpNet;
 
 use super::keyring::Keyring;
+use crate::engine::allowlist::Allowlist;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -50,8 +50,8 @@ pub struct Config {
     pub server_name: String,
     /// The `Authorization` header that health probes send.
     pub probe_token: Option<HeaderValue>,
-    /// Allowlist for apiserver addresses from gossip or the Service `kubernetes`. Empty allows all.
-    pub allow_cidrs: Vec<IpNet>,
+    /// Limits the apiserver addresses from gossip and from the Service `kubernetes`.
+    pub allow_cidrs: Allowlist,
     /// Maximum number of client connections; [`None`] derives it from the file descriptor limit.
     pub max_connections: Option<usize>,
     /// Directory for state that persists across restarts.

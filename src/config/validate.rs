@@ -11,6 +11,7 @@ use super::types::{
     Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, is_placeholder,
 };
 use super::{ca, parse};
+use crate::engine::allowlist::Allowlist;
 use crate::engine::policy;
 use crate::world::address::covers;
 
@@ -46,7 +47,7 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
         })?,
         server_name: given.required("server-name", parse::server_name)?,
         probe_token: given.content("probe-token-file", "probe-token-data", parse::token)?,
-        allow_cidrs: given.list("allow-cidrs", parse::network)?,
+        allow_cidrs: given.allowlist()?,
         max_connections: given.optional("max-connections", parse::max_connections)?,
         state_dir: given.required("state-dir", parse::path)?,
         log_format: given.required("log-format", parse::log_format)?,
@@ -96,6 +97,10 @@ impl Settings {
             defaults.server_name = Some(address.host.to_string());
         }
         defaults.with_origin(|_| Origin::Default).overlay(self)
+    }
+
+    pub(crate) fn allowlist(&self) -> Result<Allowlist, ConfigError> {
+        self.list("allow-cidrs", parse::network).map(Allowlist)
     }
 
     fn is_explicit(&self, key: &str) -> bool {

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::allowlist::Allowlist;
 pub use super::detector::{Eviction, History, ResetReason};
 pub use super::endpoint::HealthState;
 use super::selection::Score;
@@ -74,9 +74,8 @@ pub enum Effect {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Configuration {
     pub endpoints: Vec<Configured>,
-    /// Endpoints from gossip or the Service `kubernetes` must be in these networks; empty allows
-    /// all.
-    pub allowed_networks: Vec<IpNet>,
+    /// Limits the endpoints from gossip and from the Service `kubernetes`.
+    pub allowlist: Allowlist,
     pub has_redirect: bool,
     pub steers_pods: bool,
     /// If false, failover only logs that it would reset connections.

@@ -206,7 +206,7 @@ impl Display for LeftOut {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         f.write_str(match self {
             Self::OwnListener => "it is this agent's own listener",
-            Self::NotAllowed => "it is outside allow-cidrs",
+            Self::NotAllowed => "its address or port is outside allow-cidrs",
             Self::TooMany => "too many endpoints are known",
         })
     }

@@ -101,11 +101,7 @@ impl EndpointInputs {
         source: Source,
     ) -> Option<&'m mut Entry> {
         let EndpointSet { entries, left_out } = membership;
-        let networks = &self.configuration.allowed_networks;
-        let is_allowed = networks.is_empty()
-            || networks
-                .iter()
-                .any(|one| one.contains(&endpoint.addr().ip()));
+        let is_allowed = self.configuration.allowlist.allows(endpoint.addr());
         let is_new = !entries.contains_key(&endpoint);
         let obstacle = if self.own_listeners.contains(&endpoint) {
             Some(LeftOut::OwnListener)

@@ -9,7 +9,7 @@
 //!
 //! | module | decides |
 //! |---|---|
-//! | [`membership`] | which endpoints there are |
+//! | [`membership`], [`allowlist`] | which endpoints there are |
 //! | [`pinger`], [`detector`] | when the connections of an endpoint are evicted |
 //! | [`monitor`], [`readiness`] | the health state of an endpoint, and when it is probed |
 //! | [`latency`], [`selection`] | where new connections go |
@@ -24,6 +24,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub(crate) mod allowlist;
 mod detector;
 pub(crate) mod endpoint;
 pub(crate) mod event;

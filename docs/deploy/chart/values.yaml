@@ -17,6 +17,7 @@ pods: false
 hostsFallback: false
 
 # Settings of the agents, as in /etc/prismesh/config.yaml. They replace what the pods find out, such as seeds and redirect.
+# Set allow-cidrs to the control-plane nodes, with the apiservers' port unless it is 6443: ["10.0.0.0/28:8443"].
 config: {}
 
 # The pods on nodes with this label make and hold the signing keyring. If no node has the label, the agents run without gossip.

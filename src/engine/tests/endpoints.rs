@@ -1,6 +1,7 @@
 //! Tests of which endpoints the engine knows, and which of them get client connections.
 
 use super::*;
+use crate::engine::allowlist::{AllowedNetwork, Allowlist};
 
 #[test]
 fn without_a_list_the_apiservers_of_gossip_come_first() {
@@ -75,10 +76,24 @@ fn a_learnt_address_stays_until_it_is_down_and_has_a_successor() {
     );
 }
 
+fn allowlist(network: &str, port: u16) -> Allowlist {
+    let network = network.parse().unwrap();
+    Allowlist(vec![AllowedNetwork { network, port }])
+}
+
+#[test]
+fn another_port_of_an_allowed_network_is_left_out() {
+    let mut node = Harness::unstarted(&[]);
+    node.configuration.allowlist = allowlist("10.0.0.0/24", 8443);
+    node.configure(Source::Service, &[1]);
+    node.run_for(secs(1));
+    assert_eq!(node.eligible(), [LOAD_BALANCER]);
+}
+
 #[test]
 fn own_listeners_and_other_networks_are_left_out() {
     let mut node = Harness::unstarted(&[]);
-    node.configuration.allowed_networks = vec!["10.0.0.0/30".parse().unwrap()];
+    node.configuration.allowlist = allowlist("10.0.0.0/30", 6443);
     node.handle(Event::OwnListeners([apiserver(2)].into()));
     node.configure(Source::Service, &[1, 2, 4]);
     node.run_for(secs(1));

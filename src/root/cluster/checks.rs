@@ -1,6 +1,7 @@
 //! Checks whether the cluster's API endpoint may be redirected to the agent: the redirect must help
 //! its clients, and must not break any of them.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -20,6 +21,18 @@ pub(super) type Objection = (String, &'static str);
 /// The remedy if the Service `kubernetes` does not list the apiservers.
 pub(super) const LIST_APISERVERS: &str = "with k0s, give the controllers --disable-components=endpoint-reconciler; \
     otherwise name the apiservers in the setting service-endpoints";
+
+/// Names the listed addresses that are outside `allow-cidrs`.
+pub(super) fn excluded(addresses: &BTreeSet<SocketAddr>) -> Objection {
+    (
+        format!(
+            "allow-cidrs excludes {} from the list of apiservers",
+            list(addresses)
+        ),
+        "if those are your apiservers, add them to allow-cidrs, as ADDRESS/PREFIX:PORT unless the port is 6443; \
+         otherwise repair the EndpointSlice `kubernetes`",
+    )
+}
 
 /// Fails if the endpoint's name belongs to a provider of hosted control planes.
 pub(super) fn is_not_hosted(endpoint: &HostPort) -> Result<(), Objection> {

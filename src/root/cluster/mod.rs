@@ -15,6 +15,7 @@ use self::checks::Objection;
 pub(crate) use self::endpoint::ClusterEndpoint;
 use self::endpoint::{LocatedServer, Location};
 use crate::config::{HostPort, Settings};
+use crate::engine::allowlist::Allowlist;
 use crate::engine::policy::MAX_SERVICE_ENDPOINTS;
 use crate::engine::verdict::Finding;
 use crate::root::keys::secret::Shared;
@@ -40,7 +41,10 @@ const MINUTES_BETWEEN_CHECKS: u32 = 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct Cluster {
+    /// The last list of apiservers that had an address inside `allow-cidrs`, without the others.
     pub(crate) listed: BTreeSet<SocketAddr>,
+    /// The addresses of the current list that are outside `allow-cidrs`.
+    pub(crate) excluded: BTreeSet<SocketAddr>,
     /// If the operator has set `service-endpoints`, `listed` holds that setting's addresses, and
     /// this field holds what the Service `kubernetes` really lists. Otherwise [`None`].
     pub(crate) overridden_list: Option<BTreeSet<SocketAddr>>,
@@ -112,14 +116,36 @@ impl Cluster {
     /// unless the setting `service-endpoints` overrides them. These addresses determine the gossip
     /// seeds and the node's role.
     fn follow_list(&mut self, listed: &BTreeSet<SocketAddr>, operator: &Settings) {
+        let mut listed = listed.clone();
+        self.overridden_list = None;
         if let Some(given) = &operator.service_endpoints {
-            self.set_listed(&given.iter().flat_map(|address| address.parse()).collect());
-            self.overridden_list =
-                Some(listed.iter().copied().take(MAX_SERVICE_ENDPOINTS).collect());
-        } else {
-            self.set_listed(listed);
-            self.overridden_list = None;
+            self.overridden_list = Some(listed.into_iter().take(MAX_SERVICE_ENDPOINTS).collect());
+            listed = given.iter().flat_map(|address| address.parse()).collect();
         }
+
+        // The reconcile loop reports an invalid setting.
+        let allowlist = operator.allowlist().unwrap_or_default();
+        let excluded = listed.iter().filter(|address| !allowlist.allows(**address));
+        self.excluded = excluded.copied().take(MAX_SERVICE_ENDPOINTS).collect();
+        let allowed = allowed_part(&listed, &allowlist);
+        // The last apiserver empties the list when it shuts down. Keep the saved list, or this node
+        // would believe whichever cluster answers next.
+        if allowed.is_empty() {
+            return;
+        }
+        self.set_listed(&allowed);
+        self.departed
+            .retain(|address, _| allowlist.allows(*address));
+        self.own_apiserver = self.own_apiserver.filter(|own| allowlist.allows(*own));
+    }
+
+    /// Fails if the list of apiservers has addresses outside `allow-cidrs`.
+    pub(crate) fn check_excluded(&self) -> Result<(), Finding> {
+        if self.excluded.is_empty() {
+            return Ok(());
+        }
+        let (reason, remedy) = checks::excluded(&self.excluded);
+        Err(Finding::degraded(reason, remedy))
     }
 
     /// Fails if the setting `service-endpoints` is set, and the Service `kubernetes` has either no
@@ -293,6 +319,9 @@ impl Cluster {
         let (addresses, apiservers) = (resolve(server).await, self.apiservers());
         let operator = inputs.operator;
         let relies_on_list = operator.static_endpoints.is_none();
+        if relies_on_list && apiservers.is_empty() && !self.excluded.is_empty() {
+            return Err(checks::excluded(&self.excluded));
+        }
         // Hosted control planes are unsupported, and are refused below. A cluster is certainly not
         // hosted if this node runs an apiserver, if the operator has set `service-endpoints`, or if
         // the Secret has gossip keys, which only a control-plane node can create.
@@ -357,6 +386,12 @@ impl Cluster {
         }
         Ok(ClusterEndpoint::Redirected(server.to_string()))
     }
+}
+
+/// The addresses of a list that a node uses.
+fn allowed_part(listed: &BTreeSet<SocketAddr>, allowlist: &Allowlist) -> BTreeSet<SocketAddr> {
+    let allowed = listed.iter().filter(|address| allowlist.allows(**address));
+    allowed.copied().take(MAX_SERVICE_ENDPOINTS).collect()
 }
 
 #[cfg(test)]
@@ -428,6 +463,28 @@ mod tests {
         cluster.set_listed(&[at(200)].into());
         assert_eq!(cluster.apiservers().len(), MAX_SERVICE_ENDPOINTS);
         assert!(cluster.apiservers().contains(&at(200)));
+    }
+
+    #[test]
+    fn allow_cidrs_removes_a_relay_on_a_node_port_from_every_role() {
+        let relay = SocketAddr::new(at(1).ip(), 30443);
+        let operator = Settings {
+            allow_cidrs: Some(vec!["10.0.0.0/24".into()]),
+            ..Settings::default()
+        };
+        let mut cluster = Cluster {
+            listed: [relay].into(),
+            own_apiserver: Some(relay),
+            ..Cluster::default()
+        };
+        cluster.follow_list(&[relay, at(2)].into(), &operator);
+        assert_eq!(cluster.apiservers(), [at(2)]);
+        assert_eq!(cluster.own_apiserver, None);
+        let finding = cluster.check_excluded().unwrap_err();
+        assert!(finding.reason.contains("10.0.0.1:30443"));
+
+        cluster.follow_list(&[at(2)].into(), &operator);
+        assert_eq!(cluster.check_excluded(), Ok(()));
     }
 
     #[test]

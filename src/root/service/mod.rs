@@ -121,8 +121,8 @@ async fn follow_api(agent: Account, problems: &Problems, reloads: Reloads) -> In
     }
 }
 
-/// Reports problems with the cluster's endpoint and with `--control-plane`, based on the saved
-/// cluster state.
+/// Reports problems with the cluster's endpoint, its list of apiservers and `--control-plane`,
+/// based on the saved cluster state.
 fn assess(node: &Enrolment, problems: &Problems) {
     let cluster = Cluster::last_known();
     // The state is empty before the API is first read, and after the node has left its cluster.
@@ -145,6 +145,8 @@ fn assess(node: &Enrolment, problems: &Problems) {
         Topic::Endpoint,
         &finding.map_or(Ok(()), |finding| Err(finding.into())),
     );
+    let excluded = cluster.check_excluded().map_err(Into::into);
+    problems.update(Topic::Excluded, &excluded);
 
     let mut own_clients = Ok(());
     if node.choices.control_plane && cluster.own_apiserver.is_some() && node.has_credentials() {

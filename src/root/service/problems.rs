@@ -30,6 +30,7 @@ pub(super) enum Topic {
     Secret,
     Repair,
     Endpoint,
+    Excluded,
     Hosts,
     ControlPlane,
     Connections,

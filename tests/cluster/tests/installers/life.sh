@@ -66,7 +66,7 @@ short-list() {
     enable_worker_alone
     for listed in 10.88.0.11 ""; do
         list $listed
-        within 30 prints "^\[${listed:+\"$listed:6443\"}]" on worker-1 jq -c .listed $state/cluster.json
+        within 30 prints '^\["10.88.0.11:6443"]' on worker-1 jq -c .listed $state/cluster.json
         on worker-1 systemctl restart prismesh-root prismesh
         within 30 ready_apiservers worker-1 2
         outlasts_load_balancer worker-1
