@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use self::checks::Objection;
 pub(crate) use self::endpoint::ClusterEndpoint;
 use self::endpoint::{LocatedServer, Location};
-use crate::config::{HostPort, Settings};
+use crate::config::{ConfiguredEndpoint, HostPort, Settings};
 use crate::engine::allowlist::Allowlist;
 use crate::engine::policy::MAX_SERVICE_ENDPOINTS;
 use crate::engine::verdict::Finding;
@@ -45,6 +45,9 @@ pub(crate) struct Cluster {
     pub(crate) listed: BTreeSet<SocketAddr>,
     /// The addresses of the current list that are outside `allow-cidrs`.
     pub(crate) excluded: BTreeSet<SocketAddr>,
+    /// Whether the list changed while the load balancer could not be asked. An abandoned cluster
+    /// may have supplied it.
+    pub(crate) is_unconfirmed: bool,
     /// If the operator has set `service-endpoints`, `listed` holds that setting's addresses, and
     /// this field holds what the Service `kubernetes` really lists. Otherwise [`None`].
     pub(crate) overridden_list: Option<BTreeSet<SocketAddr>>,
@@ -58,6 +61,17 @@ pub(crate) struct Cluster {
     /// The `tls-server-name` in kubelet's kubeconfig. If it changes, the apiservers' certificates
     /// are checked again.
     pub(crate) tls_server_name: Option<String>,
+}
+
+/// How a list of apiservers relates to the saved one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ListChange {
+    /// The lists are equal, or none is saved.
+    None,
+    Partial,
+    /// The lists share no address. Either all apiservers have moved, or the new list is that of
+    /// another etcd, such as the one that was abandoned at a restore.
+    Foreign,
 }
 
 /// The inputs from which a [`Cluster`] is computed.
@@ -84,6 +98,43 @@ impl Cluster {
     pub(crate) fn apiservers(&self) -> Vec<SocketAddr> {
         let all = self.listed.iter().chain(self.departed.keys());
         Vec::from_iter(BTreeSet::from_iter(all.copied()))
+    }
+
+    pub(crate) fn compare(&self, listed: &BTreeSet<SocketAddr>, operator: &Settings) -> ListChange {
+        let allowlist = operator.allowlist().unwrap_or_default();
+        let saved = self.overridden_list.as_ref().unwrap_or(&self.listed);
+        let saved = allowed_part(saved, &allowlist);
+        let new = allowed_part(listed, &allowlist);
+        if saved.is_empty() || saved == new {
+            ListChange::None
+        } else if new.is_empty() || !new.is_disjoint(&saved) {
+            ListChange::Partial
+        } else {
+            ListChange::Foreign
+        }
+    }
+
+    /// The server that this node's clients would use without the agent, which is usually the load
+    /// balancer. [`None`] if they have only the agent.
+    pub(crate) async fn server_without_agent(
+        &self,
+        enrolment: &Enrolment,
+        kubeconfig: &Kubeconfig,
+        operator: &Settings,
+    ) -> Option<HostPort> {
+        let (server, location) = self.locate(kubeconfig.server.clone(), operator).await;
+        // Prefer kubelet's server to the saved endpoint, which is stale after the cluster has moved.
+        if location == Location::Remote && !enrolment.is_pod() {
+            return Some(server);
+        }
+        if let Some(redirected) = self.endpoint.server() {
+            return Some(redirected);
+        }
+        if location != Location::Listener && self.endpoint != ClusterEndpoint::Listener {
+            return Some(server);
+        }
+        let load_balancer = operator.load_balancers.as_ref()?.first()?;
+        Some(load_balancer.parse::<ConfiguredEndpoint>().ok()?.address)
     }
 
     pub(crate) async fn update(&mut self, inputs: &ClusterInputs<'_>) {
@@ -463,6 +514,25 @@ mod tests {
         cluster.set_listed(&[at(200)].into());
         assert_eq!(cluster.apiservers().len(), MAX_SERVICE_ENDPOINTS);
         assert!(cluster.apiservers().contains(&at(200)));
+    }
+
+    #[test]
+    fn a_list_is_foreign_if_it_shares_no_address_with_the_last_one() {
+        let table: [(&[u8], ListChange); 5] = [
+            (&[1, 2], ListChange::None),
+            (&[1, 2, 3], ListChange::Partial),
+            (&[2, 3], ListChange::Partial),
+            (&[], ListChange::Partial),
+            (&[3], ListChange::Foreign),
+        ];
+        let operator = Settings::default();
+        let mut cluster = Cluster::default();
+        cluster.follow_list(&[at(1), at(2)].into(), &operator);
+        cluster.follow_list(&BTreeSet::new(), &operator);
+        for (hosts, expected) in table {
+            let listed = hosts.iter().copied().map(at).collect();
+            assert_eq!(cluster.compare(&listed, &operator), expected, "{hosts:?}");
+        }
     }
 
     #[test]

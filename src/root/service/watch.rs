@@ -4,10 +4,16 @@
 //! A *session* reads the API objects that prismesh needs, and then watches them for 20 to 30
 //! minutes. If RBAC forbids watching, the session ends after the reads, and the next one begins
 //! within a minute.
+//!
+//! Requests normally pass through the agent, so a wrong list of apiservers could keep this node
+//! from ever reading the right one. A session therefore asks the load balancer about a changed
+//! list, and prefers its answer. While the load balancer is silent, a partial change is saved as
+//! *unconfirmed*, and the source of a [foreign](ListChange::Foreign) list is ignored.
 
 use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -18,11 +24,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::inputs::Reloads;
 use super::pod;
 use super::problems::{Problems, Topic};
-use crate::config::OPERATOR_FILE;
+use crate::config::{OPERATOR_FILE, Settings};
 use crate::engine::policy::RETRY_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
-use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs};
+use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs, ListChange};
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::Objects;
 use crate::root::kubernetes::{API_TIMEOUT, Backoff, Client, Kubeconfig, is_refused};
@@ -34,6 +40,8 @@ use crate::support::text::list;
 /// How often the stored cluster state is recomputed without a watch event. This must be one minute,
 /// because [`Cluster::count_minute`] measures time by counting its calls.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// The pause between two attempts to have an unconfirmed list confirmed.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(20);
 /// The time for a repair of the Secrets, during which the watches are not read.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -77,6 +85,33 @@ fn local_inputs(node: &Enrolment) -> Vec<Option<Vec<u8>>> {
         inputs.push(state::read(&kubeconfig.to_string_lossy()).ok().flatten());
     }
     inputs
+}
+
+/// The last valid copy of the operator's config file. In a new pod, that copy does not exist yet.
+fn operator_settings() -> Result<Settings> {
+    if File::Accepted.exists() {
+        state::read_settings(&File::Accepted.path())
+    } else {
+        state::read_settings(OPERATOR_FILE)
+    }
+}
+
+/// The API objects of a session, and the client that has read them.
+struct Reading {
+    client: Client,
+    objects: Objects,
+    /// Set if the list is unconfirmed: the client of the load balancer that has not answered.
+    silent_load_balancer: Option<Rc<Client>>,
+}
+
+impl Reading {
+    fn new(client: Client, objects: Objects) -> Reading {
+        Reading {
+            client,
+            objects,
+            silent_load_balancer: None,
+        }
+    }
 }
 
 struct Watcher<'a> {
@@ -144,19 +179,46 @@ impl Watcher<'_> {
     }
 
     async fn session(&mut self, kubeconfig: &Kubeconfig, backoff: &mut Backoff) -> Result<()> {
-        let (client, mut objects) = self.fetch(kubeconfig).await?;
+        let mut reading = self.fetch(kubeconfig).await?;
         self.problems
-            .update(Topic::Rbac, &self.check_rbac(&objects));
-        self.repair_secret(&client, &objects).await;
-        self.store(kubeconfig, &client, &objects).await?;
+            .update(Topic::Rbac, &self.check_rbac(&reading.objects));
+        self.repair_secret(&reading.client, &reading.objects).await;
+        self.store(kubeconfig, &reading).await?;
         // Do not watch if RBAC forbids it; the caller then polls. Also poll if this API client
         // bypasses the agent. Nothing would reset its connection if its apiserver lost etcd, so the
         // watch would be stuck on that apiserver.
-        if !objects.has_rbac() || client.bypasses_agent {
+        if !reading.objects.has_rbac() || reading.client.bypasses_agent {
             return Ok(());
         }
 
-        let mut changes = pin!(objects.watch(&client, &self.node.access).await?);
+        // End the session when the load balancer is back, so that the next one confirms the list.
+        let (node, silent) = (self.node, reading.silent_load_balancer.clone());
+        let load_balancer_is_back = async {
+            let Some(direct) = silent else {
+                return pending().await;
+            };
+            loop {
+                sleep(CONFIRMATION_INTERVAL).await;
+                if Objects::fetch(&direct, &node.access).await.is_ok() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            ended = self.watch(kubeconfig, &mut reading, backoff) => ended,
+            () = load_balancer_is_back => Ok(()),
+        }
+    }
+
+    /// Stores each change, until a watch ends or delivers a foreign list.
+    async fn watch(
+        &mut self,
+        kubeconfig: &Kubeconfig,
+        reading: &mut Reading,
+        backoff: &mut Backoff,
+    ) -> Result<()> {
+        let access = &self.node.access;
+        let mut changes = pin!(reading.objects.watch(&reading.client, access).await?);
         let began = Instant::now();
         loop {
             // If the cluster's API address cannot be redirected, recheck it less and less often:
@@ -172,62 +234,92 @@ impl Watcher<'_> {
                     Some(change) => {
                         // The first event shows that the watches work.
                         *backoff = Backoff::default();
-                        objects.apply(change);
+                        reading.objects.apply(change);
                     }
                     None => return Ok(()),
                 },
                 // Repair the Secret only on the timer, not after a watch event. Each repair causes
                 // an event, so two pods that disagree would overwrite the Secret in a tight loop.
-                Err(_) => self.repair_secret(&client, &objects).await,
+                Err(_) => self.repair_secret(&reading.client, &reading.objects).await,
             }
-            self.store(kubeconfig, &client, &objects).await?;
+            // Leave a foreign list to the next session, which asks the load balancer. Do not ask
+            // about a partial change, or all nodes would do so whenever an apiserver restarts.
+            let known = Cluster::last_known();
+            if known.compare(&reading.objects.listed, &operator_settings()?) == ListChange::Foreign
+            {
+                return Ok(());
+            }
+            self.store(kubeconfig, reading).await?;
         }
     }
 
-    /// Reads all API objects that the node needs, and returns them with the client to keep using.
+    /// Reads all API objects that the node needs. Also asks the load balancer if that read fails or
+    /// is slow, or if the list has changed or is unconfirmed.
     ///
-    /// Requests normally pass through the agent. But an agent with a wrong list of apiservers may
-    /// never reach one that could correct the list. So if the read fails, is slow or omits a known
-    /// apiserver, this function also asks the load balancer directly, and prefers that response.
-    async fn fetch(&self, kubeconfig: &Kubeconfig) -> Result<(Client, Objects)> {
+    /// # Errors
+    /// Nothing answers, or the only answer has a foreign list.
+    async fn fetch(&self, kubeconfig: &Kubeconfig) -> Result<Reading> {
         let (known, access) = (Cluster::last_known(), &self.node.access);
+        let operator = operator_settings()?;
+        let change = |reading: &Reading| known.compare(&reading.objects.listed, &operator);
         let (own, apiservers) = (kubeconfig.clone(), known.apiservers());
         let client = self.client(move || Client::new(&own, &apiservers)).await?;
         let mut usual = pin!(async {
             let objects = Objects::fetch(&client, access).await?;
-            anyhow::Ok((client, objects))
+            anyhow::Ok(Reading::new(client, objects))
         });
-        let Some(server) = known.endpoint.server() else {
-            return usual.await;
-        };
         let first = match timeout(API_TIMEOUT, &mut usual).await {
-            Ok(Ok((client, objects))) if known.listed.is_subset(&objects.listed) => {
-                return Ok((client, objects));
+            Ok(Ok(reading)) if change(&reading) == ListChange::None && !known.is_unconfirmed => {
+                return Ok(reading);
             }
             doubtful => doubtful,
         };
 
-        let own = kubeconfig.clone();
-        let direct = self
-            .client(move || Client::of_load_balancer(&own, server))
-            .await?;
-        if let Ok(objects) = Objects::fetch(&direct, access).await {
-            return Ok(match first {
-                Ok(Ok((client, same))) if same.listed == objects.listed => (client, objects),
-                _ => (direct, objects),
-            });
+        let mut silent = None;
+        let server = known.server_without_agent(self.node, kubeconfig, &operator);
+        if let Some(server) = server.await {
+            let own = kubeconfig.clone();
+            let direct = self
+                .client(move || Client::of_load_balancer(&own, server))
+                .await?;
+            if let Ok(objects) = Objects::fetch(&direct, access).await {
+                let client = match first {
+                    Ok(Ok(same)) if same.objects.listed == objects.listed => same.client,
+                    _ => direct,
+                };
+                return Ok(Reading::new(client, objects));
+            }
+            silent = Some(Rc::new(direct));
         }
-        let (client, mut objects) = match first {
+
+        let mut reading = match first {
             Ok(answer) => answer?,
             Err(_) => usual.await?,
         };
-        // The load balancer could not confirm the list of apiservers that was read through the
-        // agent. If that list shares no address with the saved one, keep the saved one: with a
-        // wrong list, this node might never reach the API again.
-        if !known.listed.is_empty() && known.listed.is_disjoint(&objects.listed) {
-            objects.listed = known.listed;
+        match change(&reading) {
+            ListChange::Foreign => bail!(self.about_foreign_list(&known, &reading.objects)),
+            ListChange::None if !known.is_unconfirmed => {}
+            ListChange::None | ListChange::Partial => reading.silent_load_balancer = silent,
         }
-        Ok((client, objects))
+        Ok(reading)
+    }
+
+    fn about_foreign_list(&self, known: &Cluster, objects: &Objects) -> Finding {
+        let remedy = if self.node.is_pod() {
+            "replace this pod"
+        } else {
+            "run `prismesh enable --apiserver IP:PORT` with one of them"
+        };
+        Finding::degraded(
+            format!(
+                "this node keeps the apiservers [{}], because no load balancer confirms the list [{}]",
+                list(&known.listed),
+                list(&objects.listed)
+            ),
+            format!(
+                "stop the apiservers of that list if their etcd is abandoned; otherwise repair the load balancer, or {remedy}"
+            ),
+        )
     }
 
     /// Builds the client on another thread, so that a hanging `exec` plugin cannot block the
@@ -291,21 +383,12 @@ impl Watcher<'_> {
 
     /// Saves the cluster state, the token for `/readyz` probes and the Secret to files. The root
     /// service's reconcile loop reads these files, and never asks the API itself.
-    async fn store(
-        &mut self,
-        kubeconfig: &Kubeconfig,
-        client: &Client,
-        objects: &Objects,
-    ) -> Result<()> {
-        // Prefer the last valid copy of the operator's config file. In a new pod, that copy does
-        // not exist yet.
-        let operator = if File::Accepted.exists() {
-            state::read_settings(&File::Accepted.path())?
-        } else {
-            state::read_settings(OPERATOR_FILE)?
-        };
+    async fn store(&mut self, kubeconfig: &Kubeconfig, reading: &Reading) -> Result<()> {
+        let (client, objects) = (&reading.client, &reading.objects);
+        let operator = operator_settings()?;
         let mut cluster = Cluster::last_known();
         let before = cluster.listed.clone();
+        cluster.is_unconfirmed = reading.silent_load_balancer.is_some();
         cluster
             .update(&ClusterInputs {
                 enrolment: self.node,

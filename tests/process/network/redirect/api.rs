@@ -5,7 +5,9 @@ use std::fs;
 use std::future::pending;
 use std::ops::Range;
 
-use http_body_util::Full;
+use futures_util::{StreamExt as _, stream};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use hyper::server::conn::{http1, http2};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -19,6 +21,9 @@ use crate::support::*;
 const APISERVER: &str = "192.0.2.11:6443";
 /// An apiserver that answers `/readyz` with 401.
 const HARDENED: &str = "192.0.2.12:6443";
+/// An apiserver with the cluster's certificate, and the etcd that was abandoned at a restore.
+const ABANDONED: &str = "192.0.2.13:6443";
+const CLUSTER_FILE: &str = "/var/lib/prismesh-root/cluster.json";
 const RELAY: &str = "192.0.2.66:6443";
 
 /// A node that was enabled with a kubeconfig for this user.
@@ -46,6 +51,7 @@ async fn enabled_node(user: Value) -> Result<Node> {
 }
 
 /// Serves pings and probes. `answer` gives the status and body for a path of the API, or stalls the request.
+/// A watch stays open after that body.
 fn serve(
     node: &Node,
     address: &str,
@@ -62,17 +68,21 @@ fn serve(
     let service = hyper::service::service_fn(move |request: Request<_>| {
         let answer = match request.uri().path() {
             path if path.starts_with("/api") => {
-                answer(path).map(|(status, body)| (status, body.to_string()))
+                answer(path).map(|(status, body)| (status, format!("{body}\n")))
             }
             _ => Some((readyz, "ok".to_owned())),
         };
+        let is_watch = request.uri().to_string().contains("watch=true");
         async move {
             let Some((status, body)) = answer else {
                 match pending::<Infallible>().await {}
             };
+            let frame = Ok::<_, Infallible>(Frame::data(bytes::Bytes::from(body)));
+            let frames = stream::iter([frame]).chain(stream::pending());
+            let frames = frames.take(if is_watch { usize::MAX } else { 1 });
             Response::builder()
                 .status(status)
-                .body(Full::<bytes::Bytes>::from(body))
+                .body(StreamBody::new(frames))
         }
     });
     tokio::spawn(async move {
@@ -106,17 +116,163 @@ fn api_with(listed: watch::Receiver<Range<u8>>) -> impl Fn(&str) -> Option<(u16,
         if !path.contains("/endpointslices/") {
             return Some(failure(403, "Forbidden"));
         }
-        let hosts = listed
-            .borrow()
-            .clone()
-            .map(|host| format!("192.0.2.{host}"));
-        let slice = json!({
-            "metadata": {"name": "kubernetes"},
-            "ports": [{"port": 6443}],
-            "endpoints": [{"addresses": Vec::from_iter(hosts)}],
-        });
-        Some((200, slice))
+        Some((200, slice(listed.borrow().clone(), 6443)))
     }
+}
+
+fn slice(hosts: Range<u8>, port: u16) -> Value {
+    let addresses: Vec<String> = hosts.map(|host| format!("192.0.2.{host}")).collect();
+    json!({
+        "metadata": {"name": "kubernetes"},
+        "ports": [{"port": port}],
+        "endpoints": [{"addresses": addresses}],
+    })
+}
+
+/// Serves an API that may be watched. A read gets the slice `read`, and a watch gets `watched`.
+/// Returns the paths of all requests.
+fn serve_with_watches(
+    node: &Node,
+    address: &str,
+    read: Value,
+    watched: Value,
+) -> Result<watch::Receiver<Vec<String>>> {
+    let (record, paths) = watch::channel(Vec::new());
+    serve(node, address, move |path| {
+        record.send_modify(|paths| paths.push(path.to_owned()));
+        Some(match path.rsplit('/').next()? {
+            "kubernetes" if path.contains("/endpointslices/") => (200, read.clone()),
+            "endpointslices" => (200, json!({"type": "ADDED", "object": watched})),
+            "prismesh" => failure(404, "NotFound"),
+            "secrets" => (200, json!({"type": "ADDED", "object": {"metadata": {}}})),
+            _ => failure(403, "Forbidden"),
+        })
+    })?;
+    Ok(paths)
+}
+
+/// Serves an API whose Service lists only [`APISERVER`], there and at the load balancer.
+fn serve_real_cluster(node: &Node) -> Result<()> {
+    for address in [LOAD_BALANCER, APISERVER] {
+        serve_with_watches(node, address, slice(11..12, 6443), slice(11..12, 6443))?;
+    }
+    Ok(())
+}
+
+/// A node that has followed a restore of etcd from [`ABANDONED`] to [`APISERVER`].
+async fn node_after_restore() -> Result<Node> {
+    let node = enabled_node(json!({"token": "a"})).await?;
+    let cluster = json!({
+        "listed": [APISERVER],
+        "departed": {ABANDONED: 0},
+        "endpoint": {"redirected": LOAD_BALANCER},
+    });
+    fs::write(CLUSTER_FILE, cluster.to_string())?;
+    Ok(node)
+}
+
+fn saved_list() -> Value {
+    let cluster = serde_json::from_slice(&fs::read(CLUSTER_FILE).unwrap_or_default());
+    cluster.unwrap_or(Value::Null)["listed"].clone()
+}
+
+/// Waits until the root service has read the list twice, or has saved another one.
+async fn wait_for_second_read(paths: &watch::Receiver<Vec<String>>) -> Result<()> {
+    let has_decided = async || {
+        let reads = paths.borrow().join(" ").matches("/endpointslices/").count();
+        reads >= 2 || saved_list() != json!([APISERVER])
+    };
+    wait_until("the list is read again", secs(60), has_decided).await?;
+    Ok(())
+}
+
+#[test]
+fn an_abandoned_cluster_is_neither_believed_nor_watched() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = node_after_restore().await?;
+        let foreign = slice(13..14, 6443);
+        let paths = serve_with_watches(&node, ABANDONED, foreign.clone(), foreign)?;
+        let service = node.start_service("root", USER, LOADED).await?;
+        wait_for_second_read(&paths).await?;
+        ensure!(saved_list() == json!([APISERVER]), "{}", service.output());
+        ensure!(!paths.borrow().iter().any(|path| path.ends_with("/secrets")));
+        Ok(())
+    })
+}
+
+#[test]
+fn a_watch_cannot_deliver_the_list_of_an_abandoned_cluster() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = node_after_restore().await?;
+        let paths = serve_with_watches(&node, ABANDONED, slice(11..12, 6443), slice(13..14, 6443))?;
+        let service = node.start_service("root", USER, LOADED).await?;
+        wait_for_second_read(&paths).await?;
+        ensure!(saved_list() == json!([APISERVER]), "{}", service.output());
+        Ok(())
+    })
+}
+
+#[test]
+fn a_returning_load_balancer_corrects_a_list_that_changed_in_steps() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = node_after_restore().await?;
+        serve_with_watches(&node, ABANDONED, slice(11..14, 6443), slice(13..14, 6443))?;
+        let service = node.start_service("root", USER, LOADED).await?;
+        let is_misled = async || saved_list() == json!([ABANDONED]);
+        wait_until("the node is misled", TIMEOUT, is_misled).await?;
+
+        serve_real_cluster(&node)?;
+        let is_back = async || saved_list() == json!([APISERVER]);
+        let waited = wait_until("the list is corrected", secs(60), is_back).await;
+        waited.map(drop).with_context(|| service.output())
+    })
+}
+
+/// Sets `allow-cidrs` to one entry.
+fn allow(node: &Node, entry: &str) -> Result<()> {
+    let agent = node.agent.clone().flag("--allow-cidr", entry);
+    node.etc.write(CONFIG, agent.config())
+}
+
+#[test]
+fn an_empty_or_excluded_list_changes_nothing() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = node_after_restore().await?;
+        allow(&node, "192.0.2.0/24")?;
+        serve_with_watches(
+            &node,
+            LOAD_BALANCER,
+            slice(0..0, 6443),
+            slice(11..12, 30443),
+        )?;
+        let service = node.start_service("root", USER, "192.0.2.11:30443").await?;
+        ensure!(saved_list() == json!([APISERVER]), "{}", service.output());
+        ensure!(service.output().contains("allow-cidrs excludes"));
+        Ok(())
+    })
+}
+
+#[test]
+fn apiservers_on_another_port_are_used_once_allow_cidrs_names_it() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = enabled_node(json!({"token": "a"})).await?;
+        allow(&node, "192.0.2.0/24")?;
+        for address in [LOAD_BALANCER, "192.0.2.11:8443"] {
+            serve_with_watches(&node, address, slice(11..12, 8443), slice(11..12, 8443))?;
+        }
+        let service = node
+            .start_service("root", USER, "allow-cidrs excludes 192.0.2.11:8443")
+            .await?;
+        ensure!(!service.output().contains("k0s"), "{}", service.output());
+
+        allow(&node, "192.0.2.0/24:8443")?;
+        let is_redirected = async || service.output().contains(LOADED);
+        wait_until("the rules are loaded", TIMEOUT, is_redirected)
+            .await
+            .with_context(|| service.output())?;
+        ensure!(saved_list() == json!(["192.0.2.11:8443"]));
+        Ok(())
+    })
 }
 
 #[test]
