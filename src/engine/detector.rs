@@ -259,3 +259,103 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         quiet_time_of_others: is_dead.then_some(QUIET_TIME),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::ResetReason::{CutOff, Dead, Degraded, WithoutEtcd};
+    use super::*;
+
+    /// A ready apiserver with 40 intervals. `script` has the last ones, and the others are good.
+    ///
+    /// The letters are `g` good, `l` late, `u` unanswered, `x` unreachable and `-` unmeasured.
+    fn apiserver(script: &str) -> Evidence {
+        let mut history = History::default();
+        for letter in format!("{script:g>40}").chars() {
+            let interval = match letter {
+                'g' => Interval::Good,
+                'l' => Interval::Late,
+                'u' => Interval::Unanswered,
+                'x' => Interval::Unreachable,
+                _ => Interval::Unmeasured,
+            };
+            history.push(Some(interval), false);
+        }
+        Evidence {
+            history,
+            is_load_balancer: false,
+            is_reference: true,
+            with_etcd: None,
+            without_etcd: None,
+        }
+    }
+
+    fn reason(endpoint: &Evidence, other: &Evidence) -> Option<ResetReason> {
+        eviction(endpoint, &[other]).map(|eviction| eviction.reason)
+    }
+
+    #[test]
+    fn late_pings_evict_only_beside_a_better_apiserver() {
+        for (endpoint, other, expected) in [
+            ("uuuu", "", None),
+            ("uuuuu", "", Some(Dead)),
+            ("xxxxx", "lllllggggg", Some(Dead)),
+            ("uuuuu", "llg", None),
+            ("uuuuu", "l", None),
+            ("----------", "", None),
+            ("lglglglgl", "", Some(Degraded)),
+            ("lglglglgl", "lg", Some(Degraded)),
+            ("lglglglglg", "", None),
+            ("lglglgl", "", None),
+            ("lllll", "llgggggggggg", None),
+            ("xxxxxx", "xxxxxx", None),
+            ("xxxxxxx", "xxxxxxx", Some(CutOff)),
+            ("uuuuuuuuuu", "uuuuuuuuuu", None),
+        ] {
+            let found = reason(&apiserver(endpoint), &apiserver(other));
+            assert_eq!(found, expected, "{endpoint} beside {other}");
+        }
+    }
+
+    #[test]
+    fn a_load_balancer_is_not_blamed_for_an_apiserver_behind_it() {
+        for (script, backend, expected) in [
+            ("lllll", "", None),
+            ("uuuuu", "", Some(Dead)),
+            ("uuuuu", "uuuuu", None),
+            ("xxxxx", "uuuuu", Some(Dead)),
+        ] {
+            let load_balancer = Evidence {
+                is_load_balancer: true,
+                ..apiserver(script)
+            };
+            let found = eviction(&load_balancer, &[&apiserver(""), &apiserver(backend)]);
+            assert_eq!(found.map(|eviction| eviction.reason), expected, "{script}");
+        }
+    }
+
+    #[test]
+    fn lost_etcd_evicts_only_if_another_apiserver_had_etcd_meanwhile() {
+        let period = |[from, to]: [u64; 2]| {
+            let at = |second| Moment::START + Duration::from_secs(second);
+            Some(at(from)..=at(to))
+        };
+        for (lost, had, expected) in [
+            ([10, 13], [0, 13], Some(WithoutEtcd)),
+            ([10, 12], [0, 12], None),
+            ([10, 20], [0, 9], None),
+            // etcd is back for all, and one apiserver has noticed that first.
+            ([10, 20], [19, 20], None),
+            ([10, 20], [15, 15], Some(WithoutEtcd)),
+        ] {
+            let endpoint = Evidence {
+                without_etcd: period(lost),
+                ..apiserver("")
+            };
+            let other = Evidence {
+                with_etcd: period(had),
+                ..apiserver("")
+            };
+            assert_eq!(reason(&endpoint, &other), expected, "{lost:?} {had:?}");
+        }
+    }
+}

@@ -11,7 +11,8 @@
 //! |---|---|
 //! | [`membership`], [`allowlist`] | which endpoints there are |
 //! | [`pinger`], [`detector`] | when the connections of an endpoint are evicted |
-//! | [`monitor`], [`readiness`] | the health state of an endpoint, and when it is probed |
+//! | [`monitor`], [`readiness`] | the health state of an endpoint |
+//! | [`probe_schedule`] | when an endpoint is probed |
 //! | [`latency`], [`selection`] | where new connections go |
 //! | [`moves`] | when working connections are moved to a better endpoint |
 //! | [`pods`] | which apiservers pods use |
@@ -38,6 +39,7 @@ pub(crate) mod ownership;
 mod pinger;
 pub(crate) mod pods;
 pub(crate) mod policy;
+mod probe_schedule;
 mod publishing;
 mod readiness;
 pub(crate) mod redirect;
@@ -361,7 +363,7 @@ impl Engine {
         // Let the clients in the proxy's wait queue retry if an endpoint answers. Also let them
         // retry if an endpoint has used up its rate limit for handshakes: the engine cannot probe
         // that endpoint now, and so would not notice its recovery.
-        let may_work = |one: &Monitor| one.is_answering() || !one.has_token(now, 1);
+        let may_work = |one: &Monitor| one.is_answering() || !one.probes.has_probe_token(now);
         if self.monitors.values().any(may_work) {
             self.effects.push(Effect::ReleaseClients);
         }
@@ -383,7 +385,7 @@ impl Engine {
         Context {
             has_answering_endpoint: all().any(Monitor::is_answering),
             has_ready_apiserver: ready().next().is_some(),
-            has_calm_apiserver: ready().any(|one| one.is_calm(self.now)),
+            has_calm_apiserver: ready().any(|one| one.probes.is_calm(self.now)),
         }
     }
 

@@ -11,9 +11,6 @@
 //!
 //! A health state affects new connections only. The [detector](super::detector) decides about
 //! established connections.
-//!
-//! Every probe and every new ping connection costs the apiserver a TLS handshake, so one token
-//! bucket per endpoint limits the rate of both.
 
 use std::time::Duration;
 
@@ -26,13 +23,12 @@ use super::jitter::Jitter;
 use super::latency::Latency;
 use super::membership::Entry;
 use super::pinger::{OVERLOAD_INTERVALS, Pinger};
+use super::probe_schedule::ProbeSchedule;
 use super::readiness::Readiness;
 use super::selection::{Candidate, Distance, Locality, Score, UpstreamPath};
 use super::state_tracker::StateTracker;
 use super::{Endpoint, EndpointTag, Moment};
 
-const MAX_HANDSHAKE_BURST: u32 = 5;
-const TIME_PER_HANDSHAKE: Duration = Duration::from_secs(12);
 /// The normal time between two probes of an endpoint's `/readyz`, for example while no gossip
 /// arrives from the apiserver's node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -40,15 +36,14 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// would announce a change, so these probes only verify that new connections work. It also applies
 /// to a ready load balancer while an apiserver is ready.
 const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
-/// The base delay for retries. Other short delays are multiples of it.
+/// The shortest pause before the next probe of an endpoint whose readiness is in doubt.
+const MIN_RECHECK_DELAY: Duration = Duration::from_secs(2);
+/// The shortest backoff after a failed connection.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Caps the retry backoff for a failed endpoint. The backoff is random and grows with the length of
 /// the outage. That spreads the nodes' retries, so that they do not all reconnect at once when an
 /// apiserver recovers.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
-/// The maximum number of concurrent probes of this node's own apiserver. Probes overlap because a
-/// failing etcd check can block `/readyz` for 4 s.
-const MAX_OWN_PROBES: u32 = 10;
 
 /// Facts about all endpoints together, which a `Monitor` needs because it tracks only one.
 #[derive(Clone, Copy)]
@@ -83,15 +78,7 @@ pub(super) struct Monitor {
     pub(super) tracker: StateTracker,
     /// The endpoint's current rank; [`None`] if it is not eligible for new connections.
     pub(super) score: Option<Score>,
-    last_probe: Option<Moment>,
-    next_probe: Moment,
-    /// After an overdue ping, the apiserver counts as overloaded until this time, and its probes
-    /// are postponed. The time is jittered, so that nodes do not all resume probing at once.
-    calm_at: Moment,
-    pending_probes: u32,
-    /// The token bucket that limits TLS handshakes with this endpoint, stored as the time at which
-    /// it is full again. Each handshake moves this time `TIME_PER_HANDSHAKE` later.
-    refilled: Moment,
+    pub(super) probes: ProbeSchedule,
     jitter: Jitter,
 }
 
@@ -116,6 +103,7 @@ impl Monitor {
         entry: Entry,
         seed: u64,
     ) -> Monitor {
+        let seed = seed ^ u64::from(tag.0);
         Monitor {
             endpoint,
             tag,
@@ -131,12 +119,8 @@ impl Monitor {
             eviction: None,
             tracker: StateTracker::new(now),
             score: None,
-            last_probe: None,
-            next_probe: Moment::START,
-            calm_at: Moment::START,
-            pending_probes: 0,
-            refilled: Moment::START,
-            jitter: Jitter::new(seed ^ u64::from(tag.0)),
+            probes: ProbeSchedule::new(!seed),
+            jitter: Jitter::new(seed),
         }
     }
 
@@ -168,10 +152,6 @@ impl Monitor {
     /// Whether pings are often late. A slow apiserver ranks below other ready apiservers.
     pub(super) fn is_slow(&self) -> bool {
         self.pinger.history.is_slow()
-    }
-
-    pub(super) fn is_calm(&self, now: Moment) -> bool {
-        now >= self.calm_at
     }
 
     pub(super) fn failures(&self) -> u32 {
@@ -217,8 +197,8 @@ impl Monitor {
     /// this node's own apiserver is being probed, or a failed connection will be retried soon. If
     /// no endpoint is busy, the engine sleeps until the next second, to save CPU.
     pub(super) fn is_busy(&self, context: Context) -> bool {
-        let probes_own_apiserver =
-            self.entry.is_local() && (self.pending_probes > 0 || self.readiness.is_checking_etcd());
+        let probes_own_apiserver = self.entry.is_local()
+            && (self.probes.is_pending() || self.readiness.is_checking_etcd());
         let retries_soon = self.failure.is_some() && !context.has_answering_endpoint;
         self.pinger.awaited_rtt().is_some() || probes_own_apiserver || retries_soon
     }
@@ -290,20 +270,19 @@ impl Monitor {
         self.readiness.state()
     }
 
-    /// Makes the next probe due at once. The limit on the rate of TLS handshakes can still delay
-    /// it.
+    /// Asks for a probe soon.
     pub(super) fn trigger_probe(&mut self) {
         // Do not queue a probe while a ping is overdue. Otherwise all nodes would send their queued
         // probes together when the apiserver recovers.
-        if self.pending_probes == 0 && self.pinger.history.unanswered() == 0 {
-            self.next_probe = Moment::START;
+        if self.pinger.history.unanswered() == 0 {
+            self.probes.trigger();
         }
     }
 
     /// Reconnects and probes at once, after the CA, the server name or the probe token has changed.
     pub(super) fn reverify(&mut self) {
         self.pinger.expire_connection();
-        (self.next_probe, self.refilled) = (Moment::START, Moment::START);
+        self.probes.restart();
         if let Some(failure) = &mut self.failure {
             failure.backoff = Duration::ZERO;
         }
@@ -316,11 +295,8 @@ impl Monitor {
         context: Context,
         effects: &mut Vec<Effect>,
     ) {
-        // Postpone probes of an overloaded apiserver until it has answered pings promptly for a
-        // while. Otherwise all nodes would probe at its first answer, and their TLS handshakes
-        // would overload it again.
         if self.pinger.is_waiting_for_process() {
-            self.calm_at = now + 4 * RETRY_DELAY + MAX_RETRY_DELAY.mul_f64(self.jitter.next());
+            self.probes.note_overload(now);
         }
         if let Some(failure) = &self.failure {
             let mut pause = failure.backoff;
@@ -342,41 +318,34 @@ impl Monitor {
         };
         let has_other_backend =
             self.entry.is_load_balancer() && self.pinger.history.unanswered() > patience;
-        if self.pinger.wants_connection(now, has_other_backend) && self.take_token(now, 0) {
+        if self.pinger.wants_connection(now, has_other_backend)
+            && (self.entry.is_local() || self.probes.take_ping_token(now))
+        {
             self.pinger.is_connecting = true;
             let order = PingOrder::Connect(self.request(ProbeLimits::OF_PINGS));
             effects.push(Effect::Ping(self.endpoint, order));
         }
-        // Probes and ping connections share one token bucket for TLS handshakes. A probe leaves one
-        // token in it, so that the ping connection, which failover depends on, can be reopened.
-        if self.is_probe_due(now, context) && self.take_token(now, 1) {
-            self.pending_probes += 1;
-            self.last_probe = Some(now);
-            let interval = self.probe_interval(context);
-            self.next_probe = now + interval.mul_f64(1.0 - self.jitter.next() / 5.0);
+        if self.start_probe(now, context) {
             effects.push(Effect::Probe(self.request(ProbeLimits::OF_PROBES)));
         }
     }
 
-    fn is_probe_due(&mut self, now: Moment, context: Context) -> bool {
+    fn start_probe(&mut self, now: Moment, context: Context) -> bool {
         // Do not probe while the pings already show that the endpoint fails.
         if !self.pinger.is_connected() || self.pinger.history.unanswered() > 0 {
             return false;
         }
         if self.entry.is_local() {
-            let is_due = self.last_probe.is_none_or(|last| now >= last + RETRY_DELAY);
-            return is_due && self.pending_probes < MAX_OWN_PROBES;
+            return self.probes.start_own_probe(now);
         }
-        if self.pending_probes > 0 || self.pinger.is_connecting || !self.is_calm(now) {
+        if self.pinger.is_connecting {
             return false;
         }
-        // If the probe interval has shrunk, reschedule at random, so that nodes do not probe in
-        // sync.
-        let interval = self.probe_interval(context);
-        if self.next_probe > now + interval {
-            self.next_probe = now + interval.mul_f64(self.jitter.next());
+        // The backoff after a failure has passed, so retry.
+        if self.failure.is_some() && !self.probes.is_pending() {
+            self.probes.advance_to(now);
         }
-        now >= self.next_probe || self.failure.is_some()
+        self.probes.start_probe(now, self.probe_interval(context))
     }
 
     fn probe_interval(&self, context: Context) -> Duration {
@@ -398,21 +367,6 @@ impl Monitor {
         }
     }
 
-    /// Whether the rate limit allows a TLS handshake with this endpoint now, with `reserve` tokens
-    /// left over in its token bucket. The node's own apiserver is exempt, because this node probes
-    /// it on behalf of the whole cluster.
-    pub(super) fn has_token(&self, now: Moment, reserve: u32) -> bool {
-        self.refilled.since(now) <= (MAX_HANDSHAKE_BURST - reserve - 1) * TIME_PER_HANDSHAKE
-    }
-
-    fn take_token(&mut self, now: Moment, reserve: u32) -> bool {
-        let has_token = self.has_token(now, reserve);
-        if has_token && !self.entry.is_local() {
-            self.refilled = self.refilled.max(now) + TIME_PER_HANDSHAKE;
-        }
-        has_token
-    }
-
     pub(super) fn handle_ping_event(&mut self, now: Moment, event: PingEvent) {
         match event {
             PingEvent::Dialled { rtt } => {
@@ -425,7 +379,7 @@ impl Monitor {
             } => {
                 // Probe at once after a reconnect, because the apiserver may have restarted.
                 if !self.pinger.is_connected() && !self.readiness.is_reported() {
-                    self.next_probe = Moment::START;
+                    self.probes.advance_to(now);
                 }
                 (self.pinger).handle_connected(now, has_http2, self.jitter.next());
                 (self.certificate, self.failure) = (Some(certificate), None);
@@ -455,13 +409,15 @@ impl Monitor {
     }
 
     pub(super) fn handle_probe_result(&mut self, now: Moment, probe: ProbeResult) {
-        self.pending_probes = self.pending_probes.saturating_sub(1);
+        self.probes.finish_probe();
         let (code, certificate) = match probe.outcome.clone() {
             ProbeOutcome::Status { code, expired } if expired => (code, Certificate::Expired),
             ProbeOutcome::Status { code, .. } => (code, Certificate::Valid),
             // Do not count a handshake timeout against a remote apiserver that is overloaded. Its
             // late pings already show the overload.
-            ProbeOutcome::HandshakeTimedOut if !self.is_calm(now) && !self.entry.is_local() => {
+            ProbeOutcome::HandshakeTimedOut
+                if !self.probes.is_calm(now) && !self.entry.is_local() =>
+            {
                 return;
             }
             // TLS works but `/readyz` hangs: treat the apiserver as not ready rather than down.
@@ -490,8 +446,8 @@ impl Monitor {
         // The apiserver is not ready, and its own node does not gossip the same state. Only probes
         // can then confirm the fault or detect the recovery, so send the next probe sooner.
         if state != ApiserverState::Ready && !self.readiness.is_reported() {
-            let pause = now.since(self.readiness.since()).max(4 * RETRY_DELAY);
-            self.next_probe = self.next_probe.min(now + pause);
+            let pause = now.since(self.readiness.since()).max(MIN_RECHECK_DELAY);
+            self.probes.advance_to(now + pause);
         }
     }
 
@@ -510,7 +466,7 @@ impl Monitor {
             outcome,
             Refused | DialTimedOut | Unreachable(_) | LocalError(_)
         ) {
-            self.refilled = self.refilled - TIME_PER_HANDSHAKE;
+            self.probes.refund_token();
         }
         match outcome {
             // The apiserver may be restarting. Record its readiness as `Down`. Otherwise its old

@@ -166,20 +166,47 @@ struct Connection {
 #[derive(Debug, Default)]
 struct Ping {
     waited: Duration,
-    is_acknowledged: bool,
-    /// While this ping had no TCP ACK, the agent dialled the endpoint to test the network, and the
-    /// latest such dial got through.
-    path_works: bool,
+    phase: Phase,
+    delivery: Delivery,
     /// The agent should open a new connection instead of waiting for this ping's answer. The
     /// network works again, but TCP has backed off and will not retransmit soon.
     is_abandoned: bool,
     /// While this ping was waiting for its answer, this node was offline for a time: it could reach
     /// no remote endpoint.
     spans_gap: bool,
-    /// The ping was overdue at the end of at least one ping interval.
-    is_counted: bool,
-    /// The ping was already outstanding when the current interval began.
-    spans_interval: bool,
+}
+
+/// How a ping's wait relates to the intervals.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// No interval has ended with the answer overdue.
+    #[default]
+    Sent,
+    /// The last interval has ended with the answer overdue, and the next has not begun.
+    Overdue,
+    /// The overdue ping was still outstanding when the current interval began.
+    CarriedOver,
+}
+
+/// What is known about a ping's way to the endpoint.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Delivery {
+    #[default]
+    Unacknowledged,
+    /// The ping has no TCP ACK, but this interval's test connection got through.
+    Overtaken,
+    /// The endpoint's kernel has the ping.
+    Acknowledged,
+}
+
+impl Ping {
+    fn is_overdue(&self) -> bool {
+        self.phase != Phase::Sent
+    }
+
+    fn is_acknowledged(&self) -> bool {
+        self.delivery == Delivery::Acknowledged
+    }
 }
 
 impl Pinger {
@@ -193,7 +220,7 @@ impl Pinger {
 
     /// Whether a ping is overdue although the endpoint's kernel has acknowledged it.
     pub(super) fn is_waiting_for_process(&self) -> bool {
-        (self.outstanding.as_ref()).is_some_and(|ping| ping.is_counted && ping.is_acknowledged)
+        (self.outstanding.as_ref()).is_some_and(|ping| ping.is_overdue() && ping.is_acknowledged())
     }
 
     /// The network RTT to the endpoint, if a ping is outstanding.
@@ -209,12 +236,14 @@ impl Pinger {
         let mut orders = Vec::new();
         if let Some(ping) = &mut self.outstanding {
             ping.waited += step.elapsed;
-            ping.spans_interval |= step.number == 0;
-            if !ping.is_acknowledged && !step.closes_interval() {
+            if ping.is_overdue() && step.number == 0 {
+                ping.phase = Phase::CarriedOver;
+            }
+            if !ping.is_acknowledged() && !step.closes_interval() {
                 orders.push(PingOrder::CheckAck);
             }
-            if !ping.is_acknowledged && step.number == 0 {
-                ping.path_works = false;
+            if !ping.is_acknowledged() && step.number == 0 {
+                ping.delivery = Delivery::Unacknowledged;
                 orders.push(PingOrder::Dial);
             }
         } else if self.connection.is_some_and(|one| one.has_http2)
@@ -235,15 +264,12 @@ impl Pinger {
         let answers = self.answers.take();
         match &mut self.outstanding {
             Some(ping) if ping.waited >= LATE_AFTER + self.path_rtt => {
-                (ping.is_counted, ping.spans_interval) = (true, false);
-                if ping.is_acknowledged {
-                    Some(Interval::Unanswered)
-                } else if ping.path_works {
-                    // The ping has no TCP ACK, but a test dial got through. So the network works
-                    // again, and the ping is only waiting for TCP to retransmit it.
-                    None
-                } else {
-                    Some(Interval::Unreachable)
+                ping.phase = Phase::Overdue;
+                match ping.delivery {
+                    Delivery::Acknowledged => Some(Interval::Unanswered),
+                    // The network works again, and the ping may only wait for TCP to retransmit it.
+                    Delivery::Overtaken => None,
+                    Delivery::Unacknowledged => Some(Interval::Unreachable),
                 }
             }
             Some(_) => answers,
@@ -278,7 +304,7 @@ impl Pinger {
             return true;
         };
         match &self.outstanding {
-            Some(ping) if ping.is_counted && ping.is_acknowledged => {
+            Some(ping) if ping.is_overdue() && ping.is_acknowledged() => {
                 // The endpoint's kernel has acknowledged the ping, but the apiserver has not
                 // answered. If it is merely overloaded, replace the connection on schedule, or all
                 // nodes would reconnect together when it recovers. If it hangs, skip the scheduled
@@ -286,7 +312,7 @@ impl Pinger {
                 let is_hung = self.history.unanswered() > OVERLOAD_INTERVALS;
                 ping.is_abandoned || has_other_backend || now >= connection.replace_at && !is_hung
             }
-            Some(ping) if ping.is_counted => ping.is_abandoned,
+            Some(ping) if ping.is_overdue() => ping.is_abandoned,
             _ => now >= connection.replace_at,
         }
     }
@@ -348,11 +374,11 @@ impl Pinger {
         self.history.end_silence();
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
-        if ping.is_counted {
+        if ping.is_overdue() {
             // This ping was already counted as overdue in an earlier one-second interval. Count the
             // current interval as late too, but only if the delay was the server's and not packet
             // loss: TCP delivered the ping without retransmitting it.
-            if ping.spans_interval && ping.is_acknowledged && !was_retransmitted {
+            if ping.phase == Phase::CarriedOver && ping.is_acknowledged() && !was_retransmitted {
                 self.answers = Some(Interval::Late);
             }
             return false;
@@ -367,7 +393,7 @@ impl Pinger {
 
     pub(super) fn handle_ack(&mut self) {
         if let Some(ping) = &mut self.outstanding {
-            ping.is_acknowledged = true;
+            ping.delivery = Delivery::Acknowledged;
         }
     }
 
@@ -379,7 +405,7 @@ impl Pinger {
     /// TCP to retransmit it.
     pub(super) fn handle_end_of_gap(&mut self) {
         if let Some(ping) = &mut self.outstanding {
-            ping.is_abandoned |= ping.is_acknowledged && ping.waited >= MAX_BACKOFF;
+            ping.is_abandoned |= ping.is_acknowledged() && ping.waited >= MAX_BACKOFF;
         }
     }
 
@@ -403,11 +429,92 @@ impl Pinger {
             self.history.end_silence();
         }
         if let Some(ping) = &mut self.outstanding
-            && !ping.is_acknowledged
+            && !ping.is_acknowledged()
         {
-            ping.path_works = true;
+            ping.delivery = Delivery::Overtaken;
             ping.is_abandoned |= ping.waited >= MAX_BACKOFF && random < 0.3;
             self.history.end_silence();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Interval::{Good, Late, Unanswered, Unmeasured, Unreachable};
+    use super::*;
+
+    const RTT: Duration = Duration::from_millis(1);
+
+    /// Plays one word of `script` in each interval, and returns the pinger and the outcomes.
+    ///
+    /// The letters are events: `a` an answer, `r` an answer after a retransmission, `k` a TCP ACK,
+    /// `d` a successful test connection, `x` a refused one, `c` the end of the connection, `-` none.
+    fn play(script: &str) -> (Pinger, Vec<Option<Interval>>) {
+        let mut pinger = Pinger::default();
+        pinger.handle_connected(Moment::START, true, 0.0);
+        pinger.close_interval();
+        let mut schedule = PingSchedule::new(Tick::default());
+        let mut outcomes = Vec::new();
+        for word in script.split(' ') {
+            for number in 0..=PING_STEPS {
+                let step = schedule.take_step(schedule.due(), RTT).unwrap();
+                pinger.step(step, false);
+                if number == 0 {
+                    word.chars().for_each(|letter| happen(&mut pinger, letter));
+                }
+            }
+            let outcome = pinger.close_interval();
+            pinger.record(outcome, false);
+            outcomes.push(outcome);
+        }
+        (pinger, outcomes)
+    }
+
+    fn happen(pinger: &mut Pinger, letter: char) {
+        match letter {
+            'a' | 'r' => _ = pinger.handle_answer(RTT, letter == 'r'),
+            'k' => pinger.handle_ack(),
+            'd' => pinger.handle_path_works(0.0),
+            'x' => pinger.handle_refusal(0.0),
+            'c' => pinger.handle_closed(),
+            _ => {}
+        }
+    }
+
+    #[test]
+    fn an_interval_blames_the_process_the_path_or_nothing() {
+        for (script, last) in [
+            ("a", Some(Good)),
+            ("r", Some(Late)),
+            ("k", Some(Unanswered)),
+            ("-", Some(Unreachable)),
+            ("- x", Some(Unreachable)),
+            ("- d", None),
+            ("- d -", Some(Unreachable)),
+            ("- d k", Some(Unanswered)),
+            // A slow process spoils the interval of its answer too. A lost packet does not.
+            ("k a", Some(Late)),
+            ("- r", None),
+            ("- r a", Some(Good)),
+            ("k c", Some(Unmeasured)),
+        ] {
+            assert_eq!(play(script).1.last(), Some(&last), "{script}");
+        }
+    }
+
+    #[test]
+    fn a_connection_is_replaced_early_only_if_tcp_has_backed_off() {
+        for (script, is_replaced) in [
+            ("a a", false),
+            ("a c", true),
+            ("- - - d", false),
+            ("- - - - - - - -", false),
+            ("- - - - - - - d", true),
+            ("k - - - - - - -", false),
+        ] {
+            let (pinger, _) = play(script);
+            let wants = pinger.wants_connection(Moment::START, false);
+            assert_eq!(wants, is_replaced, "{script}");
         }
     }
 }

@@ -135,3 +135,73 @@ impl Readiness {
         self.confirmed = now;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::ApiserverState::{Down, NotReady, ReadinessUnknown, Ready, WithoutEtcd};
+    use super::*;
+
+    #[derive(Clone, Copy, Debug)]
+    enum News {
+        Status(ApiserverState),
+        /// The status has expired.
+        Silence,
+        Probe(ApiserverState),
+        /// The result of a probe that was sent before all other news.
+        OldProbe(ApiserverState),
+        OwnProbe(ApiserverState),
+    }
+    use News::{OldProbe, OwnProbe, Probe, Silence, Status};
+
+    /// Applies one item of `news` a second.
+    fn play(news: &[News]) -> Readiness {
+        let mut readiness = Readiness::default();
+        let mut now = Moment::START;
+        for item in news {
+            now += Duration::from_secs(1);
+            match *item {
+                Status(state) => readiness.set_status(now, Some(state)),
+                Silence => readiness.set_status(now, None),
+                Probe(state) => readiness.record_probe(now, now, state),
+                OldProbe(state) => readiness.record_probe(now, Moment::START, state),
+                OwnProbe(state) => readiness.record_own_probe(now, state),
+            }
+        }
+        readiness
+    }
+
+    #[test]
+    fn the_newest_news_applies_unless_gossip_knows_more() {
+        for (news, state) in [
+            (&[Probe(Ready), Status(NotReady)][..], NotReady),
+            (&[Status(NotReady), Probe(Ready)], Ready),
+            (&[Status(NotReady), OldProbe(Ready)], NotReady),
+            (&[Status(Ready), Probe(NotReady)], NotReady),
+            (&[Status(Ready), Probe(NotReady), Status(Ready)], NotReady),
+            (&[Status(Ready), Probe(ReadinessUnknown)], Ready),
+            (&[Status(WithoutEtcd), Probe(NotReady)], WithoutEtcd),
+            (&[Status(WithoutEtcd), Probe(ReadinessUnknown)], WithoutEtcd),
+            (&[Status(Down), Silence], Down),
+            (
+                &[Status(Ready), Silence, Probe(ReadinessUnknown)],
+                ReadinessUnknown,
+            ),
+        ] {
+            assert_eq!(play(news).state(), Some(state), "{news:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_reports_lost_etcd_only_if_the_check_keeps_failing() {
+        let (lost, other) = (OwnProbe(WithoutEtcd), OwnProbe(NotReady));
+        for (news, state) in [
+            (&[lost, lost, lost][..], NotReady),
+            (&[lost, lost, lost, lost], WithoutEtcd),
+            (&[lost, other, other, lost], WithoutEtcd),
+            (&[lost, lost, lost, lost, other], WithoutEtcd),
+            (&[lost, lost, OwnProbe(Ready), lost], NotReady),
+        ] {
+            assert_eq!(play(news).state(), Some(state), "{news:?}");
+        }
+    }
+}
