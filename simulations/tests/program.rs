@@ -64,6 +64,19 @@ fn each_promise_is_broken_by_its_mutator() {
 }
 
 #[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn hangs_that_pings_miss_cost_leases_only_without_prismesh() {
+    for scenario in ["requests-hang", "firewall-drops-flows"] {
+        let printed = expect(&format!("run --cluster {scenario}.yaml"), 0, &[]);
+        let row = printed
+            .lines()
+            .find_map(|line| line.strip_prefix("lost leases"));
+        let lost: Vec<&str> = row.expect("a row").split_whitespace().collect();
+        assert!(lost[0] == "0" && lost[1] != "0", "{printed}");
+    }
+}
+
+#[test]
 fn the_page_shows_a_run_that_depends_only_on_its_seed() {
     let folder = tempfile::tempdir().expect("a directory");
     let [plan, page] = ["plan.yaml", "page.html"].map(|name| folder.path().join(name));

@@ -7,16 +7,18 @@
 //!
 //! | fault | the endpoint | the reference was on time in | connections that are reset |
 //! |---|---|---|---|
-//! | dead | has left a ping unanswered for 5 s | 4 of the last 5 s | all that are silent too |
+//! | dead | has left a ping unanswered for 5 s | 4 of the last 5 s | HTTP/2 that are silent too; after 30 s the others |
 //! | without etcd | has failed its etcd check for 4.5 s | 4 of the last 5 s, and had etcd meanwhile | HTTP/2 |
 //! | degraded | was late in 5 of the last 10 s, including the last | 29 of the last 30 s | HTTP/2 |
-//! | cut off | has acknowledged neither a ping nor a dial for 7 s | (none needed) | HTTP/2 that are silent too |
+//! | degraded | has given no answer to `/readyz` for 7.5 s | 29 of the last 30 s, and was ready meanwhile | HTTP/2 |
+//! | cut off | has not acknowledged a ping for 7 s | (none needed) | HTTP/2 that are silent too |
 //!
 //! The 4.5 s are the 2 s that the etcd check takes to fail, plus `ETCD_SKEW`. An eviction repeats
 //! every second while the fault lasts. New connections avoid the endpoint even earlier.
 //!
 //! HTTP/2 clients reconnect and resume their watches. Others, such as `kubectl exec`, lose their
-//! work, so they are evicted only from a dead endpoint.
+//! work, so they are evicted only from an endpoint that stays dead for longer than a snapshot of
+//! its machine takes. Watches over HTTP/1.1 would otherwise never notice.
 //!
 //! The 5 s are short enough to save a leader's lease, which client-go gives up after about 10 s.
 //! They are long enough to ignore a pause of 3 s, as in a live migration.
@@ -29,6 +31,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Moment;
+use super::policy::PING_INTERVAL;
+use super::selection::Score;
 
 /// An endpoint counts as faulty after this many one-second ping intervals without a timely answer.
 const FAULT_INTERVALS: u32 = 5;
@@ -39,6 +43,12 @@ const FAULTLESS_INTERVALS: u32 = 30;
 /// other apiserver works. By then, TCP retransmits so rarely that a leader would lose its lease
 /// even if the network recovered, whereas a new connection would work at once.
 const CUT_OFF_INTERVALS: u32 = 7;
+/// If dials work and a ping is still not acknowledged, a firewall has probably lost the old flows.
+/// Their eviction is repeated for only this many intervals, because the clients' new connections
+/// work, and must not be reset when they are idle.
+const LOST_FLOW_INTERVALS: u32 = 2;
+/// Connections without HTTP/2 are evicted after this many intervals without a timely answer.
+const SESSION_INTERVALS: u32 = 30;
 /// A load balancer is assumed to stop using an unreachable apiserver within this many seconds.
 /// Until then, unanswered pings through the load balancer may be blamed on that apiserver instead
 /// of on the load balancer.
@@ -130,11 +140,14 @@ impl History {
         (self.late & ((1 << intervals) - 1)).count_ones()
     }
 
+    fn good_of_last(&self, intervals: u32) -> u32 {
+        (self.good & ((1 << intervals) - 1)).count_ones()
+    }
+
     /// Whether pings were answered in time in the newest second, and in at least `intervals - 1` of
     /// the last `intervals` seconds.
     fn is_good_for(&self, intervals: u32) -> bool {
-        let good = (self.good & ((1 << intervals) - 1)).count_ones();
-        self.newest == Some(Interval::Good) && good + 1 >= intervals
+        self.newest == Some(Interval::Good) && self.good_of_last(intervals) + 1 >= intervals
     }
 }
 
@@ -142,9 +155,18 @@ impl History {
 #[derive(Clone, Debug)]
 pub(super) struct Evidence {
     pub(super) history: History,
+    /// For how many intervals the current ping has been without a TCP ACK, whether or not dials work.
+    pub(super) unacknowledged: u32,
     pub(super) is_load_balancer: bool,
     /// The endpoint is a possible failover target: a ready apiserver that may get new connections.
     pub(super) is_reference: bool,
+    /// The endpoint's rank at a moment when it has answered its ping; [`None`] if it gets no new
+    /// connections.
+    pub(super) rank: Option<Score>,
+    /// For how long `/readyz` has not failed.
+    pub(super) ready_time: Duration,
+    /// The apiserver's own node reports that `/readyz` gives no answer.
+    pub(super) has_no_answer: bool,
     /// The period in which the apiserver is known to have passed the etcd check of its `/readyz`.
     pub(super) with_etcd: Option<RangeInclusive<Moment>>,
     /// The period in which the apiserver is known to have failed the etcd check of its `/readyz`.
@@ -230,13 +252,20 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
             })
         });
 
+    // A degraded endpoint still answers now and then. If it ranked first at those times, its
+    // clients would return after each eviction.
+    let mut faultless = references(FAULTLESS_INTERVALS)
+        .filter(|other| endpoint.rank.is_none() || other.rank < endpoint.rank);
+    let is_late = history.newest.is_some() && history.late_of_last(1) == 1 && history.is_slow();
     let is_degraded = !endpoint.is_load_balancer
-        && history.newest.is_some()
-        && history.late_of_last(1) == 1
-        && history.is_slow()
-        && references(FAULTLESS_INTERVALS).next().is_some();
+        && faultless.any(|other| {
+            is_late
+                || endpoint.has_no_answer && other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL
+        });
 
-    let is_cut_off = history.unreachable >= CUT_OFF_INTERVALS;
+    let lost_flows = CUT_OFF_INTERVALS..CUT_OFF_INTERVALS + LOST_FLOW_INTERVALS;
+    let is_cut_off =
+        history.unreachable >= CUT_OFF_INTERVALS || lost_flows.contains(&endpoint.unacknowledged);
 
     let reason = if is_dead {
         ResetReason::Dead
@@ -256,7 +285,8 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         } else {
             QUIET_TIME
         },
-        quiet_time_of_others: is_dead.then_some(QUIET_TIME),
+        quiet_time_of_others: (is_dead && history.good_of_last(SESSION_INTERVALS) == 0)
+            .then_some(SESSION_INTERVALS * PING_INTERVAL),
     })
 }
 
@@ -282,8 +312,12 @@ mod tests {
         }
         Evidence {
             history,
+            unacknowledged: 0,
             is_load_balancer: false,
             is_reference: true,
+            rank: None,
+            ready_time: Duration::from_secs(40),
+            has_no_answer: false,
             with_etcd: None,
             without_etcd: None,
         }

@@ -132,7 +132,10 @@ pub enum ApiserverState {
     /// The etcd check in the apiserver's `/readyz` fails. The apiserver's node gossips this state
     /// only after the check has failed for 4.5 s, and `NotReady` until then.
     WithoutEtcd,
-    /// The apiserver refuses connections, or does not answer.
+    /// The apiserver completes TLS handshakes, but `/readyz` has given no answer for 7.5 s. Only the
+    /// apiserver's own node can find that. It gossips `NotReady` from the first timeout until then.
+    NoAnswer,
+    /// The apiserver refuses connections, or answers neither pings nor handshakes.
     Down,
     /// The apiserver answers probes with 401 or 403, as it may while it starts. This is distinct
     /// from `Ready`, so that the first 200 changes the gossiped state and other nodes hear of it.
@@ -141,7 +144,10 @@ pub enum ApiserverState {
 
 impl ApiserverState {
     pub(super) fn is_failing(self) -> bool {
-        matches!(self, Self::NotReady | Self::WithoutEtcd | Self::Down)
+        matches!(
+            self,
+            Self::NotReady | Self::WithoutEtcd | Self::NoAnswer | Self::Down
+        )
     }
 }
 
@@ -292,8 +298,10 @@ pub enum ProbeOutcome {
     },
     /// The TLS handshake succeeded, but the answer was not HTTP.
     NotHttp,
-    /// The server refused, reset or closed the connection before an answer.
+    /// The server refused, reset or closed the connection before the end of the TLS handshake.
     Refused,
+    /// The server reset or closed the connection after the TLS handshake, without an answer.
+    Closed,
     /// The dial timed out: nothing answers at the address, or its accept queue is full.
     DialTimedOut,
     /// The TLS handshake timed out.

@@ -134,8 +134,11 @@ pub(super) fn health(monitor: &Monitor) -> String {
     if let Some(failure) = &monitor.failure {
         return failure.outcome.to_string();
     }
-    if monitor.state() == HealthState::Ready && monitor.is_slow() {
+    if monitor.state() == HealthState::Ready && history.is_slow() {
         return "pings are often late or lost".to_owned();
+    }
+    if monitor.reported_state() == HealthState::Ready && monitor.readiness.is_recovering() {
+        return "passes its health check again, after a recent failure".to_owned();
     }
     let is_reported = monitor.readiness.is_reported() && !monitor.entry.is_local();
     match (&monitor.certificate, monitor.readiness.state()) {
@@ -146,6 +149,7 @@ pub(super) fn health(monitor: &Monitor) -> String {
             "serves; readiness unknown: it denies access to /readyz"
         }
         (_, Some(ApiserverState::WithoutEtcd)) => "its check of etcd fails",
+        (_, Some(ApiserverState::NoAnswer)) => "answers pings, but /readyz gives no answer",
         (_, Some(ApiserverState::NotReady)) if is_reported => {
             return format!("{} (seen by its own node)", monitor.entry.reason);
         }
@@ -169,6 +173,7 @@ impl Display for ProbeOutcome {
             }
             Self::NotHttp => f.write_str("its answer is not HTTP"),
             Self::Refused => f.write_str("refused or closed the connection"),
+            Self::Closed => f.write_str("closed the connection after the TLS handshake"),
             Self::DialTimedOut => f.write_str("the dial timed out"),
             Self::HandshakeTimedOut => {
                 f.write_str("connects, but does not answer the TLS handshake")
@@ -195,8 +200,8 @@ impl Display for ResetReason {
         f.write_str(match self {
             Self::Dead => "the endpoint answers no pings, and another apiserver does",
             Self::WithoutEtcd => "the apiserver's check of etcd fails, and another's passes",
-            Self::Degraded => "pings are often late or lost, and another apiserver is faultless",
-            Self::CutOff => "the endpoint acknowledges neither pings nor dials",
+            Self::Degraded => "pings are often late or /readyz gives no answer, and another apiserver is faultless",
+            Self::CutOff => "the endpoint has not acknowledged a ping for 7 s",
             Self::Moved => "an apiserver can be reached directly",
         })
     }

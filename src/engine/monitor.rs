@@ -23,7 +23,7 @@ use super::jitter::Jitter;
 use super::latency::Latency;
 use super::membership::Entry;
 use super::pinger::{OVERLOAD_INTERVALS, Pinger};
-use super::probe_schedule::ProbeSchedule;
+use super::probe_schedule::{MIN_RECHECK_DELAY, ProbeSchedule};
 use super::readiness::Readiness;
 use super::selection::{Candidate, Distance, Locality, Score, UpstreamPath};
 use super::state_tracker::StateTracker;
@@ -36,8 +36,6 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// would announce a change, so these probes only verify that new connections work. It also applies
 /// to a ready load balancer while an apiserver is ready.
 const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
-/// The shortest pause before the next probe of an endpoint whose readiness is in doubt.
-const MIN_RECHECK_DELAY: Duration = Duration::from_secs(2);
 /// The shortest backoff after a failed connection.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Caps the retry backoff for a failed endpoint. The backoff is random and grows with the length of
@@ -130,7 +128,13 @@ impl Monitor {
             HealthState::Down
         } else if self.failures() > 0 || history.unanswered() > 0 {
             HealthState::Suspect
-        } else if !self.is_verified() || self.readiness.state().is_none() {
+        } else {
+            self.state_while_answering()
+        }
+    }
+
+    fn state_while_answering(&self) -> HealthState {
+        if !self.is_verified() || self.readiness.state().is_none() {
             HealthState::Unverified
         } else if !self.is_ready() || self.is_expired() {
             HealthState::NotReady
@@ -149,9 +153,10 @@ impl Monitor {
         }
     }
 
-    /// Whether pings are often late. A slow apiserver ranks below other ready apiservers.
-    pub(super) fn is_slow(&self) -> bool {
-        self.pinger.history.is_slow()
+    /// Whether pings are often late, or `/readyz` has failed recently. An unsteady apiserver ranks
+    /// below other ready apiservers.
+    pub(super) fn is_unsteady(&self) -> bool {
+        self.pinger.history.is_slow() || self.readiness.is_recovering()
     }
 
     pub(super) fn failures(&self) -> u32 {
@@ -210,27 +215,48 @@ impl Monitor {
         // local one still succeed. So the local apiserver counts as proof that failover would help
         // only if its `/readyz` succeeds and no ping was retransmitted recently.
         let is_unproven = self.entry.is_local() && (self.is_readiness_unknown() || has_loss);
-        let is_ready = self.is_ready() && !is_unproven;
         Evidence {
             history: self.pinger.history,
+            unacknowledged: self.pinger.unacknowledged_intervals(),
             is_load_balancer,
-            is_reference: is_ready
+            is_reference: self.state_while_answering() == HealthState::Ready
+                && !is_unproven
                 && self.score.is_some()
                 && self.failures() == 0
                 && !is_load_balancer,
+            rank: self.score.map(|_| self.class(self.state_while_answering())),
+            ready_time: self.readiness.ready_time(now),
+            has_no_answer: self.readiness.state() == Some(ApiserverState::NoAnswer)
+                && self.readiness.is_reported(),
             with_etcd: self.readiness.with_etcd(now),
             without_etcd: self.readiness.without_etcd(now),
         }
     }
 
+    /// The endpoint's score in this state, apart from timeouts and its distance.
+    fn class(&self, state: HealthState) -> Score {
+        Score {
+            state,
+            is_readiness_unknown: state == HealthState::Ready && self.is_readiness_unknown(),
+            is_silent: false,
+            path: UpstreamPath::of(&self.entry.sources),
+            is_unsteady: self.is_unsteady(),
+            locality: if self.entry.is_local() {
+                Locality::Local
+            } else {
+                Locality::Remote
+            },
+            distance: Distance::Unmeasured,
+        }
+    }
+
     pub(super) fn candidate(&self) -> Candidate {
-        let state = self.state();
-        let is_readiness_unknown = state == HealthState::Ready && self.is_readiness_unknown();
+        let class = self.class(self.state());
         // Pass on the previous score for hysteresis: an endpoint that ranked as near keeps that
         // rank even if its RTT rises slightly. Rank it afresh if its state has changed, or if this
         // node has fewer than eight RTT samples of its own.
         let last = self.score.filter(|last| {
-            (last.state, last.is_readiness_unknown) == (state, is_readiness_unknown)
+            (last.state, last.is_readiness_unknown) == (class.state, class.is_readiness_unknown)
                 && self.latency.is_stable()
         });
         let has_timed_out = self.failure.as_ref().is_some_and(|failure| {
@@ -242,17 +268,8 @@ impl Monitor {
         Candidate {
             endpoint: self.endpoint,
             class: Score {
-                state,
-                is_readiness_unknown,
                 is_silent: has_timed_out || self.pinger.history.unanswered() > 0,
-                path: UpstreamPath::of(&self.entry.sources),
-                is_slow: self.is_slow(),
-                locality: if self.entry.is_local() {
-                    Locality::Local
-                } else {
-                    Locality::Remote
-                },
-                distance: Distance::Unmeasured,
+                ..class
             },
             is_answering: self.is_answering(),
             sources: self.entry.sources.clone(),
@@ -295,6 +312,7 @@ impl Monitor {
         context: Context,
         effects: &mut Vec<Effect>,
     ) {
+        self.readiness.check_recovery(now);
         if self.pinger.is_waiting_for_process() {
             self.probes.note_overload(now);
         }
@@ -377,8 +395,10 @@ impl Monitor {
                 certificate,
                 has_http2,
             } => {
-                // Probe at once after a reconnect, because the apiserver may have restarted.
-                if !self.pinger.is_connected() && !self.readiness.is_reported() {
+                // Probe at once after a reconnect or a refusal: the apiserver may have restarted.
+                let was_away = !self.pinger.is_connected()
+                    || self.readiness.state() == Some(ApiserverState::Down);
+                if was_away && !self.readiness.is_reported() {
                     self.probes.advance_to(now);
                 }
                 (self.pinger).handle_connected(now, has_http2, self.jitter.next());
@@ -428,6 +448,7 @@ impl Monitor {
         let state = match code {
             200 => ApiserverState::Ready,
             401 | 403 => ApiserverState::ReadinessUnknown,
+            _ if probe.outcome == ProbeOutcome::AnswerTimedOut => ApiserverState::NoAnswer,
             _ if probe.has_lost_etcd() => ApiserverState::WithoutEtcd,
             429 | 500 | 503 => ApiserverState::NotReady,
             _ => return self.record_failure(now, probe.sent, probe.outcome),
@@ -443,9 +464,10 @@ impl Monitor {
             self.readiness.record_other_failed_check();
         }
         self.record_readiness(now, probe.sent, state);
-        // The apiserver is not ready, and its own node does not gossip the same state. Only probes
-        // can then confirm the fault or detect the recovery, so send the next probe sooner.
-        if state != ApiserverState::Ready && !self.readiness.is_reported() {
+        // The apiserver's readiness is in doubt, and its own node does not gossip the same state.
+        // Only probes can then confirm the fault or the recovery, so send the next probe sooner.
+        let is_in_doubt = state != ApiserverState::Ready || self.readiness.is_recovering();
+        if is_in_doubt && !self.readiness.is_reported() {
             let pause = now.since(self.readiness.since()).max(MIN_RECHECK_DELAY);
             self.probes.advance_to(now + pause);
         }
@@ -460,7 +482,7 @@ impl Monitor {
     }
 
     fn record_failure(&mut self, now: Moment, sent: Moment, outcome: ProbeOutcome) {
-        use ProbeOutcome::{DialTimedOut, LocalError, NotTls, Refused, Unreachable};
+        use ProbeOutcome::{Closed, DialTimedOut, LocalError, NotTls, Refused, Unreachable};
         // Refund the rate-limit token, because these failures cost the apiserver no TLS handshake.
         if matches!(
             outcome,
@@ -471,7 +493,7 @@ impl Monitor {
         match outcome {
             // The apiserver may be restarting. Record its readiness as `Down`. Otherwise its old
             // `Ready` would apply again as soon as its port reopens, while it is still starting.
-            Refused => self.record_readiness(now, sent, ApiserverState::Down),
+            Refused | Closed => self.record_readiness(now, sent, ApiserverState::Down),
             // Do not reject a configured endpoint for answering without TLS: it may be a load
             // balancer that briefly serves a plaintext error page.
             NotTls if self.entry.is_configured() => {}

@@ -168,6 +168,8 @@ struct Ping {
     waited: Duration,
     phase: Phase,
     delivery: Delivery,
+    /// The number of intervals that have ended with the answer overdue.
+    overdue_intervals: u32,
     /// The agent should open a new connection instead of waiting for this ping's answer. The
     /// network works again, but TCP has backed off and will not retransmit soon.
     is_abandoned: bool,
@@ -223,6 +225,16 @@ impl Pinger {
         (self.outstanding.as_ref()).is_some_and(|ping| ping.is_overdue() && ping.is_acknowledged())
     }
 
+    /// For how many intervals a ping on an established connection has been without a TCP ACK.
+    pub(super) fn unacknowledged_intervals(&self) -> u32 {
+        match (&self.outstanding, self.connection) {
+            (Some(ping), Some(connection)) if connection.has_http2 && !ping.is_acknowledged() => {
+                ping.overdue_intervals
+            }
+            _ => 0,
+        }
+    }
+
     /// The network RTT to the endpoint, if a ping is outstanding.
     pub(super) fn awaited_rtt(&self) -> Option<Duration> {
         self.outstanding.as_ref().map(|_| self.path_rtt)
@@ -265,6 +277,7 @@ impl Pinger {
         match &mut self.outstanding {
             Some(ping) if ping.waited >= LATE_AFTER + self.path_rtt => {
                 ping.phase = Phase::Overdue;
+                ping.overdue_intervals = ping.overdue_intervals.saturating_add(1);
                 match ping.delivery {
                     Delivery::Acknowledged => Some(Interval::Unanswered),
                     // The network works again, and the ping may only wait for TCP to retransmit it.

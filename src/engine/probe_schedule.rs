@@ -17,6 +17,9 @@ const OWN_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent probes of the node's own apiserver. Probes overlap because a
 /// failing etcd check can block `/readyz` for 4 s.
 const MAX_OWN_PROBES: u32 = 10;
+/// The shortest time between a probe and one that confirms it or that an event triggers. Without
+/// it, a series of triggers would spend all tokens at once, on the same answer.
+pub(super) const MIN_RECHECK_DELAY: Duration = Duration::from_secs(2);
 /// After an overdue ping, probes wait for at least this long.
 const MIN_OVERLOAD_PAUSE: Duration = Duration::from_secs(2);
 /// They wait for a random part of this time more, so that the nodes do not all resume at once.
@@ -69,7 +72,10 @@ impl ProbeSchedule {
     /// Asks for a probe soon, unless one is under way. The token bucket can still delay it.
     pub(super) fn trigger(&mut self) {
         if !self.is_pending() {
-            self.advance_to(Moment::START);
+            self.advance_to(
+                self.last
+                    .map_or(Moment::START, |last| last + MIN_RECHECK_DELAY),
+            );
         }
     }
 
@@ -102,7 +108,13 @@ impl ProbeSchedule {
         if self.next > now + interval {
             self.next = now + interval.mul_f64(self.jitter.next());
         }
-        if now < self.next || !self.has_probe_token(now) {
+        if now < self.next {
+            return false;
+        }
+        if !self.has_probe_token(now) {
+            // Tokens arrive at a fixed period. Probes that followed it could always meet the same
+            // phase of a periodic fault.
+            self.next = now + (TIME_PER_HANDSHAKE / 2).mul_f64(self.jitter.next());
             return false;
         }
         self.spend_token(now);

@@ -3,6 +3,10 @@
 //! A control-plane node probes its own apiserver once or twice a second, and gossips the result as
 //! a signed *status*. Other nodes probe it too, but rarely. The newer result wins: gossip speeds up
 //! detection, and probes correct stale gossip.
+//!
+//! After a failed `/readyz`, an apiserver is *recovering* until it has passed for a while. It is
+//! ready at its first good answer, but ranks below the other ready apiservers, so that one whose
+//! `/readyz` flaps gets clients only if they have no better choice.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -16,6 +20,15 @@ use super::event::ApiserverState;
 /// report it later than others.
 const STALE_ANSWER_TIME: Duration = Duration::from_millis(1_500);
 
+/// How long the node's own `/readyz` must give no answer before the node reports that. A probe times
+/// out after 5 s. If all apiservers stall at once, the rest lets all of them turn `NotReady` first,
+/// so that none is taken for a better one.
+const NO_ANSWER_TIME: Duration = Duration::from_millis(7_500);
+/// An apiserver has recovered when its status has been ready for this long.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
+/// Without a status, it has recovered after this many good probes in a row.
+const RECOVERY_PROBES: u32 = 3;
+
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     /// [`None`] until a probe or gossip has given a result.
@@ -28,6 +41,10 @@ pub(super) struct Readiness {
     status: Option<ApiserverState>,
     /// When the local apiserver's etcd check began to fail. Always `None` for a remote apiserver.
     etcd_failed: Option<Moment>,
+    /// When a probe of the local apiserver last ended other than by a timeout of its answer.
+    answered: Moment,
+    /// The number of good probes since `/readyz` failed; [`None`] once the apiserver has recovered.
+    recovery: Option<u32>,
 }
 
 impl Readiness {
@@ -49,6 +66,30 @@ impl Readiness {
         self.etcd_failed.is_some()
     }
 
+    pub(super) fn is_recovering(&self) -> bool {
+        self.recovery.is_some()
+    }
+
+    /// Ends the recovery if the apiserver has passed for long enough.
+    pub(super) fn check_recovery(&mut self, now: Moment) {
+        let has_recovered = if self.is_reported() {
+            self.ready_time(now) >= RECOVERY_TIME
+        } else {
+            self.recovery >= Some(RECOVERY_PROBES)
+        };
+        if has_recovered {
+            self.recovery = None;
+        }
+    }
+
+    /// For how long `/readyz` has not failed; zero if it does.
+    pub(super) fn ready_time(&self, now: Moment) -> Duration {
+        match self.state {
+            Some(state) if !state.is_failing() => now.since(self.since),
+            _ => Duration::ZERO,
+        }
+    }
+
     pub(super) fn set_status(&mut self, now: Moment, status: Option<ApiserverState>) {
         if status != self.status {
             self.status = status;
@@ -60,6 +101,13 @@ impl Readiness {
 
     /// Records the result of a probe of a remote apiserver. `sent` is when the probe began.
     pub(super) fn record_probe(&mut self, now: Moment, sent: Moment, state: ApiserverState) {
+        let state = match (state, self.status) {
+            // One timeout says less than the status of that name.
+            (ApiserverState::NoAnswer, _) => ApiserverState::NotReady,
+            // A denied probe shows only that the apiserver answers. Its own node knows more.
+            (ApiserverState::ReadinessUnknown, Some(status)) => status,
+            _ => state,
+        };
         // A probe overrides the gossiped state only if it was sent after that state began, and
         // contradicts it. Otherwise gossip is the better source: the apiserver's own node may have
         // a token to read details of `/readyz` that this node cannot see.
@@ -70,6 +118,11 @@ impl Readiness {
         };
         if !self.is_reported() || sent >= self.since && !adds_nothing {
             self.set(now, state);
+            if let Some(good_probes) = &mut self.recovery
+                && !state.is_failing()
+            {
+                *good_probes += 1;
+            }
         }
     }
 
@@ -78,7 +131,16 @@ impl Readiness {
     /// Other nodes reset connections as soon as they see `WithoutEtcd`. A failed etcd check is
     /// therefore reported as `NotReady` at first, so that an etcd stall of 3 s resets nothing.
     pub(super) fn record_own_probe(&mut self, now: Moment, mut state: ApiserverState) {
+        if state != ApiserverState::NoAnswer {
+            self.answered = now;
+        }
         match state {
+            ApiserverState::NoAnswer if self.state == Some(ApiserverState::WithoutEtcd) => return,
+            ApiserverState::NoAnswer => {
+                if now.since(self.answered) < NO_ANSWER_TIME {
+                    state = ApiserverState::NotReady;
+                }
+            }
             ApiserverState::WithoutEtcd => {
                 let since = *self.etcd_failed.get_or_insert(now);
                 if now.since(since) < ETCD_SKEW {
@@ -86,8 +148,7 @@ impl Readiness {
                 }
             }
             // An earlier probe found that etcd had failed, and this probe failed in another way,
-            // such as a timeout or a 429. That does not show that etcd has recovered, so change
-            // nothing.
+            // such as a 429. That does not show that etcd has recovered, so change nothing.
             ApiserverState::NotReady if self.is_checking_etcd() => return,
             _ => self.etcd_failed = None,
         }
@@ -133,12 +194,16 @@ impl Readiness {
             (self.state, self.since) = (Some(state), now);
         }
         self.confirmed = now;
+        // A refused connection is no failed `/readyz`: the next process starts afresh.
+        if state.is_failing() && state != ApiserverState::Down {
+            self.recovery = Some(0);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::ApiserverState::{Down, NotReady, ReadinessUnknown, Ready, WithoutEtcd};
+    use super::ApiserverState::{Down, NoAnswer, NotReady, ReadinessUnknown, Ready, WithoutEtcd};
     use super::*;
 
     #[derive(Clone, Copy, Debug)]
@@ -183,6 +248,11 @@ mod tests {
             (&[Status(WithoutEtcd), Probe(ReadinessUnknown)], WithoutEtcd),
             (&[Status(Down), Silence], Down),
             (
+                &[Status(Ready), Probe(Down), Probe(ReadinessUnknown)],
+                Ready,
+            ),
+            (&[Probe(NoAnswer); 9], NotReady),
+            (
                 &[Status(Ready), Silence, Probe(ReadinessUnknown)],
                 ReadinessUnknown,
             ),
@@ -192,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_reports_lost_etcd_only_if_the_check_keeps_failing() {
+    fn a_node_reports_a_reason_to_evict_only_if_the_fault_lasts() {
         let (lost, other) = (OwnProbe(WithoutEtcd), OwnProbe(NotReady));
         for (news, state) in [
             (&[lost, lost, lost][..], NotReady),
@@ -200,6 +270,9 @@ mod tests {
             (&[lost, other, other, lost], WithoutEtcd),
             (&[lost, lost, lost, lost, other], WithoutEtcd),
             (&[lost, lost, OwnProbe(Ready), lost], NotReady),
+            (&[lost, lost, lost, lost, OwnProbe(NoAnswer)], WithoutEtcd),
+            (&[OwnProbe(NoAnswer); 7], NotReady),
+            (&[OwnProbe(NoAnswer); 8], NoAnswer),
         ] {
             assert_eq!(play(news).state(), Some(state), "{news:?}");
         }

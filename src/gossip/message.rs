@@ -222,6 +222,7 @@ impl Code for ApiserverState {
         Self::Down,
         Self::ReadinessUnknown,
         Self::WithoutEtcd,
+        Self::NoAnswer,
     ];
 }
 

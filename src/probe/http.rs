@@ -123,9 +123,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2Pings<S> {
         let handshake = h2::client::Builder::new()
             .enable_push(false)
             .handshake(stream);
-        let (sender, mut connection) = handshake.await.map_err(|_| ProbeOutcome::Refused)?;
+        let (sender, mut connection) = handshake.await.map_err(|_| ProbeOutcome::Closed)?;
         Ok(Http2Pings {
-            pings: connection.ping_pong().ok_or(ProbeOutcome::Refused)?,
+            pings: connection.ping_pong().ok_or(ProbeOutcome::Closed)?,
             connection,
             _sender: sender,
         })

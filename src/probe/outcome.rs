@@ -85,14 +85,17 @@ pub(super) fn of_http1(error: &hyper::Error) -> ProbeOutcome {
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>())
     {
-        return of_stream(io);
+        return match of_stream(io) {
+            ProbeOutcome::Refused => ProbeOutcome::Closed,
+            outcome => outcome,
+        };
     }
     if error.is_incomplete_message()
         || error.is_canceled()
         || error.is_closed()
         || error.is_shutdown()
     {
-        return ProbeOutcome::Refused;
+        return ProbeOutcome::Closed;
     }
     // The remaining errors concern responses that are invalid, too large or unexpected.
     ProbeOutcome::NotHttp

@@ -80,6 +80,7 @@ fn state(peer: &PeerStatus) -> String {
         Some(ApiserverState::Ready) => "ready".to_owned(),
         Some(ApiserverState::NotReady) => "not ready".to_owned(),
         Some(ApiserverState::WithoutEtcd) => "without etcd".to_owned(),
+        Some(ApiserverState::NoAnswer) => "no answer".to_owned(),
         Some(ApiserverState::Down) => "down".to_owned(),
         Some(ApiserverState::ReadinessUnknown) => "readiness-unknown".to_owned(),
         None => "live".to_owned(),

@@ -173,12 +173,7 @@ fn failures_of_clients_cause_few_handshakes_and_no_eviction() {
         node.handle(Event::ClientFailed(apiserver(1)));
         node.run_for(Duration::from_millis(10));
     }
-    let handshakes = node.count(|effect| match effect {
-        Effect::Probe(request) | Effect::Ping(_, PingOrder::Connect(request)) => {
-            request.endpoint == apiserver(1)
-        }
-        _ => false,
-    });
+    let handshakes = node.handshakes(1);
     assert!((3..=10).contains(&handshakes), "{handshakes}");
     assert_eq!(node.first_eviction(), None);
 }
@@ -272,4 +267,121 @@ fn an_overdue_ping_postpones_the_next_handshake_only_in_a_long_hang() {
         node.run_for(secs(silence + 1));
         assert_eq!(node.count(is_handshake), handshakes, "after {silence} s");
     }
+}
+
+#[test]
+fn a_session_without_http2_is_reset_only_after_30_seconds() {
+    let ends_sessions = |node: &Harness| {
+        let mut evictions = node.evictions();
+        evictions.any(|(_, eviction)| eviction.quiet_time_of_others.is_some())
+    };
+    for fault in [Server::Hung, Server::Silent] {
+        let mut node = Harness::new(&[1, 2]);
+        node.set(1, fault);
+        node.run_for(secs(29));
+        assert!(node.first_eviction().is_some() && !ends_sessions(&node));
+        node.run_for(secs(4));
+        assert!(ends_sessions(&node), "{fault:?}");
+    }
+}
+
+#[test]
+fn clients_leave_an_apiserver_that_answers_only_pings() {
+    let mut node = Harness::unstarted(&[1, 2]);
+    node.configure(Source::Local, &[1]);
+    node.announce(2, ApiserverState::Ready);
+    node.run_for(secs(60));
+    node.set(1, Server::Stuck);
+    node.run_for(secs(9));
+    let (_, eviction) = node.evictions().next().unwrap();
+    assert_eq!(eviction.reason, ResetReason::Degraded);
+    assert_eq!(eviction.quiet_time_of_http2, Duration::ZERO);
+    assert_eq!(eviction.quiet_time_of_others, None);
+    let mut all = node.engine.explain().into_iter();
+    let reason = all
+        .find(|known| known.endpoint == apiserver(1))
+        .unwrap()
+        .reason;
+    assert!(reason.contains("no answer"), "{reason}");
+}
+
+#[test]
+fn a_silent_readyz_evicts_only_beside_one_that_was_ready_for_long() {
+    let mut node = Harness::unstarted(&[1, 2]);
+    node.configure(Source::Local, &[1]);
+    node.announce(2, ApiserverState::Ready);
+    node.run_for(secs(60));
+    // Both stall, and the other node notices that a second later.
+    node.set(1, Server::Stuck);
+    node.set(2, Server::Stuck);
+    node.run_for(Duration::from_millis(6_100));
+    node.announce(2, ApiserverState::NotReady);
+    node.run_for(secs(10));
+    node.set(2, Server::Status(200));
+    node.announce(2, ApiserverState::Ready);
+    node.run_for(secs(29));
+    assert_eq!(node.first_eviction(), None);
+    node.run_for(secs(3));
+    assert!(node.first_eviction().is_some());
+}
+
+#[test]
+fn dropped_flows_are_reset_although_new_connections_work() {
+    let mut node = Harness::new(&[1, 2]);
+    node.dropped_flows = [1, 2, LOAD_BALANCER].map(apiserver).into();
+    node.run_for(FAILOVER_TIME);
+    let evictions: Vec<_> = node.evictions().collect();
+    assert_eq!(evictions.len(), 3);
+    for (_, eviction) in evictions {
+        assert_eq!(eviction.reason, ResetReason::CutOff);
+        assert!(!eviction.quiet_time_of_http2.is_zero());
+        assert_eq!(eviction.quiet_time_of_others, None);
+    }
+    let evicts_pods = |effect: &Effect| matches!(effect, Effect::UpdatePodOrders(orders) if orders.evicted.len() == 2);
+    assert_eq!(node.count(evicts_pods), 1);
+
+    // The clients' new connections must not be reset when they are idle for some seconds.
+    node.run_for(secs(2));
+    node.effects.clear();
+    node.run_for(secs(60));
+    assert_eq!(node.first_eviction(), None);
+}
+
+#[test]
+fn clients_are_not_evicted_if_they_would_come_back() {
+    for (fault, other) in [
+        (Server::Lossy, Server::Status(403)),
+        (Server::Lossy, Server::Expired),
+        (Server::Hung, Server::Expired),
+    ] {
+        let mut node = Harness::unstarted(&[]);
+        node.set(2, other);
+        node.configure(Source::Service, &[1, 2]);
+        node.run_for(secs(60));
+        node.set(1, fault);
+        node.run_for(secs(60));
+        assert_eq!(node.first_eviction(), None, "{fault:?} beside {other:?}");
+    }
+}
+
+#[test]
+fn without_gossip_an_apiserver_that_recovers_during_a_hang_is_found() {
+    for wait in 120..150 {
+        let mut node = Harness::unstarted(&[1, 2]);
+        node.set(2, Server::Status(500));
+        node.run_for(secs(wait));
+        node.set(1, Server::Hung);
+        node.run_for(secs(3));
+        node.set(2, Server::Status(200));
+        node.run_for(FAILOVER_TIME - secs(3));
+        assert!(node.first_eviction().is_some(), "after {wait} s");
+    }
+}
+
+#[test]
+fn a_close_after_the_handshake_counts_against_the_ceiling() {
+    let mut node = Harness::unstarted(&[1, 2]);
+    node.set(1, Server::Closing);
+    node.run_for(secs(60));
+    assert!(node.handshakes(1) <= 10, "{}", node.handshakes(1));
 }

@@ -1,6 +1,6 @@
 //! Tests the engine against scripted endpoints, for cases that the simulator does not model.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use super::{Endpoint, Engine, EngineSettings, Moment, Source, Tick, policy};
 
 mod endpoints;
 mod evictions;
+mod readiness;
 mod redirect;
 mod reports;
 
@@ -38,6 +39,12 @@ enum Server {
     Refusing,
     /// Refuses new connections, and drops the packets of established ones.
     Rejecting,
+    /// Answers pings, and no request.
+    Stuck,
+    /// Has an expired certificate.
+    Expired,
+    /// Closes each probe's connection after the handshake.
+    Closing,
 }
 
 struct Harness {
@@ -47,6 +54,8 @@ struct Harness {
     /// An endpoint that is missing here is healthy.
     servers: BTreeMap<Endpoint, Server>,
     is_cut_off: bool,
+    /// The endpoints whose current ping connection loses all packets.
+    dropped_flows: BTreeSet<Endpoint>,
     /// Future events, with their delivery times.
     queue: Vec<(Moment, Event)>,
     /// Ping replies that are held back until their endpoint recovers.
@@ -76,6 +85,7 @@ impl Harness {
             configuration: Configuration::default(),
             servers: BTreeMap::new(),
             is_cut_off: false,
+            dropped_flows: BTreeSet::new(),
             queue: Vec::new(),
             postponed: Vec::new(),
             effects: Vec::new(),
@@ -163,6 +173,13 @@ impl Harness {
 
     fn ping(&mut self, endpoint: Endpoint, order: &PingOrder) {
         let server = self.server(endpoint);
+        match order {
+            PingOrder::Connect(_) => _ = self.dropped_flows.remove(&endpoint),
+            PingOrder::Ping | PingOrder::CheckAck if self.dropped_flows.contains(&endpoint) => {
+                return;
+            }
+            _ => {}
+        }
         let mut report = |after, event| {
             self.queue
                 .push((self.now + after, Event::Ping(endpoint, event)));
@@ -177,7 +194,11 @@ impl Harness {
             }
             (PingOrder::Connect(_), _) => {
                 report(Duration::ZERO, PingEvent::Dialled { rtt: ROUND_TRIP });
-                let (certificate, has_http2) = (Certificate::Valid, server != Server::WithoutHttp2);
+                let has_http2 = server != Server::WithoutHttp2;
+                let certificate = match server {
+                    Server::Expired => Certificate::Expired,
+                    _ => Certificate::Valid,
+                };
                 self.answer(
                     endpoint,
                     PingEvent::Connected {
@@ -225,6 +246,15 @@ impl Harness {
         let (took, outcome) = match self.server(request.endpoint) {
             Server::Status(code) => status(code),
             Server::WithoutHttp2 | Server::Lossy => status(200),
+            Server::Stuck => (request.limits.answer, ProbeOutcome::AnswerTimedOut),
+            Server::Expired => (
+                ROUND_TRIP,
+                ProbeOutcome::Status {
+                    code: 200,
+                    expired: true,
+                },
+            ),
+            Server::Closing => (ROUND_TRIP, ProbeOutcome::Closed),
             Server::Hung => (request.limits.handshake, ProbeOutcome::HandshakeTimedOut),
             Server::Silent => (request.limits.dial, ProbeOutcome::DialTimedOut),
             Server::Refusing | Server::Rejecting => (ROUND_TRIP, ProbeOutcome::Refused),
@@ -247,8 +277,24 @@ impl Harness {
 
     /// When the first eviction was ordered, and why.
     fn first_eviction(&self) -> Option<(Moment, ResetReason)> {
-        self.effects.iter().find_map(|(at, effect)| match effect {
-            Effect::Reset(_, ResetOrder::Evict(eviction)) => Some((*at, eviction.reason)),
+        let (at, eviction) = self.evictions().next()?;
+        Some((at, eviction.reason))
+    }
+
+    /// The number of TLS handshakes that the engine has ordered for this endpoint.
+    fn handshakes(&self, number: u8) -> usize {
+        self.count(|effect| match effect {
+            Effect::Probe(request) | Effect::Ping(_, PingOrder::Connect(request)) => {
+                request.endpoint == apiserver(number)
+            }
+            _ => false,
+        })
+    }
+
+    /// The evictions that the engine has ordered, with their times.
+    fn evictions(&self) -> impl Iterator<Item = (Moment, Eviction)> {
+        self.effects.iter().filter_map(|(at, effect)| match effect {
+            Effect::Reset(_, ResetOrder::Evict(eviction)) => Some((*at, *eviction)),
             _ => None,
         })
     }

@@ -387,7 +387,7 @@ async fn other_protocols_inside_tls_are_not_http() {
 }
 
 #[tokio::test]
-async fn a_close_instead_of_an_answer_is_a_refusal() {
+async fn a_close_instead_of_an_answer_is_no_refusal() {
     let ca = TestCa::new();
     let server = Server::tls(
         ca.server(&["kubernetes"], VALID).tls(),
@@ -396,7 +396,7 @@ async fn a_close_instead_of_an_answer_is_a_refusal() {
     .await;
     assert_eq!(
         Fixture::with_ca(&ca).outcome(server.endpoint).await,
-        ProbeOutcome::Refused
+        ProbeOutcome::Closed
     );
 }
 

@@ -14,6 +14,9 @@ const MEMORY: Ms = 30_000;
 const BLIP: Ms = 500;
 /// Promise 3: a fault that lasts at most this long must not cause a connection reset.
 const SHORT_FAULT: Ms = 3_000;
+/// Promise 3: the same for a connection without HTTP/2. The promise is 30 s, of which the first
+/// seconds can lie before `MEMORY`.
+const SHORT_FAULT_OF_SESSION: Ms = 25_000;
 /// Promise 6: an apiserver is far if its round trip exceeds twice the lowest by this many ms.
 const FAR_MARGIN: u32 = 10;
 /// Promise 8: the limits for one agent's health checks of one apiserver. Each probe needs a
@@ -169,16 +172,22 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
         !lacks_etcd(state.server(apiserver)) || !state.apiservers().any(serves)
     });
     let is_in_trouble = |state: &State| match Condition::of(state, node, apiserver) {
-        _ if !has_agent(state, node) => true,
+        _ if !has_agent(state, node) || state.drops_flow(node, apiserver, connection.opened) => {
+            true
+        }
         Condition::Healthy | Condition::Leaving => false,
         Condition::WithoutEtcd => !stalls_together,
         Condition::Dead | Condition::Starved | Condition::Impaired => true,
     };
     let is_cut = matches!(connection.ended, Some((_, End::Broken)));
     let trouble = history.time_with(since, ended, is_in_trouble);
+    let short_fault = match client.kind {
+        ClientKind::Exec => SHORT_FAULT_OF_SESSION,
+        _ => SHORT_FAULT,
+    };
     if is_covered
         && client.kind.has_watch()
-        && trouble <= SHORT_FAULT
+        && trouble <= short_fault
         && history.throughout(answer.at, ended, goes_on)
     {
         verdict.check(3, !is_cut, || {

@@ -57,7 +57,7 @@ impl Condition {
             Mode::NotReady | Mode::Overloaded | Mode::Closed | Mode::QueueFull => {
                 Condition::Leaving
             }
-            Mode::Slow(_) | Mode::Capacity(_) => Condition::Impaired,
+            Mode::Slow(_) | Mode::Capacity(_) | Mode::Stuck => Condition::Impaired,
         }
     }
 

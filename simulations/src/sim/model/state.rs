@@ -99,6 +99,9 @@ pub(crate) enum Mode {
     /// etcd does not answer. `/readyz` fails after a while, requests that need etcd wait until it
     /// recovers, and watches stay open without events.
     EtcdFrozen,
+    /// Handshakes and pings are answered, and watches go on. Requests wait, also for `/readyz`, as
+    /// when nothing reads the audit log.
+    Stuck,
     /// The port is closed; open connections are served.
     Closed,
     /// SYNs are dropped, as with a full accept queue or conntrack table; open connections are served.
@@ -162,6 +165,8 @@ pub(crate) enum Impairment {
     Loss(f64),
     /// Additional delay in ms.
     Delay(u32),
+    /// Packets of TCP connections that were opened before this time are dropped.
+    DropFlows(Ms),
 }
 
 /// The path from one machine to another with all rules applied.
@@ -233,9 +238,19 @@ impl State {
                 Impairment::Block => link.open = false,
                 Impairment::Loss(share) => link.loss = 1.0 - (1.0 - link.loss) * (1.0 - share),
                 Impairment::Delay(ms) => link.delay = link.delay.saturating_add(ms),
+                Impairment::DropFlows(_) => {}
             }
         }
         link
+    }
+
+    /// Whether a firewall drops the packets of a connection that was opened at this time.
+    pub(crate) fn drops_flow(&self, from: MachineId, to: MachineId, opened: Ms) -> bool {
+        self.rules.iter().any(|rule| {
+            matches!(rule.what, Impairment::DropFlows(at) if opened < at)
+                && rule.from.contains(&from)
+                && rule.to.contains(&to)
+        })
     }
 
     /// The path there and back.

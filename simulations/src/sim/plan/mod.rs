@@ -201,6 +201,11 @@ pub(crate) enum Fault {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         only: Option<Traffic>,
     },
+    /// A firewall in front of these machines loses its table. It silently drops the packets of the
+    /// TCP connections that are open, and lets new ones pass.
+    DropFlows {
+        of: Names,
+    },
     /// Packets from and to these machines are lost with this probability.
     Loss {
         of: Names,
@@ -384,7 +389,10 @@ impl Plan {
         let machines = self.targets(&step.fault)?;
         let all = self.cluster.machines(&Names::One("*".into()))?;
         match &step.fault {
-            Fault::Partition { from: None, .. } | Fault::Loss { .. } | Fault::Latency { .. }
+            Fault::Partition { from: None, .. }
+            | Fault::DropFlows { .. }
+            | Fault::Loss { .. }
+            | Fault::Latency { .. }
                 if machines == all =>
             {
                 bail!(
@@ -459,6 +467,7 @@ impl Plan {
             | Fault::AgentFrozen { of }
             | Fault::AgentRestart { of }
             | Fault::Partition { of, .. }
+            | Fault::DropFlows { of }
             | Fault::Loss { of, .. }
             | Fault::Latency { of, .. } => self.cluster.machines(of),
         }

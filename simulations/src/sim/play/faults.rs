@@ -75,6 +75,7 @@ pub(super) fn apply(cluster: &LiveCluster, plan: &Plan, id: usize, begins: bool)
             let from = from.as_ref().map(|from| plan.cluster.machines(from));
             impair(from.transpose()?, *only, Impairment::Block);
         }
+        Fault::DropFlows { .. } => impair(None, None, Impairment::DropFlows(sim.now())),
         Fault::Loss { share, .. } => impair(None, None, Impairment::Loss(*share)),
         Fault::Latency { ms, .. } => impair(None, None, Impairment::Delay((*ms).into())),
     }

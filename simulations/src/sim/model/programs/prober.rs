@@ -59,7 +59,7 @@ impl SimProber {
         };
         let answer = timeout(request.limits.answer, exchange).await;
         let answer = answer.map_err(|_| ProbeOutcome::AnswerTimedOut)?;
-        answer.map_err(|error| of_error(&error))
+        answer.map_err(|_| ProbeOutcome::Closed)
     }
 
     async fn handshake(

@@ -204,6 +204,10 @@ impl Core {
                 self.prepare(conn, delay, answer(500).encode());
             }
             (Verb::Readyz, Mode::Overloaded) => self.prepare(conn, delay, answer(429).encode()),
+            (Verb::Readyz | Verb::Get | Verb::Lease, Mode::Stuck) => {
+                let bytes = answer(200).encode();
+                self.apiservers.postponed.push(Answer { conn, bytes });
+            }
             (Verb::Readyz | Verb::Ping, _) => self.prepare(conn, delay, answer(200).encode()),
             (_, Mode::EtcdFrozen) => {
                 let bytes = answer(200).encode();
@@ -260,7 +264,7 @@ impl Core {
                 self.mutator == Some(Mutator::ResetsEarly) && server.mode == Mode::Hung;
             if was.incarnation != server.incarnation || is_mutated {
                 self.server_ended(*addr);
-            } else if matches!(was.mode, Mode::Hung | Mode::EtcdFrozen) {
+            } else if matches!(was.mode, Mode::Hung | Mode::EtcdFrozen | Mode::Stuck) {
                 self.resume(*addr);
             }
         }

@@ -71,6 +71,7 @@ pub(crate) struct Conn {
     dial_state: DialState,
     pub(crate) to: SocketAddr,
     from: SocketAddr,
+    opened: Ms,
     /// Since when its path is broken.
     broken: Option<Ms>,
     /// Since when the connection is half-open: the path works, but one end has lost its state.
@@ -231,17 +232,13 @@ fn syn_wait(attempt: u32) -> Option<Ms> {
     Some(SYN_RETRANSMITS.get(place)? - before)
 }
 
-/// The path of packets from one end. It is closed if the apiserver drops packets.
+/// The path of packets from one end. It is closed if the apiserver or a firewall drops them.
 fn link(state: &State, conn: &Conn, from: usize) -> Link {
-    let mut link = state.link(
-        conn.ends[from].machine,
-        conn.ends[1 - from].machine,
-        Traffic::Api,
-    );
-    if state
-        .servers
-        .get(&conn.to)
-        .is_some_and(|server| server.mode == Mode::Dropping)
+    let [sender, receiver] = [from, 1 - from].map(|end| conn.ends[end].machine);
+    let mut link = state.link(sender, receiver, Traffic::Api);
+    let server = state.servers.get(&conn.to);
+    if server.is_some_and(|server| server.mode == Mode::Dropping)
+        || state.drops_flow(sender, receiver, conn.opened)
     {
         link.open = false;
     }
@@ -355,6 +352,7 @@ impl Core {
             dial_state: DialState::Dialling,
             to,
             from,
+            opened: self.now,
             broken: None,
             orphan: None,
             watched: false,
