@@ -40,7 +40,7 @@ impl ClientGroup {
         let log = RequestLog::default();
         let watchers = clients
             .iter()
-            .map(|client| Watcher::start(client.with_path(&paths.watch)))
+            .map(|client| Watcher::start(client.with_path(&paths.watch).offering_http2()))
             .collect();
         let generators = clients
             .iter()

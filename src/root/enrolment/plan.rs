@@ -14,7 +14,7 @@ use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs};
 use crate::root::keys::secret::Shared;
 use crate::root::keys::store;
 use crate::root::kubernetes::objects::{NAMESPACE, Objects};
-use crate::root::kubernetes::{Client, Kubeconfig, cluster_info, is_refused};
+use crate::root::kubernetes::{Client, Kubeconfig, NO_HTTP2, cluster_info, is_refused};
 use crate::root::redirect::check_no_other_agent;
 use crate::root::service::desired::{Node, desired};
 use crate::root::service::{probe_token, reconcile};
@@ -286,6 +286,8 @@ fn add_advice(error: anyhow::Error, node: &Enrolment) -> anyhow::Error {
     } else if is_refused(&error, StatusCode::FORBIDDEN) && !node.has_credentials() {
         "A token gets this right from one `prismesh enable` with an administrator's kubeconfig. Until then, join this \
          node first"
+    } else if text.contains(NO_HTTP2) {
+        "prismesh needs it: check whether the apiservers have --disable-http2-serving, or the load balancer terminates TLS"
     } else if text.contains("cannot connect") && !text.contains("certificate") {
         "If the load balancer is down, give --apiserver IP:PORT"
     } else {

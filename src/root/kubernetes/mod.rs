@@ -9,4 +9,4 @@ mod transport;
 
 pub(super) use client::{Backoff, Client, Stored, explain, is_refused};
 pub(super) use kubeconfig::Kubeconfig;
-pub(super) use transport::{API_TIMEOUT, APISERVER_NAME};
+pub(super) use transport::{API_TIMEOUT, APISERVER_NAME, NO_HTTP2};

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -31,6 +31,7 @@ use crate::world::real::socket_for_any_mtu;
 
 /// A name that every apiserver's certificate covers, and a load balancer's normally does not.
 pub(crate) const APISERVER_NAME: &str = "kubernetes.default.svc";
+pub(crate) const NO_HTTP2: &str = "the server does not offer HTTP/2";
 /// The timeout for response headers and for HTTP/2 pings. It is also the interval between pings,
 /// which keep load balancers from closing an idle watch.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +62,8 @@ impl Transport {
         mut tls: ClientConfig,
     ) -> Transport {
         tls.alpn_protocols.insert(0, b"h2".to_vec());
+        // A server without HTTP/2 then completes the handshake, so that the error can say so.
+        tls.alpn_protocols.push(b"http/1.1".to_vec());
         // Disable TLS resumption, because a resumed session skips certificate verification.
         tls.resumption = rustls::client::Resumption::disabled();
         apiservers.shuffle(&mut rand::rng());
@@ -150,6 +153,7 @@ impl Transport {
                 .tls
                 .connect(ServerName::try_from(name.to_owned())?, stream)
                 .await?;
+            ensure!(stream.get_ref().1.alpn_protocol() == Some(b"h2"), NO_HTTP2);
             let (connection, driver) = http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
                 .keep_alive_interval(API_TIMEOUT)

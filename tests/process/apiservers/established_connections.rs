@@ -137,29 +137,32 @@ async fn an_upload_that_is_not_read_for_17_s_arrives_completely() -> Result<()> 
 }
 
 #[test]
-fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
+fn an_unreachable_peer_loses_http_2_in_6_s_and_sessions_after_30() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;
         let (_apiserver, agent) = start_before_fallback(&env).await?;
-        let mut clients = connect_nine(&env, &agent).await?;
+        let mut sessions = connect_nine(&env, &agent).await?;
+        let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
         let _other = start_fallback(&env, &agent).await?;
         let blackhole = Blackhole::start(env.endpoint(11).ip())?;
         let begin = Instant::now();
-        let (idle, with_data) = clients.split_at_mut(5);
-        for client in with_data.iter_mut() {
-            client.send_get("/").await?;
+        for session in &mut sessions[5..] {
+            session.send_get("/").await?;
         }
-        for client in idle.iter_mut().chain(with_data) {
-            client.check_is_reset(allowed(secs(6))).await?;
+        let end = timeout(allowed(secs(6)), http2.read_to_end(&mut Vec::new())).await;
+        ensure!(matches!(end, Ok(Err(_))), "{end:?}\n{}", agent.log());
+        ensure!(begin.elapsed() >= millis(2_800), "{:?}", begin.elapsed());
+
+        sessions[0]
+            .check_is_reset(secs(26) + allowed(secs(3)))
+            .await?;
+        ensure!(begin.elapsed() >= secs(29), "{:?}", begin.elapsed());
+        for session in &mut sessions[1..] {
+            session.check_is_reset(allowed(secs(2))).await?;
         }
-        let took = begin.elapsed();
-        ensure!(
-            took >= millis(2_800) && took <= allowed(secs(6)),
-            "reset after {took:?}"
-        );
         agent
             .wait_for_metric("prismesh_upstream_resets_total", secs(2), |resets| {
-                resets == 9.0
+                resets == 10.0
             })
             .await?;
         drop(blackhole);
@@ -199,6 +202,10 @@ fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
         let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
         let connected = Instant::now();
         let mut clients = connect_nine(&env, &agent).await?;
+        let mut with_http2 = Vec::new();
+        for _ in 0..9 {
+            with_http2.push(env.client(&agent, "/")?.offering_http2().connect().await?);
+        }
         let end = Instant::now() + secs(3);
         let blackhole = Blackhole::start(env.endpoint(11).ip())?;
         let (with_data, _) = clients.split_at_mut(4);
@@ -227,6 +234,7 @@ async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> 
     let env = TestEnv::new().await?;
     let (mut apiserver, agent) = start_before_fallback(&env).await?;
     let mut clients = connect_nine(&env, &agent).await?;
+    let _http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
     let _other = start_fallback(&env, &agent).await?;
     let begin = Instant::now();
     apiserver.suspend()?;

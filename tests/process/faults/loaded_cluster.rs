@@ -80,7 +80,8 @@ impl LoadedCluster {
             (0..cluster.nodes.len()).flat_map(|node| [(node, "/watch"), (node, "/large-watch")])
         {
             let log = RequestLog::default();
-            let watcher = Watcher::start(cluster.client(Target::Node(node), watch)?);
+            let watcher =
+                Watcher::start(cluster.client(Target::Node(node), watch)?.offering_http2());
             let generator = LoadGenerator::start(
                 cluster.client(Target::Node(node), "/api/v1/nodes")?,
                 options,
@@ -106,7 +107,7 @@ impl LoadedCluster {
             let Some(servers) = servers else { return false };
             let is_watched = servers.iter().any(|server| server == "api-1");
             if !is_watched {
-                clients[0].watcher = Watcher::start(client.clone());
+                clients[0].watcher = Watcher::start(client.offering_http2());
             }
             is_watched
         };
