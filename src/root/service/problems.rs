@@ -72,10 +72,12 @@ impl Problems {
         let reason = printable(&reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]);
         let finding = Finding::new(level, reason, printable(&remedy));
         if findings.get(&topic) != Some(&finding) {
-            // journald takes a line's priority from this prefix: `<4>` is a warning, and `<3>` an
-            // error. See sd-daemon(3).
+            // journald takes a line's priority from this prefix: `<4>` is a warning, `<3>` an error,
+            // and `<6>` information. See sd-daemon(3).
             let priority = match level {
                 _ if !is_logging_to_journal() => "",
+                // Connections bypass the agent for some seconds after each start of the redirect.
+                Level::Protected if topic == Topic::Connections => "<6>",
                 Level::Protected | Level::Degraded => "<4>",
                 Level::Unprotected => "<3>",
             };
