@@ -42,6 +42,9 @@ use crate::support::text::list;
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// The pause between two attempts to have an unconfirmed list confirmed.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(20);
+/// A starting apiserver denies requests until it has read the RBAC roles. A node that had its
+/// permissions before therefore reports a denial only after this time.
+const DENIAL_GRACE: Duration = Duration::from_secs(15);
 /// The time for a repair of the Secrets, during which the watches are not read.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -56,6 +59,7 @@ pub(super) async fn run(
         agent,
         problems,
         next_check: Instant::now() + CHECK_INTERVAL,
+        denied_since: None,
     };
     loop {
         // Restart the watches at once if the server, the CA, the credentials or a setting changes.
@@ -114,11 +118,19 @@ impl Reading {
     }
 }
 
+enum SessionEnd {
+    Complete,
+    /// RBAC has denied reading some objects, so they were not watched.
+    Denied,
+}
+
 struct Watcher<'a> {
     node: &'a Enrolment,
     agent: Account,
     problems: &'a Problems,
     next_check: Instant,
+    /// Since when each session has been denied a permission.
+    denied_since: Option<Instant>,
 }
 
 impl Watcher<'_> {
@@ -137,14 +149,19 @@ impl Watcher<'_> {
             self.problems.update(Topic::Membership, &kubeconfig);
             let ended = match kubeconfig {
                 Ok(kubeconfig) => self.session(&kubeconfig, &mut backoff).await,
-                Err(_) => Ok(()),
+                Err(_) => Ok(SessionEnd::Complete),
             };
-            if let Err(error) = ended {
-                // Use the longest backoff after a 403. If only one watch is forbidden, events from
-                // the others keep resetting the backoff, which would cause a retry every second.
-                if is_refused(&error, StatusCode::FORBIDDEN) {
+            // Use the longest backoff after a 403. If only one watch is forbidden, events from the
+            // others keep resetting the backoff, which would cause a retry every second.
+            match &ended {
+                Ok(SessionEnd::Denied) => {}
+                Err(error) if is_refused(error, StatusCode::FORBIDDEN) => {
+                    self.denied_since.get_or_insert_with(Instant::now);
                     backoff = Backoff(RETRY_INTERVAL);
                 }
+                Ok(SessionEnd::Complete) | Err(_) => self.denied_since = None,
+            }
+            if let Err(error) = ended {
                 self.report_failure(error.context("cannot follow the API"), &backoff)
                     .await;
                 // When an apiserver fails, all its clients reconnect at once. Wait a random time,
@@ -163,7 +180,8 @@ impl Watcher<'_> {
         // node has never read the API.
         let is_first = !File::Cluster.exists();
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
-        if is_first || is_refusal || backoff.0 >= RETRY_INTERVAL {
+        let persists = backoff.0 >= RETRY_INTERVAL && !self.is_newly_denied();
+        if is_first || is_refusal || persists {
             self.problems.update::<()>(Topic::Api, &Err(error));
         } else {
             print_error(&format!("{error:#}"));
@@ -178,17 +196,34 @@ impl Watcher<'_> {
         }
     }
 
-    async fn session(&mut self, kubeconfig: &Kubeconfig, backoff: &mut Backoff) -> Result<()> {
+    fn is_newly_denied(&self) -> bool {
+        self.denied_since
+            .is_some_and(|since| since.elapsed() < DENIAL_GRACE)
+    }
+
+    async fn session(
+        &mut self,
+        kubeconfig: &Kubeconfig,
+        backoff: &mut Backoff,
+    ) -> Result<SessionEnd> {
         let mut reading = self.fetch(kubeconfig).await?;
-        self.problems
-            .update(Topic::Rbac, &self.check_rbac(&reading.objects));
+        let has_rbac = reading.objects.has_rbac();
+        if !has_rbac {
+            self.denied_since.get_or_insert_with(Instant::now);
+        }
+        if has_rbac || !File::Secret.exists() || !self.is_newly_denied() {
+            self.problems
+                .update(Topic::Rbac, &self.check_rbac(&reading.objects));
+        }
         self.repair_secret(&reading.client, &reading.objects).await;
         self.store(kubeconfig, &reading).await?;
-        // Do not watch if RBAC forbids it; the caller then polls. Also poll if this API client
-        // bypasses the agent. Nothing would reset its connection if its apiserver lost etcd, so the
-        // watch would be stuck on that apiserver.
-        if !reading.objects.has_rbac() || reading.client.bypasses_agent {
-            return Ok(());
+        if !has_rbac {
+            return Ok(SessionEnd::Denied);
+        }
+        // Poll if this API client bypasses the agent. Nothing would reset its connection if its
+        // apiserver lost etcd, so the watch would be stuck on that apiserver.
+        if reading.client.bypasses_agent {
+            return Ok(SessionEnd::Complete);
         }
 
         // End the session when the load balancer is back, so that the next one confirms the list.
@@ -205,9 +240,10 @@ impl Watcher<'_> {
             }
         };
         tokio::select! {
-            ended = self.watch(kubeconfig, &mut reading, backoff) => ended,
-            () = load_balancer_is_back => Ok(()),
+            ended = self.watch(kubeconfig, &mut reading, backoff) => ended?,
+            () = load_balancer_is_back => {}
         }
+        Ok(SessionEnd::Complete)
     }
 
     /// Stores each change, until a watch ends or delivers a foreign list.
@@ -317,7 +353,7 @@ impl Watcher<'_> {
                 list(&objects.listed)
             ),
             format!(
-                "stop the apiservers of that list if their etcd is abandoned; otherwise repair the load balancer, or {remedy}"
+                "if that list has your apiservers, repair the load balancer, or {remedy}. If their etcd was abandoned at a restore, stop them"
             ),
         )
     }
