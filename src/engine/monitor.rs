@@ -153,12 +153,6 @@ impl Monitor {
         }
     }
 
-    /// Whether pings are often late, or `/readyz` has failed recently. An unsteady apiserver ranks
-    /// below other ready apiservers.
-    pub(super) fn is_unsteady(&self) -> bool {
-        self.pinger.history.is_slow() || self.readiness.is_recovering()
-    }
-
     pub(super) fn failures(&self) -> u32 {
         self.failure.as_ref().map_or(0, |failure| failure.count)
     }
@@ -240,7 +234,8 @@ impl Monitor {
             is_readiness_unknown: state == HealthState::Ready && self.is_readiness_unknown(),
             is_silent: false,
             path: UpstreamPath::of(&self.entry.sources),
-            is_unsteady: self.is_unsteady(),
+            is_slow: self.pinger.history.is_slow(),
+            is_recovering: self.readiness.is_recovering(),
             locality: if self.entry.is_local() {
                 Locality::Local
             } else {

@@ -15,9 +15,15 @@ use super::monitor::Monitor;
 pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> PodOrders {
     let mut apiservers = Vec::from_iter(monitors.values());
     apiservers.retain(|one| !one.entry.service_addresses.is_empty());
-    // Prefer apiservers that are known to be ready and are steady. Unknown readiness may mean
+    // Prefer apiservers that are known to be ready and are neither slow nor recovering. Unknown readiness may mean
     // that the apiserver is starting, and answers 403 to clients until it has loaded RBAC.
-    let doubts = |one: &Monitor| (one.is_readiness_unknown(), one.is_unsteady());
+    let doubts = |one: &Monitor| {
+        (
+            one.is_readiness_unknown(),
+            one.pinger.history.is_slow(),
+            one.readiness.is_recovering(),
+        )
+    };
     let ready = apiservers
         .iter()
         .filter(|one| one.state() == HealthState::Ready && !one.entry.is_last_resort);

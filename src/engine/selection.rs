@@ -145,7 +145,8 @@ impl Upstream {
 /// | `is_readiness_unknown` | a `/readyz` that returns 200, not 401 or 403 | A starting apiserver answers 403, to clients too, until it has loaded RBAC. |
 /// | `is_silent` | endpoints that do not time out | Even a refusal is better: the client loses no time. |
 /// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
-/// | `is_unsteady` | endpoints whose pings are rarely late, and whose `/readyz` has not failed recently | Connections to the others may soon fail or be reset. |
+/// | `is_slow` | endpoints whose pings are rarely late | Connections to a slow endpoint may soon be reset. |
+/// | `is_recovering` | endpoints whose `/readyz` has not failed recently | One good answer may be part of a flap. |
 /// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
 /// | `distance` | near endpoints | Requests take less time. Unmeasured endpoints come last. |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -154,7 +155,8 @@ pub struct Score {
     pub(super) is_readiness_unknown: bool,
     pub(super) is_silent: bool,
     pub(super) path: UpstreamPath,
-    pub(super) is_unsteady: bool,
+    pub(super) is_slow: bool,
+    pub(super) is_recovering: bool,
     pub(super) locality: Locality,
     pub(super) distance: Distance,
 }
@@ -352,7 +354,8 @@ mod tests {
                 is_readiness_unknown: false,
                 is_silent: false,
                 path: UpstreamPath::Direct,
-                is_unsteady: false,
+                is_slow: false,
+                is_recovering: false,
                 locality: Locality::Remote,
                 distance: Distance::Unmeasured,
             },

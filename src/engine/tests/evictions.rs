@@ -385,3 +385,13 @@ fn a_close_after_the_handshake_counts_against_the_ceiling() {
     node.run_for(secs(60));
     assert!(node.handshakes(1) <= 10, "{}", node.handshakes(1));
 }
+
+#[test]
+fn a_blip_of_the_others_readyz_does_not_keep_clients_on_a_slow_one() {
+    let mut node = Harness::new(&[1, 2]);
+    node.announce(2, ApiserverState::NotReady);
+    node.announce(2, ApiserverState::Ready);
+    node.set(1, Server::Lossy);
+    node.run_for(FAILOVER_TIME);
+    assert!(node.first_eviction().is_some());
+}
