@@ -398,13 +398,16 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             is_dry_run,
         } => {
             let (evidence, reason) = (reason.to_string(), reason.as_str());
-            if *connections == 0 {
-                // An apiserver that starts looks hung for some seconds.
-                info!(%endpoint, reason, evidence, "the agent has no connections to evict");
-            } else if *is_dry_run {
-                warn!(%endpoint, reason, evidence, connections, "connections would be evicted, but the setting `evict` is false");
+            let action = if *is_dry_run {
+                "connections would be evicted, but the setting `evict` is false"
             } else {
-                warn!(%endpoint, reason, evidence, connections, "evicting connections");
+                "evicting connections"
+            };
+            // An apiserver that starts looks hung for some seconds, and has no connections yet.
+            if *connections == 0 {
+                info!(%endpoint, reason, evidence, "{action}; none passes through the agent");
+            } else {
+                warn!(%endpoint, reason, evidence, connections, "{action}");
             }
         }
         Notice::EndpointLeftOut {

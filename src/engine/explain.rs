@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, ResetReason};
 use super::monitor::Monitor;
-use super::policy::LASTING_FAULT_TIME;
 use super::selection::{Distance, Locality, Score, UpstreamPath};
 use super::{Endpoint, Moment, Source};
 
@@ -41,7 +40,10 @@ pub struct Explanation {
     /// Whether the Service `kubernetes` lists other apiservers, and not this one.
     #[serde(default)]
     pub last_resort: bool,
-    /// Seconds since the endpoint was last `ready` for a second; 0 while it is.
+    /// Seconds in the current state.
+    #[serde(default)]
+    pub state_s: u64,
+    /// Seconds since the endpoint was last usable for a second; 0 while it is.
     #[serde(default)]
     pub unready_s: u64,
 }
@@ -64,6 +66,7 @@ impl Explanation {
             readiness_unknown: false,
             lacks_http2: false,
             last_resort: false,
+            state_s: 0,
             unready_s: 0,
         }
     }
@@ -78,10 +81,6 @@ impl Explanation {
     pub(crate) fn is_usable(&self) -> bool {
         self.state == HealthState::Ready
             || self.state == HealthState::Unverified && self.readiness_unknown
-    }
-
-    pub(super) fn has_lasting_fault(&self) -> bool {
-        self.unready_s >= LASTING_FAULT_TIME.as_secs()
     }
 
     /// Describes the endpoint that `monitor` tracks. `best` is the best score among all endpoints;
@@ -117,6 +116,7 @@ impl Explanation {
             readiness_unknown: monitor.is_readiness_unknown(),
             lacks_http2: monitor.pinger.lacks_http2(),
             last_resort: monitor.entry.is_last_resort,
+            state_s: now.since(monitor.tracker.since()).as_secs(),
             unready_s: monitor.tracker.unready_time(now).as_secs(),
         }
     }

@@ -392,7 +392,8 @@ impl Engine {
     fn log_health(&mut self) {
         for monitor in self.monitors.values_mut() {
             let (endpoint, to) = (monitor.endpoint, monitor.reported_state());
-            let Some(transition) = monitor.tracker.update(self.now, to) else {
+            let is_usable = monitor.state() == HealthState::Ready;
+            let Some(transition) = monitor.tracker.update(self.now, to, is_usable) else {
                 continue;
             };
             let reason = explain::health(monitor);

@@ -2,7 +2,7 @@
 //! and a restart from a fault.
 //!
 //! A state is *settled* once it has lasted for a second. An endpoint is *unready* from the moment
-//! at which it leaves `ready` until it has settled there again.
+//! at which it ceases to be usable until it has settled in a usable state again.
 
 use std::time::Duration;
 
@@ -56,15 +56,23 @@ impl StateTracker {
         now.since(self.unready_since.unwrap_or(now))
     }
 
-    pub(super) fn update(&mut self, now: Moment, state: HealthState) -> Option<Transition> {
+    /// `is_usable` means that the endpoint is ready, as far as this node is allowed to know.
+    pub(super) fn update(
+        &mut self,
+        now: Moment,
+        state: HealthState,
+        is_usable: bool,
+    ) -> Option<Transition> {
+        if !is_usable {
+            self.unready_since.get_or_insert(now);
+        }
         if state != self.state {
             let from = std::mem::replace(&mut self.state, state);
             self.since = now;
-            self.unready_since.get_or_insert(now);
             return Some(Transition::Changed { from });
         }
         if now >= self.since + SETTLING_TIME {
-            if state == HealthState::Ready {
+            if is_usable {
                 self.unready_since = None;
                 self.has_lasting_fault = false;
             }
@@ -73,10 +81,7 @@ impl StateTracker {
                 return Some(Transition::Settled { from });
             }
         }
-        if state != HealthState::Ready
-            && !self.has_lasting_fault
-            && self.unready_time(now) >= LASTING_FAULT_TIME
-        {
+        if !is_usable && !self.has_lasting_fault && self.unready_time(now) >= LASTING_FAULT_TIME {
             self.has_lasting_fault = true;
             return Some(Transition::FaultLasts);
         }

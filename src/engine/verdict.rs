@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::endpoint::Source;
 use super::event::HealthState;
 use super::explain::Explanation;
-use super::policy::PATH_CHECK_INTERVAL;
+use super::policy::{LASTING_FAULT_TIME, PATH_CHECK_INTERVAL};
 use super::selection::is_load_balancer;
 
 /// How long `prismesh status` and `doctor` wait for a bad verdict to clear before they report it,
@@ -393,8 +393,9 @@ fn judge_redundancy(endpoints: &[Explanation]) -> Option<Finding> {
         !is_load_balancer(&endpoint.sources)
             && (!endpoint.last_resort || endpoint.sources.contains(&Source::Departed))
     });
-    let (lost, left): (Vec<_>, Vec<_>) =
-        apiservers.partition(|apiserver| !apiserver.is_usable() && apiserver.has_lasting_fault());
+    let (lost, left): (Vec<_>, Vec<_>) = apiservers.partition(|apiserver| {
+        !apiserver.is_usable() && apiserver.unready_s >= LASTING_FAULT_TIME.as_secs()
+    });
     let ([only], [example, ..]) = (&left[..], &lost[..]) else {
         return None;
     };
@@ -443,7 +444,8 @@ fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
         .iter()
         .any(|apiserver| !apiserver.readiness_unknown);
     apiservers.retain(|apiserver| {
-        apiserver.readiness_unknown && (!has_ready || apiserver.has_lasting_fault())
+        apiserver.readiness_unknown
+            && (!has_ready || apiserver.state_s >= LASTING_FAULT_TIME.as_secs())
     });
     let unknown = apiservers.first()?.endpoint;
     Some(Finding::degraded(

@@ -36,6 +36,8 @@ tests:
       - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="worker",endpoint="IPv6"}', values: 0+0x30}
       - {series: 'prismesh_upstream_state{state="ready",source="load_balancer",instance="refused",endpoint="hardened"}', values: 0+0x30}
       - {series: 'prismesh_upstream_state{state="unverified",source="load_balancer",instance="refused",endpoint="hardened"}', values: 1+0x30}
+      - {series: 'prismesh_upstream_state{state="ready",instance="refused",endpoint="cp-1"}', values: 0+0x30}
+      - {series: 'prismesh_upstream_state{state="unverified",instance="refused",endpoint="cp-1"}', values: 1+0x30}
       - {series: 'prismesh_gossip_isolated', values: 0 1 1 0+0x30}
       - {series: 'prismesh_verdict{level="protected",instance="short gap"}', values: 1 1 0 1+0x30}
       - {series: 'prismesh_client_rejections_total{reason="shutdown"}', values: 0+5x30}

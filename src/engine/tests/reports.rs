@@ -121,3 +121,16 @@ fn a_restart_is_no_lasting_fault_and_a_crash_loop_is_one() {
     }
     assert_eq!(node.count(is_lasting), 1);
 }
+
+#[test]
+fn apiservers_that_deny_probes_have_no_lasting_fault() {
+    let mut node = Harness::unstarted(&[1, 2]);
+    node.set(1, Server::Status(401));
+    node.set(2, Server::Status(401));
+    node.run_for(secs(400));
+    node.set(1, Server::Hung);
+    node.run_for(secs(10));
+    let is_lasting = |effect: &Effect| matches!(effect, Effect::Notice(Notice::FaultLasts { .. }));
+    assert_eq!(node.count(is_lasting), 0);
+    assert!(!node.verdict().contains("nowhere"), "{}", node.verdict());
+}

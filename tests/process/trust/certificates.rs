@@ -134,7 +134,7 @@ async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
         .await?;
     let agent = with_token(&env, env.agent())?
         .endpoints(&[11, 12])
-        .start_ready(&[12])
+        .start()
         .await?;
     agent
         .wait_for_state(env.endpoint(11), "not-ready", START_TIMEOUT)

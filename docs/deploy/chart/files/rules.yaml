@@ -51,7 +51,10 @@ groups:
           summary: At least half of the nodes get no ready answer through the load balancer
           description: "Clients without prismesh, such as laptops and CI, depend on it. `prismesh status` shows how it fails."
       - alert: PrismeshApiserverNotReady
-        expr: min by (cluster, job, endpoint) (prismesh_upstream_state{source!="load_balancer",state="ready"}) == 0
+        expr: >-
+          min by (cluster, job, endpoint) (
+            max by (cluster, job, instance, endpoint) (prismesh_upstream_state{source!="load_balancer",state=~"ready|unverified"})
+          ) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
