@@ -47,6 +47,7 @@ machine-pauses() {
     sleep 25
     has_watches worker-1 12
     within 15 has_watches worker-1 '([0-9]|1[01])'
+    sleep 2
     echo "        sessions left of 12: $(count_watches worker-1); without prismesh $(count_watches $unprotected)"
     on cp-2 pkill -CONT -x kube-apiserver
     each "$workers $unprotected" stop_watches
@@ -92,21 +93,24 @@ drop_flows() {
 readyz-flaps() {
     step "An apiserver passes /readyz only now and then, because its etcd member runs for 1.5 s in every 6 s"
     local share
-    on cp-2 "systemd-run --quiet --collect --unit flaps --property RuntimeMaxSec=90 \
+    # Shows that the count works.
+    (($(connections_to cp-2 worker-1) > 10))
+    on cp-2 "systemd-run --quiet --collect --unit flaps --property RuntimeMaxSec=180 \
         bash -c 'while pkill -STOP -x etcd; do sleep 4.5; pkill -CONT -x etcd; sleep 1.5; done'"
     sleep 12
-    for node in cp-2 $workers $unprotected; do connections_to cp-2 "$node" >"share-$node" & done
-    wait
+    each "cp-2 $workers $unprotected" save_share
     on cp-2 'systemctl stop flaps; pkill -CONT -x etcd'
     echo "        of 100 new connections, it got $(<share-cp-2) of its own node, $(<share-worker-1) of a worker, and $(<share-$unprotected) without prismesh"
     for share in share-{cp-2,worker-1}; do (($(<"$share") <= 2)); done
     recover
 }
 
+save_share() { connections_to cp-2 "$1" >"share-$1"; }
+
 # connections_to APISERVER NODE: makes 100 connections to the load balancer's address, and prints how many reach that apiserver.
 connections_to() {
     on "$2" "for _ in {1..100}; do
-        curl --silent --insecure --max-time 2 --output /dev/null --write-out '%{certs}' https://10.88.0.10:6443/version | grep -m1 'DNS:$1'
+        curl --silent --insecure --max-time 2 --output /dev/null --write-out '%{certs}' https://10.88.0.10:6443/version | grep -m1 'DNS:$1' || true
         sleep 0.3
     done | wc -l"
 }
@@ -118,7 +122,7 @@ step "kubeadm $version creates a cluster whose apiservers write an audit log"
 each "lb $protected $unprotected" start_machine
 start_haproxy lb 6443
 each "$control_planes" on 'mkdir -p /etc/kubernetes/pki
-    echo "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata}]}" >/etc/kubernetes/pki/audit.yaml'
+    printf "%s\n" "apiVersion: audit.k8s.io/v1" "kind: Policy" "rules: [{level: Metadata}]" >/etc/kubernetes/pki/audit.yaml'
 run_kubeadm 10.88.0.10:6443 "$workers $unprotected"
 for node in $control_planes; do
     on "$node" "systemctl stop kubelet; pkill -KILL -x kube-apiserver
