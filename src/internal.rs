@@ -18,7 +18,7 @@ pub mod config {
 pub mod engine {
     pub use crate::engine::{
         Effect, Endpoint, EndpointTag, Engine, EngineSettings, Event, Moment, Routing, Source,
-        Upstream, band,
+        Upstream,
     };
 
     pub mod event {

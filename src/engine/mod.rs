@@ -54,7 +54,7 @@ pub(crate) mod verdict;
 pub use endpoint::{Endpoint, EndpointTag, Source};
 pub use event::{Effect, Event};
 pub(crate) use explain::Explanation;
-pub use selection::{Routing, Upstream, band};
+pub use selection::{Routing, Upstream};
 pub use time::Moment;
 pub(crate) use time::Tick;
 

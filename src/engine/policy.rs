@@ -97,35 +97,6 @@ pub(crate) const MAX_SERVICE_ENDPOINTS: usize = 32;
 /// The maximum number of known endpoints. Configured endpoints are accepted even beyond it.
 pub(crate) const MAX_ENDPOINTS: usize = 64;
 
-// Ranking. All upstreams whose RTT is within a margin (*slack*) of the lowest RTT rank equally, as
-// *near*. They form the *latency band*. The margin to enter the band is smaller than the margin to
-// leave it, so that ranks do not flap. If the lowest RTT is L, each margin is `max(clamp((FACTOR -
-// 1) * L, MIN_SLACK, MAX_SLACK), SHARE * L)`.
-
-/// An endpoint ranks as near if its RTT is at most this multiple of the lowest RTT: with 4 ms as
-/// the lowest, up to 6 ms. The next three constants bound the resulting margin.
-pub(crate) const BAND_ENTER_FACTOR: f64 = 1.5;
-/// An endpoint within this margin of the lowest RTT always ranks as near: clients would not notice.
-pub(crate) const MIN_BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
-/// Caps the margin from [`BAND_ENTER_FACTOR`]: if the lowest RTT is 20 ms, other endpoints rank as
-/// near up to 25 ms, not 30 ms.
-pub(crate) const MAX_BAND_ENTER_SLACK: Duration = Duration::from_millis(5);
-/// An endpoint whose RTT exceeds the lowest by at most this fraction always ranks as near, because
-/// jitter grows with distance. If the lowest RTT is 100 ms, the margin is thus 10 ms, despite the
-/// cap of 5 ms above.
-pub(crate) const BAND_ENTER_SHARE: f64 = 0.1;
-/// An endpoint stops ranking as near when its RTT exceeds this multiple of the lowest RTT. The next
-/// three constants bound the resulting margin.
-pub(crate) const BAND_LEAVE_FACTOR: f64 = 2.0;
-/// An endpoint that ranks as near keeps that rank while it is within this margin of the lowest RTT.
-pub(crate) const MIN_BAND_LEAVE_SLACK: Duration = Duration::from_millis(2);
-/// Caps the margin from [`BAND_LEAVE_FACTOR`]: if the lowest RTT is 20 ms, other endpoints stop
-/// ranking as near above 29 ms, not 40 ms.
-pub(crate) const MAX_BAND_LEAVE_SLACK: Duration = Duration::from_millis(9);
-/// Widens the margin for distant apiservers, whose jitter would otherwise keep changing their
-/// ranks: if the lowest RTT is 100 ms, an endpoint that ranks as near keeps that rank up to 120 ms.
-pub(crate) const BAND_LEAVE_SHARE: f64 = 0.2;
-
 // What this node gossips.
 
 /// A node gossips its measurements of at most this many endpoints, so that they fit in a datagram.

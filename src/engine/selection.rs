@@ -10,6 +10,10 @@ use std::time::Duration;
 use super::endpoint::{Endpoint, HealthState, Source};
 use super::policy;
 
+/// The least width of the latency band. A request takes several milliseconds anyway. A narrower band
+/// would send a whole zone to one apiserver, and follow the noise of a busy node.
+const MIN_BAND_MARGIN: Duration = Duration::from_millis(5);
+
 /// The ranked upstreams. The proxy reads this for each new connection.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Routing {
@@ -61,7 +65,7 @@ impl Routing {
     }
 
     /// The top-ranked upstreams, which are all equally good.
-    pub(super) fn best(&self) -> impl Iterator<Item = Endpoint> {
+    pub(crate) fn best(&self) -> impl Iterator<Item = Endpoint> {
         let best = self.upstreams.iter().take_while(|one| one.group == 0);
         best.map(|one| one.endpoint)
     }
@@ -219,7 +223,7 @@ pub(super) struct Candidate {
     pub(super) sources: Vec<Source>,
     pub(super) rtt: Option<Duration>,
     /// The round trip as measured by this node. Timeouts are based on this instead of `rtt`, which
-    /// can include untrusted values from peers.
+    /// can be too low while it rests on the figures of peers.
     pub(super) own_rtt: Option<Duration>,
     /// Whether the endpoint was near or far in the previous ranking. A near endpoint gets a higher
     /// RTT limit, so that its rank does not flap. `Unmeasured` if the endpoint's health state has
@@ -261,8 +265,9 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     // nearest had no RTT then, because the two were never compared.
     let was_near =
         candidate.last_distance == Distance::Near && last_of_nearest != Distance::Unmeasured;
-    let band = band(lowest);
-    let limit = if was_near { band.leave } else { band.enter };
+    // Jitter grows with distance, so the margin is at least a tenth of the round trip.
+    let margin = MIN_BAND_MARGIN.max(lowest / 10);
+    let limit = lowest + if was_near { 2 * margin } else { margin };
     let distance = if rtt <= limit {
         Distance::Near
     } else {
@@ -271,36 +276,6 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     Score {
         distance,
         ..candidate.class
-    }
-}
-
-/// The RTT limits within which an upstream ranks equally with the nearest one. There are two, so
-/// that noise does not flip an upstream's rank (hysteresis).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Band {
-    /// An upstream starts to rank as near at or below this round trip.
-    pub enter: Duration,
-    /// An upstream stops ranking as near above this round trip.
-    pub leave: Duration,
-}
-
-/// The RTT limits for ranking equally with the nearest upstream, whose RTT is `lowest`.
-pub fn band(lowest: Duration) -> Band {
-    let slack =
-        |factor: f64, min: Duration, max: Duration| lowest.mul_f64(factor - 1.0).clamp(min, max);
-    let enter = slack(
-        policy::BAND_ENTER_FACTOR,
-        policy::MIN_BAND_ENTER_SLACK,
-        policy::MAX_BAND_ENTER_SLACK,
-    );
-    let leave = slack(
-        policy::BAND_LEAVE_FACTOR,
-        policy::MIN_BAND_LEAVE_SLACK,
-        policy::MAX_BAND_LEAVE_SLACK,
-    );
-    Band {
-        enter: lowest + enter.max(lowest.mul_f64(policy::BAND_ENTER_SHARE)),
-        leave: lowest + leave.max(lowest.mul_f64(policy::BAND_LEAVE_SHARE)),
     }
 }
 
@@ -472,6 +447,19 @@ mod tests {
                 routing.order(|n| draw % n)[0].endpoint,
                 candidate(1, None).endpoint
             );
+        }
+    }
+
+    #[test]
+    fn differences_that_a_request_would_not_notice_do_not_count() {
+        for (lowest, other, equals) in [
+            (0.2, 4.2, 2),
+            (0.2, 6.0, 1),
+            (100.0, 109.0, 2),
+            (100.0, 112.0, 1),
+        ] {
+            let (routing, _) = rank(&[candidate(1, Some(lowest)), candidate(2, Some(other))]);
+            assert_eq!(routing.best().count(), equals, "{lowest} and {other} ms");
         }
     }
 
