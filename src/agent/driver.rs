@@ -183,7 +183,6 @@ impl Driver {
             self.learnt
                 .send_modify(|learnt| learnt.peers = news.addresses);
         }
-        self.dispatch(Event::PeerRtts(news.peer_rtts));
         self.dispatch(Event::Records(news.records));
     }
 

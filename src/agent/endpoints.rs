@@ -100,7 +100,8 @@ pub(super) fn named_by(event: &Event) -> Vec<Endpoint> {
         Event::Inherited(histories) => histories.iter().map(|(endpoint, _)| *endpoint).collect(),
         Event::Records(records) => records
             .iter()
-            .flat_map(|one| one.endpoints.clone())
+            .flat_map(|one| one.endpoints.iter().chain(&one.member_endpoints))
+            .copied()
             .collect(),
         _ => Vec::new(),
     }

@@ -50,9 +50,9 @@ enum CliCommand {
     /// Show this node's agent and the endpoints that it knows, best first.
     ///
     /// `*` marks the endpoints that get new connections first. RTT is the round trip that this
-    /// node measures, and PEER RTT the median that other nodes report. CONNS counts this node's
-    /// connections. REASON says what is wrong with an endpoint. Exits with 1 if the node is
-    /// unprotected.
+    /// node measures. RTT VIA PEER is the shortest round trip by way of a control-plane node, which
+    /// caps RTT in the agent's first seconds. CONNS counts this node's connections. REASON says what
+    /// is wrong with an endpoint. Exits with 1 if the node is unprotected.
     Status(status::StatusCommand),
     /// Show the other nodes.
     ///

@@ -31,8 +31,6 @@ pub enum Event {
 
     /// What each of the other live control-plane nodes gossips about its apiserver.
     Records(Vec<MemberRecord>),
-    /// The median round trip to each endpoint, as other nodes measure it.
-    PeerRtts(BTreeMap<EndpointTag, Duration>),
 
     Ping(Endpoint, PingEvent),
     ProbeFinished(ProbeResult),
@@ -93,7 +91,7 @@ pub struct Configured {
 }
 
 /// What a control-plane node gossips about its apiserver.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberRecord {
     /// The state of the node's own apiserver; [`None`] before the node's first probe.
     pub status: Option<ApiserverState>,
@@ -101,6 +99,10 @@ pub struct MemberRecord {
     pub reason: String,
     /// The addresses at which other nodes reach this control-plane node's apiserver.
     pub endpoints: Vec<Endpoint>,
+    /// The apiserver addresses of the other control-plane nodes that this one gossips with.
+    pub member_endpoints: Vec<Endpoint>,
+    /// The node's own round trip to each endpoint that it reaches, except its own apiserver.
+    pub round_trips: BTreeMap<EndpointTag, Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

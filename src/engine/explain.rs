@@ -23,8 +23,9 @@ pub struct Explanation {
     pub rtt: Option<Duration>,
     /// The round trip from this node's own samples.
     pub rtt_ms: Option<f64>,
-    /// The median round trip that peers report.
-    pub peer_rtt_ms: Option<f64>,
+    /// The shortest round trip via a control-plane node: this node's own to that node, plus the one
+    /// that the node reports to the endpoint.
+    pub rtt_via_peer_ms: Option<f64>,
     /// The number of connections from this node to the endpoint.
     pub connections: u32,
     /// Whether the endpoint may receive new connections.
@@ -59,7 +60,7 @@ impl Explanation {
             sources: vec![source],
             rtt: None,
             rtt_ms: None,
-            peer_rtt_ms: None,
+            rtt_via_peer_ms: None,
             connections: 0,
             eligible: true,
             best: false,
@@ -109,7 +110,7 @@ impl Explanation {
             sources: monitor.entry.sources.clone(),
             rtt: monitor.latency.estimate(),
             rtt_ms: monitor.latency.own_estimate().map(milliseconds),
-            peer_rtt_ms: monitor.latency.peer_reported().map(milliseconds),
+            rtt_via_peer_ms: monitor.latency.via_peer.map(milliseconds),
             connections: monitor.connections,
             eligible: monitor.score.is_some(),
             best: monitor.score.is_some() && monitor.score == best,

@@ -1,27 +1,25 @@
-//! Estimates the round trip to an endpoint from this node's own samples. The round trip that other
-//! nodes measure (the *peer-reported RTT*) stands in until there are enough samples.
+//! Estimates the round trip to an endpoint from this node's own samples.
 //!
 //! Noise only ever lengthens a round trip, and so does the apiserver's own queue. The estimate
 //! therefore follows the minimum of the last [`WINDOW`] samples. One slow answer changes nothing.
 //!
 //! Small changes of that minimum are smoothed, so that noise does not reorder the endpoints. A
 //! large change means that the network path has changed, and replaces the estimate at once.
+//!
+//! The first samples of a booting node are often too long, and kubelet connects just then. But if
+//! this node reaches apiserver A in 0.4 ms, and the node of A reports 0.3 ms to B, then B is at most
+//! 0.7 ms away. This *round trip via a peer* caps the estimate. It is too low where routing takes a
+//! detour, so it counts only until there are enough samples.
 
 use std::time::Duration;
 
 const WINDOW: usize = 8;
-/// Longer samples and peer-reported RTTs are capped, because other nodes may send any value.
+/// Longer samples are capped, because timeouts are multiples of the estimate.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 /// If the lowest recent sample differs from the estimate by more than this factor, it replaces the
 /// estimate without smoothing.
 const STEP_FACTOR: f64 = 1.4;
-/// A new agent estimates the RTT as a weighted mean of its own samples and the RTT that peers
-/// report. The peers' value counts as this many samples.
-const PEER_RTT_WEIGHT: f64 = 2.0;
-/// Limits how far a lying peer can lower the estimate. If this node measures 10 ms, the RTT that
-/// peers report is clamped to between 5 ms (this share) and 10 ms before the two are averaged.
-const MIN_PEER_RTT_SHARE: f64 = 0.5;
-/// Once this node has taken this many samples, it ignores the peer-reported RTT.
+/// Once this node has taken this many samples, it relies on them alone.
 const STABLE_SAMPLES: u32 = 8;
 
 #[derive(Debug, Default)]
@@ -33,7 +31,8 @@ pub(super) struct Latency {
     next: usize,
     /// Number of samples, up to [`STABLE_SAMPLES`].
     samples: u32,
-    peer_rtt: Option<Duration>,
+    /// The shortest round trip via a control-plane node.
+    pub(super) via_peer: Option<Duration>,
 }
 
 impl Latency {
@@ -58,21 +57,7 @@ impl Latency {
         self.samples = (self.samples + 1).min(STABLE_SAMPLES);
     }
 
-    pub(super) fn set_peer_rtt(&mut self, peer_rtt: Option<Duration>) {
-        self.peer_rtt = peer_rtt.map(|rtt| rtt.min(MAX_ROUND_TRIP));
-    }
-
-    /// The round trip that peers report, even if the estimate no longer uses it.
-    pub(super) fn peer_reported(&self) -> Option<Duration> {
-        self.peer_rtt
-    }
-
-    /// The peer-reported RTT; `None` once this node has enough samples of its own.
-    fn effective_peer_rtt(&self) -> Option<Duration> {
-        self.peer_rtt.filter(|_| !self.is_stable())
-    }
-
-    /// Whether this node has measured the RTT often enough to ignore the RTT that peers report.
+    /// Whether this node has enough samples to rely on them alone.
     pub(super) fn is_stable(&self) -> bool {
         self.samples >= STABLE_SAMPLES
     }
@@ -85,14 +70,8 @@ impl Latency {
     /// The best available estimate; [`None`] if neither this node nor another node has measured the
     /// round trip.
     pub(super) fn estimate(&self) -> Option<Duration> {
-        match (self.own_estimate(), self.effective_peer_rtt()) {
-            (Some(own), Some(peer_rtt)) => {
-                let weight = f64::from(self.samples) / (f64::from(self.samples) + PEER_RTT_WEIGHT);
-                let peer_rtt = peer_rtt.max(own.mul_f64(MIN_PEER_RTT_SHARE));
-                Some(own.saturating_sub(own.saturating_sub(peer_rtt).mul_f64(1.0 - weight)))
-            }
-            (own, peer_rtt) => own.or(peer_rtt),
-        }
+        let via_peer = self.via_peer.filter(|_| !self.is_stable());
+        self.own_estimate().into_iter().chain(via_peer).min()
     }
 }
 
@@ -105,16 +84,13 @@ mod tests {
     }
 
     #[test]
-    fn the_peer_rtt_counts_until_there_are_enough_own_samples() {
+    fn a_peer_caps_the_estimate_until_there_are_enough_samples() {
         let mut latency = Latency::default();
-        latency.set_peer_rtt(Some(millis(30)));
-        assert_eq!(latency.estimate(), Some(millis(30)));
         latency.add_sample(millis(40));
-        let blended = latency.estimate().unwrap();
-        assert!(
-            blended > millis(30) && blended < millis(35),
-            "one sample weighs less than the peer-reported RTT: {blended:?}"
-        );
+        latency.via_peer = Some(millis(50));
+        assert_eq!(latency.estimate(), Some(millis(40)));
+        latency.via_peer = Some(millis(30));
+        assert_eq!(latency.estimate(), Some(millis(30)));
         for _ in 0..STABLE_SAMPLES {
             latency.add_sample(millis(40));
         }

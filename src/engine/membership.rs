@@ -84,6 +84,9 @@ impl EndpointInputs {
                 }
             }
         }
+        for endpoint in self.records.iter().flat_map(|one| &one.member_endpoints) {
+            self.add(&mut membership, *endpoint, Source::Gossip);
+        }
         for endpoint in &self.learnt {
             if !membership.entries.contains_key(endpoint) {
                 self.add(&mut membership, *endpoint, Source::Cache);

@@ -96,8 +96,6 @@ pub struct Engine {
     inputs: EndpointInputs,
     monitors: BTreeMap<Endpoint, Monitor>,
     left_out: BTreeMap<Endpoint, (Source, LeftOut)>,
-    /// For each endpoint, the median RTT that other nodes have measured, as learnt through gossip.
-    peer_rtts: BTreeMap<EndpointTag, Duration>,
     schedule: PingSchedule,
     routing: Routing,
     /// Since when all endpoints have been down.
@@ -120,7 +118,6 @@ impl Engine {
             },
             monitors: BTreeMap::new(),
             left_out: BTreeMap::new(),
-            peer_rtts: BTreeMap::new(),
             schedule: PingSchedule::new(settings.tick),
             routing: Routing::default(),
             outage_began: None,
@@ -145,6 +142,7 @@ impl Engine {
         }
 
         self.log_health();
+        self.update_round_trips_via_peers();
         self.update_routing();
         self.evict(has_closed_interval);
         self.update_pod_orders();
@@ -192,12 +190,6 @@ impl Engine {
             Event::Cached(endpoints) => self.change(|it| it.learnt.extend(endpoints)),
             Event::Records(records) => self.change(|it| it.records = records),
             Event::Inherited(histories) => self.inherit(histories),
-            Event::PeerRtts(rtts) => {
-                self.peer_rtts = rtts;
-                for monitor in self.monitors.values_mut() {
-                    (monitor.latency).set_peer_rtt(self.peer_rtts.get(&monitor.tag).copied());
-                }
-            }
             Event::Ping(endpoint, event) => self.handle_ping_event(endpoint, event),
             Event::ProbeFinished(probe) => {
                 if let Some(monitor) = self.monitors.get_mut(&probe.endpoint) {
@@ -276,12 +268,7 @@ impl Engine {
             };
             let source = entry.sources[0];
             (self.effects).push(Effect::Notice(Notice::EndpointAdded { endpoint, source }));
-            let mut monitor =
-                Monitor::new(self.now, endpoint, tag, entry.clone(), self.settings.seed);
-            monitor
-                .latency
-                .set_peer_rtt(self.peer_rtts.get(&tag).copied());
-            monitor
+            Monitor::new(self.now, endpoint, tag, entry.clone(), self.settings.seed)
         })
     }
 
@@ -429,6 +416,26 @@ impl Engine {
                 self.outage_began = None;
             }
             _ => {}
+        }
+    }
+
+    /// Finds the shortest way to each endpoint via a control-plane node: this node's round trip to
+    /// that node's apiserver, plus the round trip that the node reports to the endpoint.
+    fn update_round_trips_via_peers(&mut self) {
+        let mut ways = Vec::new();
+        for record in &self.inputs.records {
+            let apiservers = (record.endpoints.iter()).filter_map(|one| self.monitors.get(one));
+            if let Some(to_peer) = apiservers
+                .filter_map(|one| one.latency.own_estimate())
+                .min()
+            {
+                ways.push((to_peer, &record.round_trips));
+            }
+        }
+        for monitor in self.monitors.values_mut() {
+            monitor.latency.via_peer = (ways.iter())
+                .filter_map(|(to_peer, onward)| Some(*to_peer + *onward.get(&monitor.tag)?))
+                .min();
         }
     }
 

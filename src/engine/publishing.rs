@@ -62,8 +62,7 @@ fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
     });
     let observe = |one: &&Monitor| Observation {
         endpoint: one.tag,
-        // Omit the RTT to the local apiserver: other nodes estimate their RTT from this value, and
-        // would think that the apiserver is near them.
+        // Omit the RTT to the local apiserver: it says nothing about the network.
         rtt: one.latency.own_estimate().filter(|_| !one.entry.is_local()),
         state: one.reported_state(),
         connections: one.connections,

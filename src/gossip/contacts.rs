@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::message::{MAX_MEMBERS, Nonce, Referral, RoundTrip, Update};
+use super::message::{MAX_MEMBERS, Nonce, Referral, Update};
 use super::peers::Sighting;
 use crate::engine::policy::SILENT_MEMBER_TIME;
 
@@ -71,7 +71,6 @@ pub(super) struct Member {
     pub(super) sighting: Sighting,
     serial: u64,
     pub(super) cluster_size: u32,
-    pub(super) round_trips: Vec<RoundTrip>,
 }
 
 struct Question {
@@ -314,7 +313,6 @@ impl Contacts {
             sighting: Sighting::new(now, self.next_round, from, answer.record, previous),
             serial: answer.serial,
             cluster_size: answer.cluster_size,
-            round_trips: answer.round_trips,
         };
         contact.identity = Identity::ControlPlane(Box::new(member));
         (contact.question, contact.last_useful) = (None, now);

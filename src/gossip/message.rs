@@ -25,8 +25,8 @@ use crate::engine::{Endpoint, EndpointTag};
 
 /// The maximum number of control-plane node addresses in one message.
 pub(super) const MAX_MEMBERS: usize = 12;
-/// The maximum number of RTT measurements in one `Update`.
-pub(super) const MAX_ROUND_TRIPS: usize = 8;
+/// The maximum number of apiserver addresses in one record: the node's own and those of its members.
+pub(super) const MAX_APISERVER_ADDRESSES: usize = 12;
 /// The maximum length of a node name, which is that of a DNS name.
 const MAX_NAME_BYTES: usize = 253;
 const MAX_VERSION_BYTES: usize = 64;
@@ -60,8 +60,8 @@ pub struct Record {
     )]
     pub observations: Vec<Observation>,
 
-    // Only control-plane nodes set the fields from `endpoints` to `reason`. Receivers trust these
-    // fields only in a signed message.
+    // Only control-plane nodes set the fields from `endpoints` on. Receivers trust these fields
+    // only in a signed message.
     /// Where other nodes reach the node's apiserver.
     pub endpoints: Vec<Endpoint>,
     /// [`None`] before the node's first probe of its apiserver.
@@ -72,6 +72,9 @@ pub struct Record {
     /// Why the node's last `/readyz` probe of its apiserver failed. Empty unless `status` is
     /// `NotReady`.
     pub reason: String,
+    /// The apiserver addresses that the other live control-plane nodes have announced to this node.
+    /// They serve a receiver that can gossip with this node only.
+    pub member_endpoints: Vec<Endpoint>,
 }
 
 /// What each node sends to each control-plane node every few seconds.
@@ -97,9 +100,6 @@ pub struct Update {
     pub is_last: bool,
     /// The number of live nodes.
     pub cluster_size: u32,
-    /// The median RTT to each endpoint, as other nodes measure it, preferably nodes in the
-    /// receiver's subnet. Empty unless this `Update` answers a `Report`.
-    pub round_trips: Vec<RoundTrip>,
     pub record: Record,
 }
 
@@ -113,7 +113,7 @@ pub(super) struct Referral {
 /// The round-trip time (RTT) to one endpoint, which is identified by its *tag*, a 4-byte hash of
 /// its address.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RoundTrip {
+struct RoundTrip {
     endpoint: [u8; 4],
     /// The RTT on a logarithmic scale; [`u8::MAX`] if there is no measurement.
     steps: u8,
@@ -137,13 +137,8 @@ impl Record {
             && self.keys.len() <= MAX_KEYS
             && self.observations.len() <= MAX_OBSERVATIONS
             && self.endpoints.len() <= MAX_ENDPOINTS_PER_MEMBER
+            && self.endpoints.len() + self.member_endpoints.len() <= MAX_APISERVER_ADDRESSES
             && self.members.len() <= MAX_MEMBERS
-    }
-}
-
-impl Update {
-    pub(super) fn is_valid(&self) -> bool {
-        self.round_trips.len() <= MAX_ROUND_TRIPS && self.record.is_valid()
     }
 }
 
@@ -153,7 +148,7 @@ impl RoundTrip {
     const FIRST_STEP_S: f64 = 10e-6;
     const STEP_FACTOR: f64 = 1.06;
 
-    pub(super) fn new(endpoint: EndpointTag, rtt: Option<Duration>) -> RoundTrip {
+    fn new(endpoint: EndpointTag, rtt: Option<Duration>) -> RoundTrip {
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
@@ -169,11 +164,11 @@ impl RoundTrip {
         }
     }
 
-    pub(super) fn endpoint(self) -> EndpointTag {
+    fn endpoint(self) -> EndpointTag {
         EndpointTag(u32::from_be_bytes(self.endpoint))
     }
 
-    pub(super) fn rtt(self) -> Option<Duration> {
+    fn rtt(self) -> Option<Duration> {
         let seconds = Self::FIRST_STEP_S * Self::STEP_FACTOR.powi(self.steps.into());
         (self.steps != u8::MAX).then(|| Duration::from_secs_f64(seconds))
     }

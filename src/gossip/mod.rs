@@ -9,7 +9,8 @@
 //!    disappears by itself, and replaying an old update has no effect.
 //! 4. When the status of its apiserver changes, a control-plane node *pushes* an update to all nodes
 //!    that report to it. The answer to the next report repairs a lost push.
-//! 5. Control-plane nodes find each other with chitchat, and name each other in their records.
+//! 5. Control-plane nodes find each other with chitchat. In their records, they name each other and
+//!    each other's apiservers, so that one seed is enough to find all.
 //!
 //! | module | holds |
 //! |---|---|

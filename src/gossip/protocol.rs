@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -12,12 +11,14 @@ use super::contacts::{Contacts, MAX_INTERVAL, Member, interval_for};
 use super::cookies::{Header, Issuer, Jar};
 use super::crypto::{Cipher, KeyId, Keyring, Kind, Opened};
 use super::isolation::IsolationWatch;
-use super::message::{self, MAX_MEMBERS, Record, Referral, Report, Update};
+use super::message::{
+    self, MAX_APISERVER_ADDRESSES, MAX_MEMBERS, Record, Referral, Report, Update,
+};
 use super::peers::{self, GRACE, Survey};
 use super::reporters::Reporters;
 use super::stats::{DropReason, GossipStats};
-use crate::engine::event::{MemberRecord, Role};
-use crate::engine::{Endpoint, EndpointTag};
+use crate::engine::Endpoint;
+use crate::engine::event::{HealthState, MemberRecord, Role};
 use crate::support::text::list;
 
 /// How many times a control-plane node resends a change of its state, one second apart. Receivers
@@ -39,8 +40,6 @@ pub(crate) struct GossipSettings {
 pub(crate) struct News {
     /// What each of the other live control-plane nodes gossips about its apiserver.
     pub(crate) records: Vec<MemberRecord>,
-    /// The median round trips that other nodes report.
-    pub(crate) peer_rtts: BTreeMap<EndpointTag, Duration>,
     /// The number of live nodes, including this one.
     pub(crate) cluster_size: u32,
     /// The gossip addresses of the control-plane nodes that have answered in the last ten minutes.
@@ -169,6 +168,20 @@ impl GossipProtocol {
             self.push_repeats_left -= 1;
             self.push(now, false);
         }
+        if self.own.is_control_plane() {
+            let endpoints = self.member_endpoints(now);
+            self.change_record(now, |own| own.member_endpoints = endpoints);
+        }
+    }
+
+    /// The apiserver addresses of the other live control-plane nodes, as far as they fit into the
+    /// record. The first address of each node comes before any node's second address.
+    fn member_endpoints(&self, now: Instant) -> Vec<Endpoint> {
+        let members = self.contacts.live(now);
+        let ranked = members.flat_map(|one| one.sighting.record.endpoints.iter().enumerate());
+        let room = MAX_APISERVER_ADDRESSES.saturating_sub(self.own.endpoints.len());
+        let fitting = BTreeSet::from_iter(ranked).into_iter().take(room);
+        fitting.map(|(_, endpoint)| *endpoint).collect()
     }
 
     /// Changes the state that this node gossips. Important changes are sent ahead of schedule.
@@ -185,7 +198,10 @@ impl GossipProtocol {
         {
             self.contacts.report_soon(now);
         }
-        if self.own.status != before.status || self.own.members != before.members {
+        if self.own.status != before.status
+            || self.own.members != before.members
+            || self.own.member_endpoints != before.member_endpoints
+        {
             self.serial += 1;
             self.push_repeats_left = PUSH_REPEATS;
             self.push(now, false);
@@ -247,20 +263,22 @@ impl GossipProtocol {
             addresses: (self.contacts.members().map(|one| one.sighting.address)).collect(),
             ..News::default()
         };
+        let addressable = |endpoints: &[Endpoint]| {
+            let all = endpoints.iter().copied();
+            Vec::from_iter(all.filter(|one| is_addressable(*one, self.allows_loopback)))
+        };
         for member in self.contacts.live(now) {
             let record = &member.sighting.record;
-            let mut endpoints = record.endpoints.clone();
-            endpoints.retain(|one| is_addressable(*one, self.allows_loopback));
+            let reached = (record.observations.iter()).filter(|one| one.state != HealthState::Down);
             news.records.push(MemberRecord {
                 status: record.status,
                 reason: record.reason.clone(),
-                endpoints,
+                endpoints: addressable(&record.endpoints),
+                member_endpoints: addressable(&record.member_endpoints),
+                round_trips: reached
+                    .filter_map(|one| Some((one.endpoint, one.rtt?)))
+                    .collect(),
             });
-            for round_trip in &member.round_trips {
-                if let Some(rtt) = round_trip.rtt() {
-                    news.peer_rtts.entry(round_trip.endpoint()).or_insert(rtt);
-                }
-            }
         }
         news
     }
@@ -332,7 +350,6 @@ impl GossipProtocol {
         self.reporters.insert(now, from, at, report)?;
         let update = Update {
             nonce: Some(nonce),
-            round_trips: self.reporters.round_trips_near(now, from),
             ..self.update()
         };
         self.answer(opened.key, Kind::Update, &message::encode(&update))
@@ -356,7 +373,7 @@ impl GossipProtocol {
     /// costly.
     fn handle_update(&mut self, now: Instant, opened: &Opened) -> Result<(), DropReason> {
         let update = message::decode::<Update>(&opened.plaintext)
-            .filter(Update::is_valid)
+            .filter(|update| update.record.is_valid())
             .ok_or(DropReason::Malformed)?;
         if let Some(nonce) = update.nonce {
             let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;

@@ -1,28 +1,23 @@
 //! The nodes that periodically send their state (a *report*) to this control-plane node.
 //!
 //! All workers share one key, so any worker can forge a report, and reports get little trust. They
-//! affect only which nodes are sent this node's signed state, what `status --cluster` shows, and
-//! the initial RTT estimates of other nodes.
+//! affect only which nodes are sent this node's signed state, and what `status --cluster` shows.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use ipnet::IpNet;
 use tokio::time::Instant;
 
 use super::contacts::MAX_INTERVAL;
-use super::message::{MAX_ROUND_TRIPS, Record, Report, RoundTrip};
+use super::message::{Record, Report};
 use super::peers::Sighting;
 use super::stats::DropReason;
-use crate::engine::event::HealthState;
 
 /// Limits the nodes that are tracked. It is well above the 5,000 that Kubernetes supports.
 pub(super) const MAX_NODES: usize = 16_384;
 /// How long `status --cluster` still lists a worker that has gone silent.
 const AWAY_TIME: Duration = Duration::from_hours(1);
-/// The maximum number of nodes whose reported RTTs to an endpoint are combined into one median.
-const SAMPLE_SIZE: usize = 5;
 
 #[derive(Default)]
 pub(super) struct Reporters(BTreeMap<SocketAddr, Sighting>);
@@ -45,6 +40,7 @@ impl Reporters {
             endpoints: Vec::new(),
             status: None,
             members: Vec::new(),
+            member_endpoints: Vec::new(),
             ..report.record
         };
         let interval = Duration::from_secs(report.interval_s.into()).min(MAX_INTERVAL);
@@ -71,36 +67,5 @@ impl Reporters {
     /// instead.
     pub(super) fn workers(&self) -> impl Iterator<Item = &Sighting> + Clone {
         self.0.values().filter(|one| !one.record.is_control_plane())
-    }
-
-    /// The median RTT to each endpoint, sampled from a few other nodes. Nodes in the same /24 or
-    /// /64 as `address` are preferred.
-    pub(super) fn round_trips_near(&self, now: Instant, address: SocketAddr) -> Vec<RoundTrip> {
-        let is_other = |one: &&Sighting| one.address != address && one.is_live(now);
-        let prefix = match address.ip() {
-            IpAddr::V4(_) => 24,
-            IpAddr::V6(_) => 64,
-        };
-        let network = IpNet::new_assert(address.ip(), prefix);
-        let first = SocketAddr::new(network.network(), 0);
-        let last = SocketAddr::new(network.broadcast(), u16::MAX);
-        let near = self.0.range(first..=last).map(|(_, one)| one);
-        let mut sample = Vec::from_iter(near.filter(is_other).take(SAMPLE_SIZE));
-        if sample.is_empty() {
-            sample.extend(self.0.values().filter(is_other).take(SAMPLE_SIZE));
-        }
-
-        let mut rtts = Vec::new();
-        for seen in sample.iter().flat_map(|one| &one.record.observations) {
-            if seen.state != HealthState::Down {
-                rtts.extend(seen.rtt.map(|rtt| (seen.endpoint, rtt)));
-            }
-        }
-        rtts.sort_unstable();
-        let medians = rtts.chunk_by(|one, next| one.0 == next.0).map(|same| {
-            let (endpoint, rtt) = same[(same.len() - 1) / 2];
-            RoundTrip::new(endpoint, Some(rtt))
-        });
-        medians.take(MAX_ROUND_TRIPS).collect()
     }
 }

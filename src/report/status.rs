@@ -135,7 +135,7 @@ fn text(status: &admin::Status) -> Text {
                 .map_or_else(|| format!("({})", sources(upstream)).into(), Span::from),
             state(upstream.state),
             milliseconds(upstream.rtt_ms).into(),
-            milliseconds(upstream.peer_rtt_ms).into(),
+            milliseconds(upstream.rtt_via_peer_ms).into(),
             upstream.connections.into(),
             optional(reason).into(),
         ]
@@ -146,7 +146,7 @@ fn text(status: &admin::Status) -> Text {
         "NODE",
         "STATE",
         "RTT",
-        "PEER RTT",
+        "RTT VIA PEER",
         "CONNS",
         "REASON",
     ];

@@ -49,15 +49,16 @@ pub(super) async fn show_selection(demo: &Demo, terminal: &Terminal) -> Result<(
     let status = worker.status().await?;
     let connections = demo.connections(std::slice::from_ref(worker)).await?;
     let shown = |rtt: Option<f64>| rtt.map_or("-".to_owned(), |ms| format!("{ms:.2} ms"));
-    let mut lines = vec!["apiserver  peers report  own probes  connections".to_owned()];
+    let mut lines = vec!["apiserver  own round trip  via a peer  connections".to_owned()];
     for ((name, addr), connections) in demo.endpoints().into_iter().zip(connections) {
         if let Some(upstream) = status.upstream(addr) {
-            let (peers, own) = (shown(upstream.peer_rtt_ms), shown(upstream.rtt_ms));
+            let (peers, own) = (shown(upstream.rtt_via_peer_ms), shown(upstream.rtt_ms));
             lines.push(format!(
-                "{name:9}  {peers:>12}  {own:>10}  {connections:>11}"
+                "{name:9}  {own:>14}  {peers:>10}  {connections:>11}"
             ));
         }
     }
     terminal.table(&lines);
+    terminal.announce("\"via a peer\" is the round trip to a control-plane node, plus the one that this node gossips from there on. It corrects a first sample that is too long.");
     Ok(())
 }

@@ -133,7 +133,7 @@ fn a_status() -> Status {
             state: HealthState::Ready,
             sources: vec![Source::Gossip],
             rtt_ms: Some(0.4),
-            peer_rtt_ms: None,
+            rtt_via_peer_ms: None,
             connections: 2,
             best: true,
             eligible: true,
@@ -295,7 +295,7 @@ async fn the_status_is_json_with_the_documented_fields() {
     let upstream = &value["upstreams"][0];
     assert_eq!(
         *upstream,
-        serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4, "peer_rtt_ms": null,
+        serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4, "rtt_via_peer_ms": null,
             "reason": "",
             "connections": 2, "best": true, "eligible": true,
             "readiness_unknown": false, "lacks_http2": false, "last_resort": false, "state_s": 0, "unready_s": 0})

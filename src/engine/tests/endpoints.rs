@@ -112,3 +112,35 @@ fn gossip_cannot_add_endpoints_without_limit() {
     assert_eq!(node.engine.explain().len(), policy::MAX_ENDPOINTS);
     assert!(node.engine.routing.best().eq([apiserver(1)]));
 }
+
+#[test]
+fn a_seed_names_the_apiservers_of_its_members_and_each_must_answer() {
+    let mut node = Harness::new(&[]);
+    node.set(3, Server::Silent);
+    node.handle(Event::Records(vec![MemberRecord {
+        endpoints: vec![apiserver(1)],
+        member_endpoints: vec![apiserver(2), apiserver(3)],
+        ..MemberRecord::default()
+    }]));
+    node.run_for(secs(5));
+    assert_eq!(node.eligible(), [1, 2, LOAD_BALANCER]);
+}
+
+#[test]
+fn a_peer_corrects_a_first_sample_that_is_too_long() {
+    for (reported_ms, equals) in [(1, 2), (30, 1)] {
+        let mut node = Harness::unstarted(&[1, 2]);
+        node.queue
+            .retain(|(_, event)| !matches!(event, Event::Ping(_, PingEvent::Dialled { .. })));
+        for (number, rtt) in [(1, ROUND_TRIP), (2, 21 * ROUND_TRIP)] {
+            node.handle(Event::Ping(apiserver(number), PingEvent::Dialled { rtt }));
+        }
+        node.handle(Event::Records(vec![MemberRecord {
+            endpoints: vec![apiserver(1)],
+            round_trips: [(apiserver(2).tag(), Duration::from_millis(reported_ms))].into(),
+            ..MemberRecord::default()
+        }]));
+        node.run_for(10 * ROUND_TRIP);
+        assert_eq!(node.engine.routing.best().count(), equals);
+    }
+}

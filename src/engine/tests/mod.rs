@@ -116,9 +116,9 @@ impl Harness {
         let mut records = self.engine.inputs.records.clone();
         records.retain(|record| record.endpoints != [apiserver(number)]);
         records.push(MemberRecord {
-            reason: String::new(),
             status: Some(status),
             endpoints: vec![apiserver(number)],
+            ..MemberRecord::default()
         });
         self.handle(Event::Records(records));
     }

@@ -3,12 +3,11 @@
 
 use super::*;
 use crate::config::keyring::MAX_KEYS;
-use crate::engine::EndpointTag;
 use crate::engine::event::ApiserverState::{Ready, WithoutEtcd};
 use crate::engine::event::Role;
 use crate::gossip::cookies::Header;
 use crate::gossip::crypto::{Cipher, Kind};
-use crate::gossip::message::{self, MAX_ROUND_TRIPS, Record, Referral, Report, RoundTrip, Update};
+use crate::gossip::message::{self, Record, Referral, Report, Update};
 use crate::gossip::protocol::GossipProtocol;
 use crate::gossip::reporters::MAX_NODES;
 use crate::gossip::stats::DropReason;
@@ -180,7 +179,7 @@ async fn a_record_may_name_as_many_keys_as_a_keyring_holds_and_no_more() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn an_update_with_too_many_round_trips_is_dropped() {
+async fn an_update_with_too_many_addresses_is_dropped() {
     let lan = Lan::new();
     let (seed, worker) = (lan.bind(at(1)), lan.worker(9, &[1]));
     let (cipher, mut buffer) = (Cipher::new(&lan.keyring, CLUSTER), [0; 1_200]);
@@ -189,10 +188,10 @@ async fn an_update_with_too_many_round_trips_is_dropped() {
     let report: Report = message::decode(Header::split(&request).unwrap().1).unwrap();
     let mut update = Update {
         nonce: Some(report.nonce),
-        round_trips: vec![RoundTrip::new(EndpointTag(1), None); MAX_ROUND_TRIPS + 1],
         ..Update::default()
     };
     update.record.name = "node-1".to_owned();
+    update.record.endpoints = vec![at(1).into(); 20];
     let datagram = cipher.seal(None, Kind::Update, &message::encode(&update));
     seed.send(at(9), &datagram.unwrap()).await.unwrap();
     sleep(secs(1)).await;

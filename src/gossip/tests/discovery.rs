@@ -202,22 +202,19 @@ async fn a_worker_sends_at_most_140_bytes_a_second() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_node_gets_the_median_round_trips_of_its_own_network() {
+async fn a_node_gets_the_round_trips_of_control_plane_nodes_only() {
     let lan = Lan::new();
-    let _cluster = lan.cluster().await;
-    let mut others = Vec::new();
-    for (host, rtt_ms) in [(10, 1), (11, 1), (266, 10), (267, 20), (268, 900)] {
-        others
-            .push_mut(lan.worker(host, &[1]))
-            .gossip
-            .publish(health(rtt_ms));
-    }
-    sleep(secs(1)).await;
-    let newcomer = lan.worker(269, &[1]);
+    let (control_plane, worker) = lan.cluster().await;
+    control_plane[0].gossip.publish(health(20));
+    worker.gossip.publish(health(1));
+    sleep(secs(2)).await;
+    let newcomer = lan.worker(10, &[1]);
     sleep(MOMENT).await;
-    let rtt = newcomer.news.borrow().peer_rtts[&Endpoint::from(at(2)).tag()];
-    assert!((19..=21).contains(&rtt.as_millis()), "{rtt:?}");
-    within(secs(10), || newcomer.news.borrow().cluster_size == 10).await;
+    let records = newcomer.news.borrow().records.clone();
+    let told = Vec::from_iter(records.iter().flat_map(|one| one.round_trips.values()));
+    let is_right = |rtt: &&Duration| (19..=21).contains(&rtt.as_millis());
+    assert!(!told.is_empty() && told.iter().all(is_right), "{told:?}");
+    within(secs(10), || newcomer.news.borrow().cluster_size == 5).await;
 }
 
 #[tokio::test(crate = "lab::virtual_time")]

@@ -14,7 +14,7 @@ use crate::gossip::cookies::Header;
 use crate::gossip::crypto::{Cipher, Kind, Opened};
 use crate::gossip::membership;
 use crate::gossip::message::{
-    MAX_MEMBERS, MAX_ROUND_TRIPS, Referral, Report, RoundTrip, Update, decode, encode,
+    MAX_APISERVER_ADDRESSES, MAX_MEMBERS, Referral, Report, Update, decode, encode,
 };
 use crate::world::testing::released_samples;
 
@@ -82,6 +82,7 @@ fn released_datagrams_have_the_same_meaning_in_both_directions() {
         assert_eq!(record.endpoints[0].to_string(), "10.0.0.1:6443");
         assert_eq!(record.status, Some(ApiserverState::Ready));
         assert_eq!(record.members, [at(2), at(3)]);
+        assert_eq!(record.member_endpoints[0].to_string(), "10.0.0.2:6443");
         assert!(membership::decode(body(2)).is_some());
         let referral: Referral = decode_both_ways(&datagrams[3].plaintext);
         assert_eq!(referral.members, [at(1), at(2), at(3)]);
@@ -97,7 +98,9 @@ fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
     let longer = [encode(&update), encode(&("a new field", 7))].concat();
     assert_eq!(decode(&longer), Some(update.clone()));
 
-    let status_at = stored.len() - encode(&update.record.members).len() - 1;
+    let record = &update.record;
+    let tail = encode(&(&record.members, &record.reason, &record.member_endpoints));
+    let status_at = stored.len() - tail.len() - 1;
     let mut expected = update;
     expected.record.status = None;
     let mut unknown_state = stored.clone();
@@ -105,6 +108,7 @@ fn missing_fields_new_fields_and_unknown_states_reject_no_record() {
     assert_eq!(decode(&unknown_state), Some(expected.clone()));
 
     expected.record.members.clear();
+    expected.record.member_endpoints.clear();
     assert_eq!(decode(&stored[..status_at]), Some(expected));
 }
 
@@ -121,7 +125,6 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
         nonce: Some([1; 8]),
         serial: u64::MAX,
         cluster_size: u32::MAX,
-        round_trips: vec![RoundTrip::new(EndpointTag(1), None); MAX_ROUND_TRIPS],
         ..Update::default()
     };
     let (record, keyring) = (&mut update.record, Keyring::random());
@@ -131,6 +134,8 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
     record.observations = vec![observation; MAX_OBSERVATIONS];
     record.endpoints = vec![Endpoint::from(address); MAX_ENDPOINTS_PER_MEMBER];
     record.members = vec![address; MAX_MEMBERS];
+    record.member_endpoints =
+        vec![address.into(); MAX_APISERVER_ADDRESSES - record.endpoints.len()];
     assert!(record.is_valid());
     let cipher = Cipher::new(&keyring, CLUSTER);
     assert!(cipher.seal(None, Kind::Update, &encode(&update)).is_ok());

@@ -46,7 +46,7 @@ pub struct Upstream {
     /// Why the agent knows the endpoint.
     pub sources: Vec<String>,
     pub rtt_ms: Option<f64>,
-    pub peer_rtt_ms: Option<f64>,
+    pub rtt_via_peer_ms: Option<f64>,
 }
 
 /// Another node in `/status`.
