@@ -34,7 +34,7 @@ pub struct Config {
     /// Addresses that were recently removed from the endpoints of the Service `kubernetes`.
     pub former_service_endpoints: Vec<SocketAddr>,
     /// Whether to reset client connections to a failed apiserver. If false, the agent only logs
-    /// what it would reset.
+    /// what it would reset, and moves no connection back after a fault.
     pub evict: bool,
     /// The load balancer whose clients on this node are redirected to the agent.
     pub redirect: Option<HostPort>,

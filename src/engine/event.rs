@@ -76,7 +76,8 @@ pub struct Configuration {
     pub allowlist: Allowlist,
     pub has_redirect: bool,
     pub steers_pods: bool,
-    /// If false, failover only logs that it would reset connections.
+    /// If false, failover only logs that it would reset connections, and no connections return to
+    /// the best apiservers.
     pub evicts: bool,
 }
 
@@ -325,14 +326,16 @@ pub enum ProbeOutcome {
 }
 
 /// Which established connections of an endpoint the proxy resets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ResetOrder {
     Evict(Eviction),
-    /// Reset one idle HTTP/2 connection, so that its client reconnects to a better upstream. Idle
-    /// means that the client has its response and has sent nothing for `pause`. If `pause` is zero,
-    /// any HTTP/2 connection qualifies.
+    /// Reset one idle, misplaced HTTP/2 connection, so that its client draws an upstream again.
     Move {
+        /// A connection is idle if its client has its response, and has sent nothing for this long.
+        /// If this is zero, each connection counts as idle.
         pause: Duration,
+        /// Today's best upstreams, which decide whether a connection is misplaced.
+        best: Vec<Endpoint>,
     },
 }
 
@@ -343,7 +346,7 @@ pub struct ResetResult {
     pub reason: ResetReason,
     pub reset: u32,
     /// The number of connections to the endpoint that the proxy left open. For a
-    /// `ResetOrder::Move`, only HTTP/2 connections are counted.
+    /// `ResetOrder::Move`, only misplaced HTTP/2 connections are counted.
     pub spared: u32,
 }
 

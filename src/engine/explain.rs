@@ -203,7 +203,7 @@ impl Display for ResetReason {
             Self::WithoutEtcd => "the apiserver's check of etcd fails, and another's passes",
             Self::Degraded => "pings are often late or /readyz gives no answer, and another apiserver is faultless",
             Self::CutOff => "the endpoint has not acknowledged a ping for 7 s",
-            Self::Moved => "an apiserver can be reached directly",
+            Self::Moved => "the best upstreams have changed since the connection was made",
         })
     }
 }

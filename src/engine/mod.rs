@@ -34,7 +34,7 @@ mod jitter;
 mod latency;
 mod membership;
 mod monitor;
-mod moves;
+pub(crate) mod moves;
 pub(crate) mod ownership;
 mod pinger;
 pub(crate) mod pods;
@@ -62,7 +62,7 @@ use detector::{Evidence, History, Interval, ResetReason};
 use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
 use membership::{EndpointInputs, Entry};
 use monitor::{Context, Monitor};
-use moves::Moves;
+use moves::{Moves, Origin};
 use pinger::PingSchedule;
 use publishing::HealthPublisher;
 use state_tracker::Transition;
@@ -572,27 +572,36 @@ impl Engine {
     }
 
     fn move_connections(&mut self) {
+        let configuration = &self.inputs.configuration;
+        let best = Vec::from_iter(self.routing.best());
+        let targets = || best.iter().map(|endpoint| &self.monitors[endpoint]);
         let is_detour = |one: &Monitor| one.entry.is_last_resort || one.entry.is_load_balancer();
-        let has_target = self.routing.best().next().is_some()
-            && self.routing.best().all(|endpoint| {
-                let best = &self.monitors[&endpoint];
-                best.state() == HealthState::Ready && !is_detour(best)
-            });
-        // Move clients off the load balancer only if the operator has enabled the redirect.
-        let has_redirect = self.inputs.configuration.has_redirect;
-        let mut to_leave = BTreeMap::new();
-        for one in self.monitors.values().filter(|_| has_target) {
-            // Move clients off a last resort (an apiserver that the Service `kubernetes` does not
-            // list), but only if it is ready. An apiserver that is not ready may be shutting down,
-            // and will then close its connections itself.
-            if one.entry.is_last_resort && one.state() == HealthState::Ready
-                || one.entry.is_load_balancer() && has_redirect
-                || self.left_out.contains_key(&one.endpoint)
-            {
-                to_leave.insert(one.endpoint, one.connections);
+        let has_target = !best.is_empty()
+            && targets().all(|one| one.state() == HealthState::Ready && !is_detour(one));
+        let is_faultless = has_target
+            && targets().all(|one| !one.pinger.history.is_slow() && !one.readiness.is_recovering());
+
+        let mut origins = BTreeMap::new();
+        for one in self.monitors.values() {
+            let is_excluded = self.left_out.contains_key(&one.endpoint);
+            // Move clients off the load balancer only if the operator has enabled the redirect.
+            if one.entry.is_load_balancer() && !configuration.has_redirect && !is_excluded {
+                continue;
+            }
+            // A last resort that is not ready may be shutting down, and will then close its
+            // connections itself.
+            let is_wrong_place = is_excluded
+                || one.entry.is_load_balancer()
+                || one.entry.is_last_resort && one.state() == HealthState::Ready;
+            let origin = Origin {
+                connections: one.connections,
+                must_leave: is_wrong_place && has_target,
+            };
+            if origin.must_leave || configuration.evicts {
+                origins.insert(one.endpoint, origin);
             }
         }
-        self.moves.update(self.now, &to_leave, &mut self.effects);
+        (self.moves).update(self.now, &best, is_faultless, origins, &mut self.effects);
     }
 
     /// Saves the apiserver addresses from gossip that have shown a valid certificate. Forgets a

@@ -1,6 +1,13 @@
-//! *Moves* clients to a better endpoint, by resetting their working HTTP/2 connections so that they
-//! reconnect. Otherwise they would stay for hours on the load balancer, or on an apiserver that the
-//! Service `kubernetes` no longer lists.
+//! *Moves* working HTTP/2 connections: resets them, so that their clients draw an upstream again.
+//! Only new connections choose, and a kubelet keeps its connection for weeks. Without moves, it
+//! would stay wherever the last fault has sent it.
+//!
+//! A connection is moved if it is [misplaced](is_misplaced). How soon depends on its upstream:
+//!
+//! | upstream | the move begins | a busy connection |
+//! |---|---|---|
+//! | the load balancer, a last resort, or an excluded address | after [`DELAY`] | is reset after [`TIMEOUT`] |
+//! | any other apiserver | when the best upstreams have been the same for [`CALM_TIME`] | stays |
 //!
 //! The engine asks the proxy for one reset at a time, so there is nothing to cancel if the
 //! apiservers fail midway.
@@ -16,9 +23,14 @@ use super::event::{ResetOrder, ResetResult};
 use super::jitter::Jitter;
 use super::{Effect, Endpoint, Moment};
 
-/// How long a better apiserver must be available before connections are moved to it. The delay also
-/// lets an apiserver that is shutting down close its connections itself.
+/// How long a better apiserver must be available before connections leave a wrong place. The delay
+/// also lets an apiserver that is shutting down close its connections itself.
 const DELAY: Duration = Duration::from_secs(60);
+/// How long the best upstreams must have been the same, and faultless, before connections return to
+/// them. An apiserver that crashes every few minutes must attract nobody.
+const CALM_TIME: Duration = Duration::from_mins(5);
+/// A shorter change of the best upstreams, which one late ping causes, does not end the calm.
+const MAX_BLIP: Duration = Duration::from_secs(4);
 /// The resets that move clients off one endpoint are spread over this period.
 const SPREAD: Duration = Duration::from_secs(240);
 /// The minimum time between two reset requests to the proxy for one endpoint.
@@ -29,26 +41,69 @@ const ORDER_INTERVAL: Duration = Duration::from_millis(50);
 /// Keep this below 2 s, or a leader that renews its lease every 2 s would never be idle. Keep it at
 /// 1 s or more, because client-go lists all objects again if a watch ends within its first second.
 const CLIENT_PAUSE: Duration = Duration::from_secs(1);
-/// How long the proxy may postpone a due reset while it waits for an idle connection. After that,
-/// it resets a connection even in the middle of a request.
+/// How long the proxy waits for an idle moment of a connection that must leave. After that, it
+/// resets the connection even in the middle of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Whether a connection to `upstream` should draw again: its upstream is not among today's `best`,
+/// or one of them was missing from its `draw`. The second case evens out the shares after a restart.
+///
+/// `draw` holds the best upstreams at the time at which the connection was made. It is [`None`] for a
+/// connection of a previous agent process, so that an upgrade of prismesh moves nothing.
+pub(crate) fn is_misplaced(
+    upstream: Endpoint,
+    draw: Option<&[Endpoint]>,
+    best: &[Endpoint],
+) -> bool {
+    let was_missing = |one: &Endpoint| draw.is_some_and(|draw| !draw.contains(one));
+    !best.contains(&upstream) || best.iter().any(was_missing)
+}
 
 #[derive(Debug)]
 pub(super) struct Moves {
-    /// For each endpoint, the time since which the engine has wanted to move clients off it. The
-    /// resets start `DELAY` later.
+    calm: Calm,
+    /// For each endpoint that connections must leave, the time since which that is so.
     wanted_since: BTreeMap<Endpoint, Moment>,
     running: BTreeMap<Endpoint, Move>,
     jitter: Jitter,
 }
 
+/// An endpoint whose misplaced connections may be moved.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Origin {
+    pub(super) connections: u32,
+    /// The endpoint is a wrong place, and not merely one that is no better than others.
+    pub(super) must_leave: bool,
+}
+
+/// A period in which the best upstreams have been the same, and faultless, apart from blips.
+#[derive(Debug, Default)]
+struct Calm {
+    best: Vec<Endpoint>,
+    began: Moment,
+    last_seen: Moment,
+}
+
+impl Calm {
+    /// Returns whether this moment is calm.
+    fn update(&mut self, now: Moment, best: &[Endpoint], is_faultless: bool) -> bool {
+        if now >= self.last_seen + MAX_BLIP {
+            (self.best, self.began) = (best.to_vec(), now);
+        }
+        let is_calm = is_faultless && self.best == best;
+        if is_calm {
+            self.last_seen = now;
+        }
+        is_calm
+    }
+}
+
 /// The progress of moving connections off one endpoint.
 #[derive(Debug)]
 struct Move {
-    /// The proxy has reported that no HTTP/2 connections remain.
+    /// The proxy has reported that no misplaced connections remain.
     is_complete: bool,
-    /// When the next connection is due to be reset. The reset waits up to `TIMEOUT` longer for a
-    /// connection to become idle.
+    /// When the next connection is due to be reset, if it is idle.
     turn: Moment,
     /// The time between two resets.
     gap: Duration,
@@ -58,6 +113,7 @@ struct Move {
 impl Moves {
     pub(super) fn new(seed: u64) -> Moves {
         Moves {
+            calm: Calm::default(),
             wanted_since: BTreeMap::new(),
             running: BTreeMap::new(),
             jitter: Jitter::new(seed),
@@ -68,30 +124,34 @@ impl Moves {
         self.running.values().map(|one| one.next_order).min()
     }
 
-    /// Asks the proxy for the resets that are due. `to_leave` holds the endpoints that clients
-    /// should be moved off, each with its number of connections.
+    /// Asks the proxy for the resets that are due. `is_faultless` means that the `best` upstreams are
+    /// all ready, listed apiservers that have shown no fault lately.
     pub(super) fn update(
         &mut self,
         now: Moment,
-        to_leave: &BTreeMap<Endpoint, u32>,
+        best: &[Endpoint],
+        is_faultless: bool,
+        mut origins: BTreeMap<Endpoint, Origin>,
         effects: &mut Vec<Effect>,
     ) {
-        self.wanted_since
-            .retain(|one, _| to_leave.contains_key(one));
-        // Stop moving clients off an endpoint once it has no connections, or shortly after the
-        // proxy has reported that none with HTTP/2 remain. If the endpoint still has connections,
-        // the loop below starts over.
-        self.running.retain(|endpoint, running| {
-            to_leave.get(endpoint) > Some(&0) && !(running.is_complete && now >= running.next_order)
+        let is_calm = self.calm.update(now, best, is_faultless);
+        (self.wanted_since).retain(|one, _| origins.get(one).is_some_and(|it| it.must_leave));
+        origins.retain(|endpoint, origin| {
+            let start = match origin.must_leave {
+                true => *self.wanted_since.entry(*endpoint).or_insert(now) + DELAY,
+                false => self.calm.began + CALM_TIME,
+            };
+            now >= start && origin.connections > 0
         });
-        for (&endpoint, &connections) in to_leave {
-            let since = *self.wanted_since.entry(endpoint).or_insert(now);
-            if now < since + DELAY || connections == 0 {
-                continue;
-            }
+        // A move ends shortly after the proxy has reported that no misplaced connections remain. The
+        // loop below then starts over, because one may be made at any time.
+        self.running.retain(|endpoint, running| {
+            origins.contains_key(endpoint) && !(running.is_complete && now >= running.next_order)
+        });
+        for (endpoint, origin) in origins {
             // Resets are evenly spaced, starting at a random offset.
             let running = self.running.entry(endpoint).or_insert_with(|| {
-                let gap = (SPREAD / connections).max(ORDER_INTERVAL);
+                let gap = (SPREAD / origin.connections).max(ORDER_INTERVAL);
                 let turn = now + gap.mul_f64(self.jitter.next());
                 Move {
                     is_complete: false,
@@ -100,14 +160,22 @@ impl Moves {
                     next_order: turn,
                 }
             });
-            if now >= running.next_order {
+            if now < running.next_order {
+                continue;
+            }
+            let mut pause = CLIENT_PAUSE;
+            if origin.must_leave {
                 running.next_order = now + ORDER_INTERVAL;
-                // The proxy resets only a connection that has been idle for `pause`, to avoid
-                // breaking a request. A busy client may never be idle for `CLIENT_PAUSE`, so shrink
-                // `pause` to zero over `TIMEOUT`.
+                // A busy client may never be idle for `CLIENT_PAUSE`, so shrink the pause to zero.
                 let patience = (running.turn + TIMEOUT).since(now);
-                let pause = CLIENT_PAUSE.mul_f64(patience.div_duration_f64(TIMEOUT));
-                effects.push(Effect::Reset(endpoint, ResetOrder::Move { pause }));
+                pause = pause.mul_f64(patience.div_duration_f64(TIMEOUT));
+            } else {
+                // A busy connection may stay for weeks, so ask rarely.
+                running.next_order = now + CLIENT_PAUSE;
+            }
+            if origin.must_leave || is_calm {
+                let best = best.to_vec();
+                effects.push(Effect::Reset(endpoint, ResetOrder::Move { pause, best }));
             }
         }
     }
@@ -121,7 +189,7 @@ impl Moves {
             running.next_order = now + 2 * CLIENT_PAUSE;
         } else if result.reset > 0 {
             running.turn += running.gap;
-            running.next_order = running.next_order.max(running.turn);
+            running.next_order = running.turn.max(now + ORDER_INTERVAL);
         }
     }
 }

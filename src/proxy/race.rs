@@ -70,6 +70,8 @@ pub(super) struct ClientContext<'a> {
     pub(super) client: &'a mut Box<dyn Stream>,
     pub(super) buffer: &'a mut ReplayBuffer,
     pub(super) replays: u32,
+    /// The best upstreams at the time of the first dial of the last race.
+    pub(super) draw: Vec<Endpoint>,
     /// The time at which the client is disconnected if it is still waiting for a working upstream.
     pub(super) wait_deadline: Instant,
 }
@@ -149,6 +151,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let mut candidates: Vec<DialTarget> = order.into_iter().map(DialTarget::from).collect();
         candidates.retain(|next| !self.has_tried(next.endpoint));
         self.candidates = candidates.into();
+        if self.tried.is_empty() {
+            self.context.draw = routing.best().collect();
+        }
     }
 
     /// Puts a tried upstream at the back of the candidate queue, so that it can be dialled again.
@@ -160,6 +165,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     /// Queues another dial to an upstream that refused, closed early or did not answer with TLS.
     /// Only a load balancer allows such redials, because it may pick another backend.
     fn attempt_failed(&mut self, candidate: DialTarget) {
+        // The upstream has probably just stopped, and the ranking does not show that yet. The client
+        // had no chance to get it, so it should draw again once that upstream is back.
+        self.context.draw.retain(|one| *one != candidate.endpoint);
         if self.redials < candidate.max_redials {
             self.redials += 1;
             self.requeue(candidate);

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep_until};
 use super::ProxyState;
 use super::forward::ConnectionStats;
 use crate::engine::event::{Eviction, ResetOrder, ResetReason, ResetResult};
+use crate::engine::moves::is_misplaced;
 use crate::engine::{Endpoint, Event, Moment};
 
 /// A failover spreads its connection resets over this time, so that the clients do not all
@@ -28,8 +29,10 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
             ResetOrder::Evict(eviction) => {
                 (eviction.reason, evict(&connections, eviction, now).await)
             }
-            ResetOrder::Move { pause } => {
-                connections.retain(|one| one.is_http2);
+            ResetOrder::Move { pause, best } => {
+                connections.retain(|one| {
+                    one.is_http2 && is_misplaced(endpoint, one.draw.as_deref(), &best)
+                });
                 let paused = connections.iter().find(|one| has_paused(one, pause, now));
                 paused.inspect(|one| one.request_reset(Some(ResetReason::Moved)));
                 (ResetReason::Moved, u32::from(paused.is_some()))

@@ -31,8 +31,9 @@ pub(super) const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 type Found = Result<Server, Hangup>;
 
 enum Server {
-    /// The apiserver or load balancer that was chosen for the client.
-    Upstream(Attempt),
+    /// The apiserver or load balancer that was chosen for the client, and the upstreams that were the
+    /// best at that time.
+    Upstream(Attempt, Vec<Endpoint>),
     /// The address that the client dialled, for a connection not meant for this cluster. Nothing
     /// has been written to the stream yet.
     Passthrough(Endpoint, Box<dyn Stream>),
@@ -82,9 +83,14 @@ pub(super) async fn serve(
 }
 
 impl Established {
-    fn new(shared: &ProxyState, pair: Pair, route: Route) -> Established {
+    fn new(
+        shared: &ProxyState,
+        pair: Pair,
+        route: Route,
+        draw: Option<Vec<Endpoint>>,
+    ) -> Established {
         let mut stats = ConnectionStats::new(shared.clock);
-        stats.is_http2 = route.is_http2;
+        (stats.is_http2, stats.draw) = (route.is_http2, draw);
         Established {
             route,
             stats: Arc::new(stats),
@@ -141,7 +147,12 @@ async fn establish(
             // even if it exceeds the limit on passthrough connections.
             permit.mark_passthrough();
         }
-        return Some(Established::new(shared, Pair::new(client, upstream), route));
+        return Some(Established::new(
+            shared,
+            Pair::new(client, upstream),
+            route,
+            None,
+        ));
     }
     let (mut buffer, mut client) = (ReplayBuffer::new(client.unsent), client.stream);
     let found = tokio::select! {
@@ -149,8 +160,8 @@ async fn establish(
         reason = reset_requested => reject(shared, reason),
         found = find_upstream(shared, &mut client, &mut buffer, permit) => found,
     };
-    let winner = match found {
-        Ok(Server::Upstream(winner)) => winner,
+    let (winner, draw) = match found {
+        Ok(Server::Upstream(winner, draw)) => (winner, draw),
         Ok(Server::Passthrough(endpoint, server)) => {
             let client = Side::new(client, buffer.bytes_from(0).to_vec());
             let pair = Pair::new(client, Side::new(server, Vec::new()));
@@ -159,7 +170,7 @@ async fn establish(
                 is_http2: false,
                 is_passthrough: true,
             };
-            return Some(Established::new(shared, pair, route));
+            return Some(Established::new(shared, pair, route, None));
         }
         Err(Hangup::Close) => return None,
         Err(Hangup::Reset) => {
@@ -181,7 +192,7 @@ async fn establish(
         is_passthrough: false,
     };
     let answered = upstream.unsent.len();
-    let established = Established::new(shared, Pair::new(client, upstream), route);
+    let established = Established::new(shared, Pair::new(client, upstream), route, Some(draw));
     established.stats.count_to_client(answered);
     established.stats.count_to_upstream(winner.forwarded);
     Some(established)
@@ -225,6 +236,7 @@ async fn find_upstream(
             client,
             buffer,
             replays: 0,
+            draw: Vec::new(),
             wait_deadline,
         },
     );
@@ -248,7 +260,7 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
         // dialling, so that `slot.wait` does not miss one that happens during the dials.
         let releases = shared.wait_queue.releases();
         match Race::new(shared, &mut context, &mut dials).run().await {
-            RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner)),
+            RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner, context.draw)),
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
             RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
             RaceOutcome::Handover => return Err(Hangup::Handover),

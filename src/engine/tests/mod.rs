@@ -9,6 +9,7 @@ use super::{Endpoint, Engine, EngineSettings, Moment, Source, Tick, policy};
 
 mod endpoints;
 mod evictions;
+mod moves;
 mod readiness;
 mod redirect;
 mod reports;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-use crate::engine::Moment;
 use crate::engine::event::ResetReason;
+use crate::engine::{Endpoint, Moment};
 use crate::world::Clock;
 
 /// Shared between a connection's [`forward`](super::forward) task, which updates the statistics,
@@ -17,6 +17,9 @@ pub struct ConnectionStats {
     /// The client offered `h2` by ALPN. That implies HTTP/2, because every kube-apiserver accepts
     /// it. False for `kubectl exec` and `port-forward`.
     pub is_http2: bool,
+    /// The best upstreams at the time at which the connection was made; [`None`] if a previous agent
+    /// process made it.
+    pub draw: Option<Vec<Endpoint>>,
     to_upstream: AtomicU64,
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
@@ -34,6 +37,7 @@ impl ConnectionStats {
         ConnectionStats {
             clock,
             is_http2: false,
+            draw: None,
             to_upstream: AtomicU64::new(0),
             to_client: AtomicU64::new(0),
             last_from_upstream: AtomicU64::new(clock.now().as_nanos()),

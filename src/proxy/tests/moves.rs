@@ -1,10 +1,12 @@
 //! Tests of moving clients: the proxy resets one idle HTTP/2 connection, so that its client
 //! reconnects.
 
+use std::sync::Arc;
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
-use super::Behaviour::{Answers, AnswersOnce};
+use super::Behaviour::{Answers, AnswersOnce, DropsPackets, Refuses};
 use super::*;
 use crate::engine::Event;
 use crate::engine::event::ResetOrder;
@@ -20,12 +22,16 @@ pub(super) async fn http2_client(fixture: &Fixture) -> MemStream {
     client
 }
 
-/// Asks the proxy to reset one HTTP/2 connection that has been idle for `pause` milliseconds.
-/// Returns how many HTTP/2 connections were reset and how many were kept.
+/// Asks the proxy to move one HTTP/2 connection that has been idle for `pause` milliseconds to
+/// another upstream.
 async fn order(fixture: &mut Fixture, pause: u64) -> (u32, u32) {
-    fixture
-        .proxy
-        .reset(endpoint(1), ResetOrder::Move { pause: ms(pause) });
+    order_towards(fixture, pause, &[2]).await
+}
+
+/// Returns how many misplaced connections were reset and how many were kept.
+async fn order_towards(fixture: &mut Fixture, pause: u64, best: &[u16]) -> (u32, u32) {
+    let (pause, best) = (ms(pause), best.iter().map(|one| endpoint(*one)).collect());
+    (fixture.proxy).reset(endpoint(1), ResetOrder::Move { pause, best });
     sleep(ms(10)).await;
     let result = fixture
         .all_events()
@@ -84,4 +90,27 @@ async fn a_client_that_has_not_read_its_answer_is_passed_over() {
     slow.write_all(&[7; 128 * 1024]).await.expect("written");
     sleep(ms(3_000)).await;
     assert_eq!(order(&mut fixture, 1_000).await, (0, 1));
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_connection_to_a_best_upstream_moves_only_if_its_draw_lacked_another() {
+    let mut fixture = Fixture::new(&[(1, Answers)]);
+    let _client = http2_client(&fixture).await;
+    assert_eq!(order_towards(&mut fixture, 0, &[1]).await, (0, 0));
+    assert_eq!(order_towards(&mut fixture, 0, &[1, 2]).await, (1, 0));
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn an_upstream_that_has_refused_was_not_in_the_draw_but_a_slow_one_was() {
+    for (first, moves) in [(Refuses, 1), (DropsPackets, 0)] {
+        let mut fixture = Fixture::new(&[(2, first), (1, Answers)]);
+        let mut routing = Arc::unwrap_or_clone(ready(&[2, 1]));
+        routing.upstreams[1].group = 0;
+        fixture.routing.send_replace(Arc::new(routing));
+        let mut clients = Vec::new();
+        while fixture.net.dials_to(2).is_empty() {
+            clients.push(http2_client(&fixture).await);
+        }
+        assert_eq!(order_towards(&mut fixture, 0, &[1, 2]).await, (moves, 0));
+    }
 }
