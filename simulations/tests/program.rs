@@ -25,6 +25,13 @@ fn expect(arguments: &str, code: i32, parts: &[&str]) -> String {
     printed
 }
 
+/// The numbers in a row of the result: first those with prismesh, then those without.
+fn row(printed: &str, name: &str) -> Vec<usize> {
+    let row = printed.lines().find_map(|line| line.strip_prefix(name));
+    let cells = row.expect("a row").split([' ', ',']);
+    cells.filter_map(|cell| cell.parse().ok()).collect()
+}
+
 #[test]
 #[ignore = "computes for long: .ci/run long-tests"]
 fn all_scenarios_keep_the_promises_but_for_known_failures() {
@@ -68,12 +75,48 @@ fn each_promise_is_broken_by_its_mutator() {
 fn hangs_that_pings_miss_cost_leases_only_without_prismesh() {
     for scenario in ["requests-hang", "firewall-drops-flows"] {
         let printed = expect(&format!("run --cluster {scenario}.yaml"), 0, &[]);
-        let row = printed
-            .lines()
-            .find_map(|line| line.strip_prefix("lost leases"));
-        let lost: Vec<&str> = row.expect("a row").split_whitespace().collect();
-        assert!(lost[0] == "0" && lost[1] != "0", "{printed}");
+        assert!(
+            matches!(row(&printed, "lost leases")[..], [0, (1..)]),
+            "{printed}"
+        );
     }
+}
+
+/// Runs two zones, 20 ms apart, for 16 minutes. The first has two apiservers and both workers.
+fn run_for_long(steps: impl Iterator<Item = String>) -> String {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let steps = Vec::from_iter(steps).join(", ");
+    let plan = format!(
+        "
+cluster:
+  zones: [[2, 20], [20, 2]]
+  nodes: [{{control-plane: true, count: 2}}, {{control-plane: true, zone: 1}}, {{count: 2}}]
+  listed: true
+  leaders: 10
+  request-every: 0
+steps: [{steps}]
+lasts: 16m"
+    );
+    std::fs::write(&file, plan).expect("written");
+    expect(&format!("run --cluster {}", file.path().display()), 0, &[])
+}
+
+#[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn connections_return_to_their_zone_after_a_fault() {
+    let step = "{at: 10s, lasts: 20s, shutdown: {of: [cp-1, cp-2]}}";
+    let printed = run_for_long([step.to_owned()].into_iter());
+    let open = row(&printed, "open watches by apiserver");
+    assert!(matches!(open[..], [(3..), (3..), 3, ..]), "{printed}");
+}
+
+#[test]
+#[ignore = "computes for long: .ci/run long-tests"]
+fn a_late_ping_each_minute_moves_no_connection() {
+    let step =
+        |minute| format!("{{at: {minute}m, lasts: 1900ms, apiserver: {{of: cp-1, mode: hung}}}}");
+    let printed = run_for_long((1..16).map(step));
+    assert_eq!(row(&printed, "cut watches")[0], 0, "{printed}");
 }
 
 #[test]

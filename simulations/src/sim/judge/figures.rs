@@ -1,10 +1,12 @@
 //! What clients have noticed in a run, in a few numbers.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::Record;
-use crate::sim::model::log::{Client, End};
-use crate::sim::model::state::Ms;
+use crate::sim::model::log::{Client, Connection, End};
+use crate::sim::model::state::{MachineId, Ms};
 
 /// A request that has waited for this long at the end of the run has failed, in ms.
 const MAX_PENDING_TIME: Ms = 10_000;
@@ -17,6 +19,11 @@ pub(crate) struct Figures {
     /// The number of leases that leaders and kubelets have lost.
     pub(crate) lost_leases: usize,
     pub(crate) cut_watches: usize,
+    pub(crate) most_cuts_of_a_client: usize,
+    /// Each cut watch costs an apiserver a handshake.
+    pub(crate) most_cuts_in_a_second: usize,
+    /// For each apiserver, the watches that are open at the end of the run.
+    pub(crate) open_watches: Vec<usize>,
     /// The longest time without an event on a watch.
     pub(crate) longest_silence: Ms,
 }
@@ -29,7 +36,15 @@ impl Figures {
             .iter()
             .filter(|client| client.kind.has_watch());
         let silences = watchers.flat_map(|client| record.gaps(client, &client.events));
+        let open_on = |apiserver: &MachineId| {
+            let open = record.watches().filter(|one| one.ended.is_none());
+            open.filter(|one| one.answer.is_some_and(|it| it.apiserver == *apiserver))
+                .count()
+        };
         Figures {
+            most_cuts_of_a_client: largest_group(record.cuts().map(|(client, _)| client)),
+            most_cuts_in_a_second: largest_group(record.cuts().map(|(_, at)| at / 1_000)),
+            open_watches: record.apiservers.iter().map(open_on).collect(),
             connections: record.log.requests.len(),
             failed: record.failed_connections().len(),
             lost_leases: record.lost_leases().len(),
@@ -44,7 +59,22 @@ impl Figures {
         self.lost_leases += other.lost_leases;
         self.cut_watches += other.cut_watches;
         self.longest_silence = self.longest_silence.max(other.longest_silence);
+        self.most_cuts_of_a_client = self.most_cuts_of_a_client.max(other.most_cuts_of_a_client);
+        self.most_cuts_in_a_second = self.most_cuts_in_a_second.max(other.most_cuts_in_a_second);
+        self.open_watches.resize(other.open_watches.len(), 0);
+        for (sum, more) in self.open_watches.iter_mut().zip(&other.open_watches) {
+            *sum += more;
+        }
     }
+}
+
+/// How often the most frequent key occurs.
+fn largest_group(keys: impl Iterator<Item = impl Ord>) -> usize {
+    let mut counts = BTreeMap::new();
+    for key in keys {
+        *counts.entry(key).or_default() += 1;
+    }
+    counts.into_values().max().unwrap_or(0)
 }
 
 /// The times at which clients were harmed.
@@ -76,12 +106,20 @@ impl Record<'_> {
     }
 
     pub(crate) fn cut_watches(&self) -> Vec<Ms> {
+        self.cuts().map(|(_, at)| at).collect()
+    }
+
+    /// The client and the time of each cut watch.
+    fn cuts(&self) -> impl Iterator<Item = (usize, Ms)> {
+        self.watches().filter_map(|one| match one.ended? {
+            (_, End::Done | End::GoAway) => None,
+            (at, _) => Some((one.client, at)),
+        })
+    }
+
+    fn watches(&self) -> impl Iterator<Item = &Connection> {
         let all = self.log.connections.iter();
-        let watches = all.filter(|one| one.answer.is_some() && self.client(one).kind.has_watch());
-        let ends = watches.filter_map(|connection| connection.ended);
-        ends.filter(|(_, end)| !matches!(end, End::Done | End::GoAway))
-            .map(|(at, _)| at)
-            .collect()
+        all.filter(|one| one.answer.is_some() && self.client(one).kind.has_watch())
     }
 
     /// The gaps between consecutive `times`, up to the end of the run. Skips gaps in which the

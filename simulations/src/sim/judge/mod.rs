@@ -22,7 +22,7 @@ pub(crate) const PROMISES: [&str; 8] = [
     "a short fault, a shutdown and a stall of all etcds cut nothing",
     "clients do no worse than without prismesh",
     "no byte is lost, and none goes to a server outside the cluster",
-    "new connections go to near apiservers, not to the load balancer",
+    "connections go to near apiservers, and return there after a fault",
     "a node learns the control plane from one seed, and remembers it",
     "a node's cost for an apiserver has a flat ceiling",
 ];
@@ -49,6 +49,7 @@ impl Verdict {
             promises::is_not_cut(record, connection, &mut verdict);
             promises::keeps_bytes(record, connection, &mut verdict);
             promises::goes_near(record, connection, &mut verdict);
+            promises::returns(record, connection, &mut verdict);
         }
         promises::cost_is_flat(record, &mut verdict);
         verdict

@@ -2,7 +2,7 @@
 
 use super::Verdict;
 use super::record::{Condition, Record, has_agent};
-use crate::sim::model::log::{ClientKind, Connection, End};
+use crate::sim::model::log::{Answer, ClientKind, Connection, End};
 use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, Server, State, Traffic};
 
 /// Promise 2: a leader's connection to a failed apiserver ends within this time.
@@ -17,6 +17,10 @@ const SHORT_FAULT: Ms = 3_000;
 /// Promise 3: the same for a connection without HTTP/2. The promise is 30 s, of which the first
 /// seconds can lie before `MEMORY`.
 const SHORT_FAULT_OF_SESSION: Ms = 25_000;
+/// Promise 3: a connection may be moved to a better apiserver, but not before this age.
+const MOVE_DELAY: Ms = 300_000;
+/// Promise 6: a connection is back on a near apiserver after this much calm.
+const RETURN_TIME: Ms = 900_000;
 /// Promise 6: an apiserver is far if its round trip exceeds twice the lowest by this many ms.
 const FAR_MARGIN: u32 = 10;
 /// Promise 8: the limits for one agent's health checks of one apiserver. Each probe needs a
@@ -187,6 +191,7 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     };
     if is_covered
         && client.kind.has_watch()
+        && !(is_cut && may_be_moved(record, connection))
         && trouble <= short_fault
         && history.throughout(answer.at, ended, goes_on)
     {
@@ -196,6 +201,22 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
             format!("a connection from {node} to {apiserver} was cut at {at}, after {trouble} of trouble")
         });
     }
+}
+
+fn is_movable(record: &Record<'_>, connection: &Connection) -> bool {
+    let kind = record.client(connection).kind;
+    connection.is_proxied && matches!(kind, ClientKind::Kubelet | ClientKind::Leader)
+}
+
+/// Whether the end of a connection can be a move: the best apiservers may have changed since it was
+/// made, and that is some minutes ago.
+fn may_be_moved(record: &Record<'_>, connection: &Connection) -> bool {
+    let (node, opened) = (record.client(connection).node, connection.opened);
+    let changed_by = record.end_of(connection).saturating_sub(MOVE_DELAY);
+    is_movable(record, connection)
+        && changed_by + SHORT_FAULT >= opened
+        && changed_by > 0
+        && !record.is_calm(node, opened.saturating_sub(MEMORY), changed_by.max(opened))
 }
 
 /// Checks promise 5: no bytes are lost, corrupted or sent to a server outside the cluster.
@@ -245,21 +266,43 @@ pub(super) fn keeps_bytes(record: &Record<'_>, connection: &Connection, verdict:
     }
 }
 
-/// Checks promise 6: new connections go to a nearby apiserver.
+/// Checks promise 6: a new connection goes to a near apiserver.
 pub(super) fn goes_near(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let node = record.client(connection).node;
-    let (Some(answer), Some(since)) = (connection.answer, connection.opened.checked_sub(MEMORY))
-    else {
-        return;
-    };
-    if !connection.is_proxied || !record.has_agent(node, since, answer.at) {
-        return;
+    if let (Some(answer), Some(since)) = (connection.answer, connection.opened.checked_sub(MEMORY))
+        && connection.is_proxied
+        && record.has_agent(node, since, answer.at)
+    {
+        check_distance(record, node, answer, (since, answer.at), verdict);
     }
+}
+
+/// Checks promise 6: after a long calm, a connection is on a near apiserver. Simulated agents have
+/// no redirect, so their clients may stay on the load balancer.
+pub(super) fn returns(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
+    let (node, ended) = (record.client(connection).node, record.end_of(connection));
+    if let (Some(answer), Some(since)) = (connection.answer, ended.checked_sub(RETURN_TIME))
+        && is_movable(record, connection)
+        && !answer.is_relayed
+        && record.is_calm(node, since, ended)
+    {
+        check_distance(record, node, answer, (since, ended), verdict);
+    }
+}
+
+/// Compares a connection's apiserver with the nearest one that was healthy in `since..=at`.
+fn check_distance(
+    record: &Record<'_>,
+    node: MachineId,
+    answer: Answer,
+    (since, at): (Ms, Ms),
+    verdict: &mut Verdict,
+) {
     let round_trips = |apiserver| {
-        let states = record.history.spans(since, answer.at);
+        let states = record.history.spans(since, at);
         states.map(move |(.., state)| state.round_trip(node, apiserver, Traffic::Api).delay)
     };
-    let healthy = record.healthy(node, since, answer.at).into_iter();
+    let healthy = record.healthy(node, since, at).into_iter();
     let Some((lowest, nearest)) = healthy
         .filter_map(|one| Some((round_trips(one).max()?, one)))
         .min()
@@ -273,8 +316,8 @@ pub(super) fn goes_near(record: &Record<'_>, connection: &Connection, verdict: &
         } else {
             record.name(answer.apiserver)
         };
-        let (node, nearest, at) = (record.name(node), record.name(nearest), seconds(answer.at));
-        format!("{node} chose {chosen} at {at}, although {nearest} was healthy, {lowest} ms away")
+        let (node, nearest, at) = (record.name(node), record.name(nearest), seconds(at));
+        format!("{node} used {chosen} at {at}, although {nearest} was healthy, {lowest} ms away")
     });
 }
 

@@ -57,7 +57,9 @@ impl Condition {
             Mode::NotReady | Mode::Overloaded | Mode::Closed | Mode::QueueFull => {
                 Condition::Leaving
             }
-            Mode::Slow(_) | Mode::Capacity(_) | Mode::Stuck => Condition::Impaired,
+            Mode::Slow(_) | Mode::Capacity(_) | Mode::Stuck | Mode::Unauthorized => {
+                Condition::Impaired
+            }
         }
     }
 
@@ -121,6 +123,20 @@ impl Record<'_> {
         self.apiservers.iter().copied().filter(is_healthy).collect()
     }
 
+    /// Whether the node has had a working agent in all this time, and nothing has changed about its
+    /// apiservers or its ways to them.
+    pub(super) fn is_calm(&self, node: MachineId, from: Ms, to: Ms) -> bool {
+        let view = |state: &State, apiserver: MachineId| {
+            let delay = state.round_trip(node, apiserver, Traffic::Api).delay;
+            (Condition::of(state, node, apiserver), delay)
+        };
+        let last = self.history.at(to);
+        self.history.throughout(from, to, |state| {
+            has_agent(state, node)
+                && (self.apiservers.iter()).all(|one| view(state, *one) == view(last, *one))
+        })
+    }
+
     /// Whether an apiserver has failed for a node in all this time, in a way that the node can notice.
     pub(super) fn has_failed(
         &self,
@@ -157,7 +173,10 @@ impl Record<'_> {
         let can_learn = |state: &State| {
             let leads_there =
                 |seed: &MachineId| gossips(state, node, *seed) && gossips(state, *seed, apiserver);
-            gossips(state, node, apiserver) && self.seeds.iter().any(leads_there)
+            // A control-plane node passes on the apiservers of its members.
+            let is_named =
+                |one: &MachineId| gossips(state, node, *one) && gossips(state, *one, apiserver);
+            self.apiservers.iter().any(is_named) && self.seeds.iter().any(leads_there)
         };
         let mut since = None;
         self.history.spans(0, at).any(|(begin, end, state)| {

@@ -102,6 +102,9 @@ pub(crate) enum Mode {
     /// Handshakes and pings are answered, and watches go on. Requests wait, also for `/readyz`, as
     /// when nothing reads the audit log.
     Stuck,
+    /// Passes `/readyz`, but answers each client's request with 401 and then closes the connection, as
+    /// with a wrong clock or `sa.pub`.
+    Unauthorized,
     /// The port is closed; open connections are served.
     Closed,
     /// SYNs are dropped, as with a full accept queue or conntrack table; open connections are served.

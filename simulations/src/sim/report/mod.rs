@@ -44,6 +44,15 @@ impl fmt::Display for Report {
         })?;
         row("lost leases", |run| run.lost_leases.to_string())?;
         row("cut watches", |run| run.cut_watches.to_string())?;
+        row("  most of one client", |run| {
+            run.most_cuts_of_a_client.to_string()
+        })?;
+        row("  most in one second", |run| {
+            run.most_cuts_in_a_second.to_string()
+        })?;
+        row("open watches by apiserver", |run| {
+            Vec::from_iter(run.open_watches.iter().map(usize::to_string)).join(", ")
+        })?;
         row("longest silence of a watch", |run| {
             format!("{:.1} s", run.longest_silence as f64 / 1e3)
         })?;

@@ -209,6 +209,11 @@ impl Core {
                 self.apiservers.postponed.push(Answer { conn, bytes });
             }
             (Verb::Readyz | Verb::Ping, _) => self.prepare(conn, delay, answer(200).encode()),
+            (_, Mode::Unauthorized) => {
+                self.send(conn, 1, Piece::Data(Frame::ask(Verb::GoAway, 0).encode()));
+                self.apiserver_lost(conn);
+                self.drop_end(conn, 1);
+            }
             (_, Mode::EtcdFrozen) => {
                 let bytes = answer(200).encode();
                 self.apiservers.postponed.push(Answer { conn, bytes });
