@@ -125,7 +125,9 @@ impl Balancer {
             // would then fail, and reset the measured connections.
             Kind::Haproxy => suite == Suite::Cost,
             Kind::TunedHaproxy => suite != Suite::Cost,
-            Kind::PatientHaproxy | Kind::CentralHaproxy => suite == Suite::Failover,
+            Kind::PatientHaproxy | Kind::CentralHaproxy => {
+                matches!(suite, Suite::Failover | Suite::Shares)
+            }
             // Without traffic, nginx does nothing.
             Kind::Nginx => suite != Suite::Idle,
             _ => true,

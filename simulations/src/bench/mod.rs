@@ -23,6 +23,7 @@ mod failover;
 mod idle;
 mod load;
 mod results;
+mod shares;
 mod stage;
 mod trials;
 
@@ -59,6 +60,9 @@ pub struct Options {
     /// The size of the cluster in `idle`
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u8).range(4..=200))]
     nodes: u8,
+    /// The leaders of each balancer that each apiserver has at the start of `shares`
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u8).range(1..=120))]
+    leaders: u8,
     /// Directory for tables and samples [default: target/bench]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -72,6 +76,8 @@ enum Suite {
     Idle,
     /// What clients notice of faults
     Failover,
+    /// Where connections are 15 minutes after a rolling restart
+    Shares,
 }
 
 impl Suite {
@@ -80,6 +86,7 @@ impl Suite {
             Suite::Cost => "cost",
             Suite::Idle => "idle",
             Suite::Failover => "failover",
+            Suite::Shares => "shares",
         }
     }
 }
@@ -159,6 +166,7 @@ async fn measure(options: &Options, balancers: &[Balancer], kubernetes: &Path) -
                 Suite::Failover => {
                     failover::run(options, &balancers, kubernetes, &mut results).await?;
                 }
+                Suite::Shares => shares::run(options, &balancers, kubernetes, &mut results).await?,
             }
             if results.is_empty() {
                 break;

@@ -60,6 +60,14 @@ pub(super) enum Fault {
     BalancersKilled,
 }
 
+pub(super) fn rolling_restart() -> Trial {
+    trial("a rolling restart")
+        .during(0..8, Server(Terminated, FIRST))
+        .during(15..23, Server(Terminated, &[Apiserver(1)]))
+        .during(30..38, Server(Terminated, &[Apiserver(2)]))
+        .observed_for(50)
+}
+
 pub(super) fn all() -> Vec<Trial> {
     let hang = Server(Suspended, FIRST);
     let starved = |apiserver, period_ms, connections_per_second| Starved {
@@ -108,11 +116,7 @@ pub(super) fn all() -> Vec<Trial> {
         trial("the load balancer is unreachable").at(0, Server(Unreachable, &[LoadBalancer])),
         trial("an apiserver shuts down gracefully").at(0, Server(Terminated, FIRST)),
         // Each apiserver has a shutdown delay of 5 s, and a grace period of 8 s.
-        trial("a rolling restart")
-            .during(0..8, Server(Terminated, FIRST))
-            .during(15..23, Server(Terminated, &[Apiserver(1)]))
-            .during(30..38, Server(Terminated, &[Apiserver(2)]))
-            .observed_for(50),
+        rolling_restart(),
         trial("an apiserver pauses for 3 s").during(0..3, hang),
         trial("no apiserver is reachable for 5 s").during(0..5, Server(Unreachable, APISERVERS)),
         trial("no network for 3 s")

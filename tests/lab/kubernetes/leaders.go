@@ -41,13 +41,14 @@ const maxConnections = 400
 // leaderClient has one HTTP/2 connection of its own, as a controller in a process of its own does. Its leader election and
 // its informer share that connection.
 type leaderClient struct {
-	config *rest.Config
-	http   *http.Client
+	config   *rest.Config
+	http     *http.Client
+	balancer string
 }
 
 // runLeaders holds leases with client-go's leader election until ctx ends. It prints a line of JSON when it holds all leases and
-// all informers have listed. It prints a line on standard error for each lost lease, failed write and relist. A lost lease is
-// not acquired again, and its informer stops, because a controller exits then.
+// all informers have listed. It prints a line on standard error for each lost lease, failed write and relist, and whenever
+// another API server answers a leader. A lost lease is not acquired again, and its informer stops, because a controller exits then.
 func runLeaders(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("leaders", flag.ExitOnError)
 	name := flags.String("name", "", "the `prefix` of the names of the leases")
@@ -149,7 +150,7 @@ func connect(balancer string, tls rest.TLSClientConfig) (leaderClient, string, e
 	if response.ProtoMajor != 2 {
 		return leaderClient{}, "", fmt.Errorf("%s answers with %s instead of HTTP/2", balancer, response.Proto)
 	}
-	return leaderClient{config, client}, string(response.TLS.PeerCertificates[0].Raw), nil
+	return leaderClient{config, client, balancer}, string(response.TLS.PeerCertificates[0].Raw), nil
 }
 
 // enter moves the calling goroutine into the network namespace of a file, until it calls the result.
@@ -170,7 +171,10 @@ func enter(namespace string) (leave func()) {
 }
 
 func (client leaderClient) lead(ctx context.Context, name string, ready chan<- struct{}) {
-	leases := must(coordination.NewForConfigAndClient(client.config, client.http))
+	leases := must(coordination.NewForConfigAndClient(client.config, &http.Client{
+		Transport: &reportingTransport{next: client.http.Transport, name: name, balancer: client.balancer},
+		Timeout:   client.http.Timeout,
+	}))
 	leaderelection.RunOrDie(ctx, leaderelection.LeaderElectionConfig{
 		Lock: reportingLock{&resourcelock.LeaseLock{
 			LeaseMeta:  meta.ObjectMeta{Namespace: "default", Name: name},
@@ -223,6 +227,24 @@ func (store *reportingStore) Replace(objects []any, version string) error {
 		fmt.Fprintln(os.Stderr, "has listed again")
 	}
 	return store.Store.Replace(objects, version)
+}
+
+// reportingTransport reports which API server answers a leader. A leader sends one request at a time.
+type reportingTransport struct {
+	next                   http.RoundTripper
+	name, balancer, server string
+}
+
+func (transport *reportingTransport) RoundTrip(request *http.Request) (*http.Response, error) {
+	response, err := transport.next.RoundTrip(request)
+	if err != nil {
+		return nil, err
+	}
+	if server := response.TLS.PeerCertificates[0].IPAddresses[0].String(); server != transport.server {
+		transport.server = server
+		fmt.Fprintln(os.Stderr, "is served:", transport.name, transport.balancer, server)
+	}
+	return response, nil
 }
 
 // reportingLock reports each renewal that client-go returns as an error.

@@ -1,6 +1,8 @@
 //! Controllers that hold leases on real API servers, with client-go's leader election and its
 //! default times. Each has one HTTP/2 connection, which it shares with an informer for widgets.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -25,6 +27,8 @@ pub struct Leaders {
     process: Process,
     /// Bytes of the log that earlier leaders of the same name have left.
     log_offset: usize,
+    /// How the program dials each client's address.
+    balancers: Vec<String>,
 }
 
 impl Leaders {
@@ -48,10 +52,9 @@ impl Leaders {
             None => client.addr.to_string(),
         };
         let balancers: Vec<String> = clients.iter().map(balancer).collect();
-        let (balancers, apiservers) = (balancers.join(","), cluster.apiservers.len());
-        let flags = format!(
-            "--name {name} --balancers {balancers} --apiservers {apiservers} --each {each}"
-        );
+        let (list, apiservers) = (balancers.join(","), cluster.apiservers.len());
+        let flags =
+            format!("--name {name} --balancers {list} --apiservers {apiservers} --each {each}");
         let mut command = process::command(program);
         command.arg("leaders").args(flags.split(' '));
         command.arg("--ca").arg(lab.ca.cert_file());
@@ -61,7 +64,23 @@ impl Leaders {
         Ok(Leaders {
             log_offset: process.stderr().len(),
             process: process.listening().await?,
+            balancers,
         })
+    }
+
+    /// For each leader, the index of its client and the apiserver that has answered it last.
+    pub fn places(&self) -> Result<Vec<(usize, IpAddr)>> {
+        let (log, mut places) = (self.process.stderr(), BTreeMap::new());
+        for line in log[self.log_offset..].lines() {
+            if let ["is", "served:", name, balancer, server] = Vec::from_iter(line.split(' '))[..] {
+                let client = self.balancers.iter().position(|one| one == balancer);
+                places.insert(
+                    name,
+                    (client.context("an unknown balancer")?, server.parse()?),
+                );
+            }
+        }
+        Ok(places.into_values().collect())
     }
 
     /// The incidents that the program has logged so far. Fails if the program has exited.
