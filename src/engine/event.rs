@@ -334,6 +334,8 @@ pub enum ResetOrder {
         /// A connection is idle if its client has its response, and has sent nothing for this long.
         /// If this is zero, each connection counts as idle.
         pause: Duration,
+        /// A younger connection does not count as misplaced yet.
+        min_age: Duration,
         /// Today's best upstreams, which decide whether a connection is misplaced.
         best: Vec<Endpoint>,
     },

@@ -163,9 +163,11 @@ impl Moves {
             if now < running.next_order {
                 continue;
             }
-            let mut pause = CLIENT_PAUSE;
+            // A connection that was made during a blip gets its calm time too.
+            let (mut pause, mut min_age) = (CLIENT_PAUSE, CALM_TIME);
             if origin.must_leave {
                 running.next_order = now + ORDER_INTERVAL;
+                min_age = Duration::ZERO;
                 // A busy client may never be idle for `CLIENT_PAUSE`, so shrink the pause to zero.
                 let patience = (running.turn + TIMEOUT).since(now);
                 pause = pause.mul_f64(patience.div_duration_f64(TIMEOUT));
@@ -175,7 +177,12 @@ impl Moves {
             }
             if origin.must_leave || is_calm {
                 let best = best.to_vec();
-                effects.push(Effect::Reset(endpoint, ResetOrder::Move { pause, best }));
+                let order = ResetOrder::Move {
+                    pause,
+                    min_age,
+                    best,
+                };
+                effects.push(Effect::Reset(endpoint, order));
             }
         }
     }

@@ -29,7 +29,12 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
             ResetOrder::Evict(eviction) => {
                 (eviction.reason, evict(&connections, eviction, now).await)
             }
-            ResetOrder::Move { pause, best } => {
+            ResetOrder::Move {
+                pause,
+                min_age,
+                best,
+            } => {
+                connections.retain(|one| now.since(one.opened) >= min_age);
                 connections.retain(|one| {
                     one.is_http2 && is_misplaced(endpoint, one.draw.as_deref(), &best)
                 });

@@ -14,7 +14,7 @@ fn node_with_connections() -> Harness {
 /// The orders to move a connection, each with its pause and its number of best upstreams.
 fn orders(node: &Harness) -> Vec<(Duration, usize)> {
     let order = |(_, effect): &(Moment, Effect)| match effect {
-        Effect::Reset(_, ResetOrder::Move { pause, best }) => Some((*pause, best.len())),
+        Effect::Reset(_, ResetOrder::Move { pause, best, .. }) => Some((*pause, best.len())),
         _ => None,
     };
     node.effects.iter().filter_map(order).collect()

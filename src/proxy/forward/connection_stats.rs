@@ -20,6 +20,8 @@ pub struct ConnectionStats {
     /// The best upstreams at the time at which the connection was made; [`None`] if a previous agent
     /// process made it.
     pub draw: Option<Vec<Endpoint>>,
+    /// When this agent process began to forward the connection.
+    pub opened: Moment,
     to_upstream: AtomicU64,
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
@@ -38,6 +40,7 @@ impl ConnectionStats {
             clock,
             is_http2: false,
             draw: None,
+            opened: clock.now(),
             to_upstream: AtomicU64::new(0),
             to_client: AtomicU64::new(0),
             last_from_upstream: AtomicU64::new(clock.now().as_nanos()),

@@ -28,10 +28,23 @@ async fn order(fixture: &mut Fixture, pause: u64) -> (u32, u32) {
     order_towards(fixture, pause, &[2]).await
 }
 
-/// Returns how many misplaced connections were reset and how many were kept.
 async fn order_towards(fixture: &mut Fixture, pause: u64, best: &[u16]) -> (u32, u32) {
     let (pause, best) = (ms(pause), best.iter().map(|one| endpoint(*one)).collect());
-    (fixture.proxy).reset(endpoint(1), ResetOrder::Move { pause, best });
+    let min_age = ms(0);
+    carry_out(
+        fixture,
+        ResetOrder::Move {
+            pause,
+            min_age,
+            best,
+        },
+    )
+    .await
+}
+
+/// Returns how many misplaced connections were reset and how many were kept.
+async fn carry_out(fixture: &mut Fixture, order: ResetOrder) -> (u32, u32) {
+    fixture.proxy.reset(endpoint(1), order);
     sleep(ms(10)).await;
     let result = fixture
         .all_events()
@@ -113,4 +126,18 @@ async fn an_upstream_that_has_refused_was_not_in_the_draw_but_a_slow_one_was() {
         }
         assert_eq!(order_towards(&mut fixture, 0, &[1, 2]).await, (moves, 0));
     }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_young_connection_stays() {
+    let mut fixture = Fixture::new(&[(1, Answers)]);
+    let _client = http2_client(&fixture).await;
+    let order = ResetOrder::Move {
+        pause: ms(0),
+        min_age: ms(2_000),
+        best: vec![endpoint(2)],
+    };
+    assert_eq!(carry_out(&mut fixture, order.clone()).await, (0, 0));
+    sleep(ms(2_000)).await;
+    assert_eq!(carry_out(&mut fixture, order).await, (1, 0));
 }

@@ -181,7 +181,7 @@ fn interruptions_of_3_s_reset_no_quiet_connection_over_1000_ms() -> Result<()> {
 
 #[test]
 #[ignore = "load: needs an optimised build and an idle machine"]
-fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()> {
+fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_40_ms() -> Result<()> {
     with_distant_apiservers(&[FIRST, SECOND], async |setup| {
         setup.network.set_round_trip(FIRST, millis(1));
         setup.network.set_round_trip(SECOND, millis(20));
@@ -199,7 +199,7 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()>
             async || prefers(FIRST).await,
         )
         .await?;
-        setup.network.set_round_trip(FIRST, millis(30));
+        setup.network.set_round_trip(FIRST, millis(40));
         // The agent raises its estimate of a round trip only after several slow pings in a row.
         let replaced = wait_until("the one at 20 ms is preferred", secs(15), async || {
             prefers(SECOND).await

@@ -214,9 +214,8 @@ fn may_be_moved(record: &Record<'_>, connection: &Connection) -> bool {
     let (node, opened) = (record.client(connection).node, connection.opened);
     let changed_by = record.end_of(connection).saturating_sub(MOVE_DELAY);
     is_movable(record, connection)
-        && changed_by + SHORT_FAULT >= opened
-        && changed_by > 0
-        && !record.is_calm(node, opened.saturating_sub(MEMORY), changed_by.max(opened))
+        && changed_by > opened
+        && !record.is_calm(node, opened.saturating_sub(MEMORY), changed_by)
 }
 
 /// Checks promise 5: no bytes are lost, corrupted or sent to a server outside the cluster.
