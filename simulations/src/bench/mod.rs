@@ -13,7 +13,7 @@ use lab::kubernetes::{self, target_dir};
 use lab::netns;
 use lab::process::wait_for_signal;
 
-use self::balancer::Balancer;
+use self::balancer::{Balancer, Kind};
 use self::results::Results;
 
 mod balancer;
@@ -157,6 +157,11 @@ async fn measure(options: &Options, balancers: &[Balancer], kubernetes: &Path) -
         }
         let mut balancers = balancers.to_vec();
         balancers.retain(|balancer| balancer.takes_part_in(suite));
+        if suite == Suite::Shares {
+            // The other suites need this control. Here it would take the CPU of many leaders.
+            balancers
+                .retain(|one| one.kind != Kind::Nothing || matches_any(&options.peer, &one.name));
+        }
         let mut results = Results::new(&balancers)?;
         for round in 1..=options.full_or_smoke(options.rounds, 1) {
             progress(&format!("{}, round {round}", suite.name()));

@@ -58,7 +58,9 @@ pub(super) async fn show_selection(demo: &Demo, terminal: &Terminal) -> Result<(
             ));
         }
     }
+    lines.push(String::new());
+    lines.push("via a peer: the way to a control-plane node, plus the round trip that".to_owned());
+    lines.push("this peer gossips. It corrects a first measurement that is too long.".to_owned());
     terminal.table(&lines);
-    terminal.announce("\"via a peer\" is the round trip to a control-plane node, plus the one that this node gossips from there on. It corrects a first sample that is too long.");
     Ok(())
 }
