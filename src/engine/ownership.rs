@@ -186,6 +186,7 @@ mod tests {
             endpoint: at(host),
             state,
             is_answering: state == HealthState::Ready,
+            is_slow: false,
             group: 0,
             rtt: None,
             attempt_delay: Duration::ZERO,

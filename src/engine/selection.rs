@@ -31,6 +31,8 @@ pub struct Upstream {
     /// Whether this node can reach a verified apiserver at this endpoint, ready or not. Unlike
     /// `state`, this does not depend on gossip.
     pub is_answering: bool,
+    /// Whether its pings are often late.
+    pub is_slow: bool,
     /// The number of the upstream's group, 0 for the best. Upstreams of one group are equally good.
     pub group: u32,
     /// The estimated round trip.
@@ -132,6 +134,7 @@ impl Upstream {
         let is_apart = |one: Duration, two: Duration| one.max(two) > one.min(two).mul_f64(1.25);
         (self.endpoint, self.state, self.group) != (other.endpoint, other.state, other.group)
             || self.is_answering != other.is_answering
+            || self.is_slow != other.is_slow
             || self.sources != other.sources
             || is_apart(self.attempt_delay, other.attempt_delay)
             || is_apart(self.first_byte_timeout, other.first_byte_timeout)
@@ -301,6 +304,7 @@ fn upstream(candidate: &Candidate, group: u32) -> Upstream {
         endpoint: candidate.endpoint,
         state: candidate.class.state,
         is_answering: candidate.is_answering,
+        is_slow: candidate.class.is_slow,
         group,
         rtt: candidate.rtt,
         attempt_delay: attempt_delay(candidate.own_rtt),

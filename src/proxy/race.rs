@@ -50,6 +50,9 @@ use crate::world::connection_error::ConnectionError;
 pub(super) const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How many times one connection's ClientHello may be replayed to another upstream.
 pub(super) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
+/// While this many upstreams have the ClientHello, a slow one does not get it too. All are then
+/// probably overloaded. The replay budget does not protect them, because every node has its own burst.
+const MAX_ATTEMPTS_IN_OVERLOAD: usize = 2;
 
 pub(super) enum RaceOutcome {
     Won(Attempt),
@@ -188,8 +191,18 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     }
 
     fn next_dial(&self) -> Option<Instant> {
-        let next = self.candidates.front().filter(|_| self.wants_connection)?;
+        let next = self.next_candidate().filter(|_| self.wants_connection)?;
         Some(self.dials.next_start(next))
+    }
+
+    /// The upstream to dial next; [`None`] if none is left, or if that would only add load.
+    fn next_candidate(&self) -> Option<&DialTarget> {
+        let next = self.candidates.front()?;
+        let pending = self.attempts.iter().filter(|attempt| attempt.is_pending());
+        if next.is_slow && pending.count() >= MAX_ATTEMPTS_IN_OVERLOAD {
+            return None;
+        }
+        Some(next)
     }
 
     /// Returns the final outcome once no dial or answer is awaited any more. If upstream
@@ -447,7 +460,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let context = &*self.context;
         let may_replay = context.buffer.is_replayable()
             && context.replays < MAX_REPLAYS_PER_CONNECTION
-            && !self.candidates.is_empty();
+            && self.next_candidate().is_some();
         all_are_late && may_replay && !self.wants_connection
     }
 

@@ -1,5 +1,7 @@
 //! When a ClientHello is sent to another upstream, and which answers reach the client.
 
+use std::sync::Arc;
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
@@ -63,6 +65,18 @@ async fn after_two_replays_the_client_waits_without_a_limit() {
     assert_eq!(fixture.net.dialled_ports(), [1, 2, 3]);
     let counts = fixture.proxy.stats();
     assert_eq!((counts.replays, counts.client_waits), (2, 0));
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn only_two_of_several_slow_upstreams_get_a_client_hello() {
+    let fixture = Fixture::new(&[(1, AnswersAfter(ms(8_000))), (2, Silent), (3, Silent)]);
+    let mut routing = Arc::unwrap_or_clone(ready(&[1, 2, 3]));
+    for upstream in &mut routing.upstreams {
+        upstream.is_slow = true;
+    }
+    fixture.routing.send_replace(Arc::new(routing));
+    assert_eq!(fixture.served_client().await.1, 1);
+    assert_eq!(fixture.net.dialled_ports(), [1, 2]);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
