@@ -162,6 +162,8 @@ impl Direction {
                 Some(DirectionEnd::WriteFailed {
                     is_broken_pipe: false,
                 }) => DirectionEnd::ReadFailed,
+                // Both peers have finished, so the sockets are about to be closed, which sends the FIN.
+                Some(DirectionEnd::Complete) => DirectionEnd::Complete,
                 _ => {
                     // Ignore a shutdown error: the receiver is gone, and needs no FIN.
                     let _ = ready!(Pin::new(&mut *ends.sink).poll_shutdown(cx));
