@@ -1,6 +1,7 @@
 # A fourth control-plane node joins, and then the first three go for good. They were the seeds.
 cluster:
   nodes: [{control-plane: true, count: 4}, {count: 3}]
+  etcd: external
   leaders: 7
   seeds: [cp-1, cp-2, cp-3]
 steps:

@@ -2,13 +2,13 @@
 #
 #   cargo run -p simulations -- run --cluster simulations/scenarios/three-zones.yaml
 #
-# Times have a unit: 250ms, 10s, 1.5m or 2h. A * at the end of a node's name matches any rest.
+# Times have a unit: 250ms, 10s, 1.5m or 2h. A * at the end of a name matches any rest, and zone-0 stands for that zone's machines.
 cluster:
   # Round trips between the zones in ms, one row for each zone. The first zone has the number 0.
   zones:
-    - [2, 20, 40]
-    - [20, 2, 30]
-    - [40, 30, 2]
+    - [0.3, 20, 40]
+    - [20, 0.3, 30]
+    - [40, 30, 0.3]
   # These nodes are named cp-1, cp-2, cp-3, east-1, east-2 and so on. Each has a kubelet.
   nodes:
     - {control-plane: true, zone: 0}
@@ -17,6 +17,8 @@ cluster:
     - {name: east, count: 2, zone: 0}
     - {name: north, count: 2, zone: 1}
     - {name: west, count: 2, zone: 2}
+  # `stacked`: each control-plane node has a member of etcd. `external`: etcd is elsewhere, and always reachable.
+  etcd: stacked
   # The zone of the load balancer. Without this line there is none.
   balancer: 0
   # The seed peers of all nodes.
@@ -34,10 +36,10 @@ cluster:
   # More settings for all agents, as in prismesh's configuration file.
   config: |
     max-connections: 5000
-# The other files in this folder show more faults. A step without `lasts` lasts until the end.
+# docs/design/SIMULATIONS.md lists all faults. A step without `lasts` lasts until the end.
 steps:
-  - {at: 35s, lasts: 15s, apiserver: {of: cp-1, mode: hung}}
-  # These workers can reach no apiserver meanwhile, so their leaders lose their leases in any case.
-  - {at: 55s, lasts: 12s, partition: {of: west-*}}
-  - {at: 70s, lasts: 15s, balancer: {mode: refusing}}
-lasts: 90s
+  - {at: 15s, lasts: 20s, apiserver: {of: cp-1, mode: hung}}
+  # The etcd member of this zone is in a minority, so the zone's leaders lose their leases in any case.
+  - {at: 45s, lasts: 20s, partition: {of: zone-2}}
+  - {at: 85s, lasts: 20s, balancer: {mode: refusing}}
+lasts: 2m

@@ -120,6 +120,33 @@ fn a_late_ping_each_minute_moves_no_connection() {
 }
 
 #[test]
+fn an_apiserver_in_a_minority_of_etcd_serves_nobody() {
+    let run = |etcd: &str| {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let plan = format!(
+            "
+cluster:
+  zones: [[0.3, 12], [12, 0.3]]
+  nodes: [{{control-plane: true, count: 2}}, {{control-plane: true, zone: 1}}, {{zone: 1}}]
+  etcd: {etcd}
+  leaders: 4
+  request-every: 0
+steps: [{{at: 5s, partition: {{of: zone-0, from: zone-1}}}}]
+lasts: 20s"
+        );
+        std::fs::write(&file, plan).expect("written");
+        expect(&format!("run --cluster {}", file.path().display()), 0, &[])
+    };
+    let (stacked, external) = (run("stacked"), run("external"));
+    assert_eq!(row(&stacked, "lost leases")[0], 2, "{stacked}");
+    assert!(stacked.contains("cp-3 has no etcd"), "{stacked}");
+    assert_eq!(row(&external, "lost leases")[0], 0, "{external}");
+    // With prismesh, renewals stay in their zone.
+    let median = row(&external, "lease renewal: median, p99")[0];
+    assert!(median < 12, "{external}");
+}
+
+#[test]
 fn the_page_shows_a_run_that_depends_only_on_its_seed() {
     let folder = tempfile::tempdir().expect("a directory");
     let [plan, page] = ["plan.yaml", "page.html"].map(|name| folder.path().join(name));
@@ -137,7 +164,7 @@ lasts: 14s";
     assert_eq!(first, again);
     assert_ne!(first, other);
     assert!(
-        first.contains("new connections to a&lt;b&gt;&amp;-1"),
+        first.contains("the apiserver on a&lt;b&gt;&amp;-1 hangs"),
         "{first}"
     );
     for forbidden in ["<b>", "://", "<script"] {

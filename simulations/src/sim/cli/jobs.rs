@@ -19,7 +19,8 @@ use crate::sim::judge::{Figures, Record, Verdict};
 use crate::sim::model::mutator::Mutator;
 use crate::sim::plan::Plan;
 use crate::sim::play::{self, Job};
-use crate::sim::report::{Report, page};
+use crate::sim::report::Report;
+use crate::sim::report::timeline::Timeline;
 
 /// Each line has a plan's name or `*`, the number of a promise that it breaks, and a remark.
 const KNOWN_FAILURES: &str = include_str!("../../../known-failures.txt");
@@ -29,7 +30,7 @@ const KNOWN_FAILURES: &str = include_str!("../../../known-failures.txt");
 struct Outcome {
     figures: Figures,
     verdict: Verdict,
-    timeline: String,
+    timeline: Timeline,
 }
 
 /// The options of all commands.
@@ -67,17 +68,16 @@ impl Runner {
         }
     }
 
-    /// Runs a plan with each seed, with and without prismesh. Also returns the timelines of the last
-    /// seed.
-    pub(super) async fn compare(&self, name: &str, plan: &Plan) -> Result<(Report, [String; 2])> {
+    /// Runs a plan with each seed, with and without prismesh.
+    pub(super) async fn compare(&self, name: &str, plan: &Plan) -> Result<Report> {
         let pair = |seed| try_join(self.run(plan, seed, true), self.run(plan, seed, false));
         let pairs = try_join_all(self.seeds.clone().map(pair)).await?;
-        let (mut report, mut timelines) = (Report::default(), <[String; 2]>::default());
+        let mut report = Report::default();
         for (seed, (with, without)) in self.seeds.clone().zip(pairs) {
             report.with.add(&with.figures);
             report.without.add(&without.figures);
             report.verdict.add(seed, with.verdict);
-            timelines = [with.timeline, without.timeline];
+            report.timelines = [with.timeline, without.timeline];
         }
         // Compare the two runs only if the plan has a load balancer. Otherwise the run without
         // prismesh gets an extra one that no fault hits, which would be unfair.
@@ -85,7 +85,7 @@ impl Runner {
             report.verdict.compare(&report.with, &report.without);
         }
         report.known_failures = self.known_failures(name);
-        Ok((report, timelines))
+        Ok(report)
     }
 
     /// The promises that this plan is known to break, except the one that the mutator targets.
@@ -159,7 +159,7 @@ pub(super) fn run_job() -> Result<()> {
         } else {
             Verdict::default()
         },
-        timeline: page::timeline(&record),
+        timeline: Timeline::of(&record),
     };
     Ok(serde_json::to_writer(std::io::stdout().lock(), &outcome)?)
 }

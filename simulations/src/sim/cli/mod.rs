@@ -119,18 +119,12 @@ async fn run(source: &Source, runner: &Runner, html: Option<&Path>) -> Result<bo
     let title = format!("{name}: {nodes} nodes for {lasts}, {seeds}");
     print(&title);
     for step in &plan.steps {
-        let lasts = step.lasts.map(|lasts| format!(" for {}", Span(lasts)));
-        print(&format!(
-            "  at {}{}, {}",
-            Span(step.at),
-            lasts.unwrap_or_default(),
-            step.fault
-        ));
+        print(&format!("  {}: {}", step.time_in_words(), step.fault));
     }
-    let (report, timelines) = runner.compare(&name, &plan).await?;
+    let report = runner.compare(&name, &plan).await?;
     print(format!("\n{report}").trim_end());
     if let Some(file) = html {
-        std::fs::write(file, page::render(&title, &plan, &report, &timelines))
+        std::fs::write(file, page::render(&title, &plan, &report))
             .with_context(|| format!("cannot write {}", file.display()))?;
     }
     Ok(report.new_failures().next().is_none())
@@ -139,7 +133,7 @@ async fn run(source: &Source, runner: &Runner, html: Option<&Path>) -> Result<bo
 async fn shrink(source: &Source, runner: &Runner, promise: Option<usize>) -> Result<bool> {
     let (name, mut plan) = source.read()?;
     let violation = async |plan: &Plan, wanted: Option<usize>| {
-        let (report, _) = runner.compare(&name, plan).await?;
+        let report = runner.compare(&name, plan).await?;
         let found = match wanted {
             Some(wanted) => report
                 .verdict

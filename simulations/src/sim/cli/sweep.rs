@@ -47,7 +47,7 @@ impl Sweep {
             "with / without prismesh", "failed connections", "lost leases"
         ));
         while let Some((name, result)) = runs.next().await {
-            let (report, _) = result.with_context(|| name.clone())?;
+            let report = result.with_context(|| name.clone())?;
             let (listed, unlisted): (Vec<_>, Vec<_>) = report
                 .verdict
                 .broken()

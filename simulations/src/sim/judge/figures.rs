@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Record;
-use crate::sim::model::log::{Client, Connection, End};
+use crate::sim::model::log::{Client, Connection, End, Latency};
 use crate::sim::model::state::{MachineId, Ms};
 
 /// A request that has waited for this long at the end of the run has failed, in ms.
@@ -26,6 +26,45 @@ pub(crate) struct Figures {
     pub(crate) open_watches: Vec<usize>,
     /// The longest time without an event on a watch.
     pub(crate) longest_silence: Ms,
+    pub(crate) request_latency: Histogram,
+    pub(crate) renewal_latency: Histogram,
+}
+
+/// How often each latency in ms has occurred.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Histogram(BTreeMap<Ms, usize>);
+
+impl Histogram {
+    pub(crate) fn add(&mut self, latency: Ms, count: usize) {
+        *self.0.entry(latency).or_default() += count;
+    }
+
+    fn of(latencies: impl Iterator<Item = Latency>) -> Histogram {
+        let mut histogram = Histogram::default();
+        for latency in latencies {
+            histogram.add(latency.took, 1);
+        }
+        histogram
+    }
+
+    fn merge(&mut self, other: &Histogram) {
+        for (latency, count) in &other.0 {
+            self.add(*latency, *count);
+        }
+    }
+
+    /// By the nearest-rank method; [`None`] without samples.
+    pub(crate) fn percentile(&self, percent: usize) -> Option<Ms> {
+        let rank = (self.0.values().sum::<usize>() * percent).div_ceil(100);
+        let mut seen = 0;
+        for (latency, count) in &self.0 {
+            seen += count;
+            if seen >= rank {
+                return Some(*latency);
+            }
+        }
+        None
+    }
 }
 
 impl Figures {
@@ -50,6 +89,8 @@ impl Figures {
             lost_leases: record.lost_leases().len(),
             cut_watches: record.cut_watches().len(),
             longest_silence: silences.map(|(from, to)| to - from).max().unwrap_or(0),
+            request_latency: Histogram::of(record.request_latencies()),
+            renewal_latency: Histogram::of(record.renewal_latencies()),
         }
     }
 
@@ -61,6 +102,8 @@ impl Figures {
         self.longest_silence = self.longest_silence.max(other.longest_silence);
         self.most_cuts_of_a_client = self.most_cuts_of_a_client.max(other.most_cuts_of_a_client);
         self.most_cuts_in_a_second = self.most_cuts_in_a_second.max(other.most_cuts_in_a_second);
+        self.request_latency.merge(&other.request_latency);
+        self.renewal_latency.merge(&other.renewal_latency);
         self.open_watches.resize(other.open_watches.len(), 0);
         for (sum, more) in self.open_watches.iter_mut().zip(&other.open_watches) {
             *sum += more;
@@ -77,32 +120,48 @@ fn largest_group(keys: impl Iterator<Item = impl Ord>) -> usize {
     counts.into_values().max().unwrap_or(0)
 }
 
-/// The times at which clients were harmed.
+/// What clients have noticed, and when.
 impl Record<'_> {
     pub(crate) fn failed_connections(&self) -> Vec<Ms> {
         let failed = self
             .log
             .requests
             .iter()
-            .filter(|request| match request.end {
-                Some(end) => end != End::Done,
+            .filter(|request| match request.ended {
+                Some((_, end)) => end != End::Done,
                 None => request.began + MAX_PENDING_TIME <= self.plan.lasts,
             });
         failed.map(|request| request.began).collect()
     }
 
-    pub(crate) fn lost_leases(&self) -> Vec<Ms> {
-        let mut times = Vec::new();
+    /// The requests on new connections that were answered. Each includes its handshake and its retry.
+    pub(crate) fn request_latencies(&self) -> impl Iterator<Item = Latency> {
+        self.log.requests.iter().filter_map(|request| {
+            let (began, (ended, end)) = (request.began, request.ended?);
+            let took = ended - began;
+            (end == End::Done).then_some(Latency { began, took })
+        })
+    }
+
+    pub(crate) fn renewal_latencies(&self) -> impl Iterator<Item = Latency> {
+        let clients = self.log.clients.iter();
+        clients.flat_map(|client| client.renewal_latencies.iter().copied())
+    }
+
+    /// The node and the time of each lost lease.
+    pub(crate) fn lost_leases(&self) -> Vec<(MachineId, Ms)> {
+        let mut losses = Vec::new();
         for client in &self.log.clients {
-            if let Some(lease) = client.kind.lease_duration() {
-                let gaps = self.gaps(client, &client.renewals);
-                times.extend(
-                    gaps.filter(|(from, to)| to - from > lease)
-                        .map(|(from, _)| from + lease),
-                );
+            let Some(lease) = client.kind.lease_duration() else {
+                continue;
+            };
+            for (from, to) in self.gaps(client, &client.renewals) {
+                if to - from > lease {
+                    losses.push((client.node, from + lease));
+                }
             }
         }
-        times
+        losses
     }
 
     pub(crate) fn cut_watches(&self) -> Vec<Ms> {
@@ -117,7 +176,7 @@ impl Record<'_> {
         })
     }
 
-    fn watches(&self) -> impl Iterator<Item = &Connection> {
+    pub(crate) fn watches(&self) -> impl Iterator<Item = &Connection> {
         let all = self.log.connections.iter();
         all.filter(|one| one.answer.is_some() && self.client(one).kind.has_watch())
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use figures::Figures;
+pub(crate) use figures::{Figures, Histogram};
 pub(crate) use record::Record;
 
 mod figures;

@@ -171,9 +171,8 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     };
     let since = ended.saturating_sub(MEMORY);
     let stalls_together = history.throughout(since, ended, |state| {
-        let lacks_etcd = |server: &Server| server.mode == Mode::EtcdFrozen;
-        let serves = |server: &Server| !matches!(server.mode, Mode::EtcdFrozen | Mode::Refusing);
-        !lacks_etcd(state.server(apiserver)) || !state.apiservers().any(serves)
+        let serves = |server: &Server| !server.lacks_etcd() && server.mode != Mode::Refusing;
+        !state.server(apiserver).lacks_etcd() || !state.apiservers().any(serves)
     });
     let is_in_trouble = |state: &State| match Condition::of(state, node, apiserver) {
         _ if !has_agent(state, node) || state.drops_flow(node, apiserver, connection.opened) => {

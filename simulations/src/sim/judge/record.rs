@@ -25,7 +25,7 @@ pub(crate) struct Record<'a> {
     pub(crate) history: History,
     pub(crate) log: Log,
     pub(crate) apiservers: BTreeSet<MachineId>,
-    nodes: Vec<Node>,
+    pub(crate) nodes: Vec<Node>,
     seeds: BTreeSet<MachineId>,
 }
 
@@ -52,6 +52,7 @@ impl Condition {
             Mode::WrongCertificate | Mode::NotTls => Condition::Dead,
             Mode::Starved => Condition::Starved,
             Mode::EtcdFrozen => Condition::WithoutEtcd,
+            _ if state.server(apiserver).is_in_minority => Condition::WithoutEtcd,
             _ if path.loss > NEGLIGIBLE_LOSS || path.delay > MAX_ROUND_TRIP => Condition::Impaired,
             Mode::Ready | Mode::Slow(..=NEGLIGIBLE_DELAY) => Condition::Healthy,
             Mode::NotReady | Mode::Overloaded | Mode::Closed | Mode::QueueFull => {
@@ -103,7 +104,7 @@ impl Record<'_> {
     }
 
     /// When the connection ended, or the end of the run if it stayed open.
-    pub(super) fn end_of(&self, connection: &Connection) -> Ms {
+    pub(crate) fn end_of(&self, connection: &Connection) -> Ms {
         connection.ended.map_or(self.plan.lasts, |(at, _)| at)
     }
 

@@ -13,6 +13,29 @@ pub(crate) struct Log {
     pub(crate) checks: BTreeMap<(MachineId, MachineId), Checks>,
     /// For each node, the times at which an agent process started, earliest first.
     pub(crate) agent_starts: BTreeMap<MachineId, Vec<Ms>>,
+    /// When each agent process first dialled a server, keyed by node and server.
+    first_dials: BTreeMap<(MachineId, MachineId), Vec<Ms>>,
+}
+
+impl Log {
+    pub(crate) fn record_dial(&mut self, node: MachineId, server: MachineId, now: Ms) {
+        if !self.has_dialled(node, server, now) {
+            self.first_dials
+                .entry((node, server))
+                .or_default()
+                .push(now);
+        }
+    }
+
+    /// Whether the node's latest agent process has tried to reach this server by then, and so knows it.
+    pub(crate) fn has_dialled(&self, node: MachineId, server: MachineId, at: Ms) -> bool {
+        let starts = self.agent_starts.get(&node).into_iter().flatten();
+        let Some(start) = starts.copied().rfind(|start| *start <= at) else {
+            return false;
+        };
+        let mut dials = self.first_dials.get(&(node, server)).into_iter().flatten();
+        dials.any(|dial| (start..=at).contains(dial))
+    }
 }
 
 /// One program on a node.
@@ -22,6 +45,8 @@ pub(crate) struct Client {
     pub(crate) kind: ClientKind,
     /// The client's start time, followed by the time of each renewal of its lease.
     pub(crate) renewals: Vec<Ms>,
+    /// How long each renewal took.
+    pub(crate) renewal_latencies: Vec<Latency>,
     /// The client's start time, followed by the time of each event on its watch.
     pub(crate) events: Vec<Ms>,
 }
@@ -108,7 +133,14 @@ pub(crate) enum End {
 pub(crate) struct Request {
     pub(crate) began: Ms,
     /// [`None`] while the request is under way.
-    pub(crate) end: Option<End>,
+    pub(crate) ended: Option<(Ms, End)>,
+}
+
+/// The time from the start of a request to its answer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Latency {
+    pub(crate) began: Ms,
+    pub(crate) took: Ms,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -37,6 +37,7 @@ pub(crate) fn api_address(machine: MachineId) -> SocketAddr {
 pub(crate) struct State {
     /// Round trips between zones, in ms.
     pub(crate) zones: Vec<Vec<u32>>,
+    pub(crate) etcd: EtcdTopology,
     /// Maximum deviation of a packet's delay, as a share of it.
     pub(crate) jitter: f64,
     /// The nodes, and then the load balancer's machine.
@@ -45,6 +46,16 @@ pub(crate) struct State {
     pub(crate) servers: BTreeMap<SocketAddr, Server>,
     /// Loss, delays and partitions in force.
     pub(crate) rules: Vec<Rule>,
+}
+
+/// Where etcd runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum EtcdTopology {
+    /// Each control-plane node has a member, which only that node's apiserver uses.
+    Stacked,
+    /// Elsewhere, so that faults of machines and links do not concern it.
+    External,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +82,8 @@ pub(crate) struct Server {
     pub(crate) mode: Mode,
     /// Incremented each time the server process at this address is replaced.
     pub(crate) incarnation: u64,
+    /// The machine runs, but its etcd member reaches no majority of the members.
+    pub(crate) is_in_minority: bool,
 }
 
 /// How an apiserver behaves.
@@ -128,7 +141,13 @@ impl Server {
             is_balancer,
             mode: Mode::Ready,
             incarnation: 0,
+            is_in_minority: false,
         }
+    }
+
+    /// Whether the apiserver behaves as in [`Mode::EtcdFrozen`], besides its own mode.
+    pub(crate) fn lacks_etcd(&self) -> bool {
+        self.mode == Mode::EtcdFrozen || self.is_in_minority
     }
 
     /// Changes the mode. The server process ends on a crash, on a restart after a shutdown, and
@@ -147,6 +166,7 @@ impl Server {
 pub(crate) enum Traffic {
     Gossip,
     Api,
+    Etcd,
 }
 
 /// An impairment of packets from some machines to others.
@@ -216,6 +236,25 @@ impl State {
         }
     }
 
+    /// Finds the etcd members that are in a minority. Elections take no time, and a member that
+    /// reaches a majority is assumed to reach the leader.
+    pub(crate) fn update_quorum(&mut self) {
+        if self.etcd == EtcdTopology::External {
+            return;
+        }
+        let members: Vec<MachineId> = self.apiservers().map(|server| server.machine).collect();
+        for &member in &members {
+            let is_reached = |other: &&MachineId| {
+                let path = self.round_trip(member, **other, Traffic::Etcd);
+                path.open && path.loss < 1.0
+            };
+            let has_quorum = 2 * members.iter().filter(is_reached).count() > members.len();
+            if let Some(server) = self.servers.get_mut(&api_address(member)) {
+                server.is_in_minority = self.machines[member].up && !has_quorum;
+            }
+        }
+    }
+
     pub(crate) fn link(&self, from: MachineId, to: MachineId, class: Traffic) -> Link {
         let mut link = Link {
             open: false,
@@ -229,7 +268,9 @@ impl State {
         if from == to {
             return link;
         }
-        link.delay = (self.zones[usize::from(one.zone)][usize::from(other.zone)] / 2).max(1);
+        // One direction gets the odd millisecond.
+        let round_trip = self.zones[usize::from(one.zone)][usize::from(other.zone)];
+        link.delay = (round_trip + u32::from(from < to)) / 2;
         for rule in &self.rules {
             if rule.class.is_some_and(|only| only != class)
                 || !rule.from.contains(&from)

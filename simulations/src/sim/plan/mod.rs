@@ -2,26 +2,21 @@
 //! files in `simulations/scenarios`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use lab::span::{self, Span};
 use serde::{Deserialize, Serialize};
 
-use crate::sim::model::state::{MachineId, Mode, Ms, Traffic};
+use crate::sim::model::state::{EtcdTopology, MachineId, Mode, Ms, Traffic};
 
+mod check;
 pub(crate) mod random;
 pub(crate) mod shrink;
+mod words;
 
-/// Sanity limits. A larger value is probably a typo, and the simulation would never finish.
-const MAX_NODES: usize = 16_384;
-const MAX_DURATION: Ms = 7 * 24 * 3_600_000;
-/// In a cluster of up to 5,000 nodes, all agents have started by this time. A fault of an agent may
-/// not begin earlier.
-const START_TIME: Ms = 5_000;
-/// systemd's watchdog ends an agent that is frozen for longer.
-const MAX_FREEZE: Ms = 6_000;
+/// The longest round trip between two zones, in ms.
+const MAX_ROUND_TRIP: f64 = 10_000.0;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -37,9 +32,10 @@ pub(crate) struct Plan {
 #[serde(deny_unknown_fields, default, rename_all = "kebab-case")]
 pub(crate) struct Cluster {
     /// Round trips between zones in ms, as a square matrix. The first zone has the number 0.
-    pub(crate) zones: Vec<Vec<u32>>,
+    pub(crate) zones: Vec<Vec<RoundTrip>>,
     /// Each node has a kubelet.
     pub(crate) nodes: Vec<NodeGroup>,
+    pub(crate) etcd: EtcdTopology,
     /// The zone of the load balancer, if the cluster has one. Clients then dial the load balancer,
     /// and are redirected to the agent. Without a load balancer, they dial the agent directly.
     pub(crate) balancer: Option<u8>,
@@ -67,8 +63,9 @@ pub(crate) struct Cluster {
 impl Default for Cluster {
     fn default() -> Cluster {
         Cluster {
-            zones: vec![vec![2]],
+            zones: vec![vec![RoundTrip(2.0)]],
             nodes: Vec::new(),
+            etcd: EtcdTopology::Stacked,
             balancer: None,
             seeds: None,
             listed: false,
@@ -78,6 +75,36 @@ impl Default for Cluster {
             downloads: 0,
             request_every: 1_000,
             config: String::new(),
+        }
+    }
+}
+
+/// A round trip in ms.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "serde_json::Value")]
+pub(crate) struct RoundTrip(f64);
+
+impl RoundTrip {
+    /// Rounds up to the resolution of the virtual clock.
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the range is checked"
+    )]
+    pub(crate) fn whole_ms(self) -> u32 {
+        self.0.ceil().max(1.0) as u32
+    }
+}
+
+impl TryFrom<serde_json::Value> for RoundTrip {
+    type Error = String;
+
+    fn try_from(value: serde_json::Value) -> Result<RoundTrip, String> {
+        match value.as_f64() {
+            Some(ms) if (0.0..=MAX_ROUND_TRIP).contains(&ms) => Ok(RoundTrip(ms)),
+            _ => Err(format!(
+                "{value} is no round trip; write a number of ms from 0 to {MAX_ROUND_TRIP} without a unit, such as 0.3"
+            )),
         }
     }
 }
@@ -197,7 +224,7 @@ pub(crate) enum Fault {
         /// By default, all other machines.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         from: Option<Names>,
-        /// `gossip` or `api`. By default, both.
+        /// `api`, `etcd` or `gossip`. By default, all.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         only: Option<Traffic>,
     },
@@ -218,39 +245,22 @@ pub(crate) enum Fault {
     },
 }
 
-impl Fault {
-    fn sets_server(&self) -> bool {
-        use Fault::{Apiserver, Balancer, PowerOff, Shutdown};
-        matches!(
-            self,
-            Apiserver { .. } | Shutdown { .. } | Balancer { .. } | PowerOff { .. }
-        )
-    }
-
-    fn sets_agent(&self) -> bool {
-        use Fault::{AgentFrozen, AgentKilled, PowerOff};
-        matches!(
-            self,
-            AgentKilled { .. } | AgentFrozen { .. } | PowerOff { .. }
-        )
-    }
-}
-
-/// Formats the fault in the syntax of a scenario file.
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let json = serde_json::to_string(self).map_err(|_| fmt::Error)?;
-        let yaml = json.replace('"', "").replace(':', ": ").replace(',', ", ");
-        f.write_str(&yaml[1..yaml.len() - 1])
-    }
-}
-
-/// Names of machines. A `*` at the end matches any rest, and `balancer` is the load balancer.
+/// Names of machines. A `*` at the end matches any rest, `balancer` is the load balancer, and
+/// `zone-0` stands for all machines in that zone.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a node's name, or a list of names")]
 pub(crate) enum Names {
     One(String),
     Many(Vec<String>),
+}
+
+impl Names {
+    fn patterns(&self) -> &[String] {
+        match self {
+            Names::One(name) => std::slice::from_ref(name),
+            Names::Many(names) => names,
+        }
+    }
 }
 
 impl Cluster {
@@ -275,21 +285,25 @@ impl Cluster {
 
     /// An error if a name matches no machine.
     pub(crate) fn machines(&self, names: &Names) -> Result<BTreeSet<MachineId>> {
-        let mut all: Vec<String> = self.expand().into_iter().map(|node| node.name).collect();
-        all.extend(self.balancer.map(|_| "balancer".to_owned()));
-        let patterns = match names {
-            Names::One(name) => std::slice::from_ref(name),
-            Names::Many(names) => names,
-        };
-        ensure!(!patterns.is_empty(), "a list of names is empty");
+        let nodes = self.expand().into_iter();
+        let mut all: Vec<(String, u8)> = nodes.map(|node| (node.name, node.zone)).collect();
+        all.extend(self.balancer.map(|zone| ("balancer".to_owned(), zone)));
+        ensure!(!names.patterns().is_empty(), "a list of names is empty");
         let mut machines = BTreeSet::new();
-        for pattern in patterns {
-            let matches = |machine: &MachineId| match pattern.strip_suffix('*') {
-                Some(prefix) => all[*machine].starts_with(prefix),
-                None => all[*machine] == *pattern,
+        for pattern in names.patterns() {
+            let matches = |machine: &MachineId| {
+                let (name, zone) = &all[*machine];
+                match pattern.strip_suffix('*') {
+                    Some(prefix) => name.starts_with(prefix),
+                    None => name == pattern || words::zone_of(pattern) == Some(*zone),
+                }
             };
             let found: Vec<MachineId> = (0..all.len()).filter(matches).collect();
-            ensure!(!found.is_empty(), "there is no machine {pattern:?}");
+            ensure!(
+                !found.is_empty(),
+                "there is no machine {pattern:?}; the names are {}",
+                words::known_names(&all)
+            );
             machines.extend(found);
         }
         Ok(machines)
@@ -305,50 +319,13 @@ impl Cluster {
 
     pub(crate) fn seed_machines(&self) -> Result<BTreeSet<MachineId>> {
         match &self.seeds {
-            Some(names) => self.machines(names).context("seeds"),
+            Some(names) => self.machines(names),
             None => Ok(self.control_planes()),
         }
     }
 
     pub(crate) fn is_listed(&self) -> bool {
         self.listed || self.pods > 0
-    }
-
-    fn check(&self) -> Result<()> {
-        let zones = self.zones.len();
-        let is_square = self.zones.iter().all(|row| row.len() == zones);
-        ensure!(
-            is_square,
-            "`zones` needs a row for each zone, with its round trip to each zone in ms"
-        );
-        for zone in self
-            .nodes
-            .iter()
-            .map(|group| group.zone)
-            .chain(self.balancer)
-        {
-            ensure!(
-                usize::from(zone) < zones,
-                "there is no zone {zone}; zones are counted from 0"
-            );
-        }
-        let nodes = self
-            .nodes
-            .iter()
-            .map(|group| group.count)
-            .fold(0, usize::saturating_add);
-        let most = nodes.max(self.leaders).max(self.execs).max(self.downloads);
-        ensure!(
-            most <= MAX_NODES,
-            "at most {MAX_NODES} nodes or clients are possible, not {most}"
-        );
-        let control_planes = self.control_planes().len();
-        ensure!(control_planes > 0, "no node has `control-plane: true`");
-        ensure!(
-            self.pods <= nodes - control_planes,
-            "there are more pods than workers"
-        );
-        self.seed_machines().map(drop)
     }
 }
 
@@ -360,97 +337,9 @@ impl Plan {
 
     fn parse(text: &str) -> Result<Plan> {
         let options = serde_saphyr::options! { with_snippet: false };
-        let plan: Plan = serde_saphyr::from_str_with_options(text, options)?;
-        plan.check()?;
+        let plan: Plan = serde_saphyr::from_str_with_options(text, options).map_err(explain)?;
+        check::check(&plan).map_err(|error| check::add_line(error, text))?;
         Ok(plan)
-    }
-
-    pub(crate) fn check(&self) -> Result<()> {
-        self.cluster.check()?;
-        let longest = self.lasts.max(self.cluster.request_every);
-        ensure!(
-            self.lasts > 0 && longest <= MAX_DURATION,
-            "a run lasts between 1 ms and a week"
-        );
-        for (index, step) in self.steps.iter().enumerate() {
-            let check = || {
-                self.check_step(step)?;
-                self.steps[..index]
-                    .iter()
-                    .try_for_each(|other| self.check_overlap(step, other))
-            };
-            check().with_context(|| format!("the step at {}", Span(step.at)))?;
-        }
-        Ok(())
-    }
-
-    fn check_step(&self, step: &Step) -> Result<()> {
-        ensure!(step.at < self.lasts, "the run ends at {}", Span(self.lasts));
-        let machines = self.targets(&step.fault)?;
-        let all = self.cluster.machines(&Names::One("*".into()))?;
-        match &step.fault {
-            Fault::Partition { from: None, .. }
-            | Fault::DropFlows { .. }
-            | Fault::Loss { .. }
-            | Fault::Latency { .. }
-                if machines == all =>
-            {
-                bail!(
-                    "this fault acts between the machines in `of` and others, but no other is left"
-                );
-            }
-            Fault::Apiserver { .. } | Fault::Shutdown { .. } => {
-                let has_apiserver = !machines.is_disjoint(&self.cluster.control_planes());
-                ensure!(has_apiserver, "these machines have no apiserver");
-            }
-            Fault::Balancer {
-                mode: Mode::Refusing | Mode::Hung | Mode::Dropping,
-            } => {}
-            Fault::Balancer { .. } => bail!("the load balancer can be refusing, hung or dropping"),
-            Fault::AgentFrozen { .. } if step.lasts.is_none_or(|lasts| lasts > MAX_FREEZE) => {
-                bail!(
-                    "the watchdog ends a freeze after {}; continue with `agent-killed`",
-                    Span(MAX_FREEZE)
-                );
-            }
-            Fault::AgentKilled { .. } | Fault::AgentFrozen { .. } | Fault::AgentRestart { .. } => {
-                ensure!(
-                    step.at >= START_TIME,
-                    "agents are still starting until {}",
-                    Span(START_TIME)
-                );
-            }
-            Fault::Loss { share, .. } => {
-                ensure!(
-                    (0.0..=1.0).contains(share),
-                    "a share is from 0 to 1, not {share}"
-                );
-            }
-            Fault::Partition {
-                from: Some(from), ..
-            } => drop(self.cluster.machines(from)?),
-            _ => {}
-        }
-        Ok(())
-    }
-
-    /// Rejects overlapping faults of the same process, because ending one would also end the other.
-    fn check_overlap(&self, one: &Step, other: &Step) -> Result<()> {
-        let end = |step: &Step| step.at.saturating_add(step.lasts.unwrap_or(Ms::MAX));
-        let (server, agent) = (Fault::sets_server, Fault::sets_agent);
-        let conflicts =
-            server(&one.fault) && server(&other.fault) || agent(&one.fault) && agent(&other.fault);
-        if conflicts && one.at < end(other) && other.at < end(one) {
-            let is_apart = self
-                .targets(&one.fault)?
-                .is_disjoint(&self.targets(&other.fault)?);
-            ensure!(
-                is_apart,
-                "it overlaps the step at {} on the same machine",
-                Span(other.at)
-            );
-        }
-        Ok(())
     }
 
     /// The machines that a fault hits.
@@ -474,13 +363,27 @@ impl Plan {
     }
 }
 
+/// Replaces the names of Rust's types in a message.
+fn explain(error: serde_saphyr::Error) -> anyhow::Error {
+    let serde_saphyr::Error::InvalidScalar { ty, location } = error else {
+        return error.into();
+    };
+    let allowed = match ty {
+        "boolean" => "true or false",
+        "u8" => "a whole number from 0 to 255",
+        _ => "a whole number, 0 or more",
+    };
+    let (line, column) = (location.line(), location.column());
+    anyhow!("line {line}, column {column}: expected {allowed}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const GOOD: &str = "\
 cluster:
-  zones: [[2, 10], [10, 2]]
+  zones: [[0.3, 10], [10, 2]]
   nodes: [{control-plane: true}, {count: 3, zone: 1}]
 steps:
   - {at: 10s, lasts: 5s, apiserver: {of: cp-1, mode: {slow: 20}}}
@@ -500,21 +403,30 @@ lasts: 60s
     fn an_error_says_what_is_wrong_and_where() {
         for (right, wrong, expected) in [
             ("at: 21s", "at: soon", ["line 6", "no span of time"]),
-            ("apiserver:", "apisever:", ["line", "apisever"]),
-            ("lasts: 5s", "last: 5s", ["line", "\"last\""]),
-            ("{slow: 20}", "lazy", ["line", "etcd-frozen"]),
+            ("apiserver:", "apisever:", ["line 5", "power-off"]),
+            ("lasts: 5s", "last: 5s", ["line 5", "\"last\""]),
+            ("{slow: 20}", "lazy", ["line 5", "etcd-frozen"]),
+            ("only: gossip", "only: udp", ["line 6", "`api`"]),
             ("control-plane", "control-plan", ["line 3", "control-plan"]),
-            ("of: cp-1", "of: cp-9", ["step at 10s", "cp-9"]),
-            ("of: cp-1", "of: worker-1", ["step at 10s", "no apiserver"]),
-            ("lasts: 60s", "lasts: 20s", ["step at 21s", "ends at 20s"]),
+            ("of: cp-1", "of: cp-9", ["line 5", "worker-1 to worker-3"]),
+            ("of: cp-1", "of: zone-2", ["line 5", "zone-0, zone-1"]),
+            ("of: cp-1", "of: worker-1", ["line 5", "no apiserver"]),
+            ("lasts: 60s", "lasts: 20s", ["line 6", "ends at 20s"]),
+            ("lasts: 60s", "lasts: 0", ["line 7", "a week"]),
             ("lasts: 5s", "lasts: 5", ["line 5", "unit"]),
             (
                 "steps:",
                 "steps:\n  - {at: 12s, power-off: {of: cp-1}}",
-                ["overlaps", "12s"],
+                ["line 6", "overlaps the step at 12s"],
             ),
-            ("zone: 1", "zone: 7", ["zone 7", "from 0"]),
-            ("count: 3", "count: 99999999999", ["at most", "16384"]),
+            ("zone: 1", "zone: 7", ["line 3", "0 to 1"]),
+            ("count: 3", "count: 99999999999", ["line 3", "16384"]),
+            ("plane: true", "plane: 3", ["line 3", "true or false"]),
+            ("count: 3", "count: 1.5", ["line 3", "a whole number"]),
+            ("[0.3, 10]", "[0.3]", ["line 2", "2 round trips"]),
+            ("[0.3, 10]", "[0.3, 20]", ["line 2", "differs"]),
+            ("0.3", "0.3ms", ["line 2", "without a unit"]),
+            ("0.3", "-1", ["line 2", "from 0 to"]),
         ] {
             let error = format!(
                 "{:#}",

@@ -4,13 +4,20 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::{Cluster, Fault, Names, NodeGroup, Plan, Step};
+use super::check::check;
+use super::{Cluster, Fault, Names, NodeGroup, Plan, RoundTrip, Step};
 use crate::sim::model::state::{Mode, Traffic};
+
+/// Every plan whose number is a multiple of this goes on calmly for long enough that connections
+/// move back after its faults.
+const LONG_PLAN_INTERVAL: u64 = 10;
 
 /// The plan with this number. It does not depend on the seed of a run.
 pub(crate) fn plan(number: u64) -> Plan {
     let rng = &mut StdRng::seed_from_u64(number);
-    let far = *[2, 2, 10, 40].choose(rng).expect("a choice");
+    let is_long = number.is_multiple_of(LONG_PLAN_INTERVAL);
+    let near = RoundTrip(2.0);
+    let far = RoundTrip(*[2.0, 2.0, 10.0, 40.0].choose(rng).expect("a choice"));
     let group = |count, control_plane, zone| NodeGroup {
         name: None,
         count,
@@ -18,7 +25,7 @@ pub(crate) fn plan(number: u64) -> Plan {
         zone,
     };
     let cluster = Cluster {
-        zones: vec![vec![2, far], vec![far, 2]],
+        zones: vec![vec![near, far], vec![far, near]],
         nodes: vec![
             group(2, true, 0),
             group(1, true, 1),
@@ -32,18 +39,22 @@ pub(crate) fn plan(number: u64) -> Plan {
         execs: 3,
         downloads: 1,
         // Client connections help an agent to detect faults, so also test with rare requests.
-        request_every: *[1_000, 30_000].choose(rng).expect("a choice"),
+        request_every: if rng.random() && !is_long {
+            1_000
+        } else {
+            30_000
+        },
         ..Cluster::default()
     };
     let mut plan = Plan {
         cluster,
         steps: Vec::new(),
-        lasts: 120_000,
+        lasts: if is_long { 1_080_000 } else { 120_000 },
     };
     for _ in 0..rng.random_range(1..=5) {
         plan.steps.push(step(rng));
         // Two faults of one process cannot overlap.
-        if plan.check().is_err() {
+        if check(&plan).is_err() {
             plan.steps.pop();
         }
     }
@@ -55,6 +66,8 @@ fn step(rng: &mut StdRng) -> Step {
     let mut pick = |names: &[&str]| Names::One((*names.choose(rng).expect("a name")).to_owned());
     let cp = pick(&["cp-1", "cp-2", "cp-3"]);
     let node = pick(&["cp-1", "cp-2", "cp-3", "worker-1", "worker-3", "worker-*"]);
+    let zone = pick(&["zone-0", "zone-1"]);
+    let link_end = pick(&["cp-1", "cp-3", "worker-1", "worker-3", "balancer"]);
     let apiserver = |mode| Fault::Apiserver {
         of: cp.clone(),
         mode,
@@ -93,6 +106,13 @@ fn step(rng: &mut StdRng) -> Step {
         partition(&node, None),
         partition(&node, Some(Traffic::Gossip)),
         partition(&node, Some(Traffic::Api)),
+        Fault::Partition {
+            of: link_end,
+            from: Some(cp.clone()),
+            only: None,
+        },
+        partition(&zone, None),
+        Fault::PowerOff { of: zone },
         Fault::Loss {
             of: node.clone(),
             share: f64::from(rng.random_range(1..=30)) / 100.0,

@@ -1,6 +1,7 @@
 //! Smaller variants of a plan, for finding the smallest one that still breaks a promise.
 
 use super::Plan;
+use super::check::check;
 
 /// The valid plans that are one step simpler, with the largest reduction first.
 pub(crate) fn candidates(plan: &Plan) -> Vec<Plan> {
@@ -8,7 +9,7 @@ pub(crate) fn candidates(plan: &Plan) -> Vec<Plan> {
     let mut add = |change: &dyn Fn(&mut Plan)| {
         let mut smaller = plan.clone();
         change(&mut smaller);
-        if smaller != *plan && smaller.check().is_ok() {
+        if smaller != *plan && check(&smaller).is_ok() {
             all.push(smaller);
         }
     };

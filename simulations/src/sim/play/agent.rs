@@ -88,8 +88,8 @@ impl Service {
             ..Sources::default()
         };
         let loaded = sources.load(&host).await;
-        let config = loaded
-            .context("prismesh rejects the file that the cluster's names and `config` make")?;
+        let config =
+            loaded.context("prismesh rejects the cluster's `config`, or the name of a node")?;
         let mut sockets = Sockets {
             proxy: vec![Net::listen(&host, PROXY).await?],
             admin: None,

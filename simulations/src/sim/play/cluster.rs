@@ -21,7 +21,7 @@ use crate::sim::model::state::{
 };
 use crate::sim::model::world::Sim;
 use crate::sim::model::world::host::Host;
-use crate::sim::plan::{Cluster, Node};
+use crate::sim::plan::{Cluster, Node, RoundTrip};
 
 const GOSSIP_PORT: u16 = 7447;
 const JITTER: f64 = 0.1;
@@ -127,7 +127,8 @@ impl LiveCluster {
                 .collect();
             let service = Service {
                 host: Host::new(&self.sim, machine),
-                config: lines + &cluster.config,
+                // The file's lines come first, so that an error has their numbers.
+                config: format!("{}\n{lines}", cluster.config),
                 keyring: if is_member { &signing } else { &verify_only }.clone(),
             };
             let (sender, commands) = mpsc::unbounded_channel();
@@ -154,13 +155,15 @@ fn first_state(cluster: &Cluster, nodes: &[Node], balancer: Option<u8>) -> State
         up: true,
         agent: ProcessState::Off,
     };
+    let in_whole_ms = |row: &Vec<RoundTrip>| row.iter().map(|time| time.whole_ms()).collect();
     let apiservers = cluster
         .control_planes()
         .into_iter()
         .map(|id| Server::new(id, false));
     let servers = apiservers.chain(balancer.map(|_| Server::new(nodes.len(), true)));
     State {
-        zones: cluster.zones.clone(),
+        zones: cluster.zones.iter().map(in_whole_ms).collect(),
+        etcd: cluster.etcd,
         jitter: JITTER,
         machines: nodes
             .iter()

@@ -87,7 +87,7 @@ async fn play(job: &Job) -> Result<(History, Log)> {
 
     // Keep running until pending requests finish, to tell slow requests from failed ones.
     for second in 1..=MAX_OVERTIME_SECONDS {
-        if log.requests.iter().all(|request| request.end.is_some()) {
+        if log.requests.iter().all(|request| request.ended.is_some()) {
             break;
         }
         cluster.sim.until(job.plan.lasts + second * 1_000).await;
@@ -96,7 +96,7 @@ async fn play(job: &Job) -> Result<(History, Log)> {
             .iter_mut()
             .zip(&cluster.sim.core().log.requests)
         {
-            request.end = later.end;
+            request.ended = later.ended;
         }
     }
     Ok((history, log))

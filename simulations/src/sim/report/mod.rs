@@ -2,9 +2,13 @@
 
 use std::fmt;
 
-use crate::sim::judge::{Figures, PROMISES, Verdict};
+use lab::span::Span;
+
+use self::timeline::Timeline;
+use crate::sim::judge::{Figures, Histogram, PROMISES, Verdict};
 
 pub(crate) mod page;
+pub(crate) mod timeline;
 
 /// The combined results of all runs of one plan.
 #[derive(Debug, Default)]
@@ -12,6 +16,8 @@ pub(crate) struct Report {
     pub(crate) with: Figures,
     pub(crate) without: Figures,
     pub(crate) verdict: Verdict,
+    /// The runs of the last seed, with and without prismesh.
+    pub(crate) timelines: [Timeline; 2],
     /// The numbers of the promises that this plan is known to break.
     pub(crate) known_failures: Vec<usize>,
 }
@@ -22,41 +28,61 @@ impl Report {
         let broken = self.verdict.broken();
         broken.filter(|(promise, _)| !self.known_failures.contains(promise))
     }
+
+    /// Each row has a name, the figure with prismesh, and that without.
+    fn table(&self) -> Vec<[String; 3]> {
+        let mut rows = Vec::new();
+        let mut row = |name: &str, cell: fn(&Figures) -> String| {
+            rows.push([name.to_owned(), cell(&self.with), cell(&self.without)]);
+        };
+        row("failed connections", |run| {
+            format!("{} of {}", run.failed, run.connections)
+        });
+        row("lost leases", |run| run.lost_leases.to_string());
+        row("cut watches", |run| run.cut_watches.to_string());
+        row("  most of one client", |run| {
+            run.most_cuts_of_a_client.to_string()
+        });
+        row("  most in one second", |run| {
+            run.most_cuts_in_a_second.to_string()
+        });
+        row("open watches by apiserver", |run| {
+            let counts: Vec<String> = run.open_watches.iter().map(usize::to_string).collect();
+            counts.join(", ")
+        });
+        row("longest silence of a watch", |run| {
+            format!("{:.1} s", run.longest_silence as f64 / 1e3)
+        });
+        row("new request: median, p99", |run| {
+            percentiles(&run.request_latency)
+        });
+        row("lease renewal: median, p99", |run| {
+            percentiles(&run.renewal_latency)
+        });
+        rows
+    }
+}
+
+fn percentiles(latency: &Histogram) -> String {
+    match (latency.percentile(50), latency.percentile(99)) {
+        (Some(median), Some(p99)) => format!("{median} ms, {p99} ms"),
+        _ => "-".to_owned(),
+    }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "{:26}  {:>16}  {:>16}",
-            "", "with prismesh", "without prismesh"
-        )?;
-        let mut row = |name: &str, cell: fn(&Figures) -> String| {
-            writeln!(
-                f,
-                "{name:26}  {:>16}  {:>16}",
-                cell(&self.with),
-                cell(&self.without)
-            )
-        };
-        row("failed connections", |run| {
-            format!("{} of {}", run.failed, run.connections)
-        })?;
-        row("lost leases", |run| run.lost_leases.to_string())?;
-        row("cut watches", |run| run.cut_watches.to_string())?;
-        row("  most of one client", |run| {
-            run.most_cuts_of_a_client.to_string()
-        })?;
-        row("  most in one second", |run| {
-            run.most_cuts_in_a_second.to_string()
-        })?;
-        row("open watches by apiserver", |run| {
-            Vec::from_iter(run.open_watches.iter().map(usize::to_string)).join(", ")
-        })?;
-        row("longest silence of a watch", |run| {
-            format!("{:.1} s", run.longest_silence as f64 / 1e3)
-        })?;
+        let titles = ["", "with prismesh", "without prismesh"].map(str::to_owned);
+        for [name, with, without] in [titles].into_iter().chain(self.table()) {
+            writeln!(f, "{name:26}  {with:>16}  {without:>16}")?;
+        }
         writeln!(f)?;
+        self.write_promises(f)
+    }
+}
+
+impl Report {
+    fn write_promises(&self, f: &mut dyn fmt::Write) -> fmt::Result {
         for (number, promise) in (1..).zip(PROMISES) {
             let finding = self.verdict.0.get(&number).cloned().unwrap_or_default();
             let state = match finding.violations {
@@ -76,13 +102,15 @@ impl fmt::Display for Report {
         }
         self.write_notes(f)
     }
-}
 
-impl Report {
     /// Writes notes on client-visible failures that no broken promise accounts for.
-    fn write_notes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn write_notes(&self, f: &mut dyn fmt::Write) -> fmt::Result {
         let is_broken = |number| self.verdict.broken().any(|(promise, _)| promise == number);
         let (with, without) = (&self.with, &self.without);
+        for minority in &self.timelines[0].minorities {
+            let (from, to) = (Span(minority.from), Span(minority.to));
+            writeln!(f, "note: from {from} to {to}, {minority}")?;
+        }
         if with.lost_leases > 0 && !is_broken(2) {
             writeln!(
                 f,

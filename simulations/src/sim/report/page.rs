@@ -1,135 +1,216 @@
 //! `run --html`: one page about one run, without scripts or external files.
 //!
-//! Every row of the timeline is an SVG of [`COLUMNS`] columns, which the browser stretches to the
-//! width of the page. Rows sum over all nodes, so the page does not grow with the cluster.
+//! Each row has two charts, with and without prismesh, on the same scale. A chart is an SVG of
+//! [`COLUMNS`] columns, which the browser stretches to the width of its cell.
+
+use std::fmt::Write as _;
 
 use lab::span::Span;
 
 use super::Report;
-use crate::sim::judge::Record;
-use crate::sim::model::log::Answer;
+use super::timeline::{COLUMNS, Series, Timeline};
 use crate::sim::model::state::Ms;
 use crate::sim::plan::Plan;
 
-const COLUMNS: u32 = 120;
+/// The least height of a bar, as a share of its chart. One event among thousands stays visible.
+const MIN_BAR_HEIGHT: f64 = 0.04;
+/// The least width of a fault, in columns.
+const MIN_FAULT_WIDTH: f64 = 0.5;
 
-/// `timelines` has the [`timeline`] of the run with prismesh, and that of the run without.
-pub(crate) fn render(title: &str, plan: &Plan, report: &Report, timelines: &[String; 2]) -> String {
+pub(crate) fn render(title: &str, plan: &Plan, report: &Report) -> String {
+    let runs = &report.timelines;
+    let mut table = String::new();
+    for [name, with, without] in report.table() {
+        let _ = writeln!(table, "<tr><th>{name}<td>{with}<td>{without}");
+    }
+    let mut promises = String::new();
+    let _ = report.write_promises(&mut promises);
     format!(
         include_str!("page.html"),
         style = include_str!("page.css"),
         title = escape(title),
-        report = escape(&report.to_string()),
         axis = axis(plan.lasts),
-        faults = faults(plan),
-        with = timelines[0],
-        without = timelines[1],
-    )
-}
-
-/// The rows about one run: what clients noticed, and where their new connections went.
-pub(crate) fn timeline(record: &Record<'_>) -> String {
-    let lasts = record.plan.lasts;
-    let answered = |is_chosen: &dyn Fn(&Answer) -> bool| -> Vec<Ms> {
-        let answers = record
-            .log
-            .connections
-            .iter()
-            .filter_map(|connection| connection.answer);
-        answers.filter(is_chosen).map(|answer| answer.at).collect()
-    };
-    let mut rows = histogram(
-        "failed connections",
-        "failed",
-        &record.failed_connections(),
-        lasts,
-    );
-    rows += &histogram("lost leases", "failed", &record.lost_leases(), lasts);
-    rows += &histogram("cut watches", "wait", &record.cut_watches(), lasts);
-    for apiserver in &record.apiservers {
-        let label = format!("new connections to {}", record.name(*apiserver));
-        rows += &histogram(
-            &label,
-            "answers",
-            &answered(&|answer| answer.apiserver == *apiserver),
-            lasts,
-        );
-    }
-    let relayed = answered(&|answer| answer.is_relayed);
-    rows + &histogram(
-        "of these, through the load balancer",
-        "answers",
-        &relayed,
-        lasts,
+        faults = faults(plan, &runs[0]),
+        connections = connections(runs),
+        harm = harm(runs),
+        latency = latency(
+            "a request on a new connection",
+            runs.each_ref().map(|run| &run.request_latency)
+        ) + &latency(
+            "a renewal of a lease",
+            runs.each_ref().map(|run| &run.renewal_latency)
+        ),
+        gossip = gossip(plan, &runs[0]),
+        table = table,
+        promises = escape(&promises),
     )
 }
 
 fn axis(lasts: Ms) -> String {
-    let intervals =
-        [1, 2, 5, 10, 30, 60, 120, 300, 600, 1_800, 3_600].map(|seconds| seconds * 1_000);
+    let intervals = [1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_800, 3_600];
     let interval = intervals
         .into_iter()
-        .find(|ms| lasts / ms < 10)
-        .unwrap_or(lasts / 5);
-    let ticks = (0..lasts.div_ceil(interval)).map(|tick| {
-        let at = tick * interval;
-        format!(
-            "<span style='left:{:.2}%'>{} s</span>",
-            100.0 * at as f64 / lasts as f64,
-            at / 1_000
-        )
-    });
-    format!(
-        "<div class='row axis'><div></div><div>{}</div></div>",
-        ticks.collect::<String>()
-    )
-}
-
-fn faults(plan: &Plan) -> String {
-    let x = |at: Ms| f64::from(COLUMNS) * at as f64 / plan.lasts as f64;
-    let rows = plan.steps.iter().map(|step| {
-        let width = x(step.lasts.unwrap_or(plan.lasts)).max(0.4);
-        let bar = format!("M{:.2} .8h{width:.2}V.2h-{width:.2}z", x(step.at));
-        row(
-            &step.fault.to_string(),
-            &format!("at {}", Span(step.at)),
-            "fault",
-            &bar,
-        )
-    });
-    rows.collect()
-}
-
-fn histogram(label: &str, class: &str, times: &[Ms], lasts: Ms) -> String {
-    let mut counts = [0_u32; COLUMNS as usize];
-    for at in times {
-        let column = usize::try_from(at * Ms::from(COLUMNS) / lasts).unwrap_or(usize::MAX);
-        counts[column.min(counts.len() - 1)] += 1;
+        .map(|seconds| seconds * 1_000)
+        .find(|interval| lasts / interval < 7)
+        .unwrap_or(lasts / 4);
+    let mut ticks = String::new();
+    for at in (0..lasts / interval).map(|tick| tick * interval) {
+        let left = 100.0 * at as f64 / lasts as f64;
+        let _ = write!(ticks, "<span style='left:{left:.2}%'>{}</span>", Span(at));
     }
-    let highest = counts.into_iter().max().unwrap_or(0);
-    let bars = (0..)
-        .zip(counts)
-        .filter(|(_, count)| *count > 0)
-        .map(|(column, count)| {
-            // One event among thousands still gets a visible line.
-            let height = (f64::from(count) / f64::from(highest)).max(0.04);
-            format!("M{column} 1h1v-{height:.2}h-1z")
-        });
-    row(
-        label,
-        &times.len().to_string(),
-        class,
-        &bars.collect::<String>(),
+    ticks
+}
+
+fn faults(plan: &Plan, run: &Timeline) -> String {
+    let period = |class: &str, from: Ms, lasts: Ms| {
+        let columns = |time: Ms| COLUMNS as f64 * time as f64 / plan.lasts as f64;
+        let (left, width) = (columns(from), columns(lasts).max(MIN_FAULT_WIDTH));
+        let path = format!("<path class={class} d='M{left:.2} .75h{width:.2}V.25h-{width:.2}z'/>");
+        [chart(&path, ""), chart(&path, "")]
+    };
+    let mut rows = String::new();
+    for step in &plan.steps {
+        let charts = period("fault", step.at, step.lasts.unwrap_or(plan.lasts));
+        rows += &row(&step.fault.to_string(), &step.time_in_words(), &charts);
+    }
+    for minority in &run.minorities {
+        let lasts = minority.to - minority.from;
+        let time = format!(
+            "as a result: at {}, for {}",
+            Span(minority.from),
+            Span(lasts)
+        );
+        rows += &row(
+            &minority.to_string(),
+            &time,
+            &period("result", minority.from, lasts),
+        );
+    }
+    if rows.is_empty() {
+        rows += "<p>None.</p>";
+    }
+    rows
+}
+
+fn connections(runs: &[Timeline; 2]) -> String {
+    let all = runs.iter().flat_map(|run| &run.open_connections);
+    let top = highest(all.map(|(_, series)| series));
+    let open = |top: u64, series: &Series| {
+        let note = format!("{} at the end", series[COLUMNS - 1]);
+        chart(&bars("open", series, top), &note)
+    };
+    let mut rows = String::new();
+    for (index, (apiserver, _)) in runs[0].open_connections.iter().enumerate() {
+        let charts = runs
+            .each_ref()
+            .map(|run| open(top, &run.open_connections[index].1));
+        rows += &row(apiserver, &format!("0 to {top}"), &charts);
+    }
+    let relayed = runs.each_ref().map(|run| &run.relayed_connections);
+    let top = highest(relayed);
+    let charts = relayed.map(|series| open(top, series));
+    rows + &row(
+        "of these, through the load balancer",
+        &format!("0 to {top}"),
+        &charts,
     )
 }
 
-fn row(label: &str, note: &str, class: &str, path: &str) -> String {
-    let path = format!("<path class={class} d='{path}'/>");
-    let svg = format!("<svg viewBox='0 0 {COLUMNS} 1' preserveAspectRatio=none>{path}</svg>");
+fn harm(runs: &[Timeline; 2]) -> String {
+    let events = |label: &str, class: &str, series: [&Series; 2], details: [String; 2]| {
+        let top = highest(series);
+        let charts = [0, 1].map(|run| {
+            let total: u64 = series[run].iter().sum();
+            chart(
+                &bars(class, series[run], top),
+                &format!("{total} in all{}", details[run]),
+            )
+        });
+        row(label, &format!("0 to {top} in a column"), &charts)
+    };
+    let by_zone = runs.each_ref().map(|run| {
+        let mut text = String::new();
+        for (zone, count) in &run.lost_leases_by_zone {
+            let _ = write!(text, "; zone {zone}: {count}");
+        }
+        text
+    });
+    let [with, without] = runs;
+    let failed = [&with.failed_connections, &without.failed_connections];
+    let lost = [&with.lost_leases, &without.lost_leases];
+    let cut = [&with.cut_watches, &without.cut_watches];
+    events("failed connections", "failed", failed, Default::default())
+        + &events("lost leases", "failed", lost, by_zone)
+        + &events("cut watches", "cut", cut, Default::default())
+}
+
+/// A fault multiplies latency by a thousand, so the scale is logarithmic.
+fn latency(label: &str, runs: [&[Series; 2]; 2]) -> String {
+    let top = highest(runs.map(|[_, p99]| p99));
+    let height = |ms: u64| (ms as f64).ln_1p() / (top as f64).ln_1p();
+    let charts = runs.map(|[median, p99]| {
+        let paths = path("p99", p99, height) + &path("median", median, height);
+        chart(&paths, "")
+    });
+    row(label, &format!("0 to {top} ms, logarithmic"), &charts)
+}
+
+fn gossip(plan: &Plan, run: &Timeline) -> String {
+    let nodes = plan.cluster.expand().len() as u64;
+    let informed = |label: &str, series: &Series, lasts: Ms| {
+        let note = match series.iter().position(|count| *count == nodes) {
+            Some(column) => {
+                let seconds = (column as f64 + 0.5) / COLUMNS as f64 * lasts as f64 / 1e3;
+                format!("all within {seconds:.1} s")
+            }
+            None => format!("at most {}", highest([series])),
+        };
+        let charts = [
+            chart(&bars("gossip", series, nodes), &note),
+            chart("", "no agent runs"),
+        ];
+        row(label, &format!("0 to {nodes}"), &charts)
+    };
+    let start = format!(
+        "the first {:.1} s of that, magnified",
+        run.start_time as f64 / 1e3
+    );
+    informed(
+        "nodes that know all apiservers",
+        &run.informed_nodes,
+        plan.lasts,
+    ) + &informed(&start, &run.informed_at_start, run.start_time)
+}
+
+fn highest<'s>(series: impl IntoIterator<Item = &'s Series>) -> u64 {
+    series.into_iter().flatten().copied().max().unwrap_or(0)
+}
+
+fn bars(class: &str, series: &Series, top: u64) -> String {
+    path(class, series, |value| value as f64 / top as f64)
+}
+
+/// `height` maps a value above 0 to a share of the chart's height.
+fn path(class: &str, series: &Series, height: impl Fn(u64) -> f64) -> String {
+    let mut outline = String::new();
+    for (column, value) in series.iter().enumerate() {
+        if *value > 0 {
+            let height = height(*value).max(MIN_BAR_HEIGHT);
+            let _ = write!(outline, "M{column} 1h1v-{height:.2}h-1z");
+        }
+    }
+    format!("<path class={class} d='{outline}'/>")
+}
+
+fn chart(paths: &str, note: &str) -> String {
     format!(
-        "<div class=row><div>{}<small>{note}</small></div>{svg}</div>\n",
-        escape(label)
+        "<div><svg viewBox='0 0 {COLUMNS} 1' preserveAspectRatio=none>{paths}</svg><small>{note}</small></div>"
     )
+}
+
+fn row(label: &str, note: &str, [with, without]: &[String; 2]) -> String {
+    let label = escape(label);
+    format!("<div class=row><div>{label}<small>{note}</small></div>{with}{without}</div>\n")
 }
 
 /// Escapes the content of an element. No name is ever put into an attribute.

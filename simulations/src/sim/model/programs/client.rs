@@ -10,7 +10,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::session::Session;
-use crate::sim::model::log::{self, Answer, ClientKind, Connection, End, Request};
+use crate::sim::model::log::{self, Answer, ClientKind, Connection, End, Latency, Request};
 use crate::sim::model::mutator::Mutator;
 use crate::sim::model::state::{Mode, Ms, PROXY, ProcessState, State, api_address};
 use crate::sim::model::wire::{self, Sender, Verb};
@@ -42,6 +42,7 @@ impl Client {
             node: host.machine,
             kind,
             renewals: vec![now],
+            renewal_latencies: Vec::new(),
             events: vec![now],
         });
         drop(core);
@@ -64,7 +65,7 @@ impl Client {
         let index = {
             let mut core = self.host.sim.core();
             let began = core.now;
-            core.log.requests.push(Request { began, end: None });
+            core.log.requests.push(Request { began, ended: None });
             core.log.requests.len() - 1
         };
         let get =
@@ -74,20 +75,22 @@ impl Client {
         if matches!(end, End::Broken | End::GoAway) {
             end = self.connect(get).await;
         }
-        self.host.sim.core().log.requests[index].end = Some(end);
+        self.host.sim.core().log.requests[index].ended = Some((self.host.sim.now(), end));
     }
 
     /// Uses one connection after another, forever.
     pub(crate) async fn keep_connecting(self) {
         let mut rng = self.rng();
+        let mut renewing_since = None;
         loop {
             let pause = rng.random_range(1..=MAX_RECONNECT_DELAY);
             sleep(Duration::from_millis(pause)).await;
             if !self.has_power() {
+                renewing_since = None;
                 continue;
             }
             if self.kind.has_watch() {
-                self.connect(async |session| self.watch(session).await)
+                self.connect(async |session| self.watch(session, &mut renewing_since).await)
                     .await;
             } else {
                 let (pause, resets) = (rng.random_range(0..10_000), rng.random());
@@ -172,7 +175,14 @@ impl Client {
     }
 
     /// Watches, and renews the client's lease, until the connection ends.
-    async fn watch(&self, session: &mut Session) -> Result<(), End> {
+    ///
+    /// `renewing_since` is the time of the first attempt at a renewal that has not succeeded yet,
+    /// possibly on an earlier connection.
+    async fn watch(
+        &self,
+        session: &mut Session,
+        renewing_since: &mut Option<Ms>,
+    ) -> Result<(), End> {
         let (pause, limit) = if self.kind.is_leader() {
             (2, 5)
         } else {
@@ -206,7 +216,10 @@ impl Client {
                         Verb::Event => core.log.clients[self.id].events.push(now),
                         // Match the stream ID, to ignore late answers to earlier renewals.
                         Verb::Lease if frame.stream == renewal => {
-                            core.log.clients[self.id].renewals.push(now);
+                            let client = &mut core.log.clients[self.id];
+                            client.renewals.push(now);
+                            let began = renewing_since.take().unwrap_or(now);
+                            client.renewal_latencies.push(Latency { began, took: now - began });
                             renew_at = heard + Duration::from_secs(pause);
                         }
                         _ => {}
@@ -218,6 +231,7 @@ impl Client {
                 // After a timeout, the next renewal uses the same connection.
                 () = sleep_until(renew_at), if is_http2 => {
                     renewal += 1;
+                    renewing_since.get_or_insert(self.host.sim.now());
                     renew_at = Instant::now() + Duration::from_secs(limit);
                     session.send(Verb::Lease, renewal).await?;
                 }
@@ -238,9 +252,10 @@ fn service_endpoints(core: &Core) -> Vec<SocketAddr> {
     let all = core.state.apiservers().map(|server| server.machine);
     let (unlisted, listed): (Vec<_>, Vec<_>) = all.partition(|machine| {
         let has_failed = |state: &State| {
-            use Mode::{Dropping, EtcdFrozen, Hung, Refusing};
-            let mode = state.server(*machine).mode;
-            matches!(mode, Refusing | Hung | Dropping | EtcdFrozen) || mode.is_stranger()
+            let server = state.server(*machine);
+            matches!(server.mode, Mode::Refusing | Mode::Hung | Mode::Dropping)
+                || server.mode.is_stranger()
+                || server.lacks_etcd()
         };
         let since = core.now.saturating_sub(UNLISTED_AFTER);
         core.history.throughout(since, core.now, has_failed)

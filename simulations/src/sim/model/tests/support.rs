@@ -1,7 +1,7 @@
 //! Small modelled worlds for tests: machines 1 ms apart, without faults or jitter.
 
 use crate::sim::model::state::{
-    Machine, MachineId, ProcessState, RunId, Server, State, api_address,
+    EtcdTopology, Machine, MachineId, ProcessState, RunId, Server, State, api_address,
 };
 pub(crate) use crate::sim::model::state::{address as ip, api_address as api};
 use crate::sim::model::world::Sim;
@@ -15,6 +15,7 @@ pub(crate) fn state(machines: usize) -> State {
     };
     State {
         zones: vec![vec![2]],
+        etcd: EtcdTopology::External,
         jitter: 0.0,
         machines: vec![machine; machines],
         servers: [].into(),

@@ -194,27 +194,29 @@ impl Core {
                     self.drop_end(conn, 1);
                 }
             }
-            (Verb::Readyz, Mode::Ready | Mode::EtcdFrozen) => self.check_etcd(Readyz {
-                server: addr,
-                conn,
-                answer: answer(200),
-                check: 0,
-            }),
-            (Verb::Readyz, Mode::NotReady | Mode::Closed) => {
-                self.prepare(conn, delay, answer(500).encode());
-            }
-            (Verb::Readyz, Mode::Overloaded) => self.prepare(conn, delay, answer(429).encode()),
             (Verb::Readyz | Verb::Get | Verb::Lease, Mode::Stuck) => {
                 let bytes = answer(200).encode();
                 self.apiservers.postponed.push(Answer { conn, bytes });
             }
+            (Verb::Readyz, _) if mode == Mode::Ready || server.lacks_etcd() => {
+                self.check_etcd(Readyz {
+                    server: addr,
+                    conn,
+                    answer: answer(200),
+                    check: 0,
+                });
+            }
+            (Verb::Readyz, Mode::NotReady | Mode::Closed) => {
+                self.prepare(conn, delay, answer(500).encode());
+            }
+            (Verb::Readyz, Mode::Overloaded) => self.prepare(conn, delay, answer(429).encode()),
             (Verb::Readyz | Verb::Ping, _) => self.prepare(conn, delay, answer(200).encode()),
             (_, Mode::Unauthorized) => {
                 self.send(conn, 1, Piece::Data(Frame::ask(Verb::GoAway, 0).encode()));
                 self.apiserver_lost(conn);
                 self.drop_end(conn, 1);
             }
-            (_, Mode::EtcdFrozen) => {
+            _ if server.lacks_etcd() => {
                 let bytes = answer(200).encode();
                 self.apiservers.postponed.push(Answer { conn, bytes });
             }
@@ -244,8 +246,8 @@ impl Core {
     /// Sends an event on each watch, as in a busy cluster.
     pub(crate) fn send_watch_events(&mut self) {
         let has_event = |served: &ServedConnection| {
-            let mode = self.state.servers[&served.server].mode;
-            served.has_watch && !matches!(mode, Mode::Hung | Mode::EtcdFrozen)
+            let server = self.state.servers[&served.server];
+            served.has_watch && server.mode != Mode::Hung && !server.lacks_etcd()
         };
         let all = self.apiservers.served.iter();
         let watches = all.filter(|(_, served)| has_event(served));
@@ -259,24 +261,29 @@ impl Core {
     /// the others.
     pub(crate) fn servers_changed(&mut self, before: &State) {
         let (after, now) = (self.state.clone(), self.now);
+        let is_stalled = |server: &Server| server.mode == Mode::Stuck || server.lacks_etcd();
         for (addr, server) in &after.servers {
             let was = before.servers[addr];
             if was == *server {
                 continue;
             }
-            self.load(*addr).take_as_usual(now);
+            if was.mode != server.mode {
+                self.load(*addr).take_as_usual(now);
+            }
             let is_mutated =
                 self.mutator == Some(Mutator::ResetsEarly) && server.mode == Mode::Hung;
             if was.incarnation != server.incarnation || is_mutated {
                 self.server_ended(*addr);
-            } else if matches!(was.mode, Mode::Hung | Mode::EtcdFrozen | Mode::Stuck) {
+            } else if was.mode == Mode::Hung || is_stalled(&was) && !is_stalled(server) {
                 self.resume(*addr);
             }
         }
     }
 
     fn resume(&mut self, server: SocketAddr) {
-        self.resume_etcd_checks(server);
+        if !self.state.servers[&server].lacks_etcd() {
+            self.resume_etcd_checks(server);
+        }
         let connections = self.connections_of(server);
         let is_own = |answer: &mut Answer| connections.binary_search(&answer.conn).is_ok();
         let late: Vec<Answer> = self.apiservers.postponed.extract_if(.., is_own).collect();

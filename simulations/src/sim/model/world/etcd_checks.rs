@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::{Core, WorldEvent};
-use crate::sim::model::state::{ConnId, Mode, Ms};
+use crate::sim::model::state::{ConnId, Ms, Server};
 use crate::sim::model::wire::{ETCD_FAILED, Frame};
 
 const CHECKS: usize = 2;
@@ -44,7 +44,7 @@ impl Core {
     /// Passes a request through its remaining checks, and answers it unless it has to wait.
     pub(super) fn check_etcd(&mut self, mut request: Readyz) {
         let server = self.state.servers.get(&request.server);
-        let is_frozen = server.is_some_and(|server| server.mode == Mode::EtcdFrozen);
+        let is_frozen = server.is_some_and(Server::lacks_etcd);
         let checks = self
             .apiservers
             .etcd

@@ -111,6 +111,11 @@ impl Net for Host {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+        let mut core = self.sim.core();
+        if let Some(server) = core.state.machine_at(to.ip(), self.machine) {
+            let now = core.now;
+            core.log.record_dial(self.machine, server, now);
+        }
         Box::pin(async move { Ok(Box::new(self.dial(to, self.owner()).await?) as Box<dyn Stream>) })
     }
 }

@@ -259,6 +259,7 @@ impl Core {
         let before = self.state.clone();
         let mut after = (*before).clone();
         change(&mut after);
+        after.update_quorum();
         self.state = Arc::new(after);
         let after = self.state.clone();
         self.history.push(self.now, after.clone());
