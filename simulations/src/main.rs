@@ -7,6 +7,7 @@ use simulations::bench;
 use simulations::cluster;
 use simulations::demo;
 use simulations::sim;
+use simulations::stand_in;
 
 /// Demonstrations and simulations of prismesh.
 #[derive(Parser)]
@@ -23,6 +24,9 @@ enum Tool {
     Bench(bench::Options),
     /// Run a test on real Kubernetes, with machines in namespaces. Needs root and Go.
     Cluster(cluster::Options),
+    /// Run a stand-in for an apiserver, to try agents by hand.
+    #[command(subcommand)]
+    StandIn(stand_in::Command),
     /// Clusters in virtual time.
     #[command(flatten)]
     Simulated(sim::cli::SimulatorCommand),
@@ -32,6 +36,7 @@ fn main() -> ExitCode {
     lab::programs::serve_if_asked();
     match Arguments::parse().tool {
         Tool::Simulated(command) => command.main(),
+        Tool::StandIn(command) => stand_in::main(&command),
         Tool::Demo(options) => demo::main(&options),
         Tool::Bench(options) => bench::main(&options),
         Tool::Cluster(options) => cluster::main(&options),

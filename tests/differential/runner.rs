@@ -100,7 +100,11 @@ async fn start_node(trial: &Trial, cluster: &Cluster) -> Result<(Machine, Agent)
         .agent()
         .node(&format!("agent-{}", trial.number), FIRST_NODE_HOST)
         .endpoints(&hosts);
-    let machine = Machine::install(&cluster.lab, &settings, cluster.addr(Target::LoadBalancer))?;
+    let machine = Machine::install(
+        &cluster.lab,
+        &settings,
+        Some(cluster.addr(Target::LoadBalancer)),
+    )?;
     let mut agent = machine.spawn_agent()?;
     agent.wait_for_status().await?;
     for apiserver in cluster.apiserver_addrs() {

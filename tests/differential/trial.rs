@@ -325,7 +325,7 @@ fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> PlannedFault {
         matches!(kind, Fault::SlowReadyz(_) | Fault::EtcdLost) && random.random_ratio(1, 3);
     let count = if random.random_ratio(1, 4) { 2 } else { 1 };
     let mut targets: Vec<Target> = if hits_etcd {
-        vec![Target::Etcd]
+        vec![Target::Etcd(0)]
     } else {
         (0..APISERVERS).map(Target::Apiserver).collect()
     };
@@ -405,7 +405,7 @@ mod tests {
         let groups: std::collections::HashSet<_> = trials
             .iter()
             .flat_map(|trial| &trial.faults)
-            .map(|fault| (fault.group(), fault.targets == [Target::Etcd]))
+            .map(|fault| (fault.group(), fault.targets == [Target::Etcd(0)]))
             .collect();
         assert_eq!(groups.len(), 9, "{groups:?}");
         let node_faults = trials.iter().flat_map(|trial| &trial.node_faults);

@@ -12,13 +12,15 @@ use lab::kubernetes::build_go;
 
 use super::{Options, Suite, matches_any};
 
-const PEERS: [(&str, Kind); 6] = [
+const PEERS: [(&str, Kind); 8] = [
+    ("prismesh on its own port", Kind::PrismeshOnItsPort),
     ("KubePrism", Kind::KubePrism),
     ("nginx", Kind::Nginx),
     ("HAProxy", Kind::Haproxy),
     ("tuned HAProxy", Kind::TunedHaproxy),
     ("HAProxy with fall 8", Kind::PatientHaproxy),
     ("tuned central HAProxy", Kind::CentralHaproxy),
+    ("no balancer on the node", Kind::Nothing),
 ];
 
 /// A program that is measured.
@@ -33,6 +35,8 @@ pub(super) struct Balancer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Prismesh,
+    /// Without the redirect, which the other balancers lack too.
+    PrismeshOnItsPort,
     KubePrism,
     Nginx,
     /// HAProxy with a health check every 15 s. It keeps the connections to a failed apiserver open.
@@ -49,8 +53,7 @@ pub(super) enum Kind {
     Nothing,
 }
 
-/// Finds the balancers to compare: the builds of prismesh, the other selected programs, and finally
-/// [`Kind::Nothing`].
+/// Finds the balancers to compare: the builds of prismesh, and then the selected peers.
 pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<Balancer>> {
     let mut found = vec![Balancer::new("prismesh", Kind::Prismesh, prismesh)?];
     for program in &options.compare {
@@ -62,6 +65,7 @@ pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<B
             continue;
         }
         let program = match kind {
+            Kind::PrismeshOnItsPort | Kind::Nothing => prismesh.to_owned(),
             Kind::KubePrism => {
                 let source = concat!(env!("CARGO_MANIFEST_DIR"), "/kubeprism");
                 build_go(source, &["-ldflags=-s -w"]).await?
@@ -71,12 +75,6 @@ pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<B
         };
         found.push(Balancer::new(name, kind, &program)?);
     }
-    found.push(Balancer {
-        name: "no balancer on the node".to_owned(),
-        version: String::new(),
-        program: PathBuf::new(),
-        kind: Kind::Nothing,
-    });
     Ok(found)
 }
 
@@ -101,7 +99,8 @@ impl Balancer {
     fn new(name: &str, kind: Kind, program: &Path) -> Result<Balancer> {
         let program = std::path::absolute(program)?;
         let text = match kind {
-            Kind::Prismesh => output(&program, "--version")?,
+            Kind::Prismesh | Kind::PrismeshOnItsPort => output(&program, "--version")?,
+            Kind::Nothing => String::new(),
             Kind::KubePrism => {
                 let module = include_str!("../../kubeprism/go.mod").split_once("go-loadbalancer v");
                 module.unwrap_or_default().1.to_owned()
@@ -119,11 +118,15 @@ impl Balancer {
         })
     }
 
+    pub(super) fn is_prismesh(&self) -> bool {
+        matches!(self.kind, Kind::Prismesh | Kind::PrismeshOnItsPort)
+    }
+
     pub(super) fn takes_part_in(&self, suite: Suite) -> bool {
         match self.kind {
             // `Suite::Cost` saturates the cores. The frequent health checks of the tuned HAProxies
             // would then fail, and reset the measured connections.
-            Kind::Haproxy => suite == Suite::Cost,
+            Kind::Haproxy | Kind::PrismeshOnItsPort => suite == Suite::Cost,
             Kind::TunedHaproxy => suite != Suite::Cost,
             Kind::PatientHaproxy | Kind::CentralHaproxy => {
                 matches!(suite, Suite::Failover | Suite::Shares)
@@ -144,7 +147,7 @@ impl Balancer {
     ) -> Result<Vec<String>> {
         let apiservers = &cluster.apiserver_addrs();
         let (flags, config) = match self.kind {
-            Kind::Prismesh | Kind::Nothing => return Ok(Vec::new()),
+            Kind::Prismesh | Kind::PrismeshOnItsPort | Kind::Nothing => return Ok(Vec::new()),
             Kind::KubePrism => {
                 let mut addrs = vec![listen];
                 if cluster.has_load_balancer() {

@@ -62,7 +62,7 @@ pub(super) async fn run(
         let mut contestants = Vec::new();
         for (position, balancer) in balancers.iter().enumerate() {
             let worker = CONTROL_PLANES..CONTROL_PLANES + 1;
-            let deployment = Deployment::start(balancer, &cluster, position, worker).await?;
+            let deployment = Deployment::start(balancer, &cluster, position, worker, &[]).await?;
             let contestant = Contestant::prepare(deployment, connections).await;
             contestants.push(contestant.context(balancer.name.clone())?);
         }

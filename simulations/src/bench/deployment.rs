@@ -5,17 +5,18 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use lab::Lab;
 use lab::agent::AgentBuilder;
 use lab::client::Client;
-use lab::cluster::{Cluster, FIRST_APISERVER_HOST, FIRST_NODE_HOST};
+use lab::cluster::{Cluster, ClusterConfig, FIRST_APISERVER_HOST, FIRST_NODE_HOST};
 use lab::fault::Target;
 use lab::machine::Machine;
 use lab::netns::Namespace;
-use lab::network::NodeNetwork;
+use lab::network::{CLUSTER_IP, NodeNetwork, create_pod};
 use lab::process::{self, Process};
 use lab::procfs;
 use lab::status::Status;
@@ -29,6 +30,16 @@ use super::balancer::{Balancer, Kind};
 pub(super) const CONTROL_PLANES: u8 = 3;
 /// The central HAProxy shares the address of the load balancer, and its faults.
 const CENTRAL_PORT: u16 = 8443;
+
+/// A cluster of real API servers, whose nodes a [`Deployment`] adds.
+pub(super) fn real_cluster(prismesh: &Balancer, kubernetes: &Path) -> ClusterConfig {
+    ClusterConfig {
+        prismesh: Some(prismesh.program.clone()),
+        kubernetes: Some(kubernetes.to_owned()),
+        redirect: true,
+        ..ClusterConfig::default()
+    }
+}
 
 /// All processes run until this is dropped.
 pub(super) struct Deployment<'b> {
@@ -46,6 +57,8 @@ pub(super) struct Node {
     name: String,
     pub(super) ip: IpAddr,
     pub(super) client: Client,
+    /// A client of the Service `kubernetes` in a pod, if the node has one.
+    pub(super) pod_client: Option<Client>,
     /// The balancer, if one runs on the node.
     pub(super) process: Option<Process>,
     host: Host,
@@ -58,12 +71,14 @@ enum Host {
 
 impl<'b> Deployment<'b> {
     /// Starts the balancer on these nodes, and waits until each serves. Deployments in the same
-    /// cluster need different values of `position`, which selects their addresses.
+    /// cluster need different values of `position`, which selects their addresses. The nodes in `with_pod`
+    /// get a pod, which prismesh protects.
     pub(super) async fn start(
         balancer: &'b Balancer,
         cluster: &Cluster,
         position: usize,
         nodes: Range<u8>,
+        with_pod: &[usize],
     ) -> Result<Deployment<'b>> {
         let mut lab = Lab::new(Some(balancer.program.clone()))?;
         lab.subnet = cluster.lab.subnet.clone();
@@ -84,7 +99,7 @@ impl<'b> Deployment<'b> {
             lab,
         };
         match balancer.kind {
-            Kind::Prismesh => deployment.lab.create_keyring()?,
+            Kind::Prismesh | Kind::PrismeshOnItsPort => deployment.lab.create_keyring()?,
             Kind::CentralHaproxy => deployment.central = Some(deployment.spawn_peer("central")?),
             _ => {}
         }
@@ -93,17 +108,24 @@ impl<'b> Deployment<'b> {
         for index in nodes {
             let (name, lab) = (format!("node-{index}"), &deployment.lab);
             let ip = lab.subnet.ip(first_host + index);
-            let host = if balancer.kind == Kind::Prismesh {
-                let agent = agent(lab, cluster, &name, first_host, index);
-                Host::WithRootService(Box::new(Machine::install(lab, &agent, load_balancer)?))
+            let has_pod = with_pod.contains(&index.into());
+            let host = if balancer.is_prismesh() {
+                let mut agent = agent(lab, cluster, &name, first_host, index);
+                if has_pod {
+                    agent = agent.flag("--steer-pods", CLUSTER_IP.to_string());
+                }
+                let redirect = (balancer.kind == Kind::Prismesh).then_some(load_balancer);
+                Host::WithRootService(Box::new(Machine::install(lab, &agent, redirect)?))
             } else {
                 Host::Plain(NodeNetwork::create(&lab.subnet, ip)?)
             };
+            let pod_client = has_pod.then(|| host.add_pod(cluster)).transpose()?;
             let client = cluster.lab.client_of(dialled, "/livez")?;
             deployment.nodes.push(Node {
                 name,
                 ip,
                 client: client.inside(host.namespace()),
+                pod_client,
                 process: None,
                 host,
             });
@@ -120,10 +142,11 @@ impl<'b> Deployment<'b> {
                 continue;
             };
             let serves = async || {
-                if self.balancer.kind == Kind::Prismesh {
+                if self.balancer.is_prismesh() {
                     let status = Status::fetch(SocketAddr::new(node.ip, ADMIN_PORT)).await?;
-                    let is_ready = status.is_redirecting() && status.are_ready(apiservers);
-                    ensure!(is_ready, "{status:?}");
+                    let needs_redirect = self.balancer.kind == Kind::Prismesh;
+                    ensure!(status.is_redirecting() == needs_redirect, "{status:?}");
+                    ensure!(status.are_ready(apiservers), "{status:?}");
                 }
                 Ok(node.client.get(TIMEOUT).await.map(drop)?)
             };
@@ -225,6 +248,16 @@ fn agent(lab: &Lab, cluster: &Cluster, name: &str, first_host: u8, index: u8) ->
 }
 
 impl Host {
+    /// Creates the node's pod, and returns a client in it.
+    fn add_pod(&self, cluster: &Cluster) -> Result<Client> {
+        let pod = create_pod(&self.namespace(), &cluster.apiserver_addrs())?;
+        if let Host::WithRootService(machine) = self {
+            machine.mount_pod(&pod)?;
+        }
+        let client = cluster.lab.client_of(CLUSTER_IP, "/livez")?;
+        Ok(client.inside(Arc::new(pod)))
+    }
+
     fn namespace(&self) -> Arc<Namespace> {
         match self {
             Host::Plain(network) => network.namespace.clone(),

@@ -20,11 +20,11 @@ use lab::watcher::Watcher;
 use tokio::time::{Instant, sleep};
 
 use super::balancer::Balancer;
-use super::deployment::Deployment;
+use super::deployment::{Deployment, real_cluster};
 use super::results::Results;
 use super::stage::Stage;
-use super::trials::{self, APISERVERS, NODES, Trial, UDP};
-use super::{Options, progress};
+use super::trials::{self, APISERVERS, NODES, Trial, UDP, WORKERS};
+use super::{Options, matches_any, progress};
 
 const LEADERS_PER_APISERVER: usize = 3;
 const WATCHES_PER_APISERVER: usize = 5;
@@ -51,19 +51,35 @@ pub(super) async fn run(
     kubernetes: &Path,
     results: &mut Results,
 ) -> Result<()> {
-    let mut cluster = Cluster::prepare(ClusterConfig {
-        prismesh: Some(balancers[0].program.clone()),
-        kubernetes: Some(kubernetes.to_owned()),
-        redirect: true,
-        ..ClusterConfig::default()
-    })?;
+    let mut selected = trials::all();
+    selected.retain(|trial| matches_any(&options.only, trial.name));
+    selected.truncate(options.full_or_smoke(usize::MAX, 1));
+    for stacked_etcd in [false, true] {
+        let cluster = Cluster::prepare(ClusterConfig {
+            stacked_etcd,
+            ..real_cluster(&balancers[0], kubernetes)
+        })?;
+        let trials = selected
+            .iter()
+            .filter(|trial| trial.needs_stacked_etcd() == stacked_etcd);
+        run_trials(options, balancers, kubernetes, cluster, trials, results).await?;
+    }
+    Ok(())
+}
+
+async fn run_trials(
+    options: &Options,
+    balancers: &[Balancer],
+    kubernetes: &Path,
+    mut cluster: Cluster,
+    trials: impl Iterator<Item = &Trial>,
+    results: &mut Results,
+) -> Result<()> {
     // Never drop the packets of the client that causes the watch events. The apiservers then keep
     // sending while the nodes have no network, so their TCP retransmissions back off too.
     exempt(cluster.lab.subnet.ip(WRITER_HOST))?;
-    let selected = trials::all()
-        .into_iter()
-        .filter(|trial| options.begins(trial.name));
-    for trial in selected.take(options.full_or_smoke(usize::MAX, 1)) {
+    for trial in trials {
+        progress(&format!("  {}", trial.name));
         cluster.start_servers().await?;
         // Write the changes that cause watch events through an apiserver that this trial leaves
         // healthy. If there is none, use all in turn.
@@ -76,17 +92,19 @@ pub(super) async fn run(
             .block_udp
             .then(|| PacketFilter::start(None, &format!("{UDP} drop")));
         let _blocked = blocked.transpose()?;
+        let with_pod = if trial.has_pods { WORKERS } else { &[] };
         let mut deployments = Vec::new();
         for (position, balancer) in balancers.iter().enumerate() {
-            deployments.push(Deployment::start(balancer, &cluster, position, 0..NODES).await?);
+            deployments
+                .push(Deployment::start(balancer, &cluster, position, 0..NODES, with_pod).await?);
         }
         let mut stage = Stage {
             cluster: &mut cluster,
             deployments,
         };
-        let measured = measure(options, &mut stage, kubernetes, &trial, results);
+        let measured = measure(options, &mut stage, kubernetes, trial, results);
         measured.await.context(trial.name)?;
-        stage.repair(&trial)?;
+        stage.repair(trial)?;
     }
     Ok(())
 }
@@ -111,7 +129,7 @@ async fn measure(
     // renewals, and between two health checks, which are up to 2 s apart.
     sleep(secs(1) + secs(2).mul_f64(rand::random())).await;
     for clients in &mut all {
-        let lost = clients.leaders.incidents()?.lost_leases;
+        let lost = clients.leaders.incidents()?.lost_leases + clients.lost_in_pods()?.unwrap_or(0);
         ensure!(
             lost == 0,
             "{lost} leases were lost before the fault: is the machine starved?"
@@ -130,6 +148,9 @@ async fn measure(
 
     for (clients, deployment) in all.iter_mut().zip(&stage.deployments) {
         results.add(trial.name, deployment.balancer, clients.figures(began)?);
+        let in_pods = clients.lost_in_pods()?;
+        let figure = in_pods.map(|lost| ("leaders in pods lost", lost as f64));
+        results.add(trial.name, deployment.balancer, figure);
     }
     let generators = all
         .iter_mut()
@@ -146,6 +167,7 @@ async fn measure(
 /// The clients of one balancer.
 struct Clients {
     leaders: Leaders,
+    leaders_in_pods: Option<Leaders>,
     watchers: Vec<Watcher>,
     generators: Vec<LoadGenerator>,
     log: RequestLog,
@@ -163,6 +185,17 @@ impl Clients {
         let clients: Vec<_> = nodes.map(|node| &node.client).collect();
         let leaders =
             Leaders::start(cluster, kubernetes, name, &clients, LEADERS_PER_APISERVER).await?;
+        let pods: Vec<_> = deployment
+            .nodes
+            .iter()
+            .flat_map(|node| &node.pod_client)
+            .collect();
+        let mut leaders_in_pods = None;
+        if !pods.is_empty() {
+            let name = format!("{name}-in-pods");
+            let start = Leaders::start(cluster, kubernetes, &name, &pods, LEADERS_PER_APISERVER);
+            leaders_in_pods = Some(start.await?);
+        }
         let watchers = spread_watches(&clients).await?;
         let (log, path) = (
             RequestLog::default(),
@@ -181,10 +214,18 @@ impl Clients {
         }
         Ok(Clients {
             leaders,
+            leaders_in_pods,
             watchers,
             generators,
             log,
         })
+    }
+
+    fn lost_in_pods(&mut self) -> Result<Option<usize>> {
+        match &mut self.leaders_in_pods {
+            Some(leaders) => Ok(Some(leaders.incidents()?.lost_leases)),
+            None => Ok(None),
+        }
     }
 
     /// What has happened to leaders and watches since the fault began.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Options;
 use super::balancer::Balancer;
-use super::deployment::{CONTROL_PLANES, Deployment, Node};
+use super::deployment::{CONTROL_PLANES, Deployment, Node, real_cluster};
 use super::results::Results;
 
 /// The number of watches on each node, which stand for kubelet, kube-proxy and a network plugin.
@@ -41,7 +41,7 @@ pub(super) async fn run(
     if !options.begins(&case) {
         return Ok(());
     }
-    let start = |balancer| Site::start(balancer, &balancers[0].program, kubernetes, nodes);
+    let start = |balancer| Site::start(balancer, &balancers[0], kubernetes, nodes);
     let mut sites = try_join_all(balancers.iter().map(start)).await?;
     idle(&sites, options.full_or_smoke(SETTLE_SECONDS, 0)).await;
     let mut before = Vec::new();
@@ -82,16 +82,13 @@ struct Site<'b> {
 impl<'b> Site<'b> {
     async fn start(
         balancer: &'b Balancer,
-        prismesh: &Path,
+        prismesh: &Balancer,
         kubernetes: &Path,
         nodes: u8,
     ) -> Result<Site<'b>> {
         let mut cluster = Cluster::prepare(ClusterConfig {
-            prismesh: Some(prismesh.to_owned()),
-            kubernetes: Some(kubernetes.to_owned()),
-            redirect: true,
             audit: true,
-            ..ClusterConfig::default()
+            ..real_cluster(prismesh, kubernetes)
         })?;
         let load_balancer = cluster.addr(Target::LoadBalancer).ip();
         for apiserver in &mut cluster.apiservers {
@@ -102,7 +99,7 @@ impl<'b> Site<'b> {
                 .rsa_server_certificate(&apiserver.name, &addrs)?;
         }
         cluster.start_servers().await?;
-        let deployment = Deployment::start(balancer, &cluster, 0, 0..nodes).await?;
+        let deployment = Deployment::start(balancer, &cluster, 0, 0..nodes, &[]).await?;
 
         let path = format!("{DEFINITIONS}?watch=true");
         let watch = |node: &Node| Watcher::start(node.client.with_path(&path).offering_http2());

@@ -13,7 +13,7 @@ use lab::kubernetes::{self, target_dir};
 use lab::netns;
 use lab::process::wait_for_signal;
 
-use self::balancer::{Balancer, Kind};
+use self::balancer::Balancer;
 use self::results::Results;
 
 mod balancer;
@@ -45,7 +45,7 @@ pub struct Options {
     /// Run only the workloads and faults whose name contains this text. May be repeated
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
-    /// Run only the other balancers whose name contains this text. May be repeated
+    /// Run only the other columns whose name contains this text. May be repeated
     #[arg(long, value_name = "TEXT")]
     peer: Vec<String>,
     /// The prismesh to measure [default: builds the static program of a release]
@@ -157,11 +157,6 @@ async fn measure(options: &Options, balancers: &[Balancer], kubernetes: &Path) -
         }
         let mut balancers = balancers.to_vec();
         balancers.retain(|balancer| balancer.takes_part_in(suite));
-        if suite == Suite::Shares {
-            // The other suites need this control. Here it would take the CPU of many leaders.
-            balancers
-                .retain(|one| one.kind != Kind::Nothing || matches_any(&options.peer, &one.name));
-        }
         let mut results = Results::new(&balancers)?;
         for round in 1..=options.full_or_smoke(options.rounds, 1) {
             progress(&format!("{}, round {round}", suite.name()));

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Result;
-use lab::cluster::{Cluster, ClusterConfig};
+use lab::cluster::Cluster;
 use lab::fault::Target;
 use lab::kubernetes::{create_widget, keep_changing_widget};
 use lab::leaders::Leaders;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Options;
 use super::balancer::{Balancer, Kind};
-use super::deployment::{CONTROL_PLANES, Deployment};
+use super::deployment::{CONTROL_PLANES, Deployment, real_cluster};
 use super::results::Results;
 use super::stage::Stage;
 use super::trials;
@@ -36,12 +36,7 @@ pub(super) async fn run(
     if !options.begins(RESTART) {
         return Ok(());
     }
-    let mut cluster = Cluster::prepare(ClusterConfig {
-        prismesh: Some(balancers[0].program.clone()),
-        kubernetes: Some(kubernetes.to_owned()),
-        redirect: true,
-        ..ClusterConfig::default()
-    })?;
+    let mut cluster = Cluster::prepare(real_cluster(&balancers[0], kubernetes))?;
     cluster.start_servers().await?;
     // This defines the widgets. Its five events a second would overload the machine with this many
     // informers, so they get fewer events below.
@@ -49,7 +44,7 @@ pub(super) async fn run(
     let (mut deployments, mut leaders) = (Vec::new(), Vec::new());
     for (position, balancer) in balancers.iter().enumerate() {
         let nodes = 0..options.full_or_smoke(NODES, CONTROL_PLANES);
-        let deployment = Deployment::start(balancer, &cluster, position, nodes).await?;
+        let deployment = Deployment::start(balancer, &cluster, position, nodes, &[]).await?;
         let clients = Vec::from_iter(deployment.nodes.iter().map(|node| &node.client));
         let (name, each) = (format!("leaders-{position}"), options.leaders.into());
         leaders.push(Leaders::start(&cluster, kubernetes, &name, &clients, each).await?);

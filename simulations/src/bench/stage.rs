@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use lab::cluster::Cluster;
 use lab::fault::Fault::{EtcdLost, Killed};
@@ -10,10 +10,10 @@ use lab::fault::Target;
 use lab::kubernetes::WIDGETS;
 use lab::load::{LoadGenerator, LoadOptions};
 use lab::network::PacketFilter;
-use lab::process::Process;
+use lab::process::{self, Process};
 use lab::request_log::RequestLog;
 use lab::starvation::Starvation;
-use lab::time::{millis, secs};
+use lab::time::{TIMEOUT, millis, secs};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep_until};
 
@@ -80,6 +80,29 @@ impl Stage<'_, '_> {
                 let process = cluster.process(target)?;
                 let starvation = Starvation::start(process, millis(20), millis(period_ms))?;
                 return Ok(Box::new((load, starvation)));
+            }
+            Fault::SlowDisk(ms) => {
+                let member = cluster.process(Target::Etcd(0))?.pid();
+                let mut strace = process::command("strace");
+                strace.args([
+                    "--follow-forks",
+                    "--output=/dev/null",
+                    "--trace=fsync,fdatasync",
+                ]);
+                strace.arg(format!("--inject=fsync,fdatasync:delay_enter={ms}ms"));
+                strace.arg(format!("--attach={member}"));
+                let mut strace = Process::start("strace", cluster.lab.dir(), strace)?;
+                // A trial whose fault has not begun would look like a success.
+                let is_attached = async || {
+                    let status = std::fs::read_to_string(format!("/proc/{member}/status"))?;
+                    ensure!(
+                        !status.contains("TracerPid:\t0\n"),
+                        "strace has not attached"
+                    );
+                    Ok(())
+                };
+                strace.wait_until(TIMEOUT, is_attached).await?;
+                return Ok(Box::new(strace));
             }
             Fault::LossyApiserver(percent) => {
                 let (ip, lose) = (cluster.addr(Target::Apiserver(0)).ip(), lose(percent));

@@ -8,14 +8,14 @@ use lab::fault::Target::{self, Apiserver, Etcd, LoadBalancer};
 
 use self::Fault::{
     BalancersFrozen, BalancersKilled, BalancersRestarted, Blocked, LossyApiserver, LossyLinks,
-    Server, Starved,
+    Server, SlowDisk, Starved,
 };
 
 pub(super) const NODES: u8 = 5;
 pub(super) const APISERVERS: &[Target] = &[Apiserver(0), Apiserver(1), Apiserver(2)];
 pub(super) const UDP: &str = "meta l4proto udp";
 const FIRST: &[Target] = &[Apiserver(0)];
-const WORKERS: &[usize] = &[3, 4];
+pub(super) const WORKERS: &[usize] = &[3, 4];
 
 pub(super) struct Trial {
     pub(super) name: &'static str,
@@ -26,6 +26,8 @@ pub(super) struct Trial {
     pub(super) clients: &'static [usize],
     /// Whether the nodes keep opening connections, whose failures a balancer can notice.
     pub(super) has_requests: bool,
+    /// Whether the workers also have leaders in pods, which use the Service `kubernetes`.
+    pub(super) has_pods: bool,
 }
 
 pub(super) struct Episode {
@@ -47,6 +49,8 @@ pub(super) enum Fault {
         period_ms: u64,
         connections_per_second: u32,
     },
+    /// Each `fsync` of the first apiserver's etcd member, a follower, takes this many ms longer.
+    SlowDisk(u64),
     /// The first apiserver loses this percentage of its packets in each direction.
     LossyApiserver(u8),
     /// These nodes lose this percentage of their packets in each direction.
@@ -78,7 +82,7 @@ pub(super) fn all() -> Vec<Trial> {
     vec![
         trial("an apiserver is killed").at(0, Server(Killed, FIRST)),
         trial("an apiserver is unreachable").at(0, Server(Unreachable, FIRST)),
-        trial("an apiserver hangs").at(0, hang),
+        trial("an apiserver hangs").at(0, hang).with_pods(),
         trial("an apiserver hangs, and the nodes are quiet")
             .at(0, hang)
             .without_requests(),
@@ -91,6 +95,7 @@ pub(super) fn all() -> Vec<Trial> {
         trial("two apiservers are starved, 15 s apart")
             .at(0, starved(0, 400, 100))
             .at(15, starved(1, 400, 100))
+            .with_pods()
             .observed_for(40),
         // The clients of all balancers under test together overload the two remaining apiservers.
         // So the fault is milder in a run with fewer balancers.
@@ -107,13 +112,23 @@ pub(super) fn all() -> Vec<Trial> {
             .at(0, LossyLinks(WORKERS, 20))
             .with_clients_on(WORKERS)
             .observed_for(40),
-        trial("one apiserver loses etcd").at(0, Server(EtcdLost, FIRST)),
+        trial("one apiserver loses etcd")
+            .at(0, Server(EtcdLost, FIRST))
+            .with_pods(),
+        trial("one etcd member's disk needs 1.5 s to sync")
+            .at(0, SlowDisk(1_500))
+            .with_pods()
+            .observed_for(40),
+        trial("one etcd member's disk needs 0.15 s to sync").at(0, SlowDisk(150)),
         trial("a control-plane host is gone")
             .at(0, Server(Unreachable, FIRST))
             .at(0, LossyLinks(&[0], 100))
-            .with_clients_on(&[1, 2, 3, 4]),
+            .with_clients_on(&[1, 2, 3, 4])
+            .with_pods(),
         trial("the load balancer is killed").at(0, Server(Killed, &[LoadBalancer])),
-        trial("the load balancer is unreachable").at(0, Server(Unreachable, &[LoadBalancer])),
+        trial("the load balancer is unreachable")
+            .at(0, Server(Unreachable, &[LoadBalancer]))
+            .with_pods(),
         trial("an apiserver shuts down gracefully").at(0, Server(Terminated, FIRST)),
         // Each apiserver has a shutdown delay of 5 s, and a grace period of 8 s.
         rolling_restart(),
@@ -132,7 +147,7 @@ pub(super) fn all() -> Vec<Trial> {
             .during(0..8, Server(Unreachable, APISERVERS))
             .during(0..8, Server(Unreachable, &[LoadBalancer]))
             .during(0..8, Blocked(UDP)),
-        trial("etcd is frozen for 15 s").during(0..15, Server(Suspended, &[Etcd])),
+        trial("etcd is frozen for 15 s").during(0..15, Server(Suspended, &[Etcd(0)])),
         trial("the balancer on the node is restarted").at(0, BalancersRestarted),
         trial("the balancer is restarted 2 s into a hang")
             .at(0, hang)
@@ -155,6 +170,7 @@ fn trial(name: &'static str) -> Trial {
         seconds: 20,
         clients: &[0, 1, 2, 3, 4],
         has_requests: true,
+        has_pods: false,
     }
 }
 
@@ -184,6 +200,16 @@ impl Trial {
         self
     }
 
+    fn with_pods(mut self) -> Trial {
+        self.has_pods = true;
+        self
+    }
+
+    pub(super) fn needs_stacked_etcd(&self) -> bool {
+        let mut episodes = self.episodes.iter();
+        episodes.any(|episode| matches!(episode.fault, SlowDisk(_)))
+    }
+
     /// Whether a fault only slows something down. A balancer may then decide by how well the
     /// apiservers did in the recent past, so the trial needs a time without faults first.
     pub(super) fn needs_history(&self) -> bool {
@@ -200,7 +226,7 @@ impl Trial {
         self.episodes.iter().any(|episode| match episode.fault {
             Server(_, targets) => targets.contains(&target),
             Starved { apiserver, .. } => Apiserver(apiserver) == target,
-            LossyApiserver(_) => FIRST == [target],
+            SlowDisk(_) | LossyApiserver(_) => FIRST == [target],
             _ => false,
         })
     }

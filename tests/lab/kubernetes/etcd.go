@@ -6,22 +6,29 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"net"
 	"net/netip"
 	"net/url"
 	"os"
+	"strings"
 
 	"go.etcd.io/etcd/server/v3/embed"
 )
 
-// runEtcd runs an etcd cluster of one member until ctx ends. It prints a line of JSON when it is ready.
+// runEtcd runs one member of etcd until ctx ends. It prints a line of JSON when it is ready.
 func runEtcd(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("etcd", flag.ExitOnError)
 	var listen netip.AddrPort
 	flags.TextVar(&listen, "listen", netip.AddrPort{}, "the address to listen on, `IP:PORT`; without TLS, so use loopback")
 	dir := flags.String("dir", "", "the data `directory`; existing data is kept")
+	members := flags.String("members", "alone", "the `IPs` of all members, separated by commas; they use port 2380, and sync their files")
 	parse(flags, args)
 
-	etcd, err := embed.StartEtcd(etcdConfig(listen, *dir))
+	config := etcdConfig(listen, *dir)
+	if *members != "alone" {
+		join(config, listen.Addr().String(), strings.Split(*members, ","))
+	}
+	etcd, err := embed.StartEtcd(config)
 	if err != nil {
 		return fmt.Errorf("start etcd: %w", err)
 	}
@@ -66,4 +73,21 @@ func etcdConfig(listen netip.AddrPort, dir string) *embed.Config {
 	config.EnableGRPCGateway = false
 	config.LogLevel = "warn"
 	return config
+}
+
+// join makes a member part of a new cluster. The name of each member is its address.
+func join(config *embed.Config, own string, members []string) {
+	peerURL := func(member string) url.URL {
+		return url.URL{Scheme: "http", Host: net.JoinHostPort(member, "2380")}
+	}
+	var cluster []string
+	for _, member := range members {
+		address := peerURL(member)
+		cluster = append(cluster, member+"="+address.String())
+	}
+	config.Name = own
+	config.InitialCluster = strings.Join(cluster, ",")
+	config.ListenPeerUrls = []url.URL{peerURL(own)}
+	config.AdvertisePeerUrls = config.ListenPeerUrls
+	config.UnsafeNoFsync = false
 }

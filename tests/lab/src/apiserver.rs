@@ -85,10 +85,19 @@ pub struct Options {
 impl Options {
     /// A healthy apiserver with a new certificate of this CA.
     pub fn new(name: &str, listen: SocketAddr, ca: &Ca) -> Result<Options> {
-        Ok(Options {
+        let certificate = ca.server_certificate(name, &[listen.ip()])?;
+        Ok(Options::with_certificate(name, listen, certificate))
+    }
+
+    pub fn with_certificate(
+        name: &str,
+        listen: SocketAddr,
+        certificate: CertificateFiles,
+    ) -> Options {
+        Options {
             name: name.to_owned(),
             listen,
-            certificate: ca.server_certificate(name, &[listen.ip()])?,
+            certificate,
             readyz_status: 200,
             readyz_delay_ms: 0,
             shutdown_delay_ms: 5000,
@@ -96,7 +105,7 @@ impl Options {
             connection_mode: ConnectionMode::Tls,
             log_client_hellos: false,
             log_requests: false,
-        })
+        }
     }
 }
 
@@ -144,10 +153,20 @@ struct Apiserver {
 /// Serves until SIGTERM and the shutdown delay, or until standard input closes. Each line of
 /// standard input changes the server's [`Behaviour`].
 pub(crate) async fn serve(options: Options) -> Result<()> {
-    let mut behaviour = behaviour::from_stdin(Behaviour {
+    let behaviour = behaviour::from_stdin(Behaviour {
         readyz_delay_ms: options.readyz_delay_ms,
         ..Behaviour::default()
     });
+    serve_with(options, behaviour).await
+}
+
+/// Serves without faults, and leaves standard input alone, as a shell's background job must.
+pub async fn serve_healthily(options: Options) -> Result<()> {
+    let (_sender, behaviour) = watch::channel(Behaviour::default());
+    serve_with(options, behaviour).await
+}
+
+async fn serve_with(options: Options, mut behaviour: watch::Receiver<Behaviour>) -> Result<()> {
     let mut tls = ReloadingTls::load(&options.certificate)?;
     let mut terminated = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let mut listener = Some(listen(options.listen, BACKLOG)?);

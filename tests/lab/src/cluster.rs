@@ -14,7 +14,7 @@ use crate::apiserver::Options;
 use crate::client::Client;
 use crate::fault::{Fault, Target};
 use crate::machine::Machine;
-use crate::network::Blackhole;
+use crate::network::{Blackhole, CLUSTER_IP};
 use crate::process::Process;
 use crate::programs::ServerSettings;
 use crate::status::Status;
@@ -51,6 +51,9 @@ pub struct ClusterConfig {
     pub shutdown_delay: Duration,
     /// The program that runs real API servers, to use them instead of the lab's own.
     pub kubernetes: Option<PathBuf>,
+    /// Whether each real API server has its own member of etcd, which syncs its files. Otherwise all
+    /// share one member, which does not.
+    pub stacked_etcd: bool,
     /// Whether real API servers write an audit line for each request to their standard output.
     pub audit: bool,
     /// See [`Lab::new`].
@@ -66,6 +69,7 @@ impl Default for ClusterConfig {
             redirect: false,
             shutdown_delay: secs(5),
             kubernetes: None,
+            stacked_etcd: false,
             audit: false,
             prismesh: None,
         }
@@ -145,7 +149,12 @@ impl Cluster {
                 cluster.lab.endpoint(host),
                 &cluster.lab.ca,
             )?;
-            let addrs = [host, LOAD_BALANCER_HOST].map(|host| cluster.lab.subnet.ip(host));
+            let subnet = &cluster.lab.subnet;
+            let addrs = [
+                subnet.ip(host),
+                subnet.ip(LOAD_BALANCER_HOST),
+                CLUSTER_IP.ip(),
+            ];
             cluster.apiservers.push(Options {
                 certificate: cluster.lab.ca.server_certificate(&options.name, &addrs)?,
                 shutdown_delay_ms: whole_ms(cluster.config.shutdown_delay),
@@ -193,23 +202,18 @@ impl Cluster {
 
     /// Starts each server that does not run or is shutting down, and waits until all are ready.
     pub async fn start_servers(&mut self) -> Result<()> {
-        let apiservers = (0..self.apiservers.len()).map(Target::Apiserver);
-        let etcd = self.config.kubernetes.is_some().then_some(Target::Etcd);
-        let load_balancer = self.config.load_balancer.then_some(Target::LoadBalancer);
-        for target in etcd
-            .into_iter()
-            .chain(apiservers.clone())
-            .chain(load_balancer)
-        {
-            if !self
-                .process(target)
-                .is_ok_and(|process| process.keeps_running())
-            {
-                self.spawn(target)?;
-                if !matches!(target, Target::Apiserver(_)) {
-                    self.process(target)?.wait_until_listening().await?;
-                }
-            }
+        let apiservers: Vec<Target> = (0..self.apiservers.len()).map(Target::Apiserver).collect();
+        if self.config.stacked_etcd {
+            // The first member joins after the election, so it is a follower.
+            let members: Vec<Target> = (0..self.apiservers.len()).map(Target::Etcd).collect();
+            self.start_listening(&members[1..]).await?;
+            self.start_listening(&members[..1]).await?;
+        } else if self.config.kubernetes.is_some() {
+            self.start_listening(&[Target::Etcd(0)]).await?;
+        }
+        self.spawn_missing(&apiservers)?;
+        if self.config.load_balancer {
+            self.start_listening(&[Target::LoadBalancer]).await?;
         }
         for target in apiservers {
             let client = self.lab.client_of(self.addr(target), "/readyz")?;
@@ -220,6 +224,27 @@ impl Cluster {
                 .await?;
         }
         Ok(())
+    }
+
+    async fn start_listening(&mut self, targets: &[Target]) -> Result<()> {
+        for target in self.spawn_missing(targets)? {
+            self.process(target)?.wait_until_listening().await?;
+        }
+        Ok(())
+    }
+
+    /// Starts the targets that do not run or are shutting down, and returns them.
+    fn spawn_missing(&mut self, targets: &[Target]) -> Result<Vec<Target>> {
+        let mut missing = targets.to_vec();
+        missing.retain(|target| {
+            !self
+                .process(*target)
+                .is_ok_and(|process| process.keeps_running())
+        });
+        for target in &missing {
+            self.spawn(*target)?;
+        }
+        Ok(missing)
     }
 
     /// Starts the agents of these nodes. Waits until every running agent knows all others and
@@ -260,13 +285,13 @@ impl Cluster {
     /// first.
     pub fn spawn(&mut self, target: Target) -> Result<()> {
         self.servers.remove(&target);
-        let (listen, etcd) = (self.addr(target), self.addr(Target::Etcd));
+        let listen = self.addr(target);
         let command = match (target, &self.config.kubernetes) {
             (Target::Node(index), _) => {
                 let node = &mut self.nodes[index];
                 node.agent = None;
                 if self.config.redirect && node.machine.is_none() {
-                    node.machine = Some(Machine::install(&self.lab, &node.settings, listen)?);
+                    node.machine = Some(Machine::install(&self.lab, &node.settings, Some(listen))?);
                 }
                 node.agent = Some(match &node.machine {
                     Some(machine) => machine.spawn_agent()?,
@@ -284,15 +309,25 @@ impl Cluster {
             }
             (Target::Apiserver(index), Some(program)) => {
                 let (options, source) = (&self.apiservers[index], self.etcd_client_ip(index)?);
+                let member = if self.config.stacked_etcd { index } else { 0 };
+                let etcd = self.addr(Target::Etcd(member));
                 let mut command =
                     kubernetes::apiserver(program, options, etcd, source, &self.lab.ca);
                 command.args(self.config.audit.then_some("--audit"));
                 command
             }
-            (Target::Etcd, Some(program)) => {
-                kubernetes::etcd(program, listen, &self.lab.path("etcd"))
+            (Target::Etcd(member), Some(program)) => {
+                let dir = self.lab.path(&format!("etcd-{member}"));
+                let mut command = kubernetes::etcd(program, listen, &dir);
+                if self.config.stacked_etcd {
+                    let addrs = self.apiserver_addrs();
+                    let members: Vec<String> =
+                        addrs.iter().map(|addr| addr.ip().to_string()).collect();
+                    command.args(["--members", &members.join(",")]);
+                }
+                command
             }
-            (Target::Etcd, None) => bail!("only real API servers have an etcd"),
+            (Target::Etcd(_), None) => bail!("only real API servers have an etcd"),
         };
         self.servers.insert(
             target,
@@ -370,7 +405,10 @@ impl Cluster {
         match target {
             Target::Apiserver(index) => self.apiservers[index].listen,
             Target::LoadBalancer => self.lab.endpoint(LOAD_BALANCER_HOST),
-            Target::Etcd => self.lab.subnet.addr(ETCD_HOST, ETCD_PORT),
+            Target::Etcd(member) if self.config.stacked_etcd => {
+                SocketAddr::new(self.apiservers[member].listen.ip(), ETCD_PORT)
+            }
+            Target::Etcd(_) => self.lab.subnet.addr(ETCD_HOST, ETCD_PORT),
             Target::Node(_) if self.config.redirect => self.addr(Target::LoadBalancer),
             Target::Node(index) => self.nodes[index].settings.proxy,
         }

@@ -13,8 +13,8 @@ pub enum Target {
     /// The apiserver with this index.
     Apiserver(usize),
     LoadBalancer,
-    /// The etcd that all real API servers use.
-    Etcd,
+    /// The member of etcd with this index. Unless etcd is stacked, it has one member.
+    Etcd(usize),
     /// The node with this index: its agent and its IP address. This excludes the node's apiserver,
     /// which has another address in the lab.
     Node(usize),
@@ -54,7 +54,8 @@ impl fmt::Display for Target {
         match self {
             Target::Apiserver(index) => write!(f, "api-{}", index + 1),
             Target::LoadBalancer => f.write_str("the load balancer"),
-            Target::Etcd => f.write_str("etcd"),
+            Target::Etcd(0) => f.write_str("etcd"),
+            Target::Etcd(index) => write!(f, "etcd-{}", index + 1),
             Target::Node(index) => write!(f, "node {index}"),
         }
     }

@@ -2,7 +2,7 @@
 //! agent's configuration, the agent runs under its own user, and clients dial the load balancer's
 //! address.
 //!
-//! Each machine has its own network, `/etc` and `/var/lib`. The namespace of the test has the
+//! Each machine has its own network, `/etc`, `/run` and `/var/lib`. The namespace of the test has the
 //! servers, and routes between the machines. This needs a namespace with more users than root, and
 //! a [routed](crate::subnet::Subnet::routed) subnet.
 
@@ -47,16 +47,24 @@ pub struct Machine {
 
 impl Machine {
     /// Starts the root service with an agent's settings. The machine gets the address of the agent's
-    /// admin port.
-    pub fn install(lab: &Lab, agent: &AgentBuilder, load_balancer: SocketAddr) -> Result<Machine> {
+    /// admin port. Without `redirect`, clients must dial the agent's own port.
+    pub fn install(
+        lab: &Lab,
+        agent: &AgentBuilder,
+        redirect: Option<SocketAddr>,
+    ) -> Result<Machine> {
         let network = NodeNetwork::create(&lab.subnet, agent.admin.ip())?;
         let namespace = network.namespace.clone();
 
-        let mut agent = agent.clone().flag("--redirect", load_balancer.to_string());
+        let mut agent = agent.clone();
+        if let Some(load_balancer) = redirect {
+            agent = agent.flag("--redirect", load_balancer.to_string());
+        }
         agent.proxy = LISTENER;
         let agent = with_own_user(lab, agent.launched_by(&namespace.launcher()))?;
         let setup = r#"mount -t tmpfs -o mode=755 none /var/lib
             mount -t tmpfs -o mode=755 none /etc
+            mount -t tmpfs -o mode=755 none /run
             umask 022
             mkdir /etc/prismesh
             echo 127.0.0.1 localhost >/etc/hosts
@@ -86,6 +94,16 @@ impl Machine {
             listener,
             _network: network,
         })
+    }
+
+    /// Puts the network of the machine's only pod where containerd would, so that the root service
+    /// finds it.
+    pub fn mount_pod(&self, pod: &Namespace) -> Result<()> {
+        let script = r#"mkdir /run/netns
+            touch /run/netns/cni-pod
+            mount --no-canonicalize --bind "$0" /run/netns/cni-pod"#;
+        let mut shell = self.namespace.command("sh");
+        output(shell.args(["-ec", script, &pod.network_path()])).map(drop)
     }
 
     /// Starts an agent without waiting for it.

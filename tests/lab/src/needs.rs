@@ -32,6 +32,7 @@ pub enum Need {
     Nftables,
     Conntrack,
     Fuse,
+    Curl,
 }
 
 impl Need {
@@ -70,6 +71,7 @@ impl Need {
                 inside(Users::Several),
                 "nft add table ip one; conntrack -F",
             ),
+            Need::Curl => ("curl", Command::new("sh"), "curl --version"),
             Need::Fuse => (
                 "root and FUSE",
                 Command::new("sh"),

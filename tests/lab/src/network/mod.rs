@@ -27,6 +27,7 @@ mod delay;
 mod filter;
 mod link;
 mod node;
+mod pod;
 mod router;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -42,6 +43,7 @@ pub use delay::delay_packets_to;
 pub use filter::PacketFilter;
 pub use link::{Counters, Link};
 pub use node::NodeNetwork;
+pub use pod::{CLUSTER_IP, create_pod};
 use router::{LinkTable, Router};
 
 use super::netns::{self, Namespace};
