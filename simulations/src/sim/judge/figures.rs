@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Record;
-use crate::sim::model::log::{Client, Connection, End, Latency};
+use crate::sim::model::log::{Client, Connection, End, Latency, Request};
 use crate::sim::model::state::{MachineId, Ms};
 
 /// A request that has waited for this long at the end of the run has failed, in ms.
@@ -16,6 +16,8 @@ pub(crate) struct Figures {
     /// New connections with one request each, and those whose request failed in spite of a retry.
     pub(crate) connections: usize,
     pub(crate) failed: usize,
+    /// The failed ones whose node could reach only apiservers in a minority of etcd.
+    pub(crate) failed_in_minority: usize,
     /// The number of leases that leaders and kubelets have lost.
     pub(crate) lost_leases: usize,
     pub(crate) cut_watches: usize,
@@ -85,7 +87,11 @@ impl Figures {
             most_cuts_in_a_second: largest_group(record.cuts().map(|(_, at)| at / 1_000)),
             open_watches: record.apiservers.iter().map(open_on).collect(),
             connections: record.log.requests.len(),
-            failed: record.failed_connections().len(),
+            failed: record.failed_connections().count(),
+            failed_in_minority: record
+                .failed_connections()
+                .filter(|request| record.is_in_minority(request.node, request.began))
+                .count(),
             lost_leases: record.lost_leases().len(),
             cut_watches: record.cut_watches().len(),
             longest_silence: silences.map(|(from, to)| to - from).max().unwrap_or(0),
@@ -94,9 +100,16 @@ impl Figures {
         }
     }
 
+    /// Nobody can serve a node in a minority. Its requests fail, unless their dials hang until the
+    /// fault is over, so promise 4 does not compare them.
+    pub(crate) fn failed_outside_minority(&self) -> usize {
+        self.failed - self.failed_in_minority
+    }
+
     pub(crate) fn add(&mut self, other: &Figures) {
         self.connections += other.connections;
         self.failed += other.failed;
+        self.failed_in_minority += other.failed_in_minority;
         self.lost_leases += other.lost_leases;
         self.cut_watches += other.cut_watches;
         self.longest_silence = self.longest_silence.max(other.longest_silence);
@@ -122,16 +135,14 @@ fn largest_group(keys: impl Iterator<Item = impl Ord>) -> usize {
 
 /// What clients have noticed, and when.
 impl Record<'_> {
-    pub(crate) fn failed_connections(&self) -> Vec<Ms> {
-        let failed = self
-            .log
+    pub(crate) fn failed_connections(&self) -> impl Iterator<Item = &Request> {
+        self.log
             .requests
             .iter()
             .filter(|request| match request.ended {
                 Some((_, end)) => end != End::Done,
                 None => request.began + MAX_PENDING_TIME <= self.plan.lasts,
-            });
-        failed.map(|request| request.began).collect()
+            })
     }
 
     /// The requests on new connections that were answered. Each includes its handshake and its retry.

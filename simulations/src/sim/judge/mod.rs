@@ -59,7 +59,11 @@ impl Verdict {
     /// runs.
     pub(crate) fn compare(&mut self, with: &Figures, without: &Figures) {
         for (harm, with, without) in [
-            ("failed connections", with.failed, without.failed),
+            (
+                "failed connections",
+                with.failed_outside_minority(),
+                without.failed_outside_minority(),
+            ),
             ("lost leases", with.lost_leases, without.lost_leases),
         ] {
             // Tolerate random noise: two standard deviations of the difference of two Poisson

@@ -138,6 +138,16 @@ impl Record<'_> {
         })
     }
 
+    /// Whether the node reaches apiservers, but only ones whose etcd member is in a minority.
+    pub(super) fn is_in_minority(&self, node: MachineId, at: Ms) -> bool {
+        let state = self.history.at(at);
+        let mut reached = state
+            .apiservers()
+            .filter(|server| state.round_trip(node, server.machine, Traffic::Api).open)
+            .peekable();
+        reached.peek().is_some() && reached.all(|server| server.is_in_minority)
+    }
+
     /// Whether an apiserver has failed for a node in all this time, in a way that the node can notice.
     pub(super) fn has_failed(
         &self,

@@ -131,6 +131,7 @@ pub(crate) enum End {
 /// A request of a [`ClientKind::Fresh`], with its retry.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
+    pub(crate) node: MachineId,
     pub(crate) began: Ms,
     /// [`None`] while the request is under way.
     pub(crate) ended: Option<(Ms, End)>,

@@ -38,6 +38,11 @@ impl Report {
         row("failed connections", |run| {
             format!("{} of {}", run.failed, run.connections)
         });
+        if self.with.failed_in_minority + self.without.failed_in_minority > 0 {
+            row("  in a minority of etcd", |run| {
+                run.failed_in_minority.to_string()
+            });
+        }
         row("lost leases", |run| run.lost_leases.to_string());
         row("cut watches", |run| run.cut_watches.to_string());
         row("  most of one client", |run| {
@@ -123,7 +128,8 @@ impl Report {
                 "note: the run without prismesh got a load balancer that no fault names"
             )?;
         } else if !is_broken(4)
-            && (with.failed > without.failed || with.lost_leases > without.lost_leases)
+            && (with.failed_outside_minority() > without.failed_outside_minority()
+                || with.lost_leases > without.lost_leases)
         {
             writeln!(
                 f,

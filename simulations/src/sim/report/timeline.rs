@@ -88,7 +88,8 @@ impl Timeline {
         Timeline {
             open_connections,
             relayed_connections: columns.open(relayed),
-            failed_connections: columns.count(record.failed_connections()),
+            failed_connections: columns
+                .count(record.failed_connections().map(|request| request.began)),
             lost_leases: columns.count(lost_leases.iter().map(|(_, at)| *at)),
             lost_leases_by_zone,
             cut_watches: columns.count(record.cut_watches()),

@@ -65,7 +65,11 @@ impl Client {
         let index = {
             let mut core = self.host.sim.core();
             let began = core.now;
-            core.log.requests.push(Request { began, ended: None });
+            core.log.requests.push(Request {
+                node: self.host.machine,
+                began,
+                ended: None,
+            });
             core.log.requests.len() - 1
         };
         let get =
