@@ -60,7 +60,7 @@ install_agents() {
     make_keyrings
     each "$1" configure_and_start
     each "$2" configure_and_start
-    within 30 prints "${2##* }" output_of cp-1 manual#check-the-agents
+    within 30 prints "${2##* }" on cp-1 prismesh peers
 }
 
 # enable_nodes "WORKER..." [PAGE#ANCHOR]: the two commands of the install guide, on the control-plane nodes and these workers at once.

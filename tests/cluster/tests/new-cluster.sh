@@ -28,7 +28,7 @@ prints 'server: https://127.0.0.1:7445' kubectl -n kube-system get configmap kub
 step "Rotate the gossip keys"
 install_keyring() {
     on "$1" cp "$(keyring_file_for "$1")" .
-    follow "$1" manual#rotate-the-keys "KEYRING=$(basename "$(keyring_file_for "$1")")"
+    follow "$1" maintenance#rotate-the-keys-by-hand "KEYRING=$(basename "$(keyring_file_for "$1")")"
 }
 has_key() { on cp-1 prismesh peers --json | jq -e --arg key "$1" '[.[] | select(.alive and .keys == [$key])] | length == 5'; }
 make_keyrings

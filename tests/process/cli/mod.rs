@@ -7,7 +7,6 @@
 
 mod configuration;
 mod keys;
-mod readme;
 mod status;
 
 use std::fs;
