@@ -44,7 +44,9 @@ impl ClusterView {
     }
 
     fn ready_apiservers(&self) -> usize {
-        let is_ready = |one: &&Apiserver| !one.load_balancer && one.state == HealthState::Ready;
+        let is_ready = |apiserver: &&Apiserver| {
+            !apiserver.load_balancer && apiserver.state == HealthState::Ready
+        };
         self.apiservers.iter().filter(is_ready).count()
     }
 

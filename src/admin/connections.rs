@@ -43,7 +43,7 @@ pub(super) struct AdminConnection {
 
 /// Evicts one connection if `MAX_CONNECTIONS` are open. `open` must be ordered oldest first.
 pub(super) fn free_capacity(open: &mut Vec<AdminConnection>, rejections: &Rejections) {
-    open.retain(|one| !one.task.is_finished());
+    open.retain(|connection| !connection.task.is_finished());
     if open.len() < MAX_CONNECTIONS {
         return;
     }

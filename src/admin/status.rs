@@ -56,17 +56,17 @@ impl Status {
     }
 
     pub(crate) fn active_redirects(&self) -> impl Iterator<Item = &RedirectStatus> {
-        (self.redirects.iter()).filter(|one| one.state == RedirectState::Active)
+        (self.redirects.iter()).filter(|redirect| redirect.state == RedirectState::Active)
     }
 
     /// Whether the apiserver at `ip` may have been removed from the cluster: it is down, and
     /// neither the Service `kubernetes` nor gossip lists it. `doctor` does not warn about such
     /// addresses.
     pub(crate) fn may_have_left(&self, ip: IpAddr) -> bool {
-        self.upstreams.iter().any(|one| {
-            one.endpoint.addr().ip() == ip
-                && one.state == HealthState::Down
-                && matches!(one.sources[..], [Source::Departed | Source::Cache])
+        self.upstreams.iter().any(|upstream| {
+            upstream.endpoint.addr().ip() == ip
+                && upstream.state == HealthState::Down
+                && matches!(upstream.sources[..], [Source::Departed | Source::Cache])
         })
     }
 
@@ -196,7 +196,13 @@ impl From<Peer<'_>> for PeerStatus {
             version: record.version.clone(),
             keys: record.keys.iter().map(ToString::to_string).collect(),
             signing_keyring: record.has_signing_keyring,
-            connections: alive.then(|| record.observations.iter().map(|one| one.connections).sum()),
+            connections: alive.then(|| {
+                record
+                    .observations
+                    .iter()
+                    .map(|observation| observation.connections)
+                    .sum()
+            }),
         }
     }
 }

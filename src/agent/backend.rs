@@ -194,7 +194,7 @@ impl AdminBackend {
             return Default::default();
         };
         gossip.survey(|mut survey| {
-            (survey.peers).sort_by_key(|one| (!one.record.is_control_plane(), &one.record.name));
+            (survey.peers).sort_by_key(|peer| (!peer.record.is_control_plane(), &peer.record.name));
             let keys = survey.own.keys.iter().map(ToString::to_string).collect();
             (keys, survey.peers.into_iter().map(Into::into).collect())
         })
@@ -239,11 +239,11 @@ impl admin::Backend for AdminBackend {
             self.verdict_wanted.notify_one();
             let (keys, peers) = self.keys_and_peers();
             let mut upstreams = engine.endpoints;
-            for one in &mut upstreams {
-                if one.state == HealthState::NotReady
-                    && let Some(problem) = self.world.prober.validity_problem(one.endpoint)
+            for upstream in &mut upstreams {
+                if upstream.state == HealthState::NotReady
+                    && let Some(problem) = self.world.prober.validity_problem(upstream.endpoint)
                 {
-                    one.reason = problem;
+                    upstream.reason = problem;
                 }
             }
             Ok(Status {

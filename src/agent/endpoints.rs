@@ -72,8 +72,8 @@ pub(super) fn redirected(config: &Config, resolved: &Resolved) -> Option<Redirec
         addresses: addresses.copied().map(Endpoint::from).collect(),
         apiservers: configured(config, resolved)
             .iter()
-            .filter(|one| one.source != Source::LoadBalancer)
-            .map(|one| one.endpoint)
+            .filter(|configured| configured.source != Source::LoadBalancer)
+            .map(|configured| configured.endpoint)
             .collect(),
     })
 }
@@ -95,12 +95,16 @@ pub(super) fn name_of(endpoint: Endpoint, config: &Config, resolved: &Resolved) 
 /// The endpoints that an event makes known to the engine.
 pub(super) fn named_by(event: &Event) -> Vec<Endpoint> {
     match event {
-        Event::Configured(all) => all.endpoints.iter().map(|one| one.endpoint).collect(),
+        Event::Configured(all) => all
+            .endpoints
+            .iter()
+            .map(|configured| configured.endpoint)
+            .collect(),
         Event::Cached(endpoints) => endpoints.clone(),
         Event::Inherited(histories) => histories.iter().map(|(endpoint, _)| *endpoint).collect(),
         Event::Records(records) => records
             .iter()
-            .flat_map(|one| one.endpoints.iter().chain(&one.member_endpoints))
+            .flat_map(|record| record.endpoints.iter().chain(&record.member_endpoints))
             .copied()
             .collect(),
         _ => Vec::new(),

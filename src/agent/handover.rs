@@ -121,7 +121,9 @@ impl Sender {
         let connection_state =
             |ClientConnection { client, upstream }: &ClientConnection| ConnectionState {
                 client: side_state(client),
-                upstream: upstream.as_ref().map(|it| (side_state(&it.0), it.1)),
+                upstream: upstream
+                    .as_ref()
+                    .map(|upstream| (side_state(&upstream.0), upstream.1)),
             };
         let state = State {
             histories: handover.histories,
@@ -153,7 +155,7 @@ pub(super) fn receive(carrier: &StoredSocket, limit: usize) -> Handover {
     let arrived = u32::try_from(handover.connections.len()).unwrap_or(u32::MAX);
     handover.lost = count.saturating_sub(arrived);
     if handover.lost > 0 {
-        let reason = result.map_or_else(|it| it.to_string(), |()| TOO_FEW_DESCRIPTORS.into());
+        let reason = result.map_or_else(|error| error.to_string(), |()| TOO_FEW_DESCRIPTORS.into());
         error!(
             reset = handover.lost,
             reason, "cannot take over connections of the previous agent"
@@ -224,7 +226,10 @@ fn read(
                 None => None,
             },
         };
-        for socket in connection.sides().filter_map(|it| socket_of(&*it.stream)) {
+        for socket in connection
+            .sides()
+            .filter_map(|side| socket_of(&*side.stream))
+        {
             set_socket_linger(socket, None)?;
         }
         handover.connections.push(connection);

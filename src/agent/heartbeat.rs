@@ -104,11 +104,12 @@ impl Heartbeat {
             let redirects = config.redirects(&real::routable(addresses.unwrap_or_default()));
             if !all.keys().eq(&redirects) {
                 all.retain(|redirect, _| redirects.contains(redirect));
-                for one in &redirects {
-                    all.entry(*one)
-                        .or_insert(HeartbeatSchedule::new(one.address.into(), has_crashed));
+                for redirect in &redirects {
+                    all.entry(*redirect)
+                        .or_insert(HeartbeatSchedule::new(redirect.address.into(), has_crashed));
                 }
-                self.state.lock().redirected = redirects.iter().map(|one| one.address).collect();
+                self.state.lock().redirected =
+                    redirects.iter().map(|redirect| redirect.address).collect();
             }
             let ticks = all
                 .iter_mut()
@@ -232,7 +233,10 @@ impl Heartbeat {
         // Decide by the destination, not by `expected`, so that a heartbeat that arrives after its
         // timeout is not proxied as a client.
         [HEARTBEAT_PORT, STABLE_PORT].contains(&to.port())
-            && state.redirected.iter().any(|one| one.ip() == to.ip())
+            && state
+                .redirected
+                .iter()
+                .any(|address| address.ip() == to.ip())
     }
 }
 

@@ -112,7 +112,10 @@ mod tests {
         disk.put(LEARNT, file.to_vec());
         let learnt = watch::Sender::new(Learnt {
             cluster: "sample".to_owned(),
-            ca: ca.iter().map(|one| (*one).to_owned()).collect(),
+            ca: ca
+                .iter()
+                .map(|fingerprint| (*fingerprint).to_owned())
+                .collect(),
             ..Learnt::default()
         });
         let mut count = 0;

@@ -205,7 +205,7 @@ fn add_upstream_counters(
     );
     let probes = upstreams
         .iter()
-        .map(|one| (labels(one), counters.probes(one.endpoint)));
+        .map(|explanation| (labels(explanation), counters.probes(explanation.endpoint)));
     metrics.add(
         Kind::Counter,
         "prismesh_upstream_probes_total",

@@ -144,7 +144,10 @@ impl PingTask<'_> {
                 self.successor = Some((None, Box::pin(dial)));
             }
             PingOrder::Ping => {
-                let current = self.current.as_mut().filter(|one| one.sent.is_none())?;
+                let current = self
+                    .current
+                    .as_mut()
+                    .filter(|connection| connection.sent.is_none())?;
                 current.sent = Some(Instant::now());
                 current.pings.send_ping();
             }

@@ -347,7 +347,8 @@ impl Process<'_> {
         self.agent.reload(new).await;
         let changed = state.settings.changed_keys(&settings);
         for setting in changed.iter().filter(|key| !key.ends_with("-data")) {
-            let [from, to] = [&state.settings, &settings].map(|one| one.values(setting).join(" "));
+            let [from, to] =
+                [&state.settings, &settings].map(|version| version.values(setting).join(" "));
             info!(setting, from, to, "setting changed");
         }
         info!(changed = list(changed), "configuration reloaded");
@@ -385,7 +386,10 @@ impl Process<'_> {
                 _ => warn!("{note}"),
             }
         }
-        let reasons = conditions.findings().into_iter().map(|one| one.reason);
+        let reasons = conditions
+            .findings()
+            .into_iter()
+            .map(|finding| finding.reason);
         let keyring = conditions.waiting.get(&WaitingFor::Keyring).cloned();
         let status = printable(&Vec::from_iter(reasons.chain(keyring)).join("; "));
         if status != state.status {
@@ -463,7 +467,10 @@ fn bind(
     }
     let keyring = config.keyring().cloned().filter(|_| !config.is_unnamed());
     let sockets = Sockets {
-        proxy: (proxy.into_iter().map(|one| heartbeat.receive_at(one))).collect(),
+        proxy: (proxy
+            .into_iter()
+            .map(|listener| heartbeat.receive_at(listener)))
+        .collect(),
         admin: admin.ok(),
         gossip: late.gossip.take_if(|_| keyring.is_some()).zip(keyring),
     };

@@ -74,7 +74,8 @@ pub(crate) fn status(text: &str) {
 /// Whether standard error is connected to the journal. `JOURNAL_STREAM` is compared with the actual
 /// stream, because a process whose output is redirected inherits the variable too.
 pub(crate) fn is_logging_to_journal() -> bool {
-    let stream = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    let stream =
+        rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
     stream.is_ok_and(|stream| env::var("JOURNAL_STREAM") == Ok(stream))
 }
 

@@ -24,7 +24,10 @@ impl AdminBackend {
             let config = self.config.load_full();
             let before = std::mem::replace(&mut level, Level::Unprotected);
             if let Ok(engine) = self.engine_status().await {
-                let is_refused = engine.endpoints.iter().any(|one| one.readiness_unknown);
+                let is_refused = engine
+                    .endpoints
+                    .iter()
+                    .any(|endpoint| endpoint.readiness_unknown);
                 if is_refused != *self.is_probe_refused.borrow() {
                     self.is_probe_refused.send_replace(is_refused);
                 }
@@ -92,13 +95,16 @@ impl AdminBackend {
             }
             _ => None,
         };
-        let held = conditions.redirects.iter().find(|one| one.path().is_none());
+        let held = conditions
+            .redirects
+            .iter()
+            .find(|redirect| redirect.path().is_none());
         let mut verdict = judge(Facts {
             findings,
             endpoints: &engine.endpoints,
             paths: paths(&config, &conditions),
             check: conditions.root.check_for(&config),
-            held_address: held.map(|one| one.address),
+            held_address: held.map(|redirect| redirect.address),
             without_gossip: no_keys.or(isolation),
         });
 

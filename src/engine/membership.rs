@@ -68,9 +68,9 @@ impl Entry {
 impl EndpointInputs {
     pub(super) fn membership(&self) -> EndpointSet {
         let mut membership = EndpointSet::default();
-        for one in &self.configuration.endpoints {
-            if let Some(entry) = self.add(&mut membership, one.endpoint, one.source) {
-                entry.server_name = entry.server_name.take().or(one.server_name.clone());
+        for configured in &self.configuration.endpoints {
+            if let Some(entry) = self.add(&mut membership, configured.endpoint, configured.source) {
+                entry.server_name = entry.server_name.take().or(configured.server_name.clone());
             }
         }
 
@@ -84,7 +84,11 @@ impl EndpointInputs {
                 }
             }
         }
-        for endpoint in self.records.iter().flat_map(|one| &one.member_endpoints) {
+        for endpoint in self
+            .records
+            .iter()
+            .flat_map(|record| &record.member_endpoints)
+        {
             self.add(&mut membership, *endpoint, Source::Gossip);
         }
         for endpoint in &self.learnt {
@@ -136,8 +140,8 @@ impl EndpointInputs {
         let from = |source| {
             let all = self.configuration.endpoints.iter();
             BTreeSet::from_iter(
-                all.filter(|one| one.source == source)
-                    .map(|one| one.endpoint),
+                all.filter(|configured| configured.source == source)
+                    .map(|configured| configured.endpoint),
             )
         };
         let (listed, departed) = (from(Source::Service), from(Source::Departed));
@@ -151,7 +155,7 @@ impl EndpointInputs {
             entry.is_last_resort = !listed.is_empty()
                 && listed.is_disjoint(&addresses)
                 && !entry.sources.iter().any(is_chosen);
-            addresses.retain(|one| listed.contains(one) || departed.contains(one));
+            addresses.retain(|address| listed.contains(address) || departed.contains(address));
             entry.service_addresses = Vec::from_iter(addresses);
         }
     }

@@ -163,10 +163,14 @@ impl Engine {
 
     /// All known endpoints: first those that get new connections, by rank, and then the others.
     pub fn explain(&self) -> Vec<Explanation> {
-        let best = self.monitors.values().filter_map(|one| one.score).min();
+        let best = self
+            .monitors
+            .values()
+            .filter_map(|monitor| monitor.score)
+            .min();
         let mut monitors = Vec::from_iter(self.monitors.values());
-        monitors.retain(|one| one.retired.is_none() || one.connections > 0);
-        monitors.sort_by_key(|one| (one.score.is_none(), one.score));
+        monitors.retain(|monitor| monitor.retired.is_none() || monitor.connections > 0);
+        monitors.sort_by_key(|monitor| (monitor.score.is_none(), monitor.score));
         let explain = |monitor| Explanation::of(monitor, best, self.now);
         monitors.into_iter().map(explain).collect()
     }
@@ -179,16 +183,21 @@ impl Engine {
     /// Each endpoint's ping history, which the next agent process receives as [`Event::Inherited`].
     pub(crate) fn histories(&self) -> Vec<(Endpoint, History)> {
         let all = self.monitors.values();
-        all.map(|one| (one.endpoint, one.pinger.history)).collect()
+        all.map(|monitor| (monitor.endpoint, monitor.pinger.history))
+            .collect()
     }
 
     fn apply(&mut self, event: Event) {
         let now = self.now;
         match event {
-            Event::Configured(configuration) => self.change(|it| it.configuration = configuration),
-            Event::OwnListeners(addresses) => self.change(|it| it.own_listeners = addresses),
-            Event::Cached(endpoints) => self.change(|it| it.learnt.extend(endpoints)),
-            Event::Records(records) => self.change(|it| it.records = records),
+            Event::Configured(configuration) => {
+                self.change(|inputs| inputs.configuration = configuration);
+            }
+            Event::OwnListeners(addresses) => {
+                self.change(|inputs| inputs.own_listeners = addresses);
+            }
+            Event::Cached(endpoints) => self.change(|inputs| inputs.learnt.extend(endpoints)),
+            Event::Records(records) => self.change(|inputs| inputs.records = records),
             Event::Inherited(histories) => self.inherit(histories),
             Event::Ping(endpoint, event) => self.handle_ping_event(endpoint, event),
             Event::ProbeFinished(probe) => {
@@ -287,7 +296,7 @@ impl Engine {
 
     fn handle_ping_event(&mut self, endpoint: Endpoint, event: PingEvent) {
         if matches!(event, PingEvent::PathWorks) {
-            (self.monitors.values_mut()).for_each(|one| one.pinger.handle_end_of_gap());
+            (self.monitors.values_mut()).for_each(|monitor| monitor.pinger.handle_end_of_gap());
         }
         let Some(monitor) = self.monitors.get_mut(&endpoint) else {
             return;
@@ -309,7 +318,10 @@ impl Engine {
     /// whether the current one-second ping interval has ended.
     fn advance_interval(&mut self) -> bool {
         let (now, context) = (self.now, self.context());
-        let awaited = self.monitors.values().map(|one| one.pinger.awaited_rtt());
+        let awaited = self
+            .monitors
+            .values()
+            .map(|monitor| monitor.pinger.awaited_rtt());
         let path_rtt = awaited.max().flatten().unwrap_or_default();
         let has_ended = if let Some(step) = self.schedule.take_step(now, path_rtt) {
             for (&endpoint, monitor) in &mut self.monitors {
@@ -321,7 +333,10 @@ impl Engine {
             }
             step.closes_interval()
         } else {
-            !self.monitors.values().any(|one| one.is_busy(context))
+            !self
+                .monitors
+                .values()
+                .any(|monitor| monitor.is_busy(context))
                 && self.schedule.close_early(now)
         };
         if has_ended {
@@ -340,8 +355,10 @@ impl Engine {
                 remote.extend(interval);
             }
         }
-        let is_offline =
-            !remote.is_empty() && remote.iter().all(|one| *one == Interval::Unreachable);
+        let is_offline = !remote.is_empty()
+            && remote
+                .iter()
+                .all(|interval| *interval == Interval::Unreachable);
         for (monitor, interval) in self.monitors.values_mut().zip(intervals) {
             let is_offline = is_offline && !monitor.entry.is_local();
             monitor.pinger.record(interval, is_offline);
@@ -350,13 +367,17 @@ impl Engine {
         // Let the clients in the proxy's wait queue retry if an endpoint answers. Also let them
         // retry if an endpoint has used up its rate limit for handshakes: the engine cannot probe
         // that endpoint now, and so would not notice its recovery.
-        let may_work = |one: &Monitor| one.is_answering() || !one.probes.has_probe_token(now);
+        let may_work =
+            |monitor: &Monitor| monitor.is_answering() || !monitor.probes.has_probe_token(now);
         if self.monitors.values().any(may_work) {
             self.effects.push(Effect::ReleaseClients);
         }
 
-        let is_over = |_: &Endpoint, one: &mut Monitor| {
-            one.connections == 0 && one.retired.is_some_and(|at| now >= at + RETIREMENT_GRACE)
+        let is_over = |_: &Endpoint, monitor: &mut Monitor| {
+            monitor.connections == 0
+                && monitor
+                    .retired
+                    .is_some_and(|at| now >= at + RETIREMENT_GRACE)
         };
         for (endpoint, _) in self.monitors.extract_if(.., is_over) {
             self.effects.push(Effect::ForgetEndpoint(endpoint));
@@ -367,12 +388,14 @@ impl Engine {
     fn context(&self) -> Context {
         let all = || self.monitors.values();
         let ready = || {
-            all().filter(|one| !one.entry.is_load_balancer() && one.state() == HealthState::Ready)
+            all().filter(|monitor| {
+                !monitor.entry.is_load_balancer() && monitor.state() == HealthState::Ready
+            })
         };
         Context {
             has_answering_endpoint: all().any(Monitor::is_answering),
             has_ready_apiserver: ready().next().is_some(),
-            has_calm_apiserver: ready().any(|one| one.probes.is_calm(self.now)),
+            has_calm_apiserver: ready().any(|monitor| monitor.probes.is_calm(self.now)),
         }
     }
 
@@ -406,8 +429,10 @@ impl Engine {
         // it is dead, and would split one outage into two in the log.
         let all = || self.monitors.values();
         match self.outage_began {
-            None if all().len() > 0 && all().all(|one| one.state() == HealthState::Down) => {
-                let reasons = all().map(|one| (one.endpoint, explain::health(one)));
+            None if all().len() > 0
+                && all().all(|monitor| monitor.state() == HealthState::Down) =>
+            {
+                let reasons = all().map(|monitor| (monitor.endpoint, explain::health(monitor)));
                 self.log(Notice::OutageBegan(reasons.collect()));
                 self.outage_began = Some(self.now);
             }
@@ -424,9 +449,10 @@ impl Engine {
     fn update_round_trips_via_peers(&mut self) {
         let mut ways = Vec::new();
         for record in &self.inputs.records {
-            let apiservers = (record.endpoints.iter()).filter_map(|one| self.monitors.get(one));
+            let apiservers =
+                (record.endpoints.iter()).filter_map(|endpoint| self.monitors.get(endpoint));
             if let Some(to_peer) = apiservers
-                .filter_map(|one| one.latency.own_estimate())
+                .filter_map(|monitor| monitor.latency.own_estimate())
                 .min()
             {
                 ways.push((to_peer, &record.round_trips));
@@ -442,23 +468,24 @@ impl Engine {
     /// Ranks the endpoints for new connections, and sends the ranking to the proxy if it changed.
     fn update_routing(&mut self) {
         let mut eligible = Vec::from_iter(self.monitors.values());
-        eligible.retain(|one| one.retired.is_none());
+        eligible.retain(|monitor| monitor.retired.is_none());
         // An apiserver that is not an endpoint of the Service `kubernetes` is a last resort. Use it
         // only if all other endpoints fail.
-        let has_failed =
-            |one: &Monitor| matches!(one.state(), HealthState::NotReady | HealthState::Down);
+        let has_failed = |monitor: &Monitor| {
+            matches!(monitor.state(), HealthState::NotReady | HealthState::Down)
+        };
         if !eligible
             .iter()
-            .all(|one| one.entry.is_last_resort || has_failed(one))
+            .all(|monitor| monitor.entry.is_last_resort || has_failed(monitor))
         {
-            eligible.retain(|one| !one.entry.is_last_resort);
+            eligible.retain(|monitor| !monitor.entry.is_last_resort);
         }
-        eligible.retain(|one| one.is_trusted());
+        eligible.retain(|monitor| monitor.is_trusted());
         if self.settings.discovers
             && self.now < Moment::START + LOAD_BALANCER_START_DELAY
             && !self.context().has_ready_apiserver
         {
-            eligible.retain(|one| !one.entry.is_load_balancer());
+            eligible.retain(|monitor| !monitor.entry.is_load_balancer());
         }
 
         let candidates = Vec::from_iter(eligible.into_iter().map(Monitor::candidate));
@@ -477,7 +504,7 @@ impl Engine {
                 score: scores.first().copied(),
             });
         }
-        let has_news = |one: &Upstream| self.routing.state(one.endpoint).is_none();
+        let has_news = |upstream: &Upstream| self.routing.state(upstream.endpoint).is_none();
         let has_new_upstream = routing.upstreams.iter().any(has_news);
         self.routing = routing.clone();
         self.effects.push(Effect::UpdateRouting(routing));
@@ -493,7 +520,7 @@ impl Engine {
         let evidence = Vec::from_iter(
             self.monitors
                 .values()
-                .map(|one| one.evidence(now, has_loss)),
+                .map(|monitor| monitor.evidence(now, has_loss)),
         );
         for (place, monitor) in self.monitors.values_mut().enumerate() {
             let others = Vec::from_iter(evidence[..place].iter().chain(&evidence[place + 1..]));
@@ -523,8 +550,9 @@ impl Engine {
     /// other is ready. Probes the apiservers that were last seen as not ready, because one may have
     /// recovered. Skips those whose own node gossips their readiness.
     fn find_reference(&mut self, evidence: &[Evidence]) {
-        let is_silent = |one: &Evidence| one.history.unanswered() > 0;
-        let has_reference = (evidence.iter()).any(|one| one.is_reference && !is_silent(one));
+        let is_silent = |endpoint: &Evidence| endpoint.history.unanswered() > 0;
+        let has_reference =
+            (evidence.iter()).any(|endpoint| endpoint.is_reference && !is_silent(endpoint));
         if has_reference || !evidence.iter().any(is_silent) {
             return;
         }
@@ -539,17 +567,19 @@ impl Engine {
     /// reaches etcd, so that failing over would help. No probe is needed if a ready apiserver is
     /// known to have reached etcd since the fault began. Gossip usually tells this node that.
     fn probe_reference(&mut self, evidence: &[Evidence]) {
-        let faults = evidence.iter().filter(|one| !one.is_load_balancer);
+        let faults = evidence
+            .iter()
+            .filter(|endpoint| !endpoint.is_load_balancer);
         let Some(since) = faults
-            .filter_map(|one| Some(*one.without_etcd.as_ref()?.start()))
+            .filter_map(|fault| Some(*fault.without_etcd.as_ref()?.start()))
             .max()
         else {
             return;
         };
         let references = self.monitors.values_mut().zip(evidence);
         let last_seen = references
-            .filter(|(_, one)| one.is_reference)
-            .filter_map(|(monitor, one)| Some((*one.with_etcd.as_ref()?.end(), monitor)))
+            .filter(|(_, endpoint)| endpoint.is_reference)
+            .filter_map(|(monitor, endpoint)| Some((*endpoint.with_etcd.as_ref()?.end(), monitor)))
             .max_by_key(|(at, _)| *at);
         if let Some((at, reference)) = last_seen
             && at < since
@@ -575,30 +605,34 @@ impl Engine {
         let configuration = &self.inputs.configuration;
         let best = Vec::from_iter(self.routing.best());
         let targets = || best.iter().map(|endpoint| &self.monitors[endpoint]);
-        let is_detour = |one: &Monitor| one.entry.is_last_resort || one.entry.is_load_balancer();
+        let is_detour =
+            |monitor: &Monitor| monitor.entry.is_last_resort || monitor.entry.is_load_balancer();
         let has_target = !best.is_empty()
-            && targets().all(|one| one.state() == HealthState::Ready && !is_detour(one));
+            && targets()
+                .all(|monitor| monitor.state() == HealthState::Ready && !is_detour(monitor));
         let is_faultless = has_target
-            && targets().all(|one| !one.pinger.history.is_slow() && !one.readiness.is_recovering());
+            && targets().all(|monitor| {
+                !monitor.pinger.history.is_slow() && !monitor.readiness.is_recovering()
+            });
 
         let mut origins = BTreeMap::new();
-        for one in self.monitors.values() {
-            let is_excluded = self.left_out.contains_key(&one.endpoint);
+        for monitor in self.monitors.values() {
+            let is_excluded = self.left_out.contains_key(&monitor.endpoint);
             // Move clients off the load balancer only if the operator has enabled the redirect.
-            if one.entry.is_load_balancer() && !configuration.has_redirect && !is_excluded {
+            if monitor.entry.is_load_balancer() && !configuration.has_redirect && !is_excluded {
                 continue;
             }
             // A last resort that is not ready may be shutting down, and will then close its
             // connections itself.
             let is_wrong_place = is_excluded
-                || one.entry.is_load_balancer()
-                || one.entry.is_last_resort && one.state() == HealthState::Ready;
+                || monitor.entry.is_load_balancer()
+                || monitor.entry.is_last_resort && monitor.state() == HealthState::Ready;
             let origin = Origin {
-                connections: one.connections,
+                connections: monitor.connections,
                 must_leave: is_wrong_place && has_target,
             };
             if origin.must_leave || configuration.evicts {
-                origins.insert(one.endpoint, origin);
+                origins.insert(monitor.endpoint, origin);
             }
         }
         (self.moves).update(self.now, &best, is_faultless, origins, &mut self.effects);
@@ -608,22 +642,24 @@ impl Engine {
     /// saved address once gossip no longer names it and it has been down for ten minutes, but only
     /// while another apiserver is ready.
     fn learn_addresses(&mut self) {
-        let is_named =
-            |one: &Monitor| one.retired.is_none() && one.entry.sources.contains(&Source::Gossip);
+        let is_named = |monitor: &Monitor| {
+            monitor.retired.is_none() && monitor.entry.sources.contains(&Source::Gossip)
+        };
         let mut learnt = self.inputs.learnt.clone();
-        if (self.monitors.values())
-            .any(|one| (is_named(one) || one.entry.is_local()) && one.state() == HealthState::Ready)
-        {
+        if (self.monitors.values()).any(|monitor| {
+            (is_named(monitor) || monitor.entry.is_local()) && monitor.state() == HealthState::Ready
+        }) {
             learnt.retain(|endpoint| {
-                self.monitors.get(endpoint).is_some_and(|one| {
-                    let is_gone = one.state() == HealthState::Down
-                        && self.now >= one.tracker.since() + policy::SILENT_MEMBER_TIME;
-                    one.retired.is_none() && (is_named(one) || !is_gone)
+                self.monitors.get(endpoint).is_some_and(|monitor| {
+                    let is_gone = monitor.state() == HealthState::Down
+                        && self.now >= monitor.tracker.since() + policy::SILENT_MEMBER_TIME;
+                    monitor.retired.is_none() && (is_named(monitor) || !is_gone)
                 })
             });
         }
-        let verified = (self.monitors.values()).filter(|one| is_named(one) && one.is_verified());
-        learnt.extend(verified.map(|one| one.endpoint));
+        let verified =
+            (self.monitors.values()).filter(|monitor| is_named(monitor) && monitor.is_verified());
+        learnt.extend(verified.map(|monitor| monitor.endpoint));
         if learnt != self.inputs.learnt {
             self.effects.push(Effect::SaveEndpoints(learnt.clone()));
             self.change(|inputs| inputs.learnt = learnt);

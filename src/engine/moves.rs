@@ -55,7 +55,7 @@ pub(crate) fn is_misplaced(
     draw: Option<&[Endpoint]>,
     best: &[Endpoint],
 ) -> bool {
-    let was_missing = |one: &Endpoint| draw.is_some_and(|draw| !draw.contains(one));
+    let was_missing = |candidate: &Endpoint| draw.is_some_and(|draw| !draw.contains(candidate));
     !best.contains(&upstream) || best.iter().any(was_missing)
 }
 
@@ -121,7 +121,10 @@ impl Moves {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Moment> {
-        self.running.values().map(|one| one.next_order).min()
+        self.running
+            .values()
+            .map(|running| running.next_order)
+            .min()
     }
 
     /// Asks the proxy for the resets that are due. `is_faultless` means that the `best` upstreams are
@@ -135,7 +138,11 @@ impl Moves {
         effects: &mut Vec<Effect>,
     ) {
         let is_calm = self.calm.update(now, best, is_faultless);
-        (self.wanted_since).retain(|one, _| origins.get(one).is_some_and(|it| it.must_leave));
+        (self.wanted_since).retain(|endpoint, _| {
+            origins
+                .get(endpoint)
+                .is_some_and(|origin| origin.must_leave)
+        });
         origins.retain(|endpoint, origin| {
             let start = match origin.must_leave {
                 true => *self.wanted_since.entry(*endpoint).or_insert(now) + DELAY,

@@ -70,22 +70,24 @@ impl Redirected {
             return Owner::Cluster;
         }
         let upstreams = &routing.upstreams;
-        let dialled = upstreams.iter().find(|one| one.endpoint == destination);
+        let dialled = upstreams
+            .iter()
+            .find(|upstream| upstream.endpoint == destination);
         let is_passthrough = match addressee {
             Addressee::Destination => true,
             // Ordinary clients send the cluster's name as SNI. A client that dials an apiserver's
             // IP address without SNI wants that specific apiserver.
             Addressee::Unnamed => {
                 self.apiservers.contains(&destination)
-                    || dialled.is_some_and(|one| one.sources != [Source::LoadBalancer])
+                    || dialled.is_some_and(|upstream| upstream.sources != [Source::LoadBalancer])
             }
             Addressee::Named(name) => {
                 // The proxy may send the connection to any apiserver, so every apiserver's
                 // certificate must cover the name that the client asked for (SNI).
                 let worst = upstreams
                     .iter()
-                    .filter(|one| !one.is_load_balancer())
-                    .map(|one| names_of(one.endpoint))
+                    .filter(|upstream| !upstream.is_load_balancer())
+                    .map(|upstream| names_of(upstream.endpoint))
                     .filter(|names| !names.is_empty())
                     .map(|names| Coverage::of(name, &names))
                     .min();
@@ -95,7 +97,7 @@ impl Redirected {
                     // another cluster. Forward the client to the address that it dialled, unless
                     // that address is down.
                     Some(Coverage::Wildcard) => {
-                        dialled.is_none_or(|one| one.state != HealthState::Down)
+                        dialled.is_none_or(|upstream| upstream.state != HealthState::Down)
                     }
                     Some(Coverage::Missing) | None => true,
                 }

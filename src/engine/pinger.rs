@@ -217,7 +217,8 @@ impl Pinger {
     }
 
     pub(super) fn lacks_http2(&self) -> bool {
-        self.connection.is_some_and(|one| !one.has_http2)
+        self.connection
+            .is_some_and(|connection| !connection.has_http2)
     }
 
     /// Whether a ping is overdue although the endpoint's kernel has acknowledged it.
@@ -258,7 +259,9 @@ impl Pinger {
                 ping.delivery = Delivery::Unacknowledged;
                 orders.push(PingOrder::Dial);
             }
-        } else if self.connection.is_some_and(|one| one.has_http2)
+        } else if self
+            .connection
+            .is_some_and(|connection| connection.has_http2)
             && (step.number == 0 || is_fast && !step.closes_interval())
         {
             self.outstanding = Some(Ping::default());
@@ -342,7 +345,10 @@ impl Pinger {
     /// completion as the answer.
     pub(super) fn handle_dialled(&mut self, rtt: Duration) {
         self.path_rtt = rtt;
-        if self.connection.is_none_or(|one| !one.has_http2) {
+        if self
+            .connection
+            .is_none_or(|connection| !connection.has_http2)
+        {
             self.outstanding = Some(Ping::default());
         }
     }
@@ -370,7 +376,10 @@ impl Pinger {
 
     pub(super) fn handle_connect_failed(&mut self) {
         self.is_connecting = false;
-        if self.connection.is_none_or(|one| !one.has_http2) {
+        if self
+            .connection
+            .is_none_or(|connection| !connection.has_http2)
+        {
             self.handle_closed();
         }
     }

@@ -14,20 +14,20 @@ use super::monitor::Monitor;
 /// to reset. If `evicts` is false, established connections are left alone.
 pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> PodOrders {
     let mut apiservers = Vec::from_iter(monitors.values());
-    apiservers.retain(|one| !one.entry.service_addresses.is_empty());
+    apiservers.retain(|monitor| !monitor.entry.service_addresses.is_empty());
     // Prefer apiservers that are known to be ready and are neither slow nor recovering. Unknown readiness may mean
     // that the apiserver is starting, and answers 403 to clients until it has loaded RBAC.
-    let doubts = |one: &Monitor| {
+    let doubts = |monitor: &Monitor| {
         (
-            one.is_readiness_unknown(),
-            one.pinger.history.is_slow(),
-            one.readiness.is_recovering(),
+            monitor.is_readiness_unknown(),
+            monitor.pinger.history.is_slow(),
+            monitor.readiness.is_recovering(),
         )
     };
     let ready = apiservers
         .iter()
-        .filter(|one| one.state() == HealthState::Ready && !one.entry.is_last_resort);
-    let fewest_doubts = ready.map(|one| doubts(one)).min();
+        .filter(|monitor| monitor.state() == HealthState::Ready && !monitor.entry.is_last_resort);
+    let fewest_doubts = ready.map(|monitor| doubts(monitor)).min();
 
     let (mut orders, mut is_cut_off) = (PodOrders::default(), false);
     for apiserver in apiservers {

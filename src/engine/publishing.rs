@@ -56,18 +56,21 @@ impl HealthPublisher {
 
 fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
     let mut nearest = Vec::from_iter(monitors.values());
-    nearest.sort_by_cached_key(|one| {
-        let rtt = one.latency.estimate().unwrap_or(Duration::MAX);
-        (one.state() == HealthState::Down, rtt, one.tag)
+    nearest.sort_by_cached_key(|monitor| {
+        let rtt = monitor.latency.estimate().unwrap_or(Duration::MAX);
+        (monitor.state() == HealthState::Down, rtt, monitor.tag)
     });
-    let observe = |one: &&Monitor| Observation {
-        endpoint: one.tag,
+    let observe = |monitor: &&Monitor| Observation {
+        endpoint: monitor.tag,
         // Omit the RTT to the local apiserver: it says nothing about the network.
-        rtt: one.latency.own_estimate().filter(|_| !one.entry.is_local()),
-        state: one.reported_state(),
-        connections: one.connections,
+        rtt: monitor
+            .latency
+            .own_estimate()
+            .filter(|_| !monitor.entry.is_local()),
+        state: monitor.reported_state(),
+        connections: monitor.connections,
     };
-    let local = monitors.values().find(|one| one.entry.is_local());
+    let local = monitors.values().find(|monitor| monitor.entry.is_local());
     let reason = match local {
         Some(own) if own.status() == Some(ApiserverState::NotReady) => &own.readyz_failure[..],
         _ => "",
@@ -94,7 +97,7 @@ fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool)
 }
 
 fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
-    let differs = |one: f64, two: f64| one.max(two) > one.min(two) * CHANGE_FACTOR;
+    let differs = |first: f64, second: f64| first.max(second) > first.min(second) * CHANGE_FACTOR;
     // Treat a missing round trip as huge, so that the first measurement counts as a change.
     let seconds = |observation: &Observation| {
         observation

@@ -55,7 +55,10 @@ impl Routing {
     /// several upstreams left.
     pub fn order(&self, mut random_below: impl FnMut(u64) -> u64) -> Vec<&Upstream> {
         let mut order = Vec::with_capacity(self.upstreams.len());
-        for group in self.upstreams.chunk_by(|one, next| one.group == next.group) {
+        for group in self
+            .upstreams
+            .chunk_by(|upstream, next| upstream.group == next.group)
+        {
             let mut left: Vec<&Upstream> = group.iter().collect();
             while left.len() > 1 {
                 let drawn = random_below(left.len() as u64);
@@ -68,24 +71,31 @@ impl Routing {
 
     /// The top-ranked upstreams, which are all equally good.
     pub(crate) fn best(&self) -> impl Iterator<Item = Endpoint> {
-        let best = self.upstreams.iter().take_while(|one| one.group == 0);
-        best.map(|one| one.endpoint)
+        let best = self
+            .upstreams
+            .iter()
+            .take_while(|upstream| upstream.group == 0);
+        best.map(|upstream| upstream.endpoint)
     }
 
     pub(crate) fn has_available_upstream(&self) -> bool {
-        self.upstreams.iter().any(|one| one.is_answering)
+        self.upstreams.iter().any(|upstream| upstream.is_answering)
     }
 
     /// Whether any apiserver answers this node directly, without the load balancer.
     pub(crate) fn has_available_apiserver(&self) -> bool {
-        let mut available = self.upstreams.iter().filter(|one| one.is_answering);
+        let mut available = self
+            .upstreams
+            .iter()
+            .filter(|upstream| upstream.is_answering);
         available.any(|upstream| !upstream.is_load_balancer())
     }
 
     /// Whether the endpoint is one of the upstreams, and an apiserver of this cluster answers
     /// there, ready or not.
     pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
-        (self.upstreams.iter()).any(|one| one.endpoint == endpoint && one.is_answering)
+        (self.upstreams.iter())
+            .any(|upstream| upstream.endpoint == endpoint && upstream.is_answering)
     }
 
     /// The health state of an endpoint; [`None`] if it is not eligible for new connections.
@@ -103,7 +113,7 @@ impl Routing {
                 .upstreams
                 .iter()
                 .zip(&other.upstreams)
-                .any(|(one, two)| one.differs_from(two))
+                .any(|(new, old)| new.differs_from(old))
     }
 }
 
@@ -131,7 +141,8 @@ impl Upstream {
     }
 
     fn differs_from(&self, other: &Upstream) -> bool {
-        let is_apart = |one: Duration, two: Duration| one.max(two) > one.min(two).mul_f64(1.25);
+        let is_apart =
+            |first: Duration, second: Duration| first.max(second) > first.min(second).mul_f64(1.25);
         (self.endpoint, self.state, self.group) != (other.endpoint, other.state, other.group)
             || self.is_answering != other.is_answering
             || self.is_slow != other.is_slow
@@ -243,7 +254,7 @@ pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
         .collect();
     scored.sort_by_key(|(score, candidate)| (*score, candidate.endpoint));
     let mut routing = Routing::default();
-    for (group, members) in (0..).zip(scored.chunk_by(|(one, _), (next, _)| one == next)) {
+    for (group, members) in (0..).zip(scored.chunk_by(|(score, _), (next, _)| score == next)) {
         for (_, member) in members {
             routing.upstreams.push(upstream(member, group));
         }
@@ -425,9 +436,9 @@ mod tests {
     #[test]
     fn of_failing_endpoints_a_silent_one_is_last() {
         let failing = |last, rtt_ms, is_silent| {
-            let mut one = candidate(last, Some(rtt_ms));
-            (one.class.state, one.class.is_silent) = (HealthState::Down, is_silent);
-            one
+            let mut down = candidate(last, Some(rtt_ms));
+            (down.class.state, down.class.is_silent) = (HealthState::Down, is_silent);
+            down
         };
         let (routing, _) = rank(&[failing(1, 0.1, true), failing(2, 90.0, false)]);
         assert_eq!(ranked(&routing), [2, 1]);

@@ -233,11 +233,11 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     let mut findings = std::mem::take(&mut facts.findings);
     findings.extend(judge_apiservers(facts.endpoints));
     findings.extend(facts.paths.findings());
-    if let Some(one) = facts.endpoints.iter().find(|one| one.lacks_http2) {
+    if let Some(endpoint) = facts.endpoints.iter().find(|endpoint| endpoint.lacks_http2) {
         findings.push(Finding::warning(
             format!(
                 "failover is slower: {} does not offer HTTP/2, so it cannot be pinged",
-                one.endpoint
+                endpoint.endpoint
             ),
             "check whether the apiserver has the flag --disable-http2-serving",
         ));
@@ -261,7 +261,10 @@ pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     };
     // Add the findings of the root service's test connections only if no earlier finding already
     // explains why the node is unprotected.
-    if findings.iter().all(|one| one.level != Level::Unprotected) {
+    if findings
+        .iter()
+        .all(|finding| finding.level != Level::Unprotected)
+    {
         findings.extend(of_check);
     }
 
@@ -328,7 +331,7 @@ fn coverage(facts: &Facts<'_>) -> Vec<(&'static str, Result<(), String>)> {
     let has_apiserver = facts
         .endpoints
         .iter()
-        .any(|one| one.sources.contains(&Source::Local));
+        .any(|endpoint| endpoint.sources.contains(&Source::Local));
     if has_apiserver || checked.control_plane.is_some() {
         let unknown = Err("prismesh does not see which server they use".to_owned());
         groups.push((
@@ -343,7 +346,7 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
     let Finding { reason, remedy, .. } = facts.without_gossip.as_ref()?;
     // Without gossip, the node stays protected as long as it can discover new apiservers from the
     // Service `kubernetes`.
-    let is_listed = |one: &Explanation| one.sources.contains(&Source::Service);
+    let is_listed = |endpoint: &Explanation| endpoint.sources.contains(&Source::Service);
     let (level, effect) = if facts.endpoints.iter().any(is_listed) {
         (Level::Protected, "lost etcd is noticed later")
     } else {
@@ -353,8 +356,14 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
     // If the apiservers of all other nodes are down too, those nodes or the network have probably
     // failed, and not just gossip. Point the operator there first.
     let mut remote = Vec::from_iter(facts.endpoints);
-    remote.retain(|one| !is_load_balancer(&one.sources) && !one.sources.contains(&Source::Local));
-    let remedy = if !remote.is_empty() && remote.iter().all(|one| one.state == HealthState::Down) {
+    remote.retain(|endpoint| {
+        !is_load_balancer(&endpoint.sources) && !endpoint.sources.contains(&Source::Local)
+    });
+    let remedy = if !remote.is_empty()
+        && remote
+            .iter()
+            .all(|endpoint| endpoint.state == HealthState::Down)
+    {
         "the apiservers of all other nodes are down too, so look at those first"
     } else {
         remedy
@@ -371,8 +380,8 @@ fn judge_gossip(facts: &Facts<'_>) -> Option<Finding> {
 fn judge_load_balancer(endpoints: &[Explanation]) -> Option<Finding> {
     let addresses = endpoints
         .iter()
-        .filter(|one| is_load_balancer(&one.sources));
-    let best = addresses.min_by_key(|one| one.state)?;
+        .filter(|endpoint| is_load_balancer(&endpoint.sources));
+    let best = addresses.min_by_key(|endpoint| endpoint.state)?;
     if best.state != HealthState::Down {
         return None;
     }
@@ -416,7 +425,7 @@ fn judge_redundancy(endpoints: &[Explanation]) -> Option<Finding> {
 fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
     const REMEDY: &str = "check the apiservers and the network";
     let mut apiservers: Vec<&Explanation> = endpoints.iter().collect();
-    apiservers.retain(|one| !is_load_balancer(&one.sources));
+    apiservers.retain(|endpoint| !is_load_balancer(&endpoint.sources));
     let Some(best) = apiservers.first() else {
         return Some(Finding::unprotected(
             "no apiserver is known",
@@ -425,7 +434,7 @@ fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
     };
     let example = format!("{}: {}", best.endpoint, best.reason);
 
-    apiservers.retain(|one| one.eligible && one.state != HealthState::Down);
+    apiservers.retain(|endpoint| endpoint.eligible && endpoint.state != HealthState::Down);
     if apiservers.is_empty() {
         return Some(Finding::unprotected(
             format!("the agent can use no apiserver ({example})"),

@@ -90,7 +90,8 @@ impl Contact {
     }
 
     fn is_live(&self, now: Instant) -> bool {
-        self.member().is_some_and(|one| one.sighting.is_live(now))
+        self.member()
+            .is_some_and(|member| member.sighting.is_live(now))
     }
 
     fn ask(&mut self, now: Instant, attempts: u8) {
@@ -127,11 +128,12 @@ impl Contacts {
     }
 
     pub(super) fn live(&self, now: Instant) -> impl Iterator<Item = &Member> {
-        self.members().filter(move |one| one.sighting.is_live(now))
+        self.members()
+            .filter(move |member| member.sighting.is_live(now))
     }
 
     pub(super) fn identities(&self) -> impl Iterator<Item = (SocketAddr, &Identity)> {
-        (self.all.iter()).map(|(address, one)| (*address, &one.identity))
+        (self.all.iter()).map(|(address, contact)| (*address, &contact.identity))
     }
 
     pub(super) fn set_seeds(&mut self, now: Instant, seeds: Option<BTreeSet<SocketAddr>>) {
@@ -165,8 +167,9 @@ impl Contacts {
     /// control-plane node. Returns whether one was removed.
     fn free_capacity(&mut self, now: Instant) -> bool {
         let spare = (self.all.iter())
-            .filter(|(address, one)| !self.is_seed(**address) && !one.is_live(now));
-        let worst = spare.min_by_key(|(_, one)| (one.member().is_some(), one.last_useful));
+            .filter(|(address, contact)| !self.is_seed(**address) && !contact.is_live(now));
+        let worst =
+            spare.min_by_key(|(_, contact)| (contact.member().is_some(), contact.last_useful));
         let Some((&address, _)) = worst else {
             return false;
         };
@@ -189,7 +192,11 @@ impl Contacts {
     /// Schedules this node's gossip messages: repeats unanswered ones, and starts the next periodic
     /// round if it is due. If a round starts, the following one is due about `interval` later.
     pub(super) fn tick(&mut self, now: Instant, interval: Duration) {
-        for question in self.all.values_mut().flat_map(|one| &mut one.question) {
+        for question in self
+            .all
+            .values_mut()
+            .flat_map(|contact| &mut contact.question)
+        {
             question.is_due = true;
         }
         // When a control-plane node goes silent, retry the addresses that were set aside as
@@ -254,8 +261,9 @@ impl Contacts {
     /// nonce, because source addresses can be spoofed.
     pub(super) fn asked_with(&self, nonce: Nonce) -> Option<SocketAddr> {
         let mut all = self.all.iter();
-        let (address, _) =
-            all.find(|(_, one)| (one.question.as_ref()).is_some_and(|open| open.nonce == nonce))?;
+        let (address, _) = all.find(|(_, contact)| {
+            (contact.question.as_ref()).is_some_and(|open| open.nonce == nonce)
+        })?;
         Some(*address)
     }
 
@@ -265,8 +273,8 @@ impl Contacts {
     /// An attacker could replay such an update. It therefore counts only if it is newer than the
     /// sender's last one, and the sender is already known to be live.
     pub(super) fn updated_by(&self, now: Instant, push: &Update) -> Option<SocketAddr> {
-        let member = self.live(now).find(|one| {
-            one.sighting.record.instance == push.record.instance && one.serial < push.serial
+        let member = self.live(now).find(|member| {
+            member.sighting.record.instance == push.record.instance && member.serial < push.serial
         })?;
         Some(member.sighting.address)
     }
@@ -308,7 +316,7 @@ impl Contacts {
         let Some(contact) = self.all.get_mut(&from) else {
             return;
         };
-        let previous = contact.member().map(|one| &one.sighting);
+        let previous = contact.member().map(|member| &member.sighting);
         let member = Member {
             sighting: Sighting::new(now, self.next_round, from, answer.record, previous),
             serial: answer.serial,
@@ -344,7 +352,7 @@ impl Contacts {
     /// the previous list from the same sender.
     fn follow_members(&mut self, now: Instant, from: SocketAddr, update: &Update) {
         let known = self.all.get(&from).and_then(Contact::member);
-        let before = known.map(|one| one.sighting.record.members.clone());
+        let before = known.map(|member| member.sighting.record.members.clone());
         self.handle_members(now, &before.unwrap_or_default(), &update.record.members);
     }
 
@@ -356,7 +364,7 @@ impl Contacts {
         before: &[SocketAddr],
         members: &[SocketAddr],
     ) {
-        for address in members.iter().filter(|one| !before.contains(one)) {
+        for address in members.iter().filter(|address| !before.contains(address)) {
             // Do not replace a report (this node's periodic message) that is still being
             // retransmitted. A new report has a new nonce, so the answer to the old one would be
             // dropped.

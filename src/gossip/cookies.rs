@@ -170,7 +170,7 @@ impl Jar {
         self.sequence += 1;
         let known = self.receivers.get(&to);
         let header = Header {
-            cookie: known.map(|one| one.header.cookie).unwrap_or_default(),
+            cookie: known.map(|peer| peer.header.cookie).unwrap_or_default(),
             sequence: self.sequence,
         };
         let plaintext = header.join(&body);

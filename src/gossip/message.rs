@@ -241,10 +241,14 @@ fn read_code<'de, T: Code, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D
 
 /// Encodes each observation as a tuple of round trip, health state and connection count.
 fn write_observations<S: Serializer>(all: &[Observation], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(all.iter().map(|one| {
-        let state = HealthState::to_code(Some(one.state));
-        let connections = u16::try_from(one.connections).unwrap_or(u16::MAX);
-        (RoundTrip::new(one.endpoint, one.rtt), state, connections)
+    to.collect_seq(all.iter().map(|observation| {
+        let state = HealthState::to_code(Some(observation.state));
+        let connections = u16::try_from(observation.connections).unwrap_or(u16::MAX);
+        (
+            RoundTrip::new(observation.endpoint, observation.rtt),
+            state,
+            connections,
+        )
     }))
 }
 

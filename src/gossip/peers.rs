@@ -81,27 +81,28 @@ pub(super) fn distinct<'a>(
     all: impl Iterator<Item = &'a Sighting> + Clone,
 ) -> Vec<Peer<'a>> {
     let mut latest: HashMap<&str, &Sighting> = HashMap::new();
-    for one in all.clone() {
-        let entry = latest.entry(&one.record.name).or_insert(one);
-        if one.last > entry.last {
-            *entry = one;
+    for sighting in all.clone() {
+        let entry = latest.entry(&sighting.record.name).or_insert(sighting);
+        if sighting.last > entry.last {
+            *entry = sighting;
         }
     }
 
     let mut peers = Vec::new();
-    for one in all {
-        let latest = latest[&*one.record.name];
+    for sighting in all {
+        let latest = latest[&*sighting.record.name];
         // Two agent processes with the same name are duplicates only if they ran at the same time.
         // If one followed the other, it is the same node, restarted at another address.
-        let is_duplicate = one.record.instance != latest.record.instance
-            && one.is_live(now)
-            && one.last > latest.first;
-        if is_duplicate || std::ptr::eq(one, latest) {
+        let is_duplicate = sighting.record.instance != latest.record.instance
+            && sighting.is_live(now)
+            && sighting.last > latest.first;
+        if is_duplicate || std::ptr::eq(sighting, latest) {
             peers.push(Peer {
-                record: &one.record,
-                address: one.address,
-                away: (!one.is_live(now)).then(|| now - one.last),
-                has_duplicate_name: is_duplicate || one.is_live(now) && one.record.name == own.name,
+                record: &sighting.record,
+                address: sighting.address,
+                away: (!sighting.is_live(now)).then(|| now - sighting.last),
+                has_duplicate_name: is_duplicate
+                    || sighting.is_live(now) && sighting.record.name == own.name,
             });
         }
     }

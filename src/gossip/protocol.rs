@@ -100,7 +100,9 @@ impl GossipProtocol {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 keys: settings.keyring.key_ids(),
                 has_signing_keyring: settings.keyring.can_sign(),
-                endpoints: Vec::from_iter(settings.apiservers.iter().map(|one| (*one).into())),
+                endpoints: Vec::from_iter(
+                    settings.apiservers.iter().map(|address| (*address).into()),
+                ),
                 ..Record::default()
             },
             started: now,
@@ -178,7 +180,7 @@ impl GossipProtocol {
     /// record. The first address of each node comes before any node's second address.
     fn member_endpoints(&self, now: Instant) -> Vec<Endpoint> {
         let members = self.contacts.live(now);
-        let ranked = members.flat_map(|one| one.sighting.record.endpoints.iter().enumerate());
+        let ranked = members.flat_map(|member| member.sighting.record.endpoints.iter().enumerate());
         let room = MAX_APISERVER_ADDRESSES.saturating_sub(self.own.endpoints.len());
         let fitting = BTreeSet::from_iter(ranked).into_iter().take(room);
         fitting.map(|(_, endpoint)| *endpoint).collect()
@@ -190,7 +192,7 @@ impl GossipProtocol {
         change(&mut self.own);
         let states = |record: &Record| {
             let all = record.observations.iter();
-            BTreeMap::from_iter(all.map(|one| (one.endpoint, one.state)))
+            BTreeMap::from_iter(all.map(|observation| (observation.endpoint, observation.state)))
         };
         if self.own.verdict != before.verdict
             || self.own.keys != before.keys
@@ -260,23 +262,28 @@ impl GossipProtocol {
     pub(super) fn news(&self, now: Instant) -> News {
         let mut news = News {
             cluster_size: self.cluster_size(now),
-            addresses: (self.contacts.members().map(|one| one.sighting.address)).collect(),
+            addresses: (self
+                .contacts
+                .members()
+                .map(|member| member.sighting.address))
+            .collect(),
             ..News::default()
         };
         let addressable = |endpoints: &[Endpoint]| {
             let all = endpoints.iter().copied();
-            Vec::from_iter(all.filter(|one| is_addressable(*one, self.allows_loopback)))
+            Vec::from_iter(all.filter(|endpoint| is_addressable(*endpoint, self.allows_loopback)))
         };
         for member in self.contacts.live(now) {
             let record = &member.sighting.record;
-            let reached = (record.observations.iter()).filter(|one| one.state != HealthState::Down);
+            let reached = (record.observations.iter())
+                .filter(|observation| observation.state != HealthState::Down);
             news.records.push(MemberRecord {
                 status: record.status,
                 reason: record.reason.clone(),
                 endpoints: addressable(&record.endpoints),
                 member_endpoints: addressable(&record.member_endpoints),
                 round_trips: reached
-                    .filter_map(|one| Some((one.endpoint, one.rtt?)))
+                    .filter_map(|observation| Some((observation.endpoint, observation.rtt?)))
                     .collect(),
             });
         }
@@ -284,7 +291,7 @@ impl GossipProtocol {
     }
 
     pub(super) fn survey(&self, now: Instant) -> Survey<'_> {
-        let members = self.contacts.members().map(|one| &one.sighting);
+        let members = self.contacts.members().map(|member| &member.sighting);
         let interval = interval_for(self.cluster_size(now));
         Survey {
             own: &self.own,
@@ -297,7 +304,7 @@ impl GossipProtocol {
     /// The number of live nodes. Workers, and control-plane nodes that have just started, rely on
     /// the counts that control-plane nodes report.
     fn cluster_size(&self, now: Instant) -> u32 {
-        let told = self.contacts.live(now).map(|one| one.cluster_size);
+        let told = self.contacts.live(now).map(|member| member.cluster_size);
         if self.own.is_control_plane() && now >= self.started + MAX_INTERVAL {
             return self.live_nodes;
         }
@@ -341,7 +348,7 @@ impl GossipProtocol {
             }
             let mut known = Vec::from_iter(self.contacts.members());
             known.sort_by_key(|Member { sighting, .. }| !sighting.is_live(now));
-            let addresses = known.iter().map(|one| one.sighting.address);
+            let addresses = known.iter().map(|member| member.sighting.address);
             let members = addresses.take(MAX_MEMBERS).collect();
             let referral = message::encode(&Referral { nonce, members });
             return self.answer(opened.key, Kind::Referral, &referral);

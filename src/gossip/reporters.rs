@@ -52,20 +52,27 @@ impl Reporters {
 
     pub(super) fn expire(&mut self, now: Instant) {
         let is_full = self.0.len() >= MAX_NODES;
-        (self.0).retain(|_, one| one.is_live(now) || !is_full && now < one.last + AWAY_TIME);
+        (self.0).retain(|_, sighting| {
+            sighting.is_live(now) || !is_full && now < sighting.last + AWAY_TIME
+        });
     }
 
     /// For each live node, the local source address and the destination to use when sending that
     /// node an `Update`.
     pub(super) fn flows(&self, now: Instant) -> impl Iterator<Item = (Option<IpAddr>, SocketAddr)> {
-        let live = self.0.values().filter(move |one| one.is_live(now));
-        live.map(|one| (one.local_address, one.address))
+        let live = self
+            .0
+            .values()
+            .filter(move |sighting| sighting.is_live(now));
+        live.map(|sighting| (sighting.local_address, sighting.address))
     }
 
     /// The workers that have sent their periodic `Report` to this node. Control-plane nodes are
     /// left out: a `Report` is unsigned, so this node relies on their signed `Update` messages
     /// instead.
     pub(super) fn workers(&self) -> impl Iterator<Item = &Sighting> + Clone {
-        self.0.values().filter(|one| !one.record.is_control_plane())
+        self.0
+            .values()
+            .filter(|sighting| !sighting.record.is_control_plane())
     }
 }

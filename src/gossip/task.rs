@@ -180,7 +180,10 @@ impl Task {
         let Some(address) = self.own_address(settings) else {
             return;
         };
-        if membership.as_ref().is_none_or(|one| one.address != address) {
+        if membership
+            .as_ref()
+            .is_none_or(|running| running.address != address)
+        {
             self.protocol.lock().contacts.own_address = Some(address);
             *membership = Membership::start(address).await.ok();
         }
@@ -214,7 +217,7 @@ impl Task {
             None if !bound.ip().is_unspecified() => (bound.ip(), bound.port()),
             None => {
                 let all = settings.apiservers.iter();
-                let mut reachable = all.filter(|one| one.is_ipv4() || bound.is_ipv6());
+                let mut reachable = all.filter(|candidate| candidate.is_ipv4() || bound.is_ipv6());
                 let source = |to: &SocketAddr| self.world.datagram.source_address_for(*to).ok();
                 (reachable.find_map(source)?, bound.port())
             }

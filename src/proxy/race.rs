@@ -170,7 +170,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     fn attempt_failed(&mut self, candidate: DialTarget) {
         // The upstream has probably just stopped, and the ranking does not show that yet. The client
         // had no chance to get it, so it should draw again once that upstream is back.
-        self.context.draw.retain(|one| *one != candidate.endpoint);
+        self.context
+            .draw
+            .retain(|drawn| *drawn != candidate.endpoint);
         if self.redials < candidate.max_redials {
             self.redials += 1;
             self.requeue(candidate);

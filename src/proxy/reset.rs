@@ -22,7 +22,9 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
     let mut connections = shared.clients.connections_to(endpoint);
     // Skip connections that are already being reset, and those that the upstream has closed: their
     // clients may still be reading the last bytes.
-    connections.retain(|one| one.reset_reason().is_none() && !one.has_upstream_closed());
+    connections.retain(|connection| {
+        connection.reset_reason().is_none() && !connection.has_upstream_closed()
+    });
     let (shared, now) = (shared.clone(), shared.clock.now());
     tokio::spawn(async move {
         let (reason, reset) = match order {
@@ -34,12 +36,14 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
                 min_age,
                 best,
             } => {
-                connections.retain(|one| now.since(one.opened) >= min_age);
-                connections.retain(|one| {
-                    one.is_http2 && is_misplaced(endpoint, one.draw.as_deref(), &best)
+                connections.retain(|connection| now.since(connection.opened) >= min_age);
+                connections.retain(|connection| {
+                    connection.is_http2 && is_misplaced(endpoint, connection.draw.as_deref(), &best)
                 });
-                let paused = connections.iter().find(|one| has_paused(one, pause, now));
-                paused.inspect(|one| one.request_reset(Some(ResetReason::Moved)));
+                let paused = connections
+                    .iter()
+                    .find(|connection| has_paused(connection, pause, now));
+                paused.inspect(|connection| connection.request_reset(Some(ResetReason::Moved)));
                 (ResetReason::Moved, u32::from(paused.is_some()))
             }
         };
@@ -57,19 +61,21 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
 /// Resets each connection that has received nothing from its upstream for the quiet time that
 /// `eviction` specifies. Returns the number of resets.
 async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Moment) -> u32 {
-    let mut evicted = Vec::from_iter(connections.iter().filter(|one| {
+    let mut evicted = Vec::from_iter(connections.iter().filter(|connection| {
         // An agent restart clears the time at which a connection last received data. If it has
         // received nothing since, assume that it has been silent for long enough, so that the
         // restart does not delay failover.
-        let is_quiet = |time| one.to_client() == 0 || now.since(one.last_from_upstream()) >= time;
-        if one.is_http2 {
+        let is_quiet = |time| {
+            connection.to_client() == 0 || now.since(connection.last_from_upstream()) >= time
+        };
+        if connection.is_http2 {
             is_quiet(eviction.quiet_time_of_http2)
         } else {
             eviction.quiet_time_of_others.is_some_and(is_quiet)
         }
     }));
     // Reset the most recent senders first: they may be leaders that are trying to renew a lease.
-    evicted.sort_by_cached_key(|one| Reverse(one.last_to_upstream()));
+    evicted.sort_by_cached_key(|connection| Reverse(connection.last_to_upstream()));
     let (count, begun) = (
         u32::try_from(evicted.len()).unwrap_or(u32::MAX),
         Instant::now(),

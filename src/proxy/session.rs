@@ -66,7 +66,10 @@ pub(super) async fn serve(
     // days.
     let (stats, mut forwarding) =
         match Box::pin(establish(shared, *connection, permit, &mut reset_requested)).await {
-            Some(it) => (it.stats.clone(), Box::pin(it.forward(shared, permit))),
+            Some(established) => (
+                established.stats.clone(),
+                Box::pin(established.forward(shared, permit)),
+            ),
             None => return,
         };
     tokio::select! {

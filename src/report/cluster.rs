@@ -92,10 +92,10 @@ impl ClusterOptions {
 /// Whether an apiserver has already been unready for `CONFIRMATION_TIME`. If so, the command
 /// reports at once, instead of waiting to see whether the fault is brief.
 fn has_lasting_fault(view: &ClusterView) -> bool {
-    let has_lasted = |one: &Apiserver| one.since_s >= CONFIRMATION_TIME.as_secs();
+    let has_lasted = |apiserver: &Apiserver| apiserver.since_s >= CONFIRMATION_TIME.as_secs();
     view.apiservers
         .iter()
-        .any(|one| one.state != HealthState::Ready && has_lasted(one))
+        .any(|apiserver| apiserver.state != HealthState::Ready && has_lasted(apiserver))
 }
 
 fn has_no_view(status: &Status) -> bool {
@@ -119,7 +119,7 @@ fn text(view: &ClusterView) -> Text {
     let capacity = MAX_LINES.saturating_sub(other_lines).max(MIN_TABLE_LINES);
     let mut apiservers: Vec<_> = view.apiservers.iter().collect();
     while apiserver_table(&apiservers).height() > capacity {
-        apiservers.sort_by_key(|one| one.state == HealthState::Ready);
+        apiservers.sort_by_key(|apiserver| apiserver.state == HealthState::Ready);
         apiservers.truncate(capacity.min(apiservers.len() - 1));
     }
     text.append(apiserver_table(&apiservers));

@@ -108,7 +108,7 @@ fn text(status: &admin::Status) -> Text {
     for redirect in status
         .redirects
         .iter()
-        .filter(|one| one.state.is_as_intended())
+        .filter(|redirect| redirect.state.is_as_intended())
     {
         field("redirect".into(), redirect.to_string());
     }
@@ -163,16 +163,18 @@ fn sources(upstream: &Explanation) -> String {
 
 /// The name of the control-plane node whose apiserver has this address.
 fn node_of(status: &admin::Status, addr: SocketAddr) -> Option<&String> {
-    let is_own =
-        |one: &Explanation| one.endpoint.addr() == addr && one.sources.contains(&Source::Local);
+    let is_own = |upstream: &Explanation| {
+        upstream.endpoint.addr() == addr && upstream.sources.contains(&Source::Local)
+    };
     if status.upstreams.iter().any(is_own) {
         return Some(&status.node);
     }
     // Prefer a live peer, because a dead node's address may have been reassigned.
-    let owners = status
-        .peers
-        .iter()
-        .filter(|peer| peer.endpoints.iter().any(|one| one.addr() == addr));
+    let owners = status.peers.iter().filter(|peer| {
+        peer.endpoints
+            .iter()
+            .any(|endpoint| endpoint.addr() == addr)
+    });
     owners.max_by_key(|peer| peer.alive).map(|peer| &peer.name)
 }
 

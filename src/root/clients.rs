@@ -125,7 +125,10 @@ impl Process {
     fn variable(&self, name: &str) -> String {
         let variables = self.read("environ");
         for wanted in [name.to_uppercase().as_str(), name] {
-            for (name, value) in variables.split('\0').filter_map(|one| one.split_once('=')) {
+            for (name, value) in variables
+                .split('\0')
+                .filter_map(|variable| variable.split_once('='))
+            {
                 if name == wanted && !value.is_empty() {
                     return value.to_owned();
                 }
@@ -187,7 +190,7 @@ pub(crate) fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathB
 
 pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
     let id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-    id(one).is_some_and(|one| Some(one) == id(other))
+    id(one).is_some_and(|first| Some(first) == id(other))
 }
 
 /// Whether a Go program with this value of `NO_PROXY` bypasses its HTTP proxy for this server. As

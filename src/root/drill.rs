@@ -185,8 +185,8 @@ async fn addresses_to_cut(host: &HostPort, status: &Status) -> Result<Vec<Socket
 }
 
 fn is_apiserver(address: SocketAddr, status: &Status) -> bool {
-    let known = (status.upstreams.iter()).filter(|one| one.endpoint.addr() == address);
-    let mut sources = known.flat_map(|one| &one.sources);
+    let known = (status.upstreams.iter()).filter(|upstream| upstream.endpoint.addr() == address);
+    let mut sources = known.flat_map(|upstream| &upstream.sources);
     sources.any(|source| !matches!(source, Source::LoadBalancer | Source::Cache))
 }
 

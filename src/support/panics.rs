@@ -80,7 +80,7 @@ mod tests {
 
         let exits: Vec<String> = exits.try_iter().collect();
         assert!(
-            matches!(&exits[..], [one] if one.ends_with("in a task")),
+            matches!(&exits[..], [exit] if exit.ends_with("in a task")),
             "{exits:?}"
         );
         assert_eq!(survived(), Some(2));

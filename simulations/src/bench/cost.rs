@@ -125,7 +125,8 @@ impl<'b> Contestant<'b> {
                 self.work.repeat(node, &mut [()], connect).await
             }
             Operation::Download => {
-                let download = async |one: &mut Connection| one.download(DOWNLOAD_BYTES).await;
+                let download =
+                    async |connection: &mut Connection| connection.download(DOWNLOAD_BYTES).await;
                 self.work.repeat(node, connections, download).await
             }
             Operation::Hold => {

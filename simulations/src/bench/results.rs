@@ -105,7 +105,10 @@ impl Results {
                 .chain(names().cloned())
                 .collect(),
         ];
-        for figures in self.figures.chunk_by(|one, next| one.case == next.case) {
+        for figures in self
+            .figures
+            .chunk_by(|figure, next| figure.case == next.case)
+        {
             rows.push(vec![format!("**{}**", figures[0].case)]);
             for figure in figures {
                 let is_count = suite == Suite::Failover && !figure.name.ends_with(", s");

@@ -59,7 +59,7 @@ impl Stage<'_, '_> {
                 }
                 if fault == Killed && targets.contains(&Target::LoadBalancer) {
                     deployments
-                        .flat_map(|one| &mut one.central)
+                        .flat_map(|deployment| &mut deployment.central)
                         .for_each(Process::kill);
                 }
             }
@@ -110,7 +110,7 @@ impl Stage<'_, '_> {
                 // excludes such packets, so that they do not run the risk of loss twice.
                 let rules = format!("ip daddr {ip} {lose}; ip daddr != {ip} ip saddr {ip} {lose}");
                 filters.push(PacketFilter::start(None, &rules)?);
-                for node in deployments.flat_map(|one| &one.nodes) {
+                for node in deployments.flat_map(|deployment| &deployment.nodes) {
                     filters.push(PacketFilter::start(Some(node.namespace()), &rules)?);
                 }
             }
@@ -141,7 +141,10 @@ impl Stage<'_, '_> {
                 // `kill` waits for each process to exit. Send SIGSTOP to all balancers first, so
                 // that they fail at the same moment.
                 self.signal_balancers(Signal::STOP)?;
-                let nodes = self.deployments.iter_mut().flat_map(|one| &mut one.nodes);
+                let nodes = self
+                    .deployments
+                    .iter_mut()
+                    .flat_map(|deployment| &mut deployment.nodes);
                 nodes
                     .flat_map(|node| &mut node.process)
                     .for_each(Process::kill);
@@ -173,7 +176,7 @@ impl Stage<'_, '_> {
     fn signal_balancers(&mut self, signal: Signal) -> Result<()> {
         self.deployments
             .iter_mut()
-            .try_for_each(|one| one.signal(signal))
+            .try_for_each(|deployment| deployment.signal(signal))
     }
 
     /// Ends the faults that still last, and clears what the servers remember of the trial. Does not

@@ -42,7 +42,12 @@ pub(super) fn build(
     remove_departed(&mut nodes, known);
     let columns = columns(&nodes, known);
     let places: BTreeMap<EndpointTag, usize> = (columns.iter().enumerate())
-        .flat_map(|(place, column)| column.endpoints.iter().map(move |one| (one.tag(), place)))
+        .flat_map(|(place, column)| {
+            column
+                .endpoints
+                .iter()
+                .map(move |endpoint| (endpoint.tag(), place))
+        })
         .collect();
     let is_small = nodes.len() <= MAX_OPINIONS;
     if is_small {
@@ -79,7 +84,10 @@ pub(super) fn build(
     let apiservers = apiservers(&columns, &opinions, timeline, now);
     opinions.sort_by_key(|opinion| Reverse(opinion.nodes.count));
     opinions.truncate(MAX_OPINIONS);
-    let direct = apiservers.iter().filter(|one| !one.load_balancer).count();
+    let direct = apiservers
+        .iter()
+        .filter(|apiserver| !apiserver.load_balancer)
+        .count();
     let live_nodes = nodes.iter().filter(|node| node.away.is_none()).count();
     let mut view = ClusterView {
         cluster: cluster.to_owned(),
@@ -99,8 +107,9 @@ pub(super) fn build(
 /// apiserver does not respond, and the Service `kubernetes` has not listed it recently. Does
 /// nothing if the Service's endpoints are unknown.
 fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
-    let is_listed = |one: &Explanation| {
-        one.sources.contains(&Source::Service) || one.sources.contains(&Source::Departed)
+    let is_listed = |explanation: &Explanation| {
+        explanation.sources.contains(&Source::Service)
+            || explanation.sources.contains(&Source::Departed)
     };
     if !known.iter().any(is_listed) {
         return;
@@ -113,8 +122,12 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
         .collect();
     let present: Vec<Endpoint> = known
         .iter()
-        .filter(|one| is_listed(one) || one.is_usable() || one.state == HealthState::NotReady)
-        .map(|one| one.endpoint)
+        .filter(|explanation| {
+            is_listed(explanation)
+                || explanation.is_usable()
+                || explanation.state == HealthState::NotReady
+        })
+        .map(|explanation| explanation.endpoint)
         .filter(|endpoint| !taken.contains(endpoint))
         .collect();
     nodes.retain(|node| {
@@ -124,7 +137,7 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
                 .record
                 .endpoints
                 .iter()
-                .any(|one| present.contains(one))
+                .any(|endpoint| present.contains(endpoint))
     });
 }
 
@@ -133,9 +146,21 @@ fn remove_departed(nodes: &mut Vec<Peer<'_>>, known: &[Explanation]) {
 fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> {
     let mut columns: Vec<Column<'_>> = Vec::new();
     let mut add = |name: &str, kind, mut endpoints: Vec<Endpoint>| {
-        endpoints.retain(|one| !columns.iter().any(|other| other.endpoints.contains(one)));
-        let best = known.iter().filter(|one| endpoints.contains(&one.endpoint));
-        let best = best.min_by_key(|one| (one.last_resort, one.state, one.endpoint));
+        endpoints.retain(|endpoint| {
+            !columns
+                .iter()
+                .any(|other| other.endpoints.contains(endpoint))
+        });
+        let best = known
+            .iter()
+            .filter(|explanation| endpoints.contains(&explanation.endpoint));
+        let best = best.min_by_key(|explanation| {
+            (
+                explanation.last_resort,
+                explanation.state,
+                explanation.endpoint,
+            )
+        });
         columns.extend((!endpoints.is_empty()).then(|| Column {
             name: name.to_owned(),
             kind,
@@ -146,8 +171,8 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
     let from = |source| {
         let named = known
             .iter()
-            .filter(move |one| one.sources.contains(&source));
-        named.map(|one| one.endpoint)
+            .filter(move |explanation| explanation.sources.contains(&source));
+        named.map(|explanation| explanation.endpoint)
     };
     let me = nodes[0].record;
     let own = from(Source::Local).chain(me.endpoints.iter().copied());
@@ -176,7 +201,10 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
     );
     // Addresses from other sources, such as the on-disk cache, get a column only while they receive
     // new connections.
-    let in_use = known.iter().filter(|one| one.best).map(|one| one.endpoint);
+    let in_use = known
+        .iter()
+        .filter(|explanation| explanation.best)
+        .map(|explanation| explanation.endpoint);
     for endpoint in from(Source::Static)
         .chain(from(Source::Service))
         .chain(from(Source::Departed))
@@ -198,11 +226,19 @@ fn apiservers(
     timeline: &Timeline,
     now: Moment,
 ) -> Vec<Apiserver> {
-    let total: u64 = opinions.iter().flat_map(|one| &one.connections).sum();
+    let total: u64 = opinions
+        .iter()
+        .flat_map(|opinion| &opinion.connections)
+        .sum();
     let describe = |(place, column): (usize, &Column<'_>)| {
-        let endpoint = column.best.map_or(column.endpoints[0], |one| one.endpoint);
+        let endpoint = column
+            .best
+            .map_or(column.endpoints[0], |explanation| explanation.endpoint);
         let since = timeline.since.get(&endpoint).copied().unwrap_or_default();
-        let connections: u64 = opinions.iter().map(|one| one.connections[place]).sum();
+        let connections: u64 = opinions
+            .iter()
+            .map(|opinion| opinion.connections[place])
+            .sum();
         Apiserver {
             name: column.name.clone(),
             load_balancer: column.is_load_balancer(),
@@ -219,7 +255,10 @@ fn apiservers(
 fn changes(apiservers: &[Apiserver], timeline: &Timeline, now: Moment) -> Vec<StateChange> {
     let mut changes = Vec::new();
     for (at, endpoint, state, reason) in &timeline.states {
-        if let Some(place) = apiservers.iter().position(|one| one.endpoint == *endpoint) {
+        if let Some(place) = apiservers
+            .iter()
+            .position(|apiserver| apiserver.endpoint == *endpoint)
+        {
             changes.push(StateChange {
                 ago_s: now.since(*at).as_secs_f64(),
                 text: sentence(&apiservers[place].name, *state, reason),

@@ -101,7 +101,7 @@ fn the_apiserver_that_returns_last_after_a_gap_is_not_dead() {
         node.is_cut_off = false;
         node.set(1, late);
         node.run_for(lasts);
-        let is_dead = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Evict(one)) if one.reason == ResetReason::Dead);
+        let is_dead = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Evict(eviction)) if eviction.reason == ResetReason::Dead);
         assert_eq!(node.count(is_dead), 0, "{late:?}");
     }
 }
@@ -119,7 +119,7 @@ fn a_restart_during_a_gap_makes_no_apiserver_look_dead_afterwards() {
         new.run_for(secs(rest_of_gap));
         new.is_cut_off = false;
         new.run_for(secs(15));
-        let is_dead = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Evict(one)) if one.reason == ResetReason::Dead);
+        let is_dead = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Evict(eviction)) if eviction.reason == ResetReason::Dead);
         assert_eq!(new.count(is_dead), 0, "{rest_of_gap} s");
     }
 }

@@ -103,7 +103,7 @@ impl Harness {
     /// Replaces the endpoints of one source.
     fn configure(&mut self, source: Source, numbers: &[u8]) {
         let endpoints = &mut self.configuration.endpoints;
-        endpoints.retain(|one| one.source != source);
+        endpoints.retain(|configured| configured.source != source);
         endpoints.extend(numbers.iter().map(|number| Configured {
             endpoint: apiserver(*number),
             source,

@@ -206,7 +206,7 @@ impl Cipher {
 
     fn find(&self, id: Option<KeyId>) -> Result<&DerivedKey, DropReason> {
         let mut keys = self.keys.iter();
-        let found = keys.find(|one| id.is_none_or(|id| id == one.key.id()));
+        let found = keys.find(|entry| id.is_none_or(|id| id == entry.key.id()));
         found.ok_or(DropReason::UnknownKey)
     }
 }

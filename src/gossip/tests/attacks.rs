@@ -69,7 +69,7 @@ async fn no_replay_is_answered_with_more_bytes() {
                     tokio::task::yield_now().await;
                 }
             });
-            let bytes: usize = caused.await[1..].iter().map(|one| one.bytes.len()).sum();
+            let bytes: usize = caused.await[1..].iter().map(|sent| sent.bytes.len()).sum();
             assert!(bytes <= packet.bytes.len(), "{bytes}");
         }
     }
@@ -85,9 +85,13 @@ async fn without_the_key_nothing_can_be_read_or_changed() {
         Cipher::new(&lan.keyring, CLUSTER),
         strangers.map(|(keyring, cluster)| Cipher::new(keyring, cluster)),
     );
-    let packet = recording.iter().find(|one| one.to == at(9)).unwrap();
+    let packet = recording.iter().find(|sent| sent.to == at(9)).unwrap();
     assert!(!packet.bytes.windows(5).any(|part| part == b"node-"));
-    assert!(strangers.iter().all(|one| one.open(&packet.bytes).is_err()));
+    assert!(
+        strangers
+            .iter()
+            .all(|stranger| stranger.open(&packet.bytes).is_err())
+    );
     for place in 0..packet.bytes.len() {
         let mut changed = packet.bytes.clone();
         changed[place] ^= 1;
@@ -95,7 +99,7 @@ async fn without_the_key_nothing_can_be_read_or_changed() {
     }
     let all_dropped = || {
         DropReason::ALL
-            .map(|one| dropped(&worker, one))
+            .map(|reason| dropped(&worker, reason))
             .iter()
             .sum::<u64>()
     };
@@ -126,14 +130,14 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
     assert!(thief.seal(None, Kind::Update, b"").is_err());
     assert!(thief.seal(None, Kind::Chitchat, b"").is_err());
     let recording = lan.record(sleep(secs(6))).await;
-    let answer = recording.iter().find(|one| one.to == at(9)).unwrap();
+    let answer = recording.iter().find(|sent| sent.to == at(9)).unwrap();
     let genuine = thief.open(&answer.bytes).unwrap();
 
     // Cut the worker off, so that its report stays unanswered. The attacker reads the nonce from
     // that report, and forges an answer with a signature copied from a genuine answer.
     lan.cut_off(&[9]);
     let reports = lan.record(sleep(secs(6))).await;
-    let report = reports.iter().rfind(|one| one.from == at(9)).unwrap();
+    let report = reports.iter().rfind(|sent| sent.from == at(9)).unwrap();
     let report = thief.open(&report.bytes).unwrap().plaintext;
     let report: Report = message::decode(Header::split(&report).unwrap().1).unwrap();
     lan.cut_off(&[]);
@@ -155,7 +159,11 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
     assert_eq!(dropped(&worker, DropReason::Forged), 2);
     for node in [&worker, &control_plane[0]] {
         assert!(!node.apiservers().contains(&66));
-        assert!(node.statuses().values().all(|one| *one == Some(Ready)));
+        assert!(
+            node.statuses()
+                .values()
+                .all(|status| *status == Some(Ready))
+        );
     }
     assert_eq!(control_plane[0].peers(), ["node-2", "node-3", "node-9"]);
 }

@@ -29,7 +29,9 @@ async fn a_whole_cluster_can_start_with_a_worker_as_its_seed() {
     sleep(MOMENT).await;
     let _control_plane = [1, 2, 3].map(|host| lan.control_plane(host, &[9]));
     within(secs(3), || {
-        workers.iter().all(|one| one.apiservers() == [1, 2, 3])
+        workers
+            .iter()
+            .all(|worker| worker.apiservers() == [1, 2, 3])
     })
     .await;
 }
@@ -48,7 +50,7 @@ async fn a_seed_may_be_a_vip_that_moves() {
         control_plane[0].set_status(NotReady);
         sleep(MOMENT).await;
     });
-    assert!((pushes.await.iter()).any(|one| (one.from, one.to) == (at(50), at(10))));
+    assert!((pushes.await.iter()).any(|push| (push.from, push.to) == (at(50), at(10))));
     for holder in [1, 2] {
         lan.wires.lock().vip = Some((at(50), at(holder)));
         let mut missing = 0;
@@ -211,7 +213,11 @@ async fn a_node_gets_the_round_trips_of_control_plane_nodes_only() {
     let newcomer = lan.worker(10, &[1]);
     sleep(MOMENT).await;
     let records = newcomer.news.borrow().records.clone();
-    let told = Vec::from_iter(records.iter().flat_map(|one| one.round_trips.values()));
+    let told = Vec::from_iter(
+        records
+            .iter()
+            .flat_map(|record| record.round_trips.values()),
+    );
     let is_right = |rtt: &&Duration| (19..=21).contains(&rtt.as_millis());
     assert!(!told.is_empty() && told.iter().all(is_right), "{told:?}");
     within(secs(10), || newcomer.news.borrow().cluster_size == 5).await;

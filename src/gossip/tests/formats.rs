@@ -67,7 +67,7 @@ fn released_keyrings_have_the_same_keys() {
 fn released_datagrams_have_the_same_meaning_in_both_directions() {
     for release in released_samples() {
         let datagrams = datagrams(&release);
-        assert!(datagrams.iter().map(|one| one.kind).eq(Kind::ALL));
+        assert!(datagrams.iter().map(|datagram| datagram.kind).eq(Kind::ALL));
         let body = |place: usize| Header::split(&datagrams[place].plaintext).unwrap().1;
 
         let Report { record, .. } = decode_both_ways(body(0));
@@ -163,8 +163,9 @@ async fn record_samples() {
     let cipher = Cipher::new(&lan.keyring, CLUSTER);
     let mut text = String::new();
     for (kind, from) in Kind::ALL.into_iter().zip([10, 1, 1, 9, 9]) {
-        let is_wanted =
-            |one: &&Packet| one.from == at(from) && cipher.open(&one.bytes).unwrap().kind == kind;
+        let is_wanted = |packet: &&Packet| {
+            packet.from == at(from) && cipher.open(&packet.bytes).unwrap().kind == kind
+        };
         text += &BASE64_STANDARD.encode(&packets.iter().find(is_wanted).unwrap().bytes);
         text += "\n";
     }

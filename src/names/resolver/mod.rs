@@ -132,7 +132,7 @@ fn normalise(addrs: Vec<IpAddr>) -> Vec<IpAddr> {
     let mut addrs = Vec::from_iter(addrs.into_iter().map(|ip| ip.to_canonical()));
     addrs.sort();
     addrs.dedup();
-    let families = addrs.chunk_by(|one, next| one.is_ipv4() == next.is_ipv4());
+    let families = addrs.chunk_by(|addr, next| addr.is_ipv4() == next.is_ipv4());
     families
         .flat_map(|family| family.iter().take(MAX_ADDRESSES_PER_FAMILY))
         .copied()

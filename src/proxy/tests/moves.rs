@@ -29,7 +29,7 @@ async fn order(fixture: &mut Fixture, pause: u64) -> (u32, u32) {
 }
 
 async fn order_towards(fixture: &mut Fixture, pause: u64, best: &[u16]) -> (u32, u32) {
-    let (pause, best) = (ms(pause), best.iter().map(|one| endpoint(*one)).collect());
+    let (pause, best) = (ms(pause), best.iter().map(|port| endpoint(*port)).collect());
     let min_age = ms(0);
     carry_out(
         fixture,

@@ -156,7 +156,11 @@ impl Cluster {
     /// restart the agent, because each change of this address does.
     async fn find_own_apiserver(&mut self, ca: &[u8]) {
         let known = self.own_apiserver.filter(|own| is_own_address(*own));
-        let listed = self.listed.iter().copied().find(|one| is_own_address(*one));
+        let listed = self
+            .listed
+            .iter()
+            .copied()
+            .find(|address| is_own_address(*address));
         self.own_apiserver = match (known, listed) {
             (Some(old), Some(new)) if old != new && !checks::is_apiserver(ca, new).await => known,
             _ => listed.or(known),

@@ -60,7 +60,9 @@ struct KubeconfigEdit {
 impl EditPlan {
     pub(super) fn paths(&self) -> Vec<String> {
         let changes = self.changes.iter();
-        changes.map(|one| one.path.display().to_string()).collect()
+        changes
+            .map(|change| change.path.display().to_string())
+            .collect()
     }
 
     pub(super) fn programs(&self) -> &BTreeSet<Program> {
@@ -116,7 +118,7 @@ impl ControlPlaneFiles {
             // and the controller manager run in static pods with their own copy of `/etc/hosts`, so
             // they would miss the entry that prismesh adds during a DNS outage.
             let endpoint = endpoint
-                .filter(|one| program == Program::Kubelet || matches!(one.host, Host::Ip(_)));
+                .filter(|server| program == Program::Kubelet || matches!(server.host, Host::Ip(_)));
             let entry = journal.pointed.remove(&program);
             let path = self.directory.join(program.file_name());
             if endpoint.is_none() && (entry.is_none() || !path.exists()) {

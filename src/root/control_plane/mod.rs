@@ -48,7 +48,7 @@ pub(crate) fn point(status: &Status, endpoint: &HostPort) -> Result<Vec<String>>
     // purpose until the VIP moves away, so `is_as_intended` accepts that state too.
     let mut redirects = status.redirects.iter();
     ensure!(
-        redirects.any(|one| one.state.is_as_intended()),
+        redirects.any(|redirect| redirect.state.is_as_intended()),
         "--control-plane needs a working redirect, or this node's control plane would depend on \
          the load balancer; see `prismesh doctor`"
     );

@@ -83,15 +83,18 @@ fn certificates(trust: &Trust, found: &Inspections, mut warnings: Vec<String>) -
     }
     let all_names: BTreeSet<&str> = found
         .values()
-        .flat_map(|one| &one.names)
+        .flat_map(|inspection| &inspection.names)
         .map(String::as_str)
         .collect();
     let (mut errors, mut common_names, mut fewest_days) = (Vec::new(), all_names.clone(), u64::MAX);
-    for (addr, one) in found {
-        let days = one.remaining_validity.unwrap_or_default().as_secs() / 86_400;
+    for (addr, inspection) in found {
+        let days = inspection.remaining_validity.unwrap_or_default().as_secs() / 86_400;
         fewest_days = fewest_days.min(days);
         if trust.has_ca()
-            && let Some(problem) = one.rejection.as_ref().or(one.validity_problem.as_ref())
+            && let Some(problem) = inspection
+                .rejection
+                .as_ref()
+                .or(inspection.validity_problem.as_ref())
         {
             errors.push(format!("{addr}: {problem}"));
         } else if days < MIN_DAYS_LEFT {
@@ -100,9 +103,9 @@ fn certificates(trust: &Trust, found: &Inspections, mut warnings: Vec<String>) -
 
         // Warn if only some certificates cover a loopback name: a client that uses the name fails
         // as soon as the agent chooses another apiserver.
-        common_names.retain(|name| one.names.contains(*name));
+        common_names.retain(|name| inspection.names.contains(*name));
         for name in LOCAL_NAMES {
-            if all_names.contains(name) && !one.names.contains(name) {
+            if all_names.contains(name) && !inspection.names.contains(name) {
                 warnings.push(format!(
                     "{addr}: its certificate lacks {name}, which other certificates cover"
                 ));
@@ -117,7 +120,10 @@ fn certificates(trust: &Trust, found: &Inspections, mut warnings: Vec<String>) -
 }
 
 fn clock(found: &Inspections) -> Outcome {
-    if found.values().all(|one| one.clock_offset.is_none()) {
+    if found
+        .values()
+        .all(|inspection| inspection.clock_offset.is_none())
+    {
         return Outcome::Skipped("no apiserver has sent a date".into());
     }
     let mut warnings = Vec::new();

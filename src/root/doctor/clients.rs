@@ -35,7 +35,11 @@ async fn can_use_agent(
     let Some(server) = file.address() else {
         return Outcome::Skipped("its server is not https://HOST:PORT".into());
     };
-    let redirected: Vec<_> = status.redirects.iter().map(|one| one.address).collect();
+    let redirected: Vec<_> = status
+        .redirects
+        .iter()
+        .map(|redirect| redirect.address)
+        .collect();
     let listener = file.find_server(&status.listen).await;
     if listener.is_none() && file.find_server(&redirected).await.is_none() {
         return Outcome::Skipped(format!("it uses {server} without the agent"));
@@ -69,7 +73,10 @@ async fn can_use_agent(
 
 /// Reports the programs whose connections to a redirected address bypass the agent.
 pub(super) fn bypass(status: &Status) -> Outcome {
-    let addresses: Vec<_> = status.active_redirects().map(|one| one.address).collect();
+    let addresses: Vec<_> = status
+        .active_redirects()
+        .map(|redirect| redirect.address)
+        .collect();
     if addresses.is_empty() {
         return Outcome::Skipped("no redirect is active".into());
     }

@@ -16,12 +16,17 @@ use crate::world::real::socket_table::{Protocol, holders_of};
 
 pub(super) fn ports(config: &Config) -> Outcome {
     let mut ports = vec![(Protocol::Tcp, config.admin.addr)];
-    ports.extend(config.listen.iter().map(|one| (Protocol::Tcp, one.addr)));
+    ports.extend(
+        config
+            .listen
+            .iter()
+            .map(|listen| (Protocol::Tcp, listen.addr)),
+    );
     ports.extend(
         config
             .gossip
             .iter()
-            .map(|one| (Protocol::Udp, one.listen.addr)),
+            .map(|gossip| (Protocol::Udp, gossip.listen.addr)),
     );
     let (mut errors, mut hidden) = (Vec::new(), Vec::new());
     for (protocol, addr) in ports {

@@ -106,7 +106,7 @@ impl Loader {
             }
         }
         self.host_redirects = (redirects.iter())
-            .filter_map(|one| Some((one.address, one.listener?)))
+            .filter_map(|redirect| Some((redirect.address, redirect.listener?)))
             .collect();
         Ok(change)
     }

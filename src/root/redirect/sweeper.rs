@@ -122,9 +122,12 @@ impl Sweeper {
         // conntrack module, so the operator learns of that before a client needs a reset.
         conntrack::other_end([addresses[0]; 2]).context(NO_CONNTRACK)?;
         let sockets = Socket::all(&listeners, &addresses).context(NO_SOCK_DIAG)?;
-        let by_tuple =
-            BTreeMap::from_iter(sockets.iter().map(|one| ([one.local, one.remote], one)));
-        let by_inode = BTreeMap::from_iter(sockets.iter().map(|one| (one.inode, one)));
+        let by_tuple = BTreeMap::from_iter(
+            sockets
+                .iter()
+                .map(|socket| ([socket.local, socket.remote], socket)),
+        );
+        let by_inode = BTreeMap::from_iter(sockets.iter().map(|socket| (socket.inode, socket)));
 
         let mut findings = Vec::new();
         for (&address, &listener) in redirects {
@@ -146,12 +149,15 @@ impl Sweeper {
                 }
                 let mut doomed: Vec<_> = inodes.iter().map(|inode| by_inode[inode]).collect();
                 let (table, set) = (Table::new(address.ip()), rules::resets_of(address));
-                let survivors = reset(&table, &set, &doomed, |one| sweep.may_abort(one.inode));
-                let mut survivors = Vec::from_iter(survivors.iter().map(|one| one.inode));
-                doomed.retain(|one| !survivors.contains(&one.inode));
+                let survivors = reset(&table, &set, &doomed, |socket| {
+                    sweep.may_abort(socket.inode)
+                });
+                let mut survivors = Vec::from_iter(survivors.iter().map(|socket| socket.inode));
+                doomed.retain(|socket| !survivors.contains(&socket.inode));
                 if !doomed.is_empty() {
                     *count += doomed.len() as u64;
-                    let clients = Vec::from_iter(doomed.iter().map(|one| one.local.to_string()));
+                    let clients =
+                        Vec::from_iter(doomed.iter().map(|socket| socket.local.to_string()));
                     let clients = clients.join(", ");
                     print_error(&format!(
                         "has reset connections to {address} ({reason}): {clients}"

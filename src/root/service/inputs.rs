@@ -55,7 +55,7 @@ impl InputSnapshot {
         files.extend(
             own.iter()
                 .chain(&File::LEARNED)
-                .map(|one| one.path().into()),
+                .map(|file| file.path().into()),
         );
         if let Ok(operator) = read_settings(OPERATOR_FILE) {
             let named = [operator.ca, operator.keyring, operator.probe_token_file];

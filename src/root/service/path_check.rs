@@ -66,7 +66,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         if let Some(host) = &config.redirect {
             paths.host = check_host(&config, host, &active, agent.user, &mut certificate).await;
         }
-        let mut covered = Vec::from_iter(config.listen.iter().map(|one| one.addr.to_string()));
+        let mut covered =
+            Vec::from_iter(config.listen.iter().map(|listen| listen.addr.to_string()));
         if paths.host.iter().any(Result::is_ok) {
             covered.extend(config.redirect.as_ref().map(ToString::to_string));
         }
@@ -109,8 +110,13 @@ async fn check_host(
         ))];
     }
     let mut redirects = config.redirects(&addresses);
-    redirects.retain(|one| !real::is_own_address(one.address));
-    let results = join_all(redirects.iter().map(|one| arrives(one, active, user))).await;
+    redirects.retain(|redirect| !real::is_own_address(redirect.address));
+    let results = join_all(
+        redirects
+            .iter()
+            .map(|redirect| arrives(redirect, active, user)),
+    )
+    .await;
 
     // All addresses are redirected to the same agent, so one handshake is enough.
     if let Some(place) = results.iter().position(Result::is_ok)
@@ -135,7 +141,7 @@ async fn arrives(redirect: &Redirect, active: &[IpAddr], user: u32) -> Result<()
 
 fn check_list(config: &Config, cluster_ip: SocketAddr) -> Result<(), Finding> {
     Cluster::last_known().check_pods()?;
-    let is_of_family = |one: &&SocketAddr| one.is_ipv4() == cluster_ip.is_ipv4();
+    let is_of_family = |address: &&SocketAddr| address.is_ipv4() == cluster_ip.is_ipv4();
     if config
         .all_service_endpoints()
         .iter()

@@ -73,7 +73,7 @@ impl Leaders {
         let (log, mut places) = (self.process.stderr(), BTreeMap::new());
         for line in log[self.log_offset..].lines() {
             if let ["is", "served:", name, balancer, server] = Vec::from_iter(line.split(' '))[..] {
-                let client = self.balancers.iter().position(|one| one == balancer);
+                let client = self.balancers.iter().position(|known| known == balancer);
                 places.insert(
                     name,
                     (client.context("an unknown balancer")?, server.parse()?),

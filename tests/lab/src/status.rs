@@ -109,7 +109,9 @@ impl Status {
 
     pub fn upstream(&self, endpoint: SocketAddr) -> Option<&Upstream> {
         let endpoint = endpoint.to_string();
-        self.upstreams.iter().find(|one| one.endpoint == endpoint)
+        self.upstreams
+            .iter()
+            .find(|upstream| upstream.endpoint == endpoint)
     }
 }
 

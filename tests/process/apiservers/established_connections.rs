@@ -121,7 +121,7 @@ async fn pending_requests_are_answered_after_an_apiserver_closes_its_port() -> R
     let is_down = async || {
         let _ = RawClient::connect(&env, &agent).await;
         let upstream = agent.upstream(env.endpoint(11)).await;
-        upstream.is_ok_and(|one| one.is_some_and(|one| one["state"] == "down"))
+        upstream.is_ok_and(|upstream| upstream.is_some_and(|upstream| upstream["state"] == "down"))
     };
     agent.wait_until("it is down", secs(5), is_down).await?;
     ensure!(slow.await?? == "late, and answered");

@@ -296,7 +296,7 @@ async fn the_page_follows_faults_in_a_browser() -> Result<()> {
         browser.log()
     );
     browser
-        .wait_for("performance.getEntriesByType('resource').every(one => one.name.startsWith(location.origin + '/'))")
+        .wait_for("performance.getEntriesByType('resource').every(entry => entry.name.startsWith(location.origin + '/'))")
         .await?;
 
     cluster.begin(Target::Node(0), Fault::Suspended)?;

@@ -294,7 +294,7 @@ async fn endpoints_outside_allow_cidrs_get_no_new_clients() -> Result<()> {
         agent
             .upstream(outside)
             .await
-            .is_ok_and(|one| one.is_some_and(|one| one["eligible"] == false))
+            .is_ok_and(|upstream| upstream.is_some_and(|upstream| upstream["eligible"] == false))
     };
     wait_until("the endpoint gets no new clients", TIMEOUT, is_unused).await?;
     agent.check_logged(1, &["WARN", &outside.to_string(), "outside allow-cidrs"])?;

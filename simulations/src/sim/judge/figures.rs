@@ -78,9 +78,13 @@ impl Figures {
             .filter(|client| client.kind.has_watch());
         let silences = watchers.flat_map(|client| record.gaps(client, &client.events));
         let open_on = |apiserver: &MachineId| {
-            let open = record.watches().filter(|one| one.ended.is_none());
-            open.filter(|one| one.answer.is_some_and(|it| it.apiserver == *apiserver))
-                .count()
+            let open = record.watches().filter(|watch| watch.ended.is_none());
+            open.filter(|watch| {
+                watch
+                    .answer
+                    .is_some_and(|answer| answer.apiserver == *apiserver)
+            })
+            .count()
         };
         Figures {
             most_cuts_of_a_client: largest_group(record.cuts().map(|(client, _)| client)),
@@ -181,15 +185,15 @@ impl Record<'_> {
 
     /// The client and the time of each cut watch.
     fn cuts(&self) -> impl Iterator<Item = (usize, Ms)> {
-        self.watches().filter_map(|one| match one.ended? {
+        self.watches().filter_map(|watch| match watch.ended? {
             (_, End::Done | End::GoAway) => None,
-            (at, _) => Some((one.client, at)),
+            (at, _) => Some((watch.client, at)),
         })
     }
 
     pub(crate) fn watches(&self) -> impl Iterator<Item = &Connection> {
         let all = self.log.connections.iter();
-        all.filter(|one| one.answer.is_some() && self.client(one).kind.has_watch())
+        all.filter(|watch| watch.answer.is_some() && self.client(watch).kind.has_watch())
     }
 
     /// The gaps between consecutive `times`, up to the end of the run. Skips gaps in which the

@@ -302,7 +302,7 @@ fn check_distance(
     };
     let healthy = record.healthy(node, since, at).into_iter();
     let Some((lowest, nearest)) = healthy
-        .filter_map(|one| Some((round_trips(one).max()?, one)))
+        .filter_map(|apiserver| Some((round_trips(apiserver).max()?, apiserver)))
         .min()
     else {
         return;

@@ -134,7 +134,8 @@ impl Record<'_> {
         let last = self.history.at(to);
         self.history.throughout(from, to, |state| {
             has_agent(state, node)
-                && (self.apiservers.iter()).all(|one| view(state, *one) == view(last, *one))
+                && (self.apiservers.iter())
+                    .all(|apiserver| view(state, *apiserver) == view(last, *apiserver))
         })
     }
 
@@ -185,8 +186,9 @@ impl Record<'_> {
             let leads_there =
                 |seed: &MachineId| gossips(state, node, *seed) && gossips(state, *seed, apiserver);
             // A control-plane node passes on the apiservers of its members.
-            let is_named =
-                |one: &MachineId| gossips(state, node, *one) && gossips(state, *one, apiserver);
+            let is_named = |member: &MachineId| {
+                gossips(state, node, *member) && gossips(state, *member, apiserver)
+            };
             self.apiservers.iter().any(is_named) && self.seeds.iter().any(leads_there)
         };
         let mut since = None;

@@ -220,19 +220,19 @@ fn check_step(plan: &Plan, step: &Step) -> Result<()> {
 }
 
 /// Rejects overlapping faults of the same process, because ending one would also end the other.
-fn check_overlap(plan: &Plan, one: &Step, other: &Step) -> Result<()> {
+fn check_overlap(plan: &Plan, later: &Step, earlier: &Step) -> Result<()> {
     let end = |step: &Step| step.at.saturating_add(step.lasts.unwrap_or(Ms::MAX));
     let (server, agent) = (Fault::sets_server, Fault::sets_agent);
-    let conflicts =
-        server(&one.fault) && server(&other.fault) || agent(&one.fault) && agent(&other.fault);
-    if conflicts && one.at < end(other) && other.at < end(one) {
+    let conflicts = server(&later.fault) && server(&earlier.fault)
+        || agent(&later.fault) && agent(&earlier.fault);
+    if conflicts && later.at < end(earlier) && earlier.at < end(later) {
         let is_apart = plan
-            .targets(&one.fault)?
-            .is_disjoint(&plan.targets(&other.fault)?);
+            .targets(&later.fault)?
+            .is_disjoint(&plan.targets(&earlier.fault)?);
         ensure!(
             is_apart,
             "it overlaps the step at {} on the same machine",
-            Span(other.at)
+            Span(earlier.at)
         );
     }
     Ok(())

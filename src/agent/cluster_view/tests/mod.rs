@@ -329,7 +329,7 @@ fn a_replaced_control_plane_node_leaves_its_address_to_its_successor() {
         .view()
         .apiservers
         .into_iter()
-        .map(|one| one.name)
+        .map(|node| node.name)
         .collect();
     assert_eq!(names, ["cp-1", "cp-3"]);
 
@@ -454,7 +454,7 @@ fn an_apiserver_with_two_addresses_has_the_state_of_the_better_one() {
         .view()
         .apiservers
         .iter()
-        .map(|one| one.share)
+        .map(|apiserver| apiserver.share)
         .collect();
     assert_eq!(shares, [43, 57]);
 }

@@ -361,8 +361,8 @@ fn line() -> impl Strategy<Value = Vec<u8>> {
         (prefix.clone(), bytes)
             .prop_map(|(prefix, bytes)| (prefix.to_owned() + &STANDARD.encode(bytes)).into_bytes()),
         (prefix, any::<[u8; 32]>(), any::<[u8; 32]>())
-            .prop_map(|(prefix, one, two)| (prefix.to_owned()
-                + &STANDARD.encode([one, two].concat()))
+            .prop_map(|(prefix, first, second)| (prefix.to_owned()
+                + &STANDARD.encode([first, second].concat()))
                 .into_bytes()),
         any::<[u8; 32]>().prop_map(|secret| (KeyKind::Signing.prefix().to_owned()
             + &STANDARD.encode(secret))

@@ -175,14 +175,21 @@ impl Pod {
             if apiserver.is_none() && name.is_some() {
                 *apiserver = translation_before_conntrack(socket, &plan.apiservers)?;
             }
-            connected_to
-                .extend(apiserver.filter(|one| plan.avoided.contains(one) && socket.is_open()));
+            connected_to.extend(
+                apiserver.filter(|address| plan.avoided.contains(address) && socket.is_open()),
+            );
         }
         (self.outcome.connected_to, self.outcome.resets) = (connected_to, 0);
         if needs_scan {
-            connections.retain(|one| one.socket.is_open() || one.socket.is_dialling());
-            self.outcome.has_unknown_apiserver = connections.iter().any(|one| one.socket.is_open())
-                && connections.iter().all(|one| one.apiserver.is_none());
+            connections.retain(|connection| {
+                connection.socket.is_open() || connection.socket.is_dialling()
+            });
+            self.outcome.has_unknown_apiserver = connections
+                .iter()
+                .any(|connection| connection.socket.is_open())
+                && connections
+                    .iter()
+                    .all(|connection| connection.apiserver.is_none());
             self.scanned = Some((Instant::now(), plan.clone()));
         }
 
@@ -265,7 +272,9 @@ impl Pod {
         let last = self.steering.replace(steering);
         let is_renewed = last.is_some_and(|last| (last.target, last.source) == (target, source))
             && self.steered == destinations
-            && destinations.iter().all(|one| rules::renew(*one, source));
+            && destinations
+                .iter()
+                .all(|destination| rules::renew(*destination, source));
         if !is_renewed {
             self.has_table = true;
             self.steered.clear();
@@ -332,7 +341,9 @@ impl Pod {
                 SocketAddr::V6(_) => IpAddr::from([0; 16]),
             };
             let mut servers = vec![plan.cluster_ip];
-            servers.extend((plan.apiservers.iter()).map(|one| SocketAddr::new(any, one.port())));
+            servers.extend(
+                (plan.apiservers.iter()).map(|address| SocketAddr::new(any, address.port())),
+            );
             let sockets = Socket::at_most(MAX_SOCKETS, &[], &servers)?;
             if sockets.len() == MAX_SOCKETS {
                 return Ok(());
@@ -354,7 +365,7 @@ impl Pod {
         for PodConnection { socket, apiserver } in connections {
             let tuple = [socket.local, socket.remote];
             if socket.is_dialling()
-                && apiserver.is_some_and(|one| plan.avoided.contains(&one))
+                && apiserver.is_some_and(|address| plan.avoided.contains(&address))
                 && self.is_steered_to_target(plan, socket)
                 && conntrack::is_unanswered(tuple)?
             {
@@ -369,7 +380,7 @@ impl Pod {
     /// the socket does not show what was dialled, so assume that it was the ClusterIP.
     fn is_steered_to_target(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         socket.remote == plan.cluster_ip
-            || (self.steering).is_some_and(|one| one.translates_at_connect)
+            || (self.steering).is_some_and(|steering| steering.translates_at_connect)
     }
 
     /// Whether resetting this connection helps its client.
@@ -388,7 +399,7 @@ impl Pod {
     fn reset(&mut self, plan: &SteeringPlan, connections: &[PodConnection]) -> io::Result<()> {
         let mut doomed = Vec::new();
         for PodConnection { socket, apiserver } in connections {
-            if let Some(quiet_time) = apiserver.and_then(|one| plan.evicted.get(&one))
+            if let Some(quiet_time) = apiserver.and_then(|address| plan.evicted.get(&address))
                 && socket.is_open()
                 && socket.since_received >= *quiet_time
                 && self.gains_from_reset(plan, socket)

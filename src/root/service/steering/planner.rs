@@ -48,10 +48,10 @@ impl Planner {
     pub(super) fn configure(&mut self, config: &Config) {
         let mut plan = SteeringPlan::clone(&self.plan.borrow());
         plan.apiservers = config.all_service_endpoints();
-        (plan.apiservers).retain(|one| one.is_ipv4() == plan.cluster_ip.is_ipv4());
+        (plan.apiservers).retain(|address| address.is_ipv4() == plan.cluster_ip.is_ipv4());
         plan.listed = plan.apiservers.iter().copied().collect();
         plan.listed
-            .retain(|one| config.service_endpoints.contains(one));
+            .retain(|address| config.service_endpoints.contains(address));
         self.publish(self.confirm(plan));
     }
 
@@ -90,13 +90,18 @@ impl Planner {
     fn confirm(&self, mut plan: SteeringPlan) -> SteeringPlan {
         let orders = &self.orders;
         plan.avoided = addresses(&orders.avoided);
-        plan.avoided.retain(|one| plan.apiservers.contains(one));
+        plan.avoided
+            .retain(|address| plan.apiservers.contains(address));
         plan.targets = Vec::from_iter(&addresses(&orders.targets) - &plan.avoided);
         plan.targets
-            .retain(|one| plan.listed.contains(one) && !plan.avoided.is_empty());
-        let evicted = orders.evicted.iter().map(|(one, time)| (one.addr(), *time));
+            .retain(|address| plan.listed.contains(address) && !plan.avoided.is_empty());
+        let evicted = orders
+            .evicted
+            .iter()
+            .map(|(endpoint, time)| (endpoint.addr(), *time));
         plan.evicted = evicted.collect();
-        plan.evicted.retain(|one, _| plan.avoided.contains(one));
+        plan.evicted
+            .retain(|address, _| plan.avoided.contains(address));
         // Do not fail `hostNetwork` pods over while this node's apiserver fails, so that kube-vip
         // notices the fault. Do not rely on the agent to ask for this: without the signing keyring,
         // it runs as a worker and does not know that the apiserver is local.

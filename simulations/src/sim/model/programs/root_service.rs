@@ -41,9 +41,9 @@ fn visit(host: &Host, orders: &PodOrders) {
     let now = core.now;
     let pod = core.pods.entry(host.machine).or_default();
     let quiet_for = Duration::from_millis(now - pod.last_received);
-    pod.targets = orders.targets.iter().map(|one| one.addr()).collect();
+    pod.targets = orders.targets.iter().map(|target| target.addr()).collect();
     let apiserver = pod.apiserver.map(Endpoint::from);
-    let quiet_time = apiserver.and_then(|one| orders.evicted.get(&one));
+    let quiet_time = apiserver.and_then(|endpoint| orders.evicted.get(&endpoint));
     if quiet_time.is_some_and(|time| quiet_for >= *time) {
         pod.reset.notify_waiters();
     }

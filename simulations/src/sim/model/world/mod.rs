@@ -310,7 +310,7 @@ impl Core {
 
     pub(crate) fn gate(&self, run: RunId) -> Gate {
         match self.runs.get(&run) {
-            Some(it) if it.alive => match self.state.machines.get(it.machine) {
+            Some(process) if process.alive => match self.state.machines.get(process.machine) {
                 Some(machine) if machine.agent == ProcessState::Stalled => Gate::Stalled,
                 _ => Gate::Open,
             },

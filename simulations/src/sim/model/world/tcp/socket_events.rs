@@ -16,21 +16,21 @@ impl Core {
         let Some(conn) = self.tcp.conns.get_mut(&id) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
-        let it = &mut conn.ends[end];
-        if it.received.is_empty() {
-            if it.eof || (it.error_reported && it.error.is_some()) {
+        let socket = &mut conn.ends[end];
+        if socket.received.is_empty() {
+            if socket.eof || (socket.error_reported && socket.error.is_some()) {
                 return Poll::Ready(Ok(()));
             }
-            if let Some(error) = it.take_error() {
+            if let Some(error) = socket.take_error() {
                 return Poll::Ready(Err(error.into()));
             }
-            it.reader = Some(cx.waker().clone());
+            socket.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let (front, _) = it.received.as_slices();
+        let (front, _) = socket.received.as_slices();
         let count = front.len().min(buffer.remaining());
         buffer.put_slice(&front[..count]);
-        it.received.drain(..count);
+        socket.received.drain(..count);
         let flow = &mut conn.flows[1 - end];
         let was_full = flow.buffered >= WINDOW;
         flow.buffered = flow.buffered.saturating_sub(count);
@@ -56,17 +56,17 @@ impl Core {
         let Some(conn) = self.tcp.conns.get_mut(&id) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        let it = &mut conn.ends[end];
-        if let Some(error) = it.take_error() {
+        let socket = &mut conn.ends[end];
+        if let Some(error) = socket.take_error() {
             return Poll::Ready(Err(error.into()));
         }
-        if it.finished {
+        if socket.finished {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let capacity = WINDOW.saturating_sub(conn.flows[end].buffered);
         if capacity == 0 {
             conn.flows[end].closed.get_or_insert(self.now);
-            it.writer = Some(cx.waker().clone());
+            socket.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
         let count = bytes.len().min(capacity);
@@ -137,14 +137,15 @@ impl Core {
         let Some(conn) = self.tcp.conns.get(&id) else {
             return;
         };
-        let it = &conn.ends[end];
-        let resets_client = it.reset_on_drop && end == 1 && matches!(it.owner, Owner::Agent(_));
+        let socket = &conn.ends[end];
+        let resets_client =
+            socket.reset_on_drop && end == 1 && matches!(socket.owner, Owner::Agent(_));
         if resets_client && self.mutator == Some(Mutator::NeverResets) {
             return;
         }
-        if conn.dial_state == DialState::Dialling || it.error.is_some() {
+        if conn.dial_state == DialState::Dialling || socket.error.is_some() {
             self.release(id, end);
-        } else if it.reset_on_drop || !it.received.is_empty() {
+        } else if socket.reset_on_drop || !socket.received.is_empty() {
             // Linux also sends RST if a socket is closed with unread data.
             self.abort(id, end);
         } else {
