@@ -56,7 +56,9 @@ impl Status {
     }
 
     pub(crate) fn active_redirects(&self) -> impl Iterator<Item = &RedirectStatus> {
-        (self.redirects.iter()).filter(|redirect| redirect.state == RedirectState::Active)
+        self.redirects
+            .iter()
+            .filter(|redirect| redirect.state == RedirectState::Active)
     }
 
     /// Whether the apiserver at `ip` may have been removed from the cluster: it is down, and

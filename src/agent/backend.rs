@@ -194,7 +194,9 @@ impl AdminBackend {
             return Default::default();
         };
         gossip.survey(|mut survey| {
-            (survey.peers).sort_by_key(|peer| (!peer.record.is_control_plane(), &peer.record.name));
+            survey
+                .peers
+                .sort_by_key(|peer| (!peer.record.is_control_plane(), &peer.record.name));
             let keys = survey.own.keys.iter().map(ToString::to_string).collect();
             (keys, survey.peers.into_iter().map(Into::into).collect())
         })

@@ -196,8 +196,10 @@ impl PingTask<'_> {
         match progress {
             Progress::Dial(request, Ok((stream, rtt))) => {
                 let socket = SharedStream(Arc::new(Mutex::new(stream)));
-                let handshake =
-                    (self.world.prober).open_for_pings(Box::new(socket.clone()), request);
+                let handshake = self
+                    .world
+                    .prober
+                    .open_for_pings(Box::new(socket.clone()), request);
                 let kept = socket.clone();
                 let phase = async { Progress::Handshake(kept, handshake.await) };
                 self.successor = Some((Some(socket), Box::pin(phase)));

@@ -467,10 +467,10 @@ fn bind(
     }
     let keyring = config.keyring().cloned().filter(|_| !config.is_unnamed());
     let sockets = Sockets {
-        proxy: (proxy
+        proxy: proxy
             .into_iter()
-            .map(|listener| heartbeat.receive_at(listener)))
-        .collect(),
+            .map(|listener| heartbeat.receive_at(listener))
+            .collect(),
         admin: admin.ok(),
         gossip: late.gossip.take_if(|_| keyring.is_some()).zip(keyring),
     };

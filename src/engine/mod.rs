@@ -276,7 +276,8 @@ impl Engine {
                 _ => endpoint.tag(),
             };
             let source = entry.sources[0];
-            (self.effects).push(Effect::Notice(Notice::EndpointAdded { endpoint, source }));
+            self.effects
+                .push(Effect::Notice(Notice::EndpointAdded { endpoint, source }));
             Monitor::new(self.now, endpoint, tag, entry.clone(), self.settings.seed)
         })
     }
@@ -296,7 +297,9 @@ impl Engine {
 
     fn handle_ping_event(&mut self, endpoint: Endpoint, event: PingEvent) {
         if matches!(event, PingEvent::PathWorks) {
-            (self.monitors.values_mut()).for_each(|monitor| monitor.pinger.handle_end_of_gap());
+            self.monitors
+                .values_mut()
+                .for_each(|monitor| monitor.pinger.handle_end_of_gap());
         }
         let Some(monitor) = self.monitors.get_mut(&endpoint) else {
             return;
@@ -329,7 +332,8 @@ impl Engine {
                     .pinger
                     .step(step, monitor.entry.is_load_balancer())
                     .into_iter();
-                (self.effects).extend(orders.map(|order| Effect::Ping(endpoint, order)));
+                self.effects
+                    .extend(orders.map(|order| Effect::Ping(endpoint, order)));
             }
             step.closes_interval()
         } else {
@@ -381,7 +385,8 @@ impl Engine {
         };
         for (endpoint, _) in self.monitors.extract_if(.., is_over) {
             self.effects.push(Effect::ForgetEndpoint(endpoint));
-            (self.effects).push(Effect::Notice(Notice::EndpointRemoved(endpoint)));
+            self.effects
+                .push(Effect::Notice(Notice::EndpointRemoved(endpoint)));
         }
     }
 
@@ -449,8 +454,10 @@ impl Engine {
     fn update_round_trips_via_peers(&mut self) {
         let mut ways = Vec::new();
         for record in &self.inputs.records {
-            let apiservers =
-                (record.endpoints.iter()).filter_map(|endpoint| self.monitors.get(endpoint));
+            let apiservers = record
+                .endpoints
+                .iter()
+                .filter_map(|endpoint| self.monitors.get(endpoint));
             if let Some(to_peer) = apiservers
                 .filter_map(|monitor| monitor.latency.own_estimate())
                 .min()
@@ -459,7 +466,8 @@ impl Engine {
             }
         }
         for monitor in self.monitors.values_mut() {
-            monitor.latency.via_peer = (ways.iter())
+            monitor.latency.via_peer = ways
+                .iter()
                 .filter_map(|(to_peer, onward)| Some(*to_peer + *onward.get(&monitor.tag)?))
                 .min();
         }
@@ -539,7 +547,8 @@ impl Engine {
                 }));
             }
             if evicts && (has_closed_interval || before != Some(eviction)) {
-                (self.effects).push(Effect::Reset(endpoint, ResetOrder::Evict(eviction)));
+                self.effects
+                    .push(Effect::Reset(endpoint, ResetOrder::Evict(eviction)));
             }
         }
         self.probe_reference(&evidence);
@@ -551,8 +560,9 @@ impl Engine {
     /// recovered. Skips those whose own node gossips their readiness.
     fn find_reference(&mut self, evidence: &[Evidence]) {
         let is_silent = |endpoint: &Evidence| endpoint.history.unanswered() > 0;
-        let has_reference =
-            (evidence.iter()).any(|endpoint| endpoint.is_reference && !is_silent(endpoint));
+        let has_reference = evidence
+            .iter()
+            .any(|endpoint| endpoint.is_reference && !is_silent(endpoint));
         if has_reference || !evidence.iter().any(is_silent) {
             return;
         }
@@ -635,7 +645,8 @@ impl Engine {
                 origins.insert(monitor.endpoint, origin);
             }
         }
-        (self.moves).update(self.now, &best, is_faultless, origins, &mut self.effects);
+        self.moves
+            .update(self.now, &best, is_faultless, origins, &mut self.effects);
     }
 
     /// Saves the apiserver addresses from gossip that have shown a valid certificate. Forgets a
@@ -646,7 +657,7 @@ impl Engine {
             monitor.retired.is_none() && monitor.entry.sources.contains(&Source::Gossip)
         };
         let mut learnt = self.inputs.learnt.clone();
-        if (self.monitors.values()).any(|monitor| {
+        if self.monitors.values().any(|monitor| {
             (is_named(monitor) || monitor.entry.is_local()) && monitor.state() == HealthState::Ready
         }) {
             learnt.retain(|endpoint| {
@@ -657,8 +668,10 @@ impl Engine {
                 })
             });
         }
-        let verified =
-            (self.monitors.values()).filter(|monitor| is_named(monitor) && monitor.is_verified());
+        let verified = self
+            .monitors
+            .values()
+            .filter(|monitor| is_named(monitor) && monitor.is_verified());
         learnt.extend(verified.map(|monitor| monitor.endpoint));
         if learnt != self.inputs.learnt {
             self.effects.push(Effect::SaveEndpoints(learnt.clone()));

@@ -173,7 +173,9 @@ impl Monitor {
     }
 
     fn is_ready(&self) -> bool {
-        (self.readiness.state()).is_some_and(|state| !state.is_failing())
+        self.readiness
+            .state()
+            .is_some_and(|state| !state.is_failing())
     }
 
     pub(super) fn is_readiness_unknown(&self) -> bool {
@@ -396,7 +398,8 @@ impl Monitor {
                 if was_away && !self.readiness.is_reported() {
                     self.probes.advance_to(now);
                 }
-                (self.pinger).handle_connected(now, has_http2, self.jitter.next());
+                self.pinger
+                    .handle_connected(now, has_http2, self.jitter.next());
                 (self.certificate, self.failure) = (Some(certificate), None);
             }
             PingEvent::ConnectFailed(outcome) => {
@@ -501,7 +504,9 @@ impl Monitor {
         let first = self.failure.as_ref().map_or(now, |failure| failure.first);
         let longest = (now.since(first) / 2).clamp(RETRY_DELAY, MAX_RETRY_DELAY);
         self.failure = Some(FailureStreak {
-            count: (self.failures()).saturating_add(u32::from(!matches!(outcome, LocalError(_)))),
+            count: self
+                .failures()
+                .saturating_add(u32::from(!matches!(outcome, LocalError(_)))),
             outcome,
             first,
             last: now,

@@ -138,7 +138,7 @@ impl Moves {
         effects: &mut Vec<Effect>,
     ) {
         let is_calm = self.calm.update(now, best, is_faultless);
-        (self.wanted_since).retain(|endpoint, _| {
+        self.wanted_since.retain(|endpoint, _| {
             origins
                 .get(endpoint)
                 .is_some_and(|origin| origin.must_leave)

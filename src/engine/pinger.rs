@@ -223,7 +223,9 @@ impl Pinger {
 
     /// Whether a ping is overdue although the endpoint's kernel has acknowledged it.
     pub(super) fn is_waiting_for_process(&self) -> bool {
-        (self.outstanding.as_ref()).is_some_and(|ping| ping.is_overdue() && ping.is_acknowledged())
+        self.outstanding
+            .as_ref()
+            .is_some_and(|ping| ping.is_overdue() && ping.is_acknowledged())
     }
 
     /// For how many intervals a ping on an established connection has been without a TCP ACK.

@@ -54,7 +54,7 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
         }
         if evicts && let Some(eviction) = apiserver.eviction {
             is_cut_off |= eviction.reason == ResetReason::CutOff;
-            (orders.evicted).extend(
+            orders.evicted.extend(
                 addresses
                     .iter()
                     .map(|address| (*address, eviction.quiet_time_of_http2)),

@@ -204,7 +204,9 @@ impl HeartbeatSchedule {
     /// `CLIENT_WAIT_TIMEOUT` (9.5 s). After that, clients get to try the load balancer themselves,
     /// in case a firewall blocks only the agent.
     fn hides_outage(&self, now: Moment, routing: &Routing) -> bool {
-        let is_short = (self.apiserver_answered).is_some_and(|at| now < at + CLIENT_WAIT_TIMEOUT);
+        let is_short = self
+            .apiserver_answered
+            .is_some_and(|at| now < at + CLIENT_WAIT_TIMEOUT);
         is_short && !self.has_fail_open_path(routing)
     }
 

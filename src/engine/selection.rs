@@ -94,7 +94,8 @@ impl Routing {
     /// Whether the endpoint is one of the upstreams, and an apiserver of this cluster answers
     /// there, ready or not.
     pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
-        (self.upstreams.iter())
+        self.upstreams
+            .iter()
             .any(|upstream| upstream.endpoint == endpoint && upstream.is_answering)
     }
 

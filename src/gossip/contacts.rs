@@ -133,7 +133,9 @@ impl Contacts {
     }
 
     pub(super) fn identities(&self) -> impl Iterator<Item = (SocketAddr, &Identity)> {
-        (self.all.iter()).map(|(address, contact)| (*address, &contact.identity))
+        self.all
+            .iter()
+            .map(|(address, contact)| (*address, &contact.identity))
     }
 
     pub(super) fn set_seeds(&mut self, now: Instant, seeds: Option<BTreeSet<SocketAddr>>) {
@@ -166,7 +168,9 @@ impl Contacts {
     /// Makes room by forgetting the least useful peer address, but never a seed or a live
     /// control-plane node. Returns whether one was removed.
     fn free_capacity(&mut self, now: Instant) -> bool {
-        let spare = (self.all.iter())
+        let spare = self
+            .all
+            .iter()
             .filter(|(address, contact)| !self.is_seed(**address) && !contact.is_live(now));
         let worst =
             spare.min_by_key(|(_, contact)| (contact.member().is_some(), contact.last_useful));
@@ -178,7 +182,9 @@ impl Contacts {
     }
 
     fn is_seed(&self, address: SocketAddr) -> bool {
-        (self.seeds.as_ref()).is_some_and(|seeds| seeds.contains(&address))
+        self.seeds
+            .as_ref()
+            .is_some_and(|seeds| seeds.contains(&address))
     }
 
     /// Sends this node's state to the control-plane nodes earlier than scheduled. Adds jitter in
@@ -262,7 +268,10 @@ impl Contacts {
     pub(super) fn asked_with(&self, nonce: Nonce) -> Option<SocketAddr> {
         let mut all = self.all.iter();
         let (address, _) = all.find(|(_, contact)| {
-            (contact.question.as_ref()).is_some_and(|open| open.nonce == nonce)
+            contact
+                .question
+                .as_ref()
+                .is_some_and(|open| open.nonce == nonce)
         })?;
         Some(*address)
     }
@@ -370,7 +379,10 @@ impl Contacts {
             // dropped.
             if let Some(contact) = self.all.get_mut(address)
                 && !contact.is_live(now)
-                && (contact.question.as_ref()).is_none_or(|open| open.attempts_left == 0)
+                && contact
+                    .question
+                    .as_ref()
+                    .is_none_or(|open| open.attempts_left == 0)
             {
                 contact.ask(now, ATTEMPTS);
             }

@@ -121,7 +121,11 @@ impl IsolationWatch {
             let remedy = "the cause is unknown: check those machines, their agents and logs, and \
                           then whether UDP passes";
             (format!("no answer from {}", name_some(&silent)), remedy)
-        } else if (contacts.seeds.as_ref()).is_some_and(|seeds| seeds.is_empty()) {
+        } else if contacts
+            .seeds
+            .as_ref()
+            .is_some_and(|seeds| seeds.is_empty())
+        {
             let remedy = "check the names in `seeds`";
             ("no seed has an address".to_owned(), remedy)
         } else if own.is_control_plane() {

@@ -157,7 +157,8 @@ impl GossipProtocol {
         let peers = self.survey(now).peers.into_iter();
         let live_peers = peers.filter(|peer| peer.away.is_none()).count();
         self.live_nodes = u32::try_from(live_peers + 1).unwrap_or(u32::MAX);
-        (self.isolation).check(now, &self.own, &self.contacts, live_peers > 0);
+        self.isolation
+            .check(now, &self.own, &self.contacts, live_peers > 0);
 
         // Workers send their periodic gossip less often as the cluster grows. Control-plane nodes
         // are few, so they always use the shortest interval, that of a one-node cluster.
@@ -230,7 +231,8 @@ impl GossipProtocol {
                 "too many control-plane nodes gossip: some may be known only from the Service's list"
             );
         }
-        (self.contacts).handle_members(now, &self.own.members, &members);
+        self.contacts
+            .handle_members(now, &self.own.members, &members);
         self.change_record(now, |own| own.members = members);
     }
 
@@ -262,11 +264,11 @@ impl GossipProtocol {
     pub(super) fn news(&self, now: Instant) -> News {
         let mut news = News {
             cluster_size: self.cluster_size(now),
-            addresses: (self
+            addresses: self
                 .contacts
                 .members()
-                .map(|member| member.sighting.address))
-            .collect(),
+                .map(|member| member.sighting.address)
+                .collect(),
             ..News::default()
         };
         let addressable = |endpoints: &[Endpoint]| {
@@ -275,7 +277,9 @@ impl GossipProtocol {
         };
         for member in self.contacts.live(now) {
             let record = &member.sighting.record;
-            let reached = (record.observations.iter())
+            let reached = record
+                .observations
+                .iter()
                 .filter(|observation| observation.state != HealthState::Down);
             news.records.push(MemberRecord {
                 status: record.status,
@@ -335,7 +339,10 @@ impl GossipProtocol {
         // This node has received its own message, for example because it is one of the seeds.
         // Remember that the address to which it sent the message leads back to this node.
         if report.record.instance == self.own.instance {
-            let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
+            let contact = self
+                .contacts
+                .asked_with(nonce)
+                .ok_or(DropReason::Replayed)?;
             self.contacts.mark_alias(contact);
             return Ok(None);
         }
@@ -364,14 +371,20 @@ impl GossipProtocol {
 
     fn handle_retry(&mut self, from: SocketAddr, opened: &Opened) -> Result<(), DropReason> {
         let (retry, _) = Header::split(&opened.plaintext).ok_or(DropReason::Malformed)?;
-        let (kind, plaintext) = (self.jar.handle_retry(from, retry)).ok_or(DropReason::Replayed)?;
+        let (kind, plaintext) = self
+            .jar
+            .handle_retry(from, retry)
+            .ok_or(DropReason::Replayed)?;
         self.queue(from, kind, &plaintext);
         Ok(())
     }
 
     fn handle_referral(&mut self, now: Instant, opened: &Opened) -> Result<(), DropReason> {
         let referral: Referral = message::decode(&opened.plaintext).ok_or(DropReason::Malformed)?;
-        let contact = (self.contacts.asked_with(referral.nonce)).ok_or(DropReason::Replayed)?;
+        let contact = self
+            .contacts
+            .asked_with(referral.nonce)
+            .ok_or(DropReason::Replayed)?;
         self.contacts.handle_referral(now, contact, &referral);
         Ok(())
     }
@@ -383,7 +396,10 @@ impl GossipProtocol {
             .filter(|update| update.record.is_valid())
             .ok_or(DropReason::Malformed)?;
         if let Some(nonce) = update.nonce {
-            let contact = (self.contacts.asked_with(nonce)).ok_or(DropReason::Replayed)?;
+            let contact = self
+                .contacts
+                .asked_with(nonce)
+                .ok_or(DropReason::Replayed)?;
             self.cipher.verify(opened)?;
             self.contacts.handle_answer(now, contact, update);
         } else if let Some(contact) = self.contacts.updated_by(now, &update) {
@@ -409,7 +425,10 @@ impl GossipProtocol {
             is_last,
             ..self.update()
         };
-        let Ok(datagram) = (self.cipher).seal(None, Kind::Update, &message::encode(&update)) else {
+        let Ok(datagram) = self
+            .cipher
+            .seal(None, Kind::Update, &message::encode(&update))
+        else {
             return;
         };
         for (source, to) in self.reporters.flows(now) {

@@ -52,7 +52,7 @@ impl Reporters {
 
     pub(super) fn expire(&mut self, now: Instant) {
         let is_full = self.0.len() >= MAX_NODES;
-        (self.0).retain(|_, sighting| {
+        self.0.retain(|_, sighting| {
             sighting.is_live(now) || !is_full && now < sighting.last + AWAY_TIME
         });
     }

@@ -165,7 +165,9 @@ impl Task {
         if let Err(error) = sent {
             let mut protocol = self.protocol.lock();
             protocol.stats.count_drop(DropReason::Send);
-            (protocol.isolation).handle_send_error(Instant::now(), to, &error);
+            protocol
+                .isolation
+                .handle_send_error(Instant::now(), to, &error);
         }
     }
 

@@ -52,7 +52,9 @@ pub(super) async fn get_readyz(
         .header(ACCEPT, "*/*")
         .body(Empty::<Bytes>::new())
         .map_err(|error| ProbeOutcome::LocalError(error.to_string()))?;
-    (request.headers_mut()).extend(authorization.map(|value| (AUTHORIZATION, value)));
+    request
+        .headers_mut()
+        .extend(authorization.map(|value| (AUTHORIZATION, value)));
     let (mut sender, connection) = http1::Builder::new()
         .max_buf_size(MAX_HEAD_BYTES)
         .handshake(TokioIo::new(stream))

@@ -104,7 +104,10 @@ impl TlsProber {
     ) -> Result<(TlsStream<LimitedStream>, ObservedCertificate), ProbeOutcome> {
         let (stream, observed) = connection::handshake(stream, request, trust, protocols).await?;
         let chain = observed.chain.clone();
-        (self.state.lock().certificates).insert(request.endpoint, chain);
+        self.state
+            .lock()
+            .certificates
+            .insert(request.endpoint, chain);
         Ok((stream, observed))
     }
 

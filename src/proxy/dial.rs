@@ -109,7 +109,8 @@ impl<'n> Dials<'n> {
         if self.is_empty() {
             return Instant::now();
         }
-        (self.in_flight.iter())
+        self.in_flight
+            .iter()
             .find_map(|dial| Some(dial.started + dial.candidate.head_start?))
             .filter(|_| next.is_load_balancer)
             .map_or(self.next_start, |end| end.max(self.next_start))

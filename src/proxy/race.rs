@@ -303,7 +303,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     /// Keeps the connection that has just opened, and cancels the other dials. Their upstreams are
     /// queued again in case this one does not answer.
     fn handle_connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
-        (self.shared).dial_finished(dial.candidate.endpoint, DialOutcome::Connected);
+        self.shared
+            .dial_finished(dial.candidate.endpoint, DialOutcome::Connected);
         for loser in self.dials.retain(|_| false) {
             // Count a cancelled dial as a failure only if it started before the successful one. A
             // later dial merely had less time.

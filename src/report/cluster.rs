@@ -62,7 +62,9 @@ impl ClusterOptions {
                 _ if began.elapsed() >= patience => None,
                 Err(_) if !self.wait => None,
                 Ok(view) if !self.wait && has_lasting_fault(view) => None,
-                Ok(view) => (view.findings.iter())
+                Ok(view) => view
+                    .findings
+                    .iter()
                     .find_map(|finding| finding.is_problem().then(|| finding.text.clone())),
                 Err(Failure::Config(_)) => None,
                 Err(_) if options.status().is_ok_and(|status| has_no_view(&status)) => None,

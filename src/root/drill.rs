@@ -85,12 +85,19 @@ impl Drill {
         if !File::Agent.exists() {
             return Err(anyhow::anyhow!("this node is not enabled; run `prismesh enable`").into());
         }
-        let config = (agent_config().await).context("prismesh does not run on this node")?;
-        let host = (config.redirect.as_ref())
+        let config = agent_config()
+            .await
+            .context("prismesh does not run on this node")?;
+        let host = config
+            .redirect
+            .as_ref()
             .context("this node has no redirect, so a drill would prove nothing")?;
         let mut report = DrillResult::prepare(host).await?;
         let reader = LeaseReader::new(&config, host).await?;
-        (reader.renewal().await).context("kubelet's lease cannot be read before the drill")?;
+        reader
+            .renewal()
+            .await
+            .context("kubelet's lease cannot be read before the drill")?;
         if !self.json {
             report.introduction().print()?;
         }
@@ -126,7 +133,10 @@ impl Drill {
         let cut = Cut::begin(&report.addresses, DURATION)?;
         let began_at = real::SystemClock.unix_millis();
         while began.elapsed() < DURATION - CHECK_TIMEOUT {
-            let renewal = (reader.renewal().await).context("a new connection has failed")?;
+            let renewal = reader
+                .renewal()
+                .await
+                .context("a new connection has failed")?;
             ensure!(cut.is_in_force(), "another program has removed the cut");
             report.connections += 1;
             report.lease_renewed = renewal > began_at;
@@ -185,7 +195,10 @@ async fn addresses_to_cut(host: &HostPort, status: &Status) -> Result<Vec<Socket
 }
 
 fn is_apiserver(address: SocketAddr, status: &Status) -> bool {
-    let known = (status.upstreams.iter()).filter(|upstream| upstream.endpoint.addr() == address);
+    let known = status
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.endpoint.addr() == address);
     let mut sources = known.flat_map(|upstream| &upstream.sources);
     sources.any(|source| !matches!(source, Source::LoadBalancer | Source::Cache))
 }

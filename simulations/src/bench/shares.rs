@@ -68,7 +68,10 @@ pub(super) async fn run(
         sleep(secs(5)).await;
     }
     record(CALM, &stage, &mut leaders, results).await?;
-    (stage.deployments.iter_mut()).try_for_each(Deployment::check_running)?;
+    stage
+        .deployments
+        .iter_mut()
+        .try_for_each(Deployment::check_running)?;
     stage.cluster.check_running()
 }
 
@@ -90,7 +93,8 @@ async fn record(
         };
         let shares = || apiservers.iter().map(count);
         // The first nodes are those of the apiservers.
-        let away = (places.iter())
+        let away = places
+            .iter()
             .filter(|(node, ip)| apiservers.get(*node).is_some_and(|own| own.ip() != *ip));
         let counts = [
             ("leaders", places.len()),
@@ -107,7 +111,9 @@ async fn record(
             let mut moves = 0.0;
             for node in &deployment.nodes {
                 let admin = SocketAddr::new(node.ip, ADMIN_PORT);
-                moves += (metric(admin, "prismesh_", "reason=\"moved\"").await?).unwrap_or(0.0);
+                moves += metric(admin, "prismesh_", "reason=\"moved\"")
+                    .await?
+                    .unwrap_or(0.0);
             }
             results.add(case, deployment.balancer, [("moves so far", moves)]);
         }

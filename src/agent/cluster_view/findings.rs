@@ -64,7 +64,7 @@ impl<'a> Findings<'a> {
         // disagreements: a failed apiserver is `down` for some nodes, but still `suspect` for those
         // that have not probed it yet.
         let names_all = record.observations.len() < MAX_OBSERVATIONS;
-        let votes = (states.iter().enumerate()).filter_map(|(place, state)| {
+        let votes = states.iter().enumerate().filter_map(|(place, state)| {
             match (self.columns[place].kind, state) {
                 (ColumnKind::LoadBalancer, _) => None,
                 (_, Some(state)) => Some((place, *state == HealthState::Ready)),

@@ -41,7 +41,9 @@ pub(super) fn build(
     nodes.extend(&survey.peers);
     remove_departed(&mut nodes, known);
     let columns = columns(&nodes, known);
-    let places: BTreeMap<EndpointTag, usize> = (columns.iter().enumerate())
+    let places: BTreeMap<EndpointTag, usize> = columns
+        .iter()
+        .enumerate()
         .flat_map(|(place, column)| {
             column
                 .endpoints
@@ -56,12 +58,12 @@ pub(super) fn build(
     let (mut findings, mut opinions) = (Findings::new(survey, &columns), BTreeMap::new());
     let mut states = vec![None; columns.len()];
     for (number, node) in nodes.iter().enumerate() {
-        let observed = (node
+        let observed = node
             .record
             .observations
             .iter()
-            .filter(|_| node.away.is_none()))
-        .filter_map(|seen| Some((*places.get(&seen.endpoint)?, seen)));
+            .filter(|_| node.away.is_none())
+            .filter_map(|seen| Some((*places.get(&seen.endpoint)?, seen)));
         states.fill(None);
         for (place, seen) in observed.clone() {
             states[place] = Some(seen.state.min(states[place].unwrap_or(seen.state)));

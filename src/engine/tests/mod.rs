@@ -230,7 +230,9 @@ impl Harness {
             Server::Hung | Server::Silent | Server::Rejecting => {
                 self.postponed.push((endpoint, answer));
             }
-            _ => (self.queue).push((self.now + ROUND_TRIP, Event::Ping(endpoint, answer))),
+            _ => self
+                .queue
+                .push((self.now + ROUND_TRIP, Event::Ping(endpoint, answer))),
         }
     }
 

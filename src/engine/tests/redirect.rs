@@ -186,7 +186,9 @@ fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
     let mut node = Node::host();
     node.run_for(secs(1));
     let mut only_load_balancer = node.harness.engine.routing.clone();
-    (only_load_balancer.upstreams).retain(|upstream| upstream.endpoint == apiserver(LOAD_BALANCER));
+    only_load_balancer
+        .upstreams
+        .retain(|upstream| upstream.endpoint == apiserver(LOAD_BALANCER));
     for _ in 0..2 {
         node.harness.run_for(policy::HEARTBEAT_INTERVAL);
         assert!(!node.tick(&only_load_balancer));

@@ -175,12 +175,15 @@ impl Cipher {
         // The key is known, but only control-plane nodes can decrypt this kind of message. A worker
         // may still get one if it used to be a control-plane node. Omit the key ID from the error,
         // so that no key mismatch is logged.
-        let cipher = (known.cipher(kind)).ok_or(error(DropReason::UnknownKey, None))?;
+        let cipher = known
+            .cipher(kind)
+            .ok_or(error(DropReason::UnknownKey, None))?;
         let payload = Payload {
             msg: encrypted,
             aad: header,
         };
-        let mut plaintext = (cipher.decrypt(XNonce::from_slice(nonce), payload))
+        let mut plaintext = cipher
+            .decrypt(XNonce::from_slice(nonce), payload)
             .map_err(|_| error(DropReason::Unauthentic, Some(key)))?;
         let mut signature = Vec::new();
         if kind == Kind::Update {

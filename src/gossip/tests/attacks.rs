@@ -153,7 +153,9 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
     }
     // The attacker also claims to be a control-plane node in its own reports.
     let impostor = lan.worker(66, &[1, 9]);
-    (impostor.gossip).change(|protocol, now| protocol.change_record(now, forge));
+    impostor
+        .gossip
+        .change(|protocol, now| protocol.change_record(now, forge));
     sleep(secs(30)).await;
 
     assert_eq!(dropped(&worker, DropReason::Forged), 2);
@@ -239,7 +241,9 @@ async fn reports_from_any_number_of_addresses_need_bounded_memory() {
     let now = Instant::now();
     let mut node = GossipProtocol::new(now, &lan.settings(1, true), false);
     let thief = Cipher::new(&lan.verify_only_keyring(), CLUSTER);
-    let hello = (thief.seal(None, Kind::Report, &Header::default().join(&[]))).unwrap();
+    let hello = thief
+        .seal(None, Kind::Report, &Header::default().join(&[]))
+        .unwrap();
     let mut answered = 0;
     for host in 0..u16::try_from(MAX_NODES + 10).unwrap() {
         let retry = node.receive(now, at(host), None, &hello).unwrap();

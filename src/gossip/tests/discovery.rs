@@ -50,7 +50,12 @@ async fn a_seed_may_be_a_vip_that_moves() {
         control_plane[0].set_status(NotReady);
         sleep(MOMENT).await;
     });
-    assert!((pushes.await.iter()).any(|push| (push.from, push.to) == (at(50), at(10))));
+    assert!(
+        pushes
+            .await
+            .iter()
+            .any(|push| (push.from, push.to) == (at(50), at(10)))
+    );
     for holder in [1, 2] {
         lan.wires.lock().vip = Some((at(50), at(holder)));
         let mut missing = 0;
@@ -230,7 +235,10 @@ async fn a_new_verdict_does_not_wait_for_the_next_round() {
     for level in Level::ALL {
         worker.gossip.set_verdict(level);
         let has_arrived = |survey: crate::gossip::Survey<'_>| {
-            (survey.peers.iter()).any(|peer| peer.record.verdict == Some(level))
+            survey
+                .peers
+                .iter()
+                .any(|peer| peer.record.verdict == Some(level))
         };
         within(secs(2), || control_plane[0].gossip.survey(has_arrived)).await;
     }

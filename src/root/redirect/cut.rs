@@ -36,11 +36,12 @@ impl Cut {
             table.chain("output", ("filter", Hook::Output, BEFORE_FIREWALL));
             // Exempt loopback traffic: if the VIP moves to this node during the drill, its local
             // health checks must pass.
-            let rule = (tcp(&table).found_in(Field::Socket(Destination), CUT))
+            let rule = tcp(&table)
+                .found_in(Field::Socket(Destination), CUT)
                 .differs(Field::OutputInterface, &LOOPBACK)
                 .drop();
             table.add("output", "the load balancer does not answer", &rule);
-            (table.overwrite(CUT, &own)).context(
+            table.overwrite(CUT, &own).context(
                 "cannot change the nftables rules; with the chart, use the container root-service",
             )?;
         }

@@ -105,7 +105,8 @@ impl Loader {
                 change = change.max(self.apply(family, table).map_err(|error| explain(&error))?);
             }
         }
-        self.host_redirects = (redirects.iter())
+        self.host_redirects = redirects
+            .iter()
             .filter_map(|redirect| Some((redirect.address, redirect.listener?)))
             .collect();
         Ok(change)

@@ -119,11 +119,11 @@ pub(super) fn to(tcp: Rule, address: SocketAddr) -> Rule {
 /// Starts a rule that matches TCP packets whose source or destination (`side`) is `address`. The
 /// rule reads the packet's headers, so it works without a conntrack entry.
 pub(super) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> Rule {
-    (table
+    table
         .any_packet()
-        .is(Field::Ip(side), &octets(address.ip())))
-    .is(Field::Protocol, &TCP)
-    .is(Field::Port(side), &address.port().to_be_bytes())
+        .is(Field::Ip(side), &octets(address.ip()))
+        .is(Field::Protocol, &TCP)
+        .is(Field::Port(side), &address.port().to_be_bytes())
 }
 
 /// Adds the rules that redirect clients of `address` to `listener`.
@@ -140,7 +140,9 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
 
     // Do not redirect connections that the agent makes. Skip loopback traffic too: if the VIP has
     // just moved to this node, local health checks of the VIP must not be answered via the agent.
-    let rule = (syn.clone().found_in(Field::Ip(Destination), ACTIVE))
+    let rule = syn
+        .clone()
+        .found_in(Field::Ip(Destination), ACTIVE)
         .differs(Field::User, user)
         .differs(Field::OutputInterface, &LOOPBACK)
         .translate(Destination, listener);
@@ -152,7 +154,9 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
     // server. But after a flush, conntrack takes the sender of the next packet for the client, and
     // that sender may be the agent.
     for agent in [Field::Server, Field::Client] {
-        let rule = (client.clone().has_bit(Field::Status, &TRANSLATED, true))
+        let rule = client
+            .clone()
+            .has_bit(Field::Status, &TRANSLATED, true)
             .is(agent, &octets(listener.ip()))
             .change(clients, SetOperation::Update, Field::Socket(Source));
         table.add(
@@ -161,7 +165,9 @@ fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr
             &rule,
         );
     }
-    let rule = (client.clone().found_in(Field::Socket(Source), clients))
+    let rule = client
+        .clone()
+        .found_in(Field::Socket(Source), clients)
         .change(RESTORED, SetOperation::Update, Field::Ip(Source))
         .translate(Destination, listener);
     table.add("nat-output", "the client restores a translation", &rule);

@@ -98,7 +98,9 @@ impl Problems {
     /// apiserver through the agent.
     pub(super) fn path_works(&self) -> bool {
         let check = self.check.borrow();
-        (check.as_ref()).is_some_and(|check| check.paths.host.iter().any(Result::is_ok))
+        check
+            .as_ref()
+            .is_some_and(|check| check.paths.host.iter().any(Result::is_ok))
     }
 
     /// Reports the root service's status and problems to the agent. Call it after each reconcile.

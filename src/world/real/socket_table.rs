@@ -97,10 +97,18 @@ fn sockets(
     };
     // A table that cannot be read counts as empty: the kernel may have no IPv6.
     let rows: Vec<_> = match protocol {
-        Protocol::Tcp => (own.tcp().into_iter().chain(own.tcp6()).flatten())
+        Protocol::Tcp => own
+            .tcp()
+            .into_iter()
+            .chain(own.tcp6())
+            .flatten()
             .map(|row| (row.local_address, row.remote_address, row.inode, row.uid))
             .collect(),
-        Protocol::Udp => (own.udp().into_iter().chain(own.udp6()).flatten())
+        Protocol::Udp => own
+            .udp()
+            .into_iter()
+            .chain(own.udp6())
+            .flatten()
             .map(|row| (row.local_address, row.remote_address, row.inode, row.uid))
             .collect(),
     };

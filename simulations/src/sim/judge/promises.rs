@@ -53,7 +53,9 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
     // server (promise 5), so the agent must check the certificate again before it uses the address.
     usable.retain(|apiserver| {
         let is_genuine = |state: &State| !state.server(*apiserver).mode.is_stranger();
-        (record.history).throughout(opened.saturating_sub(MEMORY), opened, is_genuine)
+        record
+            .history
+            .throughout(opened.saturating_sub(MEMORY), opened, is_genuine)
     });
     if !connection.is_proxied || usable.is_empty() || !record.has_agent(node, opened, until) {
         return;

@@ -134,7 +134,9 @@ impl Record<'_> {
         let last = self.history.at(to);
         self.history.throughout(from, to, |state| {
             has_agent(state, node)
-                && (self.apiservers.iter())
+                && self
+                    .apiservers
+                    .iter()
                     .all(|apiserver| view(state, *apiserver) == view(last, *apiserver))
         })
     }

@@ -66,15 +66,14 @@ impl Service {
 
     async fn start(&self, run: RunId, handover: Option<Handover>) -> Result<Agent> {
         let (machine, now) = (self.host.machine, self.host.sim.now());
-        (self
-            .host
+        self.host
             .sim
             .core()
             .log
             .agent_starts
             .entry(machine)
-            .or_default())
-        .push(now);
+            .or_default()
+            .push(now);
         let mut host = self.host.clone();
         host.run = Some(run);
         self.set_state(ProcessState::Running);

@@ -342,7 +342,9 @@ impl Pod {
             };
             let mut servers = vec![plan.cluster_ip];
             servers.extend(
-                (plan.apiservers.iter()).map(|address| SocketAddr::new(any, address.port())),
+                plan.apiservers
+                    .iter()
+                    .map(|address| SocketAddr::new(any, address.port())),
             );
             let sockets = Socket::at_most(MAX_SOCKETS, &[], &servers)?;
             if sockets.len() == MAX_SOCKETS {
@@ -380,7 +382,9 @@ impl Pod {
     /// the socket does not show what was dialled, so assume that it was the ClusterIP.
     fn is_steered_to_target(&self, plan: &SteeringPlan, socket: &Socket) -> bool {
         socket.remote == plan.cluster_ip
-            || (self.steering).is_some_and(|steering| steering.translates_at_connect)
+            || self
+                .steering
+                .is_some_and(|steering| steering.translates_at_connect)
     }
 
     /// Whether resetting this connection helps its client.

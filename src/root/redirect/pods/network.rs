@@ -58,7 +58,10 @@ pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
 pub(super) fn reach(apiserver: SocketAddr) -> io::Result<Option<IpAddr>> {
     let socket = half_open(apiserver)?;
     // Use a short timeout, because a network policy may drop the SYN silently.
-    if (socket.connect_timeout(&apiserver.into(), POD_VISIT_INTERVAL)).is_err() {
+    if socket
+        .connect_timeout(&apiserver.into(), POD_VISIT_INTERVAL)
+        .is_err()
+    {
         return Ok(None);
     }
     Ok(socket.local_addr()?.as_socket().map(|local| local.ip()))

@@ -50,7 +50,9 @@ pub(super) fn table(
     // Match only SYNs. If loading this table turns conntrack on, established connections also look
     // new to the kernel, and DNAT would break them.
     let syn = tcp(&table).has_bit(Field::TcpFlags, &SYN, true);
-    let rule = (syn.found_in(Field::Socket(Destination), STEERED)).translate(Destination, target);
+    let rule = syn
+        .found_in(Field::Socket(Destination), STEERED)
+        .translate(Destination, target);
     table.add(
         "nat-output",
         "a new connection goes to a ready apiserver",
@@ -69,7 +71,8 @@ pub(super) fn table(
         table.add("nat-postrouting", "the apiserver can answer", &rule);
     }
 
-    let rule = (tcp(&table).is(Field::Port(Destination), &RENEWAL_PORT.to_be_bytes()))
+    let rule = tcp(&table)
+        .is(Field::Port(Destination), &RENEWAL_PORT.to_be_bytes())
         .found_in(Field::Socket(Source), STEERED)
         .change(STEERED, SetOperation::Update, Field::Socket(Source))
         .drop();
@@ -79,7 +82,8 @@ pub(super) fn table(
     // `SERVERS` (see `../reset.rs`). The first rule answers the client's packets with a RST. The
     // second exempts that RST from NAT, so that it reaches the client unchanged.
     let of_reset = |client, server| {
-        (tcp(&table).found_in(Field::Socket(client), CLIENTS))
+        tcp(&table)
+            .found_in(Field::Socket(client), CLIENTS)
             .found_in(Field::Socket(server), SERVERS)
     };
     let (rejection, untracking) = (

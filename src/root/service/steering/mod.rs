@@ -75,7 +75,9 @@ pub(super) async fn withdraw(config: &Config) {
         ..SteeringPlan::new(cluster_ip)
     });
     let names = pods::names().unwrap_or_default().into_iter().map(Some);
-    let visits = (names.chain([None])).map(async |name| Pod::new(name).visit(&plan).await);
+    let visits = names
+        .chain([None])
+        .map(async |name| Pod::new(name).visit(&plan).await);
     // Limit the wait, so that a call that blocks in a pod's namespace cannot hold up the shutdown.
     let _ = timeout(POD_VISIT_INTERVAL, join_all(visits)).await;
 }

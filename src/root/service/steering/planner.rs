@@ -48,7 +48,8 @@ impl Planner {
     pub(super) fn configure(&mut self, config: &Config) {
         let mut plan = SteeringPlan::clone(&self.plan.borrow());
         plan.apiservers = config.all_service_endpoints();
-        (plan.apiservers).retain(|address| address.is_ipv4() == plan.cluster_ip.is_ipv4());
+        plan.apiservers
+            .retain(|address| address.is_ipv4() == plan.cluster_ip.is_ipv4());
         plan.listed = plan.apiservers.iter().copied().collect();
         plan.listed
             .retain(|address| config.service_endpoints.contains(address));

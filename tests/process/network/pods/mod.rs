@@ -103,7 +103,10 @@ fn the_host_network_sees_a_hang_of_its_own_apiserver() -> Result<()> {
     in_namespace_as_root(async {
         let mut node = Node::new(Network::Routed).await?;
         let own = node.network.apiserver(0).to_string();
-        node.settings = (node.settings.flag("--apiserver", &own)).flag("--local-apiserver", &own);
+        node.settings = node
+            .settings
+            .flag("--apiserver", &own)
+            .flag("--local-apiserver", &own);
         node.add_pod(POD, 1)?;
         let _running = node.protect().await?;
         let (pod, host) = (node.client(Some(POD))?, node.client(None)?);

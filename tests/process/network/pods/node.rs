@@ -119,7 +119,10 @@ impl Node {
 
         let env = TestEnv::new().await?;
         env.create_keyring()?;
-        let mut settings = (env.agent().gossip(env.keyring()).seed(11))
+        let mut settings = env
+            .agent()
+            .gossip(env.keyring())
+            .seed(11)
             .flag("--steer-pods", cluster_ip.to_string());
         let mut apiservers = Vec::new();
         for index in 0..3 {
@@ -130,7 +133,8 @@ impl Node {
         let mut control_plane_members = Vec::new();
         for (name, host, apiserver) in [("cp-1", 11, first), ("cp-3", 13, third)] {
             let control_plane = env.agent().node(name, host).gossip(env.keyring()).seed(11);
-            let control_plane = (control_plane.flag("--apiserver", apiserver.to_string()))
+            let control_plane = control_plane
+                .flag("--apiserver", apiserver.to_string())
                 .flag("--local-apiserver", apiserver.to_string());
             control_plane_members.push(with_own_user(&env, control_plane)?.start().await?);
         }

@@ -29,7 +29,10 @@ const RELAY: &str = "192.0.2.66:6443";
 /// A node that was enabled with a kubeconfig for this user.
 async fn enabled_node(user: Value) -> Result<Node> {
     let mut node = Node::new("192.0.2.9:6443").await?;
-    node.agent = (node.agent.without_flag("--static-endpoint")).without_flag("--redirect");
+    node.agent = node
+        .agent
+        .without_flag("--static-endpoint")
+        .without_flag("--redirect");
     node.write_config()?;
     let cluster = json!({"server": format!("https://{LOAD_BALANCER}"), "certificate-authority": "/etc/ca.crt"});
     let kubeconfig = json!({
@@ -57,7 +60,10 @@ fn serve(
     address: &str,
     answer: impl Fn(&str) -> Option<(u16, Value)> + Clone + Send + 'static,
 ) -> Result<()> {
-    let certificate = (node.env.ca).server_certificate("api", &["192.0.2.10".parse()?])?;
+    let certificate = node
+        .env
+        .ca
+        .server_certificate("api", &["192.0.2.10".parse()?])?;
     let mut tls = certificate.server_config()?;
     tls.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
     let tls = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(tls));

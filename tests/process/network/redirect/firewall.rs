@@ -27,7 +27,8 @@ fn a_watch_survives_the_reload_of_a_real_firewall() -> Result<()> {
         // connection, it would reset the connection within that time.
         let later = Instant::now() + secs(8);
         wait_until("the same watch goes on", secs(8) + TIMEOUT, async || {
-            (watcher.current())
+            watcher
+                .current()
                 .is_some_and(|now| now.dialled == watch.dialled && now.last > Some(later))
         })
         .await

@@ -76,8 +76,12 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         // Now neither an apiserver nor the load balancer works. The agent keeps the redirect for
         // `CLIENT_WAIT_TIMEOUT`, so that clients can wait out a short outage, and then pauses it.
         node.apiserver.kill();
-        let is_paused =
-            async || (agent.notes().await).contains("no apiserver answers the agent directly");
+        let is_paused = async || {
+            agent
+                .notes()
+                .await
+                .contains("no apiserver answers the agent directly")
+        };
         agent
             .wait_until(
                 "the redirect pauses",

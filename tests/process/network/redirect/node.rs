@@ -152,8 +152,9 @@ impl Node {
         });
         let env = TestEnv::new().await?;
         let firewall = start_firewall(&env).await?;
-        let certificate =
-            (env.ca).server_certificate("named", &[address.parse::<SocketAddr>()?.ip()])?;
+        let certificate = env
+            .ca
+            .server_certificate("named", &[address.parse::<SocketAddr>()?.ip()])?;
         let apiserver = env
             .start_apiserver_with(11, |options| options.certificate = certificate)
             .await?;

@@ -28,7 +28,10 @@ struct Protected {
 impl Protected {
     async fn start(address: &'static str) -> Result<Protected> {
         let mut node = Node::new(address).await?;
-        node.agent = (node.agent.flag("--listen", "127.0.0.1:7445")).flag("--listen", "[::1]:7445");
+        node.agent = node
+            .agent
+            .flag("--listen", "127.0.0.1:7445")
+            .flag("--listen", "[::1]:7445");
         let service = node.load().await?;
         let agent = node.agent.start_ready(&[11]).await?;
         Ok(Protected {
@@ -228,8 +231,12 @@ fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Resu
                 meta skuid {USER} ip daddr 192.0.2.10 tcp dport 6443 dnat to {}; }}; }}'",
             node.env.endpoint(12)
         ))?;
-        let certificate = (node.env.ca).server_certificate("balancer", &["192.0.2.10".parse()?])?;
-        let mut balancer = (node.env)
+        let certificate = node
+            .env
+            .ca
+            .server_certificate("balancer", &["192.0.2.10".parse()?])?;
+        let mut balancer = node
+            .env
             .start_apiserver_with(12, |options| options.certificate = certificate)
             .await?;
         let service = node.load().await?;

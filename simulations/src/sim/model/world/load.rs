@@ -47,7 +47,9 @@ impl Load {
     }
 
     fn forget_handshakes(&mut self, now: Ms) {
-        let old = (self.handshakes).partition_point(|at| at + HANDSHAKE_TIME <= now);
+        let old = self
+            .handshakes
+            .partition_point(|at| at + HANDSHAKE_TIME <= now);
         self.handshakes.drain(..old);
     }
 }
