@@ -118,7 +118,9 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
             }
         };
         if since.elapsed() >= QUOTA_INTERVAL {
-            (quota, since, is_healthy) = (Quota::default(), Instant::now(), None);
+            quota = Quota::default();
+            since = Instant::now();
+            is_healthy = None;
         }
         // The quota applies only to real sockets: simulated streams have no accept queue.
         let Some(socket) = socket_of(&*stream).filter(|_| !quota.admits(from)) else {

@@ -103,13 +103,13 @@ impl History {
         let Some(interval) = interval else {
             return;
         };
-        (self.unanswered, self.unreachable) = match interval {
-            Interval::Good | Interval::Late | Interval::Unmeasured => (0, 0),
-            Interval::Unanswered => (self.unanswered.saturating_add(1), 0),
-            Interval::Unreachable => (
-                self.unanswered.saturating_add(1),
-                self.unreachable.saturating_add(1),
-            ),
+        self.unanswered = match interval {
+            Interval::Good | Interval::Late | Interval::Unmeasured => 0,
+            Interval::Unanswered | Interval::Unreachable => self.unanswered.saturating_add(1),
+        };
+        self.unreachable = match interval {
+            Interval::Unreachable => self.unreachable.saturating_add(1),
+            _ => 0,
         };
         if !offline {
             let is_late = !matches!(interval, Interval::Good | Interval::Unmeasured);
@@ -121,7 +121,8 @@ impl History {
     /// Resets the counts of how many seconds the endpoint has left a ping unanswered. Called when
     /// the endpoint responds to a ping or a dial, or when the ping connection closes.
     pub(super) fn end_silence(&mut self) {
-        (self.unanswered, self.unreachable) = (0, 0);
+        self.unanswered = 0;
+        self.unreachable = 0;
     }
 
     pub(super) fn unanswered(&self) -> u32 {

@@ -252,7 +252,8 @@ impl Engine {
                     monitor.readyz_failure.clone_from(&entry.reason);
                 }
             }
-            (monitor.entry, monitor.retired) = (entry, None);
+            monitor.entry = entry;
+            monitor.retired = None;
         }
         for (&endpoint, &(source, reason)) in &membership.left_out {
             if !self.left_out.contains_key(&endpoint) {

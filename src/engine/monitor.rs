@@ -400,7 +400,8 @@ impl Monitor {
                 }
                 self.pinger
                     .handle_connected(now, has_http2, self.jitter.next());
-                (self.certificate, self.failure) = (Some(certificate), None);
+                self.certificate = Some(certificate);
+                self.failure = None;
             }
             PingEvent::ConnectFailed(outcome) => {
                 // A refusal is a response, so clear the count of unanswered pings. Keep the count
@@ -451,7 +452,8 @@ impl Monitor {
             429 | 500 | 503 => ApiserverState::NotReady,
             _ => return self.record_failure(now, probe.sent, probe.outcome),
         };
-        (self.certificate, self.failure) = (Some(certificate), None);
+        self.certificate = Some(certificate);
+        self.failure = None;
         if state.is_failing() {
             self.readyz_failure = match &probe.failed_check {
                 Some(check) => format!("/readyz fails: {check}"),

@@ -88,7 +88,8 @@ impl Calm {
     /// Returns whether this moment is calm.
     fn update(&mut self, now: Moment, best: &[Endpoint], is_faultless: bool) -> bool {
         if now >= self.last_seen + MAX_BLIP {
-            (self.best, self.began) = (best.to_vec(), now);
+            self.best = best.to_vec();
+            self.began = now;
         }
         let is_calm = is_faultless && self.best == best;
         if is_calm {

@@ -110,7 +110,8 @@ impl PingSchedule {
             return Some(step);
         }
         self.step += 1;
-        (self.planned_at, self.due) = (now, now + STEP);
+        self.planned_at = now;
+        self.due = now + STEP;
         if self.step == PING_STEPS {
             self.due += path_rtt.min(3 * STEP);
         }
@@ -137,7 +138,9 @@ impl PingSchedule {
     }
 
     fn await_next_interval(&mut self, now: Moment) {
-        (self.step, self.planned_at, self.due) = (0, now, self.tick.next(now, PING_INTERVAL));
+        self.step = 0;
+        self.planned_at = now;
+        self.due = self.tick.next(now, PING_INTERVAL);
     }
 }
 

@@ -191,7 +191,8 @@ impl Readiness {
 
     fn set(&mut self, now: Moment, state: ApiserverState) {
         if self.state != Some(state) {
-            (self.state, self.since) = (Some(state), now);
+            self.state = Some(state);
+            self.since = now;
         }
         self.confirmed = now;
         // A refused connection is no failed `/readyz`: the next process starts afresh.

@@ -129,7 +129,8 @@ impl HeartbeatSchedule {
         let reason = self.reason_to_pause(now, situation);
         self.hold_down(now, reason, situation.routing);
         if let Some(state) = reason.or(self.pause) {
-            (self.state, self.failures) = (state, None);
+            self.state = state;
+            self.failures = None;
             return false;
         }
         // Back off after failed heartbeats, to spare the load balancer: if the nftables rules are
@@ -141,8 +142,10 @@ impl HeartbeatSchedule {
 
     pub(crate) fn handle_heartbeat(&mut self, sent: Moment, has_arrived: bool) {
         if has_arrived {
-            (self.state, self.failures) = (RedirectState::Active, None);
-            (self.last_arrival, self.has_expired) = (Some(sent), false);
+            self.state = RedirectState::Active;
+            self.failures = None;
+            self.last_arrival = Some(sent);
+            self.has_expired = false;
             return;
         }
         // The heartbeat did not reach the agent, so clients may have bypassed the agent too.
@@ -181,7 +184,8 @@ impl HeartbeatSchedule {
         // redirect expires. If they resumed whenever one connection closed, clients would keep
         // arriving at an agent that is almost always full.
         if reason == Some(RedirectState::NoCapacity) {
-            (self.pause, self.held_since) = (reason, Some(now));
+            self.pause = reason;
+            self.held_since = Some(now);
         }
         if self.has_fail_open_path(routing) {
             self.fail_open_path_worked = now;

@@ -438,7 +438,8 @@ mod tests {
     fn of_failing_endpoints_a_silent_one_is_last() {
         let failing = |last, rtt_ms, is_silent| {
             let mut down = candidate(last, Some(rtt_ms));
-            (down.class.state, down.class.is_silent) = (HealthState::Down, is_silent);
+            down.class.state = HealthState::Down;
+            down.class.is_silent = is_silent;
             down
         };
         let (routing, _) = rank(&[failing(1, 0.1, true), failing(2, 90.0, false)]);
@@ -493,7 +494,8 @@ mod tests {
     #[test]
     fn a_newly_measured_nearest_endpoint_resets_the_membership_in_the_band() {
         let (mut newcomer, mut edge) = (candidate(1, Some(10.0)), candidate(2, Some(18.0)));
-        (newcomer.last_distance, edge.last_distance) = (Distance::Unmeasured, Distance::Near);
+        newcomer.last_distance = Distance::Unmeasured;
+        edge.last_distance = Distance::Near;
         assert_eq!(
             rank(&[newcomer, edge]).1[1].distance,
             Distance::Far(Duration::from_millis(18))

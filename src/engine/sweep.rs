@@ -262,7 +262,8 @@ impl Sweep {
             (Phase::Active, Phase::Active) => self.unstable += now.since(self.scanned_at),
             _ => {}
         }
-        (self.scanned_at, self.phase) = (now, scan.phase);
+        self.scanned_at = now;
+        self.phase = scan.phase;
         self.was_repaired = false;
         orders
     }

@@ -218,7 +218,8 @@ impl Contacts {
         if now < self.next_round {
             return;
         }
-        (self.last_round, self.interval) = (now, interval);
+        self.last_round = now;
+        self.interval = interval;
         self.next_round = now + interval.mul_f64(rand::random_range(0.9..1.0));
 
         let is_searching = self.live(now).next().is_none();
@@ -307,7 +308,8 @@ impl Contacts {
 
     pub(super) fn mark_alias(&mut self, address: SocketAddr) {
         if let Some(contact) = self.all.get_mut(&address) {
-            (contact.identity, contact.question) = (Identity::Alias, None);
+            contact.identity = Identity::Alias;
+            contact.question = None;
         }
     }
 
@@ -332,7 +334,8 @@ impl Contacts {
             cluster_size: answer.cluster_size,
         };
         contact.identity = Identity::ControlPlane(Box::new(member));
-        (contact.question, contact.last_useful) = (None, now);
+        contact.question = None;
+        contact.last_useful = now;
     }
 
     /// Stores a control-plane node's unsolicited update. The caller has verified the signature.
@@ -353,7 +356,8 @@ impl Contacts {
             });
         }
         if let Identity::ControlPlane(member) = &mut contact.identity {
-            (member.sighting.record, member.serial) = (push.record, push.serial);
+            member.sighting.record = push.record;
+            member.serial = push.serial;
         }
     }
 

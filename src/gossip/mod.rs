@@ -92,7 +92,8 @@ impl Gossip {
     pub(crate) fn publish(&self, health: LocalHealth) {
         self.change(|protocol, now| {
             protocol.change_record(now, |own| {
-                (own.status, own.observations) = (health.apiserver, health.observations);
+                own.status = health.apiserver;
+                own.observations = health.observations;
                 own.reason = health.reason;
             });
         });

@@ -217,7 +217,8 @@ impl GossipProtocol {
         }
         self.cipher = Cipher::new(keyring, &self.cluster);
         self.change_record(now, |own| {
-            (own.keys, own.has_signing_keyring) = (keyring.key_ids(), keyring.can_sign());
+            own.keys = keyring.key_ids();
+            own.has_signing_keyring = keyring.can_sign();
         });
     }
 

@@ -92,7 +92,8 @@ impl TlsProber {
 
     pub fn replace(&self, trust: Trust) {
         let mut state = self.state.lock();
-        (state.trust, state.refusals) = (Arc::new(trust), Refusals::default());
+        state.trust = Arc::new(trust);
+        state.refusals = Refusals::default();
     }
 
     async fn handshake(

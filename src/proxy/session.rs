@@ -93,7 +93,8 @@ impl Established {
         draw: Option<Vec<Endpoint>>,
     ) -> Established {
         let mut stats = ConnectionStats::new(shared.clock);
-        (stats.is_http2, stats.draw) = (route.is_http2, draw);
+        stats.is_http2 = route.is_http2;
+        stats.draw = draw;
         Established {
             route,
             stats: Arc::new(stats),

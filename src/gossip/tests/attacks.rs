@@ -143,7 +143,8 @@ async fn a_workers_key_adds_no_endpoint_and_changes_no_status() {
     lan.cut_off(&[]);
     for nonce in [Some(report.nonce), None] {
         let mut update: Update = message::decode(&genuine.plaintext).unwrap();
-        (update.nonce, update.serial) = (nonce, u64::MAX);
+        update.nonce = nonce;
+        update.serial = u64::MAX;
         forge(&mut update.record);
         let plaintext = [message::encode(&update), genuine.signature.clone()].concat();
         lan.send(Packet {

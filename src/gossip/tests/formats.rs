@@ -128,7 +128,8 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
         ..Update::default()
     };
     let (record, keyring) = (&mut update.record, Keyring::random());
-    (record.name, record.version) = ("n".repeat(253), "v".repeat(64));
+    record.name = "n".repeat(253);
+    record.version = "v".repeat(64);
     record.reason = "r".repeat(MAX_REASON_BYTES);
     record.keys = keyring.key_ids().repeat(MAX_KEYS);
     record.observations = vec![observation; MAX_OBSERVATIONS];

@@ -135,8 +135,9 @@ impl Shared {
     }
 
     pub(crate) fn set_keyring(&mut self, keyring: &Keyring, key: &SealingKey) -> Result<()> {
-        (self.verify_only, self.sealed) =
-            (verify_only_of(keyring)?, key.seal(keyring, &self.cluster)?);
+        let sealed = key.seal(keyring, &self.cluster)?;
+        self.verify_only = verify_only_of(keyring)?;
+        self.sealed = sealed;
         Ok(())
     }
 }
@@ -254,8 +255,8 @@ mod tests {
             &|shared| shared.cluster.clear(),
             &|shared| shared.cluster = "other".to_owned(),
             &|shared| {
-                (shared.verify_only, shared.sealed) =
-                    (other.verify_only.clone(), other.sealed.clone());
+                shared.verify_only = other.verify_only.clone();
+                shared.sealed = other.sealed.clone();
             },
         ];
         for (number, forge) in forgeries.into_iter().enumerate() {

@@ -101,7 +101,9 @@ pub(crate) fn desired(observed: Observed) -> Desired {
 
     // Drop the paths: the generated config embeds the CA, keyring and token, so the agent reads no
     // other file.
-    (settings.ca, settings.keyring, settings.probe_token_file) = (None, None, None);
+    settings.ca = None;
+    settings.keyring = None;
+    settings.probe_token_file = None;
     let agent = format!(
         "# Written by the root service of prismesh. Make your changes in {OPERATOR_FILE}.\n{}",
         settings.to_yaml()

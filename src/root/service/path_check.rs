@@ -57,7 +57,8 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
             active.clone(),
         ));
         if inputs != last_inputs {
-            (last_inputs, certificate) = (inputs, CertificateCheck::new());
+            last_inputs = inputs;
+            certificate = CertificateCheck::new();
         } else if Instant::now() < due {
             continue;
         }

@@ -84,10 +84,8 @@ impl AgentBuilder {
     /// Makes it the agent of another node, with this name, the addresses of this host, and the
     /// state directory `NAME-state`.
     pub fn node(mut self, name: &str, host: u8) -> Self {
-        (self.proxy, self.admin) = (
-            self.subnet.addr(host, PROXY_PORT),
-            self.subnet.addr(host, ADMIN_PORT),
-        );
+        self.proxy = self.subnet.addr(host, PROXY_PORT);
+        self.admin = self.subnet.addr(host, ADMIN_PORT);
         let state = self.dir.join(format!("{name}-state"));
         self.name(name)
             .set_flag("--node", name)

@@ -98,7 +98,8 @@ impl Ca {
         to: SystemTime,
     ) -> Result<CertificateFiles> {
         let mut params = server_params(name, addrs)?;
-        (params.not_before, params.not_after) = (from.into(), to.into());
+        params.not_before = from.into();
+        params.not_after = to.into();
         self.issue(name, &params)
     }
 

@@ -109,7 +109,8 @@ async fn a_slow_readyz_and_a_quick_500_elsewhere_reset_no_connection() -> Result
 #[tokio::test]
 async fn pending_requests_are_answered_after_an_apiserver_closes_its_port() -> Result<()> {
     let (env, [mut apiserver, _other], agent) = start_with_fallback(|options| {
-        (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000);
+        options.closes_port_first = true;
+        options.shutdown_delay_ms = 30_000;
     })
     .await?;
     let mut clients = connect_nine(&env, &agent).await?;

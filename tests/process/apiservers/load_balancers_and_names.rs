@@ -137,7 +137,8 @@ fn a_slow_readyz_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
 fn a_closed_port_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
     with_both(async |access| {
         let change = |options: &mut Options| {
-            (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000);
+            options.closes_port_first = true;
+            options.shutdown_delay_ms = 30_000;
         };
         let mut setup = Setup::start_ready(access, change).await?;
         let mut clients = connect_nine(&setup.env, &setup.agent).await?;

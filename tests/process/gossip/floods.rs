@@ -159,7 +159,8 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
     record.name = "impostor".to_owned();
     let mut impostor = Impostor::new(env.gossip_addr(44), record);
     let mut push = impostor.report(&cipher, to_control_plane).await?;
-    (push.nonce, push.serial) = (None, u64::MAX);
+    push.nonce = None;
+    push.serial = u64::MAX;
     // Take the valid signature of another message. It is well formed, so the agent must pay for a
     // whole verification to reject it.
     let signed = cipher

@@ -157,7 +157,8 @@ async fn inherited_sockets_are_used_by_name_and_survive_the_agent() -> Result<()
             .agent()
             .endpoint(11)
             .spawn_with_sockets(&[("admin", &admin), ("proxy", &proxy)])?;
-        (agent.admin, agent.proxy) = (admin.local_addr()?, proxy.local_addr()?);
+        agent.admin = admin.local_addr()?;
+        agent.proxy = proxy.local_addr()?;
         agent
             .wait_for_state(env.endpoint(11), "ready", START_TIMEOUT)
             .await?;

@@ -27,7 +27,8 @@ async fn start_with_certificate(env: &TestEnv, kind: &str, host: u8) -> Result<P
         key: env.write(&format!("{kind}.key"), key)?,
     };
     env.start_apiserver_with(host, |options| {
-        (options.certificate, options.log_client_hellos) = (files, true);
+        options.certificate = files;
+        options.log_client_hellos = true;
     })
     .await
 }
@@ -123,13 +124,15 @@ async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
     let certificate = env.ca.expired_server_certificate("expired", &[])?;
     let expired = env
         .start_apiserver_with(11, |options| {
-            (options.certificate, options.log_requests) = (certificate, true);
+            options.certificate = certificate;
+            options.log_requests = true;
             options.readyz_status = 401;
         })
         .await?;
     let valid = env
         .start_apiserver_with(12, |options| {
-            (options.readyz_status, options.log_requests) = (401, true);
+            options.readyz_status = 401;
+            options.log_requests = true;
         })
         .await?;
     let agent = with_token(&env, env.agent())?
@@ -164,7 +167,8 @@ impl RogueSetup {
         env.create_keyring()?;
         let apiserver = env
             .start_apiserver_with(11, |options| {
-                (options.readyz_status, options.log_requests) = (401, true);
+                options.readyz_status = 401;
+                options.log_requests = true;
             })
             .await?;
         let (other_ca, rogue) = env.start_foreign_apiserver(12).await?;

@@ -148,7 +148,8 @@ async fn shrink(source: &Source, runner: &Runner, promise: Option<usize>) -> Res
     'smaller: loop {
         for candidate in shrink::candidates(&plan) {
             if let Some((_, found)) = violation(&candidate, Some(promise)).await? {
-                (plan, example) = (candidate, found);
+                plan = candidate;
+                example = found;
                 continue 'smaller;
             }
         }

@@ -259,7 +259,8 @@ fn a_silent_worker_is_a_problem_unless_it_is_not_expected() {
 #[test]
 fn absent_workers_are_no_problem_if_the_expected_nodes_are_live() {
     let mut cluster = Cluster::new(2, 2);
-    (cluster.nodes[2].away, cluster.is_starting) = (Some(MINUTE), true);
+    cluster.nodes[2].away = Some(MINUTE);
+    cluster.is_starting = true;
     let is_all_right = |cluster: &Cluster, nodes| cluster.view().expecting(Some(nodes)).all_right;
     assert_eq!(
         [2, 3, 4].map(|nodes| is_all_right(&cluster, nodes)),
@@ -321,8 +322,8 @@ fn two_workers_with_one_name_are_a_problem() {
 #[test]
 fn a_replaced_control_plane_node_leaves_its_address_to_its_successor() {
     let mut cluster = Cluster::new(3, 0);
-    (cluster.nodes[1].away, cluster.nodes[1].record.endpoints) =
-        (Some(60 * MINUTE), vec![endpoint(2)]);
+    cluster.nodes[1].away = Some(60 * MINUTE);
+    cluster.nodes[1].record.endpoints = vec![endpoint(2)];
     let away = "No gossip from 1 node of the control plane [cp-2]";
     cluster.check(false, &[away]);
     let names: Vec<_> = cluster

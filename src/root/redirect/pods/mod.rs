@@ -179,7 +179,8 @@ impl Pod {
                 apiserver.filter(|address| plan.avoided.contains(address) && socket.is_open()),
             );
         }
-        (self.outcome.connected_to, self.outcome.resets) = (connected_to, 0);
+        self.outcome.connected_to = connected_to;
+        self.outcome.resets = 0;
         if needs_scan {
             connections.retain(|connection| {
                 connection.socket.is_open() || connection.socket.is_dialling()

@@ -212,7 +212,8 @@ impl Client {
                 () = reset.notified(), if self.kind == ClientKind::Pod => return Err(End::Broken),
                 frame = session.receive() => {
                     let frame = frame?;
-                    (heard, has_pinged) = (Instant::now(), false);
+                    heard = Instant::now();
+                    has_pinged = false;
                     let mut core = self.host.sim.core();
                     let now = core.now;
                     match frame.verb {
