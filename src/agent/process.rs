@@ -391,7 +391,7 @@ impl Process<'_> {
             .into_iter()
             .map(|finding| finding.reason);
         let keyring = conditions.waiting.get(&WaitingFor::Keyring).cloned();
-        let status = printable(&Vec::from_iter(reasons.chain(keyring)).join("; "));
+        let status = printable(&reasons.chain(keyring).collect::<Vec<_>>().join("; "));
         if status != state.status {
             service_manager::status(&status);
             state.status = status;

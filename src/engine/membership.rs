@@ -139,10 +139,9 @@ impl EndpointInputs {
     fn apply_list(&self, entries: &mut BTreeMap<Endpoint, Entry>) {
         let from = |source| {
             let all = self.configuration.endpoints.iter();
-            BTreeSet::from_iter(
-                all.filter(|configured| configured.source == source)
-                    .map(|configured| configured.endpoint),
-            )
+            all.filter(|configured| configured.source == source)
+                .map(|configured| configured.endpoint)
+                .collect::<BTreeSet<_>>()
         };
         let (listed, departed) = (from(Source::Service), from(Source::Departed));
         for (endpoint, entry) in entries {

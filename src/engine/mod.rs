@@ -168,7 +168,7 @@ impl Engine {
             .values()
             .filter_map(|monitor| monitor.score)
             .min();
-        let mut monitors = Vec::from_iter(self.monitors.values());
+        let mut monitors: Vec<_> = self.monitors.values().collect();
         monitors.retain(|monitor| monitor.retired.is_none() || monitor.connections > 0);
         monitors.sort_by_key(|monitor| (monitor.score.is_none(), monitor.score));
         let explain = |monitor| Explanation::of(monitor, best, self.now);
@@ -476,7 +476,7 @@ impl Engine {
 
     /// Ranks the endpoints for new connections, and sends the ranking to the proxy if it changed.
     fn update_routing(&mut self) {
-        let mut eligible = Vec::from_iter(self.monitors.values());
+        let mut eligible: Vec<_> = self.monitors.values().collect();
         eligible.retain(|monitor| monitor.retired.is_none());
         // An apiserver that is not an endpoint of the Service `kubernetes` is a last resort. Use it
         // only if all other endpoints fail.
@@ -497,7 +497,7 @@ impl Engine {
             eligible.retain(|monitor| !monitor.entry.is_load_balancer());
         }
 
-        let candidates = Vec::from_iter(eligible.into_iter().map(Monitor::candidate));
+        let candidates: Vec<_> = eligible.into_iter().map(Monitor::candidate).collect();
         let (routing, scores) = selection::rank(&candidates);
         for monitor in self.monitors.values_mut() {
             let mut ranked = routing.upstreams.iter().zip(&scores);
@@ -526,13 +526,16 @@ impl Engine {
     /// detector's decision changes, and then every second while the failure lasts.
     fn evict(&mut self, has_closed_interval: bool) {
         let (now, has_loss) = (self.now, self.schedule.measures_loss());
-        let evidence = Vec::from_iter(
-            self.monitors
-                .values()
-                .map(|monitor| monitor.evidence(now, has_loss)),
-        );
+        let evidence: Vec<_> = self
+            .monitors
+            .values()
+            .map(|monitor| monitor.evidence(now, has_loss))
+            .collect();
         for (place, monitor) in self.monitors.values_mut().enumerate() {
-            let others = Vec::from_iter(evidence[..place].iter().chain(&evidence[place + 1..]));
+            let others: Vec<_> = evidence[..place]
+                .iter()
+                .chain(&evidence[place + 1..])
+                .collect();
             let eviction = detector::eviction(&evidence[place], &others);
             let before = std::mem::replace(&mut monitor.eviction, eviction);
             let Some(eviction) = eviction else {
@@ -614,7 +617,7 @@ impl Engine {
 
     fn move_connections(&mut self) {
         let configuration = &self.inputs.configuration;
-        let best = Vec::from_iter(self.routing.best());
+        let best: Vec<_> = self.routing.best().collect();
         let targets = || best.iter().map(|endpoint| &self.monitors[endpoint]);
         let is_detour =
             |monitor: &Monitor| monitor.entry.is_last_resort || monitor.entry.is_load_balancer();

@@ -13,7 +13,7 @@ use super::monitor::Monitor;
 /// Computes which apiservers this node's pods should use and avoid, and which of their connections
 /// to reset. If `evicts` is false, established connections are left alone.
 pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> PodOrders {
-    let mut apiservers = Vec::from_iter(monitors.values());
+    let mut apiservers: Vec<_> = monitors.values().collect();
     apiservers.retain(|monitor| !monitor.entry.service_addresses.is_empty());
     // Prefer apiservers that are known to be ready and are neither slow nor recovering. Unknown readiness may mean
     // that the apiserver is starting, and answers 403 to clients until it has loaded RBAC.

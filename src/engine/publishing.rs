@@ -55,7 +55,7 @@ impl HealthPublisher {
 }
 
 fn local_health(monitors: &BTreeMap<Endpoint, Monitor>) -> LocalHealth {
-    let mut nearest = Vec::from_iter(monitors.values());
+    let mut nearest: Vec<_> = monitors.values().collect();
     nearest.sort_by_cached_key(|monitor| {
         let rtt = monitor.latency.estimate().unwrap_or(Duration::MAX);
         (monitor.state() == HealthState::Down, rtt, monitor.tag)

@@ -83,7 +83,10 @@ impl Membership {
         if self.incoming.is_closed() || chitchat.node_states().len() > MAX_KNOWN_MEMBERS {
             return None;
         }
-        let mut members = Vec::from_iter(chitchat.live_nodes().map(|id| id.gossip_advertise_addr));
+        let mut members: Vec<_> = chitchat
+            .live_nodes()
+            .map(|id| id.gossip_advertise_addr)
+            .collect();
         members.retain(|address| *address != self.address);
         members.sort_unstable();
         members.dedup();

@@ -100,9 +100,11 @@ impl GossipProtocol {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 keys: settings.keyring.key_ids(),
                 has_signing_keyring: settings.keyring.can_sign(),
-                endpoints: Vec::from_iter(
-                    settings.apiservers.iter().map(|address| (*address).into()),
-                ),
+                endpoints: settings
+                    .apiservers
+                    .iter()
+                    .map(|address| (*address).into())
+                    .collect(),
                 ..Record::default()
             },
             started: now,
@@ -193,7 +195,8 @@ impl GossipProtocol {
         change(&mut self.own);
         let states = |record: &Record| {
             let all = record.observations.iter();
-            BTreeMap::from_iter(all.map(|observation| (observation.endpoint, observation.state)))
+            all.map(|observation| (observation.endpoint, observation.state))
+                .collect::<BTreeMap<_, _>>()
         };
         if self.own.verdict != before.verdict
             || self.own.keys != before.keys
@@ -274,7 +277,8 @@ impl GossipProtocol {
         };
         let addressable = |endpoints: &[Endpoint]| {
             let all = endpoints.iter().copied();
-            Vec::from_iter(all.filter(|endpoint| is_addressable(*endpoint, self.allows_loopback)))
+            all.filter(|endpoint| is_addressable(*endpoint, self.allows_loopback))
+                .collect::<Vec<_>>()
         };
         for member in self.contacts.live(now) {
             let record = &member.sighting.record;

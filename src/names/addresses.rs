@@ -32,7 +32,7 @@ pub(super) struct Addresses {
 impl Addresses {
     /// All known addresses, sorted with IPv4 first.
     pub(super) fn all(&self) -> Vec<IpAddr> {
-        let mut all = Vec::from_iter(self.known.iter().map(|(ip, _)| *ip));
+        let mut all: Vec<_> = self.known.iter().map(|(ip, _)| *ip).collect();
         all.sort();
         all
     }

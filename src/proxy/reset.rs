@@ -61,19 +61,22 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
 /// Resets each connection that has received nothing from its upstream for the quiet time that
 /// `eviction` specifies. Returns the number of resets.
 async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Moment) -> u32 {
-    let mut evicted = Vec::from_iter(connections.iter().filter(|connection| {
-        // An agent restart clears the time at which a connection last received data. If it has
-        // received nothing since, assume that it has been silent for long enough, so that the
-        // restart does not delay failover.
-        let is_quiet = |time| {
-            connection.to_client() == 0 || now.since(connection.last_from_upstream()) >= time
-        };
-        if connection.is_http2 {
-            is_quiet(eviction.quiet_time_of_http2)
-        } else {
-            eviction.quiet_time_of_others.is_some_and(is_quiet)
-        }
-    }));
+    let mut evicted: Vec<_> = connections
+        .iter()
+        .filter(|connection| {
+            // An agent restart clears the time at which a connection last received data. If it has
+            // received nothing since, assume that it has been silent for long enough, so that the
+            // restart does not delay failover.
+            let is_quiet = |time| {
+                connection.to_client() == 0 || now.since(connection.last_from_upstream()) >= time
+            };
+            if connection.is_http2 {
+                is_quiet(eviction.quiet_time_of_http2)
+            } else {
+                eviction.quiet_time_of_others.is_some_and(is_quiet)
+            }
+        })
+        .collect();
     // Reset the most recent senders first: they may be leaders that are trying to renew a lease.
     evicted.sort_by_cached_key(|connection| Reverse(connection.last_to_upstream()));
     let (count, begun) = (

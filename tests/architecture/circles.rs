@@ -19,7 +19,7 @@ pub(crate) fn find(sources: &[Source]) -> Vec<String> {
     for (file, imported) in &imports {
         for (other, items) in imported {
             if reaches(&imports, other, file) {
-                let items = Vec::from_iter(items.iter().copied()).join(", ");
+                let items = items.iter().copied().collect::<Vec<_>>().join(", ");
                 findings.push(format!("{file} imports {other}: {items}"));
             }
         }

@@ -45,7 +45,7 @@ pub(super) async fn run(
     for (position, balancer) in balancers.iter().enumerate() {
         let nodes = 0..options.full_or_smoke(NODES, CONTROL_PLANES);
         let deployment = Deployment::start(balancer, &cluster, position, nodes, &[]).await?;
-        let clients = Vec::from_iter(deployment.nodes.iter().map(|node| &node.client));
+        let clients: Vec<_> = deployment.nodes.iter().map(|node| &node.client).collect();
         let (name, each) = (format!("leaders-{position}"), options.leaders.into());
         leaders.push(Leaders::start(&cluster, kubernetes, &name, &clients, each).await?);
         deployments.push(deployment);

@@ -218,11 +218,10 @@ async fn a_node_gets_the_round_trips_of_control_plane_nodes_only() {
     let newcomer = lan.worker(10, &[1]);
     sleep(MOMENT).await;
     let records = newcomer.news.borrow().records.clone();
-    let told = Vec::from_iter(
-        records
-            .iter()
-            .flat_map(|record| record.round_trips.values()),
-    );
+    let told: Vec<_> = records
+        .iter()
+        .flat_map(|record| record.round_trips.values())
+        .collect();
     let is_right = |rtt: &&Duration| (19..=21).contains(&rtt.as_millis());
     assert!(!told.is_empty() && told.iter().all(is_right), "{told:?}");
     within(secs(10), || newcomer.news.borrow().cluster_size == 5).await;

@@ -111,7 +111,10 @@ async fn ask_both_families(conf: &Conf, name: &Name) -> io::Result<Vec<Record>> 
 /// Collects all addresses in an answer, whatever their name: the server has already followed
 /// CNAMEs.
 fn lookup(records: &[Record]) -> Option<Lookup> {
-    let mut addrs = Vec::from_iter(records.iter().filter_map(|record| record.data.ip_addr()));
+    let mut addrs: Vec<_> = records
+        .iter()
+        .filter_map(|record| record.data.ip_addr())
+        .collect();
     // Drop unusable addresses such as 0.0.0.0, which filtering name servers return for blocked
     // names.
     addrs.retain(|ip| !ip.is_unspecified() && !ip.is_multicast());
@@ -129,7 +132,7 @@ fn lookup(records: &[Record]) -> Option<Lookup> {
 /// Sorts and deduplicates addresses, and caps their number per IP family. Keeping the lowest ones
 /// makes the result independent of the order in the answer.
 fn normalise(addrs: Vec<IpAddr>) -> Vec<IpAddr> {
-    let mut addrs = Vec::from_iter(addrs.into_iter().map(|ip| ip.to_canonical()));
+    let mut addrs: Vec<_> = addrs.into_iter().map(|ip| ip.to_canonical()).collect();
     addrs.sort();
     addrs.dedup();
     let families = addrs.chunk_by(|addr, next| addr.is_ipv4() == next.is_ipv4());
@@ -181,7 +184,9 @@ mod tests {
 
     #[test]
     fn many_addresses_of_one_family_do_not_displace_the_other() {
-        let mut records = Vec::from_iter((1..99).map(|n| record(&format!("10.0.0.{n}"), 60)));
+        let mut records: Vec<_> = (1..99)
+            .map(|n| record(&format!("10.0.0.{n}"), 60))
+            .collect();
         records.push(record("fd00::1", 60));
         let addrs = lookup(&records).unwrap().addrs;
         assert!(addrs.len() == 17 && addrs[16].is_ipv6());

@@ -97,7 +97,7 @@ impl Cluster {
     /// `departed`.
     pub(crate) fn apiservers(&self) -> Vec<SocketAddr> {
         let all = self.listed.iter().chain(self.departed.keys());
-        Vec::from_iter(BTreeSet::from_iter(all.copied()))
+        Vec::from_iter(all.copied().collect::<BTreeSet<_>>())
     }
 
     pub(crate) fn compare(&self, listed: &BTreeSet<SocketAddr>, operator: &Settings) -> ListChange {
@@ -489,7 +489,7 @@ mod tests {
             }
             assert_eq!(
                 cluster.apiservers(),
-                Vec::from_iter(expected.iter().copied().map(at))
+                expected.iter().copied().map(at).collect::<Vec<_>>()
             );
         }
     }

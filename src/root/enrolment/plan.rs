@@ -109,7 +109,7 @@ impl Plan {
                 objects: &objects,
             })
             .await;
-        let listed = Vec::from_iter(cluster.listed.iter().copied());
+        let listed: Vec<_> = cluster.listed.iter().copied().collect();
         let needs_token = probe_token::is_needed(&kubeconfig.ca, &listed).await;
         let plan = Plan {
             needs_token: needs_token.unwrap_or(false),

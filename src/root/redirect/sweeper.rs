@@ -122,12 +122,14 @@ impl Sweeper {
         // conntrack module, so the operator learns of that before a client needs a reset.
         conntrack::other_end([addresses[0]; 2]).context(NO_CONNTRACK)?;
         let sockets = Socket::all(&listeners, &addresses).context(NO_SOCK_DIAG)?;
-        let by_tuple = BTreeMap::from_iter(
-            sockets
-                .iter()
-                .map(|socket| ([socket.local, socket.remote], socket)),
-        );
-        let by_inode = BTreeMap::from_iter(sockets.iter().map(|socket| (socket.inode, socket)));
+        let by_tuple: BTreeMap<_, _> = sockets
+            .iter()
+            .map(|socket| ([socket.local, socket.remote], socket))
+            .collect();
+        let by_inode: BTreeMap<_, _> = sockets
+            .iter()
+            .map(|socket| (socket.inode, socket))
+            .collect();
 
         let mut findings = Vec::new();
         for (&address, &listener) in redirects {
@@ -152,12 +154,14 @@ impl Sweeper {
                 let survivors = reset(&table, &set, &doomed, |socket| {
                     sweep.may_abort(socket.inode)
                 });
-                let mut survivors = Vec::from_iter(survivors.iter().map(|socket| socket.inode));
+                let mut survivors: Vec<_> = survivors.iter().map(|socket| socket.inode).collect();
                 doomed.retain(|socket| !survivors.contains(&socket.inode));
                 if !doomed.is_empty() {
                     *count += doomed.len() as u64;
-                    let clients =
-                        Vec::from_iter(doomed.iter().map(|socket| socket.local.to_string()));
+                    let clients: Vec<_> = doomed
+                        .iter()
+                        .map(|socket| socket.local.to_string())
+                        .collect();
                     let clients = clients.join(", ");
                     print_error(&format!(
                         "has reset connections to {address} ({reason}): {clients}"
@@ -308,7 +312,10 @@ fn about(
     problem: &str,
     remedy: &str,
 ) -> Option<Finding> {
-    let users = BTreeSet::from_iter(inodes.iter().map(|inode| scan.clients[inode].user));
+    let users: BTreeSet<_> = inodes
+        .iter()
+        .map(|inode| scan.clients[inode].user)
+        .collect();
     let level = if *users.first()? == 0 {
         level
     } else {

@@ -67,8 +67,11 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
         if let Some(host) = &config.redirect {
             paths.host = check_host(&config, host, &active, agent.user, &mut certificate).await;
         }
-        let mut covered =
-            Vec::from_iter(config.listen.iter().map(|listen| listen.addr.to_string()));
+        let mut covered: Vec<_> = config
+            .listen
+            .iter()
+            .map(|listen| listen.addr.to_string())
+            .collect();
         if paths.host.iter().any(Result::is_ok) {
             covered.extend(config.redirect.as_ref().map(ToString::to_string));
         }

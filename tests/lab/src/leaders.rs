@@ -72,7 +72,9 @@ impl Leaders {
     pub fn places(&self) -> Result<Vec<(usize, IpAddr)>> {
         let (log, mut places) = (self.process.stderr(), BTreeMap::new());
         for line in log[self.log_offset..].lines() {
-            if let ["is", "served:", name, balancer, server] = Vec::from_iter(line.split(' '))[..] {
+            if let ["is", "served:", name, balancer, server] =
+                line.split(' ').collect::<Vec<_>>()[..]
+            {
                 let client = self.balancers.iter().position(|known| known == balancer);
                 places.insert(
                     name,

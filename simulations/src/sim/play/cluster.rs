@@ -100,16 +100,20 @@ impl LiveCluster {
             "keyring-data": "",
             "ca-data": "",
             "listen": [PROXY],
-            "seeds": Vec::from_iter(cluster.seed_machines()?.into_iter().map(gossip_address)),
+            "seeds": cluster.seed_machines()?.into_iter().map(gossip_address).collect::<Vec<_>>(),
         });
         let knows_apiservers = job.mutator != Some(Mutator::BalancerOnly);
         if cluster.balancer.is_some() {
             shared["load-balancers"] = json!([api_address(nodes.len())]);
         }
         if cluster.is_listed() && knows_apiservers {
-            shared["service-endpoints"] = json!(Vec::from_iter(
-                cluster.control_planes().into_iter().map(api_address)
-            ));
+            shared["service-endpoints"] = json!(
+                cluster
+                    .control_planes()
+                    .into_iter()
+                    .map(api_address)
+                    .collect::<Vec<_>>()
+            );
         }
         if cluster.pods > 0 {
             shared["steer-pods"] = json!("10.96.0.1:443");

@@ -426,9 +426,12 @@ impl Pod {
             rules::table(plan.cluster_ip, plan.cluster_ip, None).overwrite(rules::STEERED, &[])?;
         }
         let table = rules::empty(plan.cluster_ip);
-        let servers = Vec::from_iter(BTreeSet::from_iter(
-            doomed.iter().map(|socket| socket.remote),
-        ));
+        let servers = Vec::from_iter(
+            doomed
+                .iter()
+                .map(|socket| socket.remote)
+                .collect::<BTreeSet<_>>(),
+        );
         table.fill(rules::SERVERS, &servers)?;
         let may_abort = |socket: &Socket| self.survivors.contains(&socket.inode);
         let survivors = reset(&table, rules::CLIENTS, &doomed, may_abort);
