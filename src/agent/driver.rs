@@ -56,7 +56,7 @@ pub(super) struct EngineStatus {
     pub(super) notes: Vec<String>,
 }
 
-/// The input channels of the driver, which is the task that feeds events to the policy engine.
+/// The input channels of the driver.
 pub(super) struct DriverQueues {
     /// The results of probes and pings.
     pub(super) checks: mpsc::Receiver<Event>,

@@ -216,8 +216,8 @@ impl Heartbeat {
         stream.write_all(&[0]).await
     }
 
-    /// Whether an accepted connection is a heartbeat (the agent's connection to itself) rather than
-    /// a client. If `send` is waiting for this heartbeat, also wakes it.
+    /// Whether an accepted connection is a heartbeat rather than a client. If `send` is waiting for
+    /// this heartbeat, also wakes it.
     ///
     /// A heartbeat is recognised by its destination before NAT. Its source port would not do,
     /// because NAT may change that.

@@ -319,7 +319,7 @@ impl Engine {
     }
 
     /// Advances the ping timer, and emits the ping commands that are due for each endpoint. Returns
-    /// whether the current one-second ping interval has ended.
+    /// whether the current interval has ended.
     fn advance_interval(&mut self) -> bool {
         let (now, context) = (self.now, self.context());
         let awaited = self

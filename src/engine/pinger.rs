@@ -13,8 +13,9 @@
 //! - One ping a second measures packet loss too slowly. After a retransmitted ping was answered, all
 //!   apiservers get four pings in each of the next five intervals.
 //!
-//! A ping's waiting time is counted in [timer steps](PingSchedule), not read from the clock. So a
-//! stall of this agent does not make its pings late.
+//! A timer divides each interval into *steps*: the wake-ups at which pings are sent or checked. A
+//! ping's waiting time is counted in steps, not read from the clock. So a stall of this agent does
+//! not make its pings late.
 
 use std::time::Duration;
 
@@ -25,11 +26,10 @@ use super::{Moment, Tick};
 
 /// A ping is late if its answer takes this much longer than the network round trip.
 const LATE_AFTER: Duration = Duration::from_millis(500);
-/// The time between two *steps*: the wake-ups within each second at which the engine sends or
-/// checks pings.
+/// The time between two steps.
 const STEP: Duration = Duration::from_millis(128);
-/// The number of wake-ups in each one-second interval at which a ping can be sent. One more wake-up
-/// then evaluates the answers.
+/// The number of wake-ups in each interval at which a ping can be sent. One more wake-up then
+/// evaluates the answers.
 const PING_STEPS: u32 = 4;
 /// After a retransmission, the ping rate is raised for this many seconds to measure packet loss.
 const FAST_INTERVALS: u32 = 5;
@@ -45,12 +45,11 @@ pub(super) const OVERLOAD_INTERVALS: u32 = 10;
 /// connection. By then TCP retransmits so rarely that a new connection gets an answer sooner.
 const MAX_BACKOFF: Duration = Duration::from_secs(7);
 
-/// The ping timer that all endpoints share. It divides each one-second interval into *steps*:
-/// wake-ups at which pings are sent or checked.
+/// The ping timer that all endpoints share.
 #[derive(Debug)]
 pub(super) struct PingSchedule {
     tick: Tick,
-    /// The number of the next wake-up within the one-second interval. Step 0 starts an interval.
+    /// The number of the next wake-up within the interval. Step 0 starts an interval.
     step: u32,
     due: Moment,
     /// When `due` was set. `due - planned_at` is the planned delay, which, unlike the real delay,
@@ -118,9 +117,9 @@ impl PingSchedule {
         Some(step)
     }
 
-    /// Ends the current one-second ping interval now, and skips its remaining wake-ups to save CPU.
-    /// Call this only if nothing is pending. Returns false if no interval is open, or while extra
-    /// pings measure packet loss.
+    /// Ends the current interval now, and skips its remaining wake-ups to save CPU. Call this only
+    /// if nothing is pending. Returns false if no interval is open, or while extra pings measure
+    /// packet loss.
     pub(super) fn close_early(&mut self, now: Moment) -> bool {
         let may_close = self.step > 0 && self.fast_intervals == 0;
         if may_close {
@@ -151,8 +150,8 @@ pub(super) struct Pinger {
     /// A new connection for pings is being opened.
     pub(super) is_connecting: bool,
     outstanding: Option<Ping>,
-    /// How pings were answered in the current one-second interval: `Late` if any answer was late,
-    /// otherwise `Good`. `None` if no answer has been counted yet.
+    /// How pings were answered in the current interval: `Late` if any answer was late, otherwise
+    /// `Good`. `None` if no answer has been counted yet.
     answers: Option<Interval>,
     /// The network's RTT, which is added to the time allowed for a ping. It is taken from the last
     /// TCP handshake, and any faster ping lowers it. Pings never raise it, because a slow apiserver
@@ -279,7 +278,7 @@ impl Pinger {
         orders
     }
 
-    /// Ends the one-second ping interval and returns its outcome; [`None`] if it is inconclusive.
+    /// Ends the interval and returns its outcome; [`None`] if it is inconclusive.
     pub(super) fn close_interval(&mut self) -> Option<Interval> {
         let answers = self.answers.take();
         match &mut self.outstanding {
@@ -306,8 +305,8 @@ impl Pinger {
         }
     }
 
-    /// Adds the outcome of a one-second ping interval to the history. `is_offline` means that this
-    /// node reached no remote endpoint in that interval.
+    /// Adds the outcome of a interval to the history. `is_offline` means that this node reached no
+    /// remote endpoint in that interval.
     pub(super) fn record(&mut self, interval: Option<Interval>, is_offline: bool) {
         self.history.push(interval, is_offline);
         if let Some(ping) = &mut self.outstanding {
@@ -402,9 +401,9 @@ impl Pinger {
         self.path_rtt = self.path_rtt.min(took);
         let ping = self.outstanding.take().unwrap_or_default();
         if ping.is_overdue() {
-            // This ping was already counted as overdue in an earlier one-second interval. Count the
-            // current interval as late too, but only if the delay was the server's and not packet
-            // loss: TCP delivered the ping without retransmitting it.
+            // This ping was already counted as overdue in an earlier interval. Count the current
+            // interval as late too, but only if the delay was the server's and not packet loss: TCP
+            // delivered the ping without retransmitting it.
             if ping.phase == Phase::CarriedOver && ping.is_acknowledged() && !was_retransmitted {
                 self.answers = Some(Interval::Late);
             }

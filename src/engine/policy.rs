@@ -106,9 +106,8 @@ pub(crate) const MAX_OBSERVATIONS: usize = 16;
 
 /// How often the agent sends the heartbeat that keeps a redirect's firewall rule active.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// The kernel deactivates a redirect this long after the agent's last heartbeat, a local TCP
-/// connection that renews the firewall rule. The time covers four heartbeats, so that a single late
-/// one does no harm.
+/// The kernel deactivates a redirect this long after the agent's last heartbeat. The time covers
+/// four heartbeats, so that a single late one does no harm.
 pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
 /// Caps the agent's backoff between failing heartbeats, so that the redirect is active again within
 /// this time after missing nftables rules are restored.

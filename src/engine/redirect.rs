@@ -163,8 +163,7 @@ impl HeartbeatSchedule {
         }
     }
 
-    /// Updates the *hold-down*: the waiting period after an interruption of the redirect, during
-    /// which connections that bypassed the agent are not yet reset.
+    /// Updates the hold-down, during which connections that bypassed the agent are not yet reset.
     fn hold_down(&mut self, now: Moment, reason: Option<RedirectState>, routing: &Routing) {
         // Start the waiting period only once the redirect has expired in the kernel. A gap between
         // heartbeats that is shorter than `HEARTBEAT_EXPIRY` affects no client.

@@ -16,12 +16,12 @@ use super::peers::Sighting;
 use crate::engine::policy::SILENT_MEMBER_TIME;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
-/// The longest time between this node's periodic gossip messages (*reports*) to a control-plane
-/// node. Reports keep NAT mappings alive. Some mappings expire after 30 s without traffic, and
-/// control-plane nodes could then no longer push updates to this node.
+/// The longest time between this node's reports to a control-plane node. Reports keep NAT mappings
+/// alive. Some mappings expire after 30 s without traffic, and control-plane nodes could then no
+/// longer push updates to this node.
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(20);
-/// How many periodic gossip messages (*reports*) a control-plane node should receive per second. To
-/// stay near this rate, nodes in larger clusters send them less often.
+/// How many reports a control-plane node should receive per second. To stay near this rate, nodes
+/// in larger clusters send them less often.
 const REPORTS_PER_SECOND: u32 = 250;
 /// How many times an unanswered report is sent. The attempts are one second apart.
 const ATTEMPTS: u8 = 5;
@@ -50,7 +50,7 @@ pub(super) struct Contacts {
 
 struct Contact {
     identity: Identity,
-    /// The report (this node's periodic gossip message) that the contact has not answered yet.
+    /// The report that the contact has not answered yet.
     question: Option<Question>,
     last_asked: Instant,
     /// When the address was added, or last answered as a control-plane node.
@@ -144,7 +144,7 @@ impl Contacts {
         self.add(now, &addresses);
     }
 
-    /// Starts tracking each new peer address, and schedules a `Report` (this node's state) to it.
+    /// Starts tracking each new peer address, and schedules a report to it.
     pub(super) fn add<'a>(&mut self, now: Instant, new: impl IntoIterator<Item = &'a SocketAddr>) {
         for &address in new {
             if self.all.contains_key(&address) || Some(address) == self.own_address {
@@ -187,16 +187,16 @@ impl Contacts {
             .is_some_and(|seeds| seeds.contains(&address))
     }
 
-    /// Sends this node's state to the control-plane nodes earlier than scheduled. Adds jitter in
-    /// large clusters, so that nodes that notice the same fault do not all send at once.
+    /// Reports to the control-plane nodes earlier than scheduled. Adds jitter in large clusters, so
+    /// that nodes that notice the same fault do not all send at once.
     pub(super) fn report_soon(&mut self, now: Instant) {
         let earliest = now.max(self.last_round + self.interval / 5);
         let spread = (self.interval.saturating_sub(MIN_INTERVAL) / 5).mul_f64(rand::random());
         self.next_round = self.next_round.min(earliest + spread);
     }
 
-    /// Schedules this node's gossip messages: repeats unanswered ones, and starts the next periodic
-    /// round if it is due. If a round starts, the following one is due about `interval` later.
+    /// Schedules reports: repeats unanswered ones, and starts the next periodic round if it is due.
+    /// If a round starts, the following one is due about `interval` later.
     pub(super) fn tick(&mut self, now: Instant, interval: Duration) {
         for question in self
             .all
@@ -313,8 +313,8 @@ impl Contacts {
         }
     }
 
-    /// Stores the signed record with which a control-plane node has answered this node's periodic
-    /// message (its *report*). The caller has verified the signature.
+    /// Stores the signed record with which a control-plane node has answered this node's report.
+    /// The caller has verified the signature.
     pub(super) fn handle_answer(&mut self, now: Instant, from: SocketAddr, answer: Update) {
         let is_known = self.live(now).any(|Member { sighting, .. }| {
             sighting.record.instance == answer.record.instance && sighting.address != from
@@ -370,7 +370,7 @@ impl Contacts {
     }
 
     /// Contacts each control-plane node that is in `members` but was not in `before`, by scheduling
-    /// a report (this node's periodic gossip message) to it.
+    /// a report to it.
     pub(super) fn handle_members(
         &mut self,
         now: Instant,
@@ -378,9 +378,8 @@ impl Contacts {
         members: &[SocketAddr],
     ) {
         for address in members.iter().filter(|address| !before.contains(address)) {
-            // Do not replace a report (this node's periodic message) that is still being
-            // retransmitted. A new report has a new nonce, so the answer to the old one would be
-            // dropped.
+            // Do not replace a report that is still being retransmitted. A new report has a new
+            // nonce, so the answer to the old one would be dropped.
             if let Some(contact) = self.all.get_mut(address)
                 && !contact.is_live(now)
                 && contact

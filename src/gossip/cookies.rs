@@ -1,5 +1,5 @@
-//! Protects gossip *requests* against replay and address spoofing. A request is a node's report of
-//! its state, or a message of the membership library chitchat.
+//! Protects gossip *requests* against replay and address spoofing. A request is a report, or a
+//! message of chitchat.
 //!
 //! ```text
 //! request:  cookie 16 | sequence number 8 | body

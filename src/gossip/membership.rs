@@ -21,9 +21,8 @@ use crate::support::panics;
 use crate::world::BoxFuture;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The membership library chitchat forgets a dead node after this time. The time is short, because
-/// each restart of an agent leaves a dead entry behind, which makes all of chitchat's messages
-/// longer.
+/// chitchat forgets a dead node after this time. The time is short, because each restart of an
+/// agent leaves a dead entry behind, which makes all of chitchat's messages longer.
 const DEAD_MEMBER_TIME: Duration = Duration::from_secs(30);
 /// chitchat is restarted if it tracks more members than this, because it has no limit of its own.
 const MAX_KNOWN_MEMBERS: usize = 256;
@@ -33,7 +32,7 @@ const QUEUE_CAPACITY: usize = 64;
 /// A message, with its sender or its receiver.
 type Addressed = (SocketAddr, ChitchatMessage);
 
-/// A running instance of the membership library chitchat. Dropping it stops the instance.
+/// A running instance of chitchat. Dropping it stops the instance.
 pub(super) struct Membership {
     /// The address of this node.
     pub(super) address: SocketAddr,
@@ -76,8 +75,8 @@ impl Membership {
         })
     }
 
-    /// The gossip addresses of the other live control-plane nodes; [`None`] if the membership
-    /// library chitchat must be restarted, because it has ended or tracks too many nodes.
+    /// The gossip addresses of the other live control-plane nodes; [`None`] if chitchat must be
+    /// restarted, because it has ended or tracks too many nodes.
     pub(super) async fn live_members(&self) -> Option<Vec<SocketAddr>> {
         let chitchat = self.handle.chitchat().lock_owned().await;
         if self.incoming.is_closed() || chitchat.node_states().len() > MAX_KNOWN_MEMBERS {

@@ -76,7 +76,7 @@ pub(super) struct GossipProtocol {
     pub(super) isolation: IsolationWatch,
     pub(super) stats: GossipStats,
     outbox: Vec<Transmit>,
-    /// Received messages for the membership library chitchat, with their senders.
+    /// Received messages for chitchat, with their senders.
     pub(super) for_chitchat: Vec<(SocketAddr, Vec<u8>)>,
 }
 
@@ -151,8 +151,7 @@ impl GossipProtocol {
         })
     }
 
-    /// Expires old state, and schedules periodic messages and retransmissions. Call it once a
-    /// second.
+    /// Expires old state, and schedules reports and retransmissions. Call it once a second.
     pub(super) fn tick(&mut self, now: Instant) {
         self.issuer.expire(now);
         self.reporters.expire(now);
@@ -162,8 +161,8 @@ impl GossipProtocol {
         self.isolation
             .check(now, &self.own, &self.contacts, live_peers > 0);
 
-        // Workers send their periodic gossip less often as the cluster grows. Control-plane nodes
-        // are few, so they always use the shortest interval, that of a one-node cluster.
+        // Workers report less often as the cluster grows. Control-plane nodes are few, so they
+        // always use the shortest interval, that of a one-node cluster.
         let reporting_nodes = match self.own.is_control_plane() {
             true => 1,
             false => self.cluster_size(now),
@@ -245,8 +244,8 @@ impl GossipProtocol {
         self.push(now, true);
     }
 
-    /// Adds the anti-replay header to `body`, and queues it for sending. `body` is a report of this
-    /// node's state, or a message of the membership library chitchat.
+    /// Adds the anti-replay header to `body`, and queues it for sending. `body` is a report, or a
+    /// message of chitchat.
     pub(super) fn request(&mut self, to: SocketAddr, kind: Kind, body: Vec<u8>) {
         let plaintext = self.jar.request(to, kind, body);
         self.queue(to, kind, &plaintext);

@@ -67,9 +67,8 @@ impl Reporters {
         live.map(|sighting| (sighting.local_address, sighting.address))
     }
 
-    /// The workers that have sent their periodic `Report` to this node. Control-plane nodes are
-    /// left out: a `Report` is unsigned, so this node relies on their signed `Update` messages
-    /// instead.
+    /// The workers that have reported to this node. Control-plane nodes are left out: a `Report` is
+    /// unsigned, so this node relies on their signed `Update` messages instead.
     pub(super) fn workers(&self) -> impl Iterator<Item = &Sighting> + Clone {
         self.0
             .values()

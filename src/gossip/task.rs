@@ -171,8 +171,8 @@ impl Task {
         }
     }
 
-    /// Starts chitchat, the library with which control-plane nodes find each other, and restarts it
-    /// if this node's address changes. Passes the nodes that chitchat has found to `self.protocol`.
+    /// Starts chitchat, and restarts it if this node's address changes. Passes the nodes that
+    /// chitchat has found to `self.protocol`.
     async fn follow_membership(
         &self,
         settings: &GossipSettings,
@@ -199,8 +199,8 @@ impl Task {
         };
 
         let (now, mut protocol) = (Instant::now(), self.protocol.lock());
-        // Tell the membership library chitchat about each live control-plane node that it does not
-        // know. The library then needs no seeds of its own, and recovers from a long partition.
+        // Tell chitchat about each live control-plane node that it does not know. The library then
+        // needs no seeds of its own, and recovers from a long partition.
         for member in protocol.contacts.live(now) {
             if !members.contains(&member.sighting.address) {
                 chitchat.contact(member.sighting.address);

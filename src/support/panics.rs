@@ -53,8 +53,8 @@ pub(crate) async fn survive(work: impl Future<Output = ()>) {
         .await;
 }
 
-/// Makes a panic in the calling task non-fatal. Used for the task that the gossip library chitchat
-/// spawns, which cannot be wrapped in `survive`.
+/// Makes a panic in the calling task non-fatal. Used for the task that chitchat spawns, which
+/// cannot be wrapped in `survive`.
 pub(crate) fn survive_in_library_task() {
     LIBRARY_TASK.set(tokio::task::try_id());
 }

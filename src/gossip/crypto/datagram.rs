@@ -6,8 +6,8 @@
 //! format (1) | kind (1) | key id (4) | nonce (24) | encrypted: message, signature (64) | tag (16)
 //! ```
 //!
-//! Messages of the membership library chitchat use a key that only control-plane nodes have. All
-//! others use a key that every node has. Keys and signatures are bound to the setting `cluster`.
+//! Messages of chitchat use a key that only control-plane nodes have. All others use a key that
+//! every node has. Keys and signatures are bound to the setting `cluster`.
 //!
 //! The nonce is a keyed hash of random bytes and the message. Different messages thus get different
 //! nonces even if a VM resumes from a snapshot and draws the same random bytes again.
@@ -197,8 +197,8 @@ impl Cipher {
         })
     }
 
-    /// Checks the signature of an update, the datagram in which a control-plane node describes
-    /// itself. Only a node with the signing keyring can make a valid signature.
+    /// Checks the signature of an update. Only a node with the signing keyring can make a valid
+    /// signature.
     pub fn verify(&self, update: &Opened) -> Result<(), DropReason> {
         let key = self.find(Some(update.key))?.key.verifying();
         let message = [&self.context[..], &update.plaintext].concat();

@@ -18,8 +18,7 @@ use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, HEARTBEAT_EXPIRY};
 use crate::world::real::netlink::octets;
 
 /// The nftables set of addresses that are redirected now. The agent renews an element with each
-/// *heartbeat*, a TCP connection that it makes to that address. If the agent fails, the element
-/// expires, and clients return to the load balancer.
+/// heartbeat. If the agent fails, the element expires, and clients return to the load balancer.
 pub(super) const ACTIVE: &str = "active";
 /// The nftables set of addresses that have been redirected for a while (normally 30 s). The root
 /// service may reset connections to these addresses that still bypass the agent.
