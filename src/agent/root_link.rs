@@ -20,12 +20,19 @@ use super::root_problems::{RootReport, has_root_service};
 use crate::admin::Backend as _;
 use crate::config::HostPort;
 use crate::engine::event::PodOrders;
-use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
 use crate::world::ANSWER_TIMEOUT;
 use crate::world::real::{Link, uptime};
 
 const MAX_CONNECTIONS: usize = 16;
 const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// The pause before the agent tries again to create its socket. A reload ends it early.
+const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How often an unused socket is created anew. This bounds how long a deleted socket file cuts off
+/// the root service.
+const SOCKET_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// How often orders for pods are repeated. Keep this well below the 3 s after which the root
+/// service discards them.
+const ORDER_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -72,7 +79,7 @@ pub(super) async fn run(
                 warn!("{problem}");
             }
         }
-        let retry = backend.world.clock.next_tick(PATH_CHECK_INTERVAL / 2);
+        let retry = backend.world.clock.next_tick(LISTEN_RETRY_DELAY);
         let _ = timeout_at(retry, reloads.changed()).await;
     }
 }
@@ -87,7 +94,7 @@ async fn listen(
     let mut listener = Link::listen(&state_dir).await?;
     backend.conditions.lock().socket_problem = None;
     loop {
-        let renewal = Instant::now() + PATH_CHECK_INTERVAL;
+        let renewal = Instant::now() + SOCKET_RENEWAL_INTERVAL;
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
                 if let Ok(link) = Link::new(accepted?.0, &users, MAX_REQUEST_BYTES) {
@@ -137,7 +144,7 @@ async fn exchange_reports(
             is_probe_refused: *refusals.borrow_and_update(),
         };
         link.send(&own).await?;
-        let repetition = Instant::now() + POD_VISIT_INTERVAL;
+        let repetition = Instant::now() + ORDER_REPEAT_INTERVAL;
         loop {
             // While pods must avoid an apiserver, resend `own` periodically. Otherwise the root
             // service assumes that the agent has frozen, and stops diverting pods from that

@@ -2,6 +2,7 @@
 //! gossip and `/readyz`.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use tokio::time::timeout_at;
 use tracing::info;
@@ -9,13 +10,17 @@ use tracing::info;
 use super::backend::{AdminBackend, Conditions, WaitingFor};
 use super::driver::EngineStatus;
 use crate::config::Config;
-use crate::engine::policy::{PATH_CHECK_INTERVAL, PING_INTERVAL};
 use crate::engine::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
 use crate::gossip::Gossip;
 use crate::support::panics;
 
 const NO_KEYS_REMEDY: &str = "the keys arrive once prismesh runs on a control-plane node. If that node \
                               does not have its apiserver's address, as behind NAT, set `apiservers` there";
+/// How often a protected node computes its verdict without being asked. Rarely, because it wakes an
+/// idle agent.
+const PROTECTED_INTERVAL: Duration = Duration::from_secs(5);
+/// The same for any other node. Often, because `enable` and rollouts wait for its recovery.
+const TROUBLED_INTERVAL: Duration = Duration::from_secs(1);
 
 impl AdminBackend {
     pub(super) async fn follow_verdict(&self) -> Infallible {
@@ -45,8 +50,8 @@ impl AdminBackend {
             }
 
             let pause = match level {
-                Level::Protected => PATH_CHECK_INTERVAL / 2,
-                Level::Degraded | Level::Unprotected => PING_INTERVAL,
+                Level::Protected => PROTECTED_INTERVAL,
+                Level::Degraded | Level::Unprotected => TROUBLED_INTERVAL,
             };
             let _ = timeout_at(
                 self.world.clock.next_tick(pause),

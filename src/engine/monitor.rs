@@ -37,11 +37,13 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// to a ready load balancer while an apiserver is ready.
 const RARE_PROBE_INTERVAL: Duration = Duration::from_mins(3);
 /// The shortest backoff after a failed connection.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Caps the retry backoff for a failed endpoint. The backoff is random and grows with the length of
 /// the outage. That spreads the nodes' retries, so that they do not all reconnect at once when an
 /// apiserver recovers.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
+/// The longest backoff while no endpoint answers. Clients are waiting for the first that returns.
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Facts about all endpoints together, which a `Monitor` needs because it tracks only one.
 #[derive(Clone, Copy)]
@@ -316,7 +318,7 @@ impl Monitor {
         if let Some(failure) = &self.failure {
             let mut pause = failure.backoff;
             if !context.has_answering_endpoint {
-                pause = pause.min(RETRY_DELAY);
+                pause = pause.min(OUTAGE_RETRY_DELAY);
             }
             if now < failure.last + pause {
                 return;
@@ -504,7 +506,7 @@ impl Monitor {
         }
 
         let first = self.failure.as_ref().map_or(now, |failure| failure.first);
-        let longest = (now.since(first) / 2).clamp(RETRY_DELAY, MAX_RETRY_DELAY);
+        let longest = (now.since(first) / 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         self.failure = Some(FailureStreak {
             count: self
                 .failures()

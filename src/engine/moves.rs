@@ -44,6 +44,10 @@ const CLIENT_PAUSE: Duration = Duration::from_secs(1);
 /// How long the proxy waits for an idle moment of a connection that must leave. After that, it
 /// resets the connection even in the middle of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after the proxy has found no misplaced connection, before the engine looks again.
+const RESTART_DELAY: Duration = Duration::from_secs(2);
+/// How often the engine looks for a quiet moment of a connection that may stay.
+const BUSY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a connection to `upstream` should draw again: its upstream is not among today's `best`,
 /// or one of them was missing from its `draw`. The second case evens out the shares after a restart.
@@ -181,7 +185,7 @@ impl Moves {
                 pause = pause.mul_f64(patience.div_duration_f64(TIMEOUT));
             } else {
                 // A busy connection may stay for weeks, so ask rarely.
-                running.next_order = now + CLIENT_PAUSE;
+                running.next_order = now + BUSY_RECHECK_INTERVAL;
             }
             if origin.must_leave || is_calm {
                 let best = best.to_vec();
@@ -201,7 +205,7 @@ impl Moves {
         };
         running.is_complete = result.spared == 0;
         if running.is_complete {
-            running.next_order = now + 2 * CLIENT_PAUSE;
+            running.next_order = now + RESTART_DELAY;
         } else if result.reset > 0 {
             running.turn += running.gap;
             running.next_order = running.turn.max(now + ORDER_INTERVAL);

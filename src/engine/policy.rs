@@ -130,9 +130,6 @@ pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// How often the root service tests the redirect by connecting as a client. Each check may cost a
 /// DNS query. After three missed checks, the node no longer counts as protected.
 pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the root service repeats costly work: retrying a failing request, testing a pod's
-/// connectivity, and scanning an idle node's sockets.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 // Pods.
 

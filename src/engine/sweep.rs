@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::policy::{
-    CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, REDIRECT_HOLD_DOWN, RETRY_INTERVAL,
+    CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, REDIRECT_HOLD_DOWN,
 };
 use super::time::Moment;
 
@@ -22,6 +22,9 @@ use super::time::Moment;
 /// from the socket (see `root::redirect::reset`), and Linux suppresses that ACK for 500 ms after
 /// the socket has answered a keepalive (`tcp_invalid_ratelimit`).
 const RESETS_PER_ABORT: u32 = 2;
+/// How often the sockets are scanned while nothing changes. A scan is costly on a node with many
+/// sockets.
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Identifies a client's socket.
 pub(crate) type Inode = u32;
@@ -182,7 +185,7 @@ impl Sweep {
             || self.was_repaired
             || self.is_urgent()
             || now.since(self.changed_at) < REDIRECT_HOLD_DOWN
-            || now.since(self.scanned_at) >= RETRY_INTERVAL
+            || now.since(self.scanned_at) >= IDLE_SCAN_INTERVAL
     }
 
     /// Whether the next scan should run soon, because a connection is due for a reset. A connection

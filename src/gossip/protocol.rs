@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -14,7 +15,7 @@ use super::isolation::IsolationWatch;
 use super::message::{
     self, MAX_APISERVER_ADDRESSES, MAX_MEMBERS, Record, Referral, Report, Update,
 };
-use super::peers::{self, GRACE, Survey};
+use super::peers::{self, Survey};
 use super::reporters::Reporters;
 use super::stats::{DropReason, GossipStats};
 use crate::engine::Endpoint;
@@ -24,6 +25,9 @@ use crate::support::text::list;
 /// How many times a control-plane node resends a change of its state, one second apart. Receivers
 /// send no acknowledgement, so a lost datagram cannot be detected.
 const PUSH_REPEATS: u8 = 2;
+/// After its start, a node has heard of all others within one round of reports and this time, which
+/// allows for a retransmission.
+const STARTING_MARGIN: Duration = Duration::from_millis(1_750);
 
 pub(crate) struct GossipSettings {
     pub(crate) cluster: String,
@@ -304,7 +308,7 @@ impl GossipProtocol {
         Survey {
             own: &self.own,
             peers: peers::distinct(now, &self.own, members.chain(self.reporters.workers())),
-            is_starting: now < self.started + interval + GRACE / 4,
+            is_starting: now < self.started + interval + STARTING_MARGIN,
             isolation: self.isolation.current(),
         }
     }

@@ -31,6 +31,8 @@ const RECEIVE_ERROR_PAUSE: Duration = Duration::from_millis(10);
 /// CPU than answering it.
 const BATCH_FROM_NODES: u32 = 1_000;
 const BATCH_TIME: Duration = Duration::from_millis(50);
+/// A wait for a datagram of at least this long shows that the socket was empty.
+const MIN_IDLE_WAIT: Duration = Duration::from_millis(1);
 
 pub(super) struct Task {
     world: World,
@@ -102,7 +104,7 @@ impl Task {
             let news = self.protocol.lock().news(Instant::now());
             let is_busy_node =
                 news.cluster_size >= BATCH_FROM_NODES && !settings.apiservers.is_empty();
-            let was_idle = began.elapsed() >= BATCH_TIME / 50;
+            let was_idle = began.elapsed() >= MIN_IDLE_WAIT;
             if *self.news.borrow() != news {
                 self.news.send_replace(news);
             }

@@ -25,6 +25,8 @@ pub(super) const DIRECTORY: &str = "/var/lib/prismesh-root";
 /// How long to wait for a file lock, which is normally held for milliseconds. Without a timeout, a
 /// frozen root service could keep the agent from starting.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two attempts to take a lock: about as long as it is normally held.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum File {
@@ -270,7 +272,7 @@ pub(super) async fn lock(path: &str) -> Result<fs::File> {
     while Instant::now() < deadline {
         match file.try_lock() {
             Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) => sleep(LOCK_TIMEOUT / 200).await,
+            Err(TryLockError::WouldBlock) => sleep(LOCK_POLL_INTERVAL).await,
             Err(error) => bail!("cannot lock {path}: {error}"),
         }
     }

@@ -6,13 +6,17 @@ use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::Status;
-use crate::engine::policy::{HEARTBEAT_INTERVAL, PATH_CHECK_INTERVAL, REDIRECT_HOLD_DOWN};
+use crate::engine::policy::{PATH_CHECK_INTERVAL, REDIRECT_HOLD_DOWN};
 use crate::engine::verdict::{Level, Verdict};
 use crate::root::state::agent_status;
 
 /// How long `enable` waits for the node's verdict. An agent normally activates the redirect in
 /// about 2 s, but after a crash it waits for up to `REDIRECT_HOLD_DOWN` to avoid flapping.
 const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(PATH_CHECK_INTERVAL);
+/// The time in which a new root service finishes its first test of the redirect.
+const FIRST_CHECK_TIME: Duration = Duration::from_secs(1);
+/// How often `enable` asks the agent. An operator is waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Polls the agent for the node's verdict, and ignores verdicts from before the root service's next
 /// test of the redirect.
@@ -24,10 +28,10 @@ const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(PATH_CHECK_INT
 /// The agent does not answer at the timeout.
 pub(super) async fn wait() -> Result<Verdict> {
     let deadline = Instant::now() + PROOF_TIMEOUT;
-    // Give the root service a second to finish its first test of the redirect. That test runs
+    // Let the root service finish its first test of the redirect. That test runs
     // before the service has read the API, so it must not count. The loop below accepts only tests
     // made after `began`.
-    sleep(2 * HEARTBEAT_INTERVAL).await;
+    sleep(FIRST_CHECK_TIME).await;
     let began = Instant::now();
     let mut protects_since = None;
     while Instant::now() < deadline {
@@ -43,7 +47,7 @@ pub(super) async fn wait() -> Result<Verdict> {
         } else {
             protects_since = None;
         }
-        sleep(HEARTBEAT_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(agent_status().await?.verdict)
 }

@@ -27,7 +27,6 @@ use super::kubeconfig::Kubeconfig;
 use super::transport::Transport;
 use crate::config::HostPort;
 use crate::engine::ownership::DIRECT_PROTOCOL;
-use crate::engine::policy::RETRY_INTERVAL;
 use crate::probe::{LimitedVerifier, with_identity};
 
 pub(crate) struct Client {
@@ -262,8 +261,11 @@ pub(crate) fn is_refused(error: &anyhow::Error, status: StatusCode) -> bool {
 pub(crate) struct Backoff(pub(crate) Duration);
 
 impl Backoff {
+    /// Bounds how long a node lags behind an API that has recovered.
+    pub(crate) const MAX: Duration = Duration::from_secs(30);
+
     pub(crate) fn next(&mut self) -> Duration {
-        self.0 = (2 * self.0).max(Duration::from_secs(1)).min(RETRY_INTERVAL);
+        self.0 = (2 * self.0).max(Duration::from_secs(1)).min(Backoff::MAX);
         self.0.mul_f64(rand::random_range(1.0..1.5))
     }
 }

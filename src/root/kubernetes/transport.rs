@@ -32,14 +32,18 @@ use crate::world::real::socket_for_any_mtu;
 /// A name that every apiserver's certificate covers, and a load balancer's normally does not.
 pub(crate) const APISERVER_NAME: &str = "kubernetes.default.svc";
 pub(crate) const NO_HTTP2: &str = "the server does not offer HTTP/2";
-/// The timeout for response headers and for HTTP/2 pings. It is also the interval between pings,
-/// which keep load balancers from closing an idle watch.
+/// The timeout for response headers and for HTTP/2 pings.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size limit of a response body, with room for the largest Secret (1 MiB before base64). A watch
 /// that reaches the limit is restarted.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// The delay between the dials of two addresses, as in Happy Eyeballs (RFC 8305).
 const DIAL_DELAY: Duration = Duration::from_millis(250);
+/// The time for the TCP, TLS and HTTP/2 handshakes with one address. It leaves a request time for
+/// its answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time between two HTTP/2 pings, which keep load balancers from closing an idle watch.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 type Connection = http2::SendRequest<Full<Bytes>>;
 
@@ -156,7 +160,7 @@ impl Transport {
             ensure!(stream.get_ref().1.alpn_protocol() == Some(b"h2"), NO_HTTP2);
             let (connection, driver) = http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
-                .keep_alive_interval(API_TIMEOUT)
+                .keep_alive_interval(KEEPALIVE_INTERVAL)
                 .keep_alive_timeout(API_TIMEOUT)
                 // hyper can consider a connection idle during a watch, and would then stop pinging.
                 .keep_alive_while_idle(true)
@@ -166,7 +170,7 @@ impl Transport {
             tokio::spawn(driver);
             anyhow::Ok(connection)
         };
-        timeout(API_TIMEOUT / 2, handshakes)
+        timeout(CONNECT_TIMEOUT, handshakes)
             .await
             .ok()
             .context("no answer")?

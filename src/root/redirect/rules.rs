@@ -39,6 +39,9 @@ const AFTER_CONNTRACK: i32 = -150;
 pub(super) const BEFORE_NAT: i32 = -110;
 /// Chain priority after DNAT, and before firewalls (usually 0 to 10).
 pub(super) const BEFORE_FIREWALL: i32 = -50;
+/// How long a connection stays marked for a reset, if the root service dies before it removes the
+/// mark.
+const RESET_TIMEOUT: Duration = Duration::from_secs(2);
 
 const TCP: [u8; 1] = [6];
 pub(super) const SYN: [u8; 1] = [0x02];
@@ -133,7 +136,7 @@ pub(super) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> R
 fn add_client_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
     let (clients, resets) = (&clients_of(address), &resets_of(address));
     table.set(clients, SetKey::Socket, CLIENT_TIMEOUT);
-    table.set(resets, SetKey::Socket, HEARTBEAT_EXPIRY);
+    table.set(resets, SetKey::Socket, RESET_TIMEOUT);
     let client = packets(table, Destination, address);
     let syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
 

@@ -10,7 +10,6 @@ use tokio::time::sleep;
 use super::inputs::Reloads;
 use super::problems::Problems;
 use crate::agent::root_link::{AgentReport, Request};
-use crate::engine::policy::HEARTBEAT_INTERVAL;
 use crate::report::output::print_error;
 use crate::root::user::Account;
 use crate::world::real::Link;
@@ -19,6 +18,9 @@ use crate::world::real::Link;
 const MAX_REPORT_BYTES: usize = 16 << 10;
 /// The pause after each message from the agent, so that a flood cannot starve other tasks.
 const AGENT_PAUSE: Duration = Duration::from_millis(5);
+/// The pause between two attempts to reach the agent. It is short, because pods are unprotected
+/// meanwhile.
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// Stays connected to the agent: sends it the root service's `problems`, and publishes the agent's
 /// reports in `received`.
@@ -55,7 +57,7 @@ pub(super) async fn run(
                 }
             }
         }
-        sleep(HEARTBEAT_INTERVAL / 2).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 

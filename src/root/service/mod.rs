@@ -13,6 +13,7 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
@@ -29,7 +30,6 @@ use super::user::{Account, check_is_root};
 use super::{control_plane, redirect};
 use crate::agent::runtime::runtime;
 use crate::config::Config;
-use crate::engine::policy::HEARTBEAT_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::names::{Names, SystemResolver};
 use crate::report::output::{Failure, print_error, release_postponed};
@@ -46,6 +46,9 @@ mod problems;
 pub(super) mod reconcile;
 mod steering;
 mod watch;
+
+/// The pause between two reconciles while connections wait for their reset.
+const URGENT_RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(crate) struct Service {
@@ -223,7 +226,7 @@ async fn keep_reconciling(
         }
         problems.publish();
         let pause = if sweeper.is_urgent() {
-            HEARTBEAT_INTERVAL
+            URGENT_RECONCILE_INTERVAL
         } else {
             RECONCILE_INTERVAL
         };

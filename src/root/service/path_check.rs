@@ -10,6 +10,7 @@
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
@@ -34,6 +35,10 @@ use crate::world::real::{self, RealNet, SystemClock};
 
 const RULES_REMEDY: &str =
     "look for a rule that drops or translates these connections: `nft list ruleset`";
+/// For this long after its start, the root service checks after every reconcile.
+const STARTING_TIME: Duration = Duration::from_secs(10);
+/// A name that takes longer counts as unresolved. This allows for glibc's two attempts of 5 s.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     let started = Instant::now();
@@ -92,7 +97,7 @@ pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -
 
         // Right after startup, check after every reconcile, because `enable` or a rollout waits for
         // the verdict. Later, check once per `PATH_CHECK_INTERVAL`.
-        if started.elapsed() >= PATH_CHECK_INTERVAL {
+        if started.elapsed() >= STARTING_TIME {
             due = Instant::now() + PATH_CHECK_INTERVAL;
         }
     }
@@ -105,7 +110,7 @@ async fn check_host(
     user: u32,
     certificate: &mut CertificateCheck,
 ) -> Vec<Result<(), Finding>> {
-    let resolved = timeout(PATH_CHECK_INTERVAL, resolve(host)).await;
+    let resolved = timeout(RESOLVE_TIMEOUT, resolve(host)).await;
     let addresses = real::routable(resolved.unwrap_or_default());
     if addresses.is_empty() {
         return vec![Err(Finding::unprotected(

@@ -7,6 +7,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
@@ -15,16 +16,23 @@ use tokio::time::sleep;
 
 use crate::agent::root_link::AgentReport;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
-use crate::engine::policy::RETRY_INTERVAL;
 use crate::probe::{TlsProber, Trust};
-use crate::root::kubernetes::{API_TIMEOUT, APISERVER_NAME};
+use crate::root::kubernetes::APISERVER_NAME;
 use crate::root::state::{File, Writer, agent_config};
 use crate::root::user::Account;
 use crate::world::real::{RealNet, SystemClock};
 use crate::world::{Clock, Prober as _};
 
+/// The least time between two checks, however often the agent asks. Each costs every apiserver a
+/// handshake.
+const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The longest time between two checks while a token is in use.
+const MAX_RECHECK_INTERVAL: Duration = Duration::from_mins(50);
+/// The time in which a starting apiserver loads its RBAC roles.
+const APISERVER_START_TIME: Duration = Duration::from_secs(10);
+
 pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport>) -> Infallible {
-    let mut pause = RETRY_INTERVAL;
+    let mut pause = MIN_RECHECK_INTERVAL;
     loop {
         if !File::NeedsToken.exists() {
             let _ = reports.wait_for(|report| report.is_probe_refused).await;
@@ -34,9 +42,9 @@ pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport
         // Once apiservers are known to refuse anonymous probes, check less and less often whether
         // they still do, because that rarely changes.
         pause = if File::NeedsToken.exists() {
-            (2 * pause).min(100 * RETRY_INTERVAL)
+            (2 * pause).min(MAX_RECHECK_INTERVAL)
         } else {
-            RETRY_INTERVAL
+            MIN_RECHECK_INTERVAL
         };
         sleep(pause).await;
     }
@@ -72,7 +80,7 @@ async fn refuses(prober: &TlsProber, address: SocketAddr) -> Option<bool> {
     let mut outcome = prober.probe(request.clone()).await.outcome;
     // Retry a 403 once: a starting apiserver answers 403 until it has loaded its RBAC roles.
     if let ProbeOutcome::Status { code: 403, .. } = outcome {
-        sleep(API_TIMEOUT).await;
+        sleep(APISERVER_START_TIME).await;
         outcome = prober.probe(request).await.outcome;
     }
     match outcome {

@@ -25,7 +25,6 @@ use super::inputs::Reloads;
 use super::pod;
 use super::problems::{Problems, Topic};
 use crate::config::{OPERATOR_FILE, Settings};
-use crate::engine::policy::RETRY_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs, ListChange};
@@ -47,6 +46,12 @@ const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(20);
 const DENIAL_GRACE: Duration = Duration::from_secs(15);
 /// The time for a repair of the Secrets, during which the watches are not read.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+/// After an established watch has failed, the nodes spread their next attempts over this time.
+const RECONNECT_SPREAD: Duration = Duration::from_secs(15);
+/// A watch that has lasted for this long counts as established.
+const ESTABLISHED_TIME: Duration = Duration::from_mins(1);
+/// A kubeconfig's `exec` program that takes longer than this is reported as hung.
+const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(
     node: &Enrolment,
@@ -157,7 +162,7 @@ impl Watcher<'_> {
                 Ok(SessionEnd::Denied) => {}
                 Err(error) if is_refused(error, StatusCode::FORBIDDEN) => {
                     self.denied_since.get_or_insert_with(Instant::now);
-                    backoff = Backoff(RETRY_INTERVAL);
+                    backoff = Backoff(Backoff::MAX);
                 }
                 Ok(SessionEnd::Complete) | Err(_) => self.denied_since = None,
             }
@@ -166,8 +171,8 @@ impl Watcher<'_> {
                     .await;
                 // When an apiserver fails, all its clients reconnect at once. Wait a random time,
                 // so that more urgent clients reach the remaining apiservers first.
-                if began.elapsed() > CHECK_INTERVAL {
-                    sleep(rand::random_range(Duration::ZERO..CHECK_INTERVAL / 4)).await;
+                if began.elapsed() > ESTABLISHED_TIME {
+                    sleep(rand::random_range(Duration::ZERO..RECONNECT_SPREAD)).await;
                 }
             }
             sleep(backoff.next()).await;
@@ -180,7 +185,7 @@ impl Watcher<'_> {
         // node has never read the API.
         let is_first = !File::Cluster.exists();
         let is_refusal = is_refused(&error, StatusCode::UNAUTHORIZED);
-        let persists = backoff.0 >= RETRY_INTERVAL && !self.is_newly_denied();
+        let persists = backoff.0 >= Backoff::MAX && !self.is_newly_denied();
         if is_first || is_refusal || persists {
             self.problems.update::<()>(Topic::Api, &Err(error));
         } else {
@@ -365,7 +370,7 @@ impl Watcher<'_> {
         make: impl FnOnce() -> Result<Client> + Send + 'static,
     ) -> Result<Client> {
         let mut client = pin!(on_own_thread(make));
-        if let Ok(client) = timeout(RETRY_INTERVAL, &mut client).await {
+        if let Ok(client) = timeout(CREDENTIALS_TIMEOUT, &mut client).await {
             return client?;
         }
         // Report the hang and keep waiting. A retry would only start another process that hangs.

@@ -351,8 +351,8 @@ mod tests {
                 continue;
             };
             let next = next.expect("received");
-            received = received + 1;
-            overflowed = overflowed + i64::from(next.overflowed);
+            received += 1;
+            overflowed += i64::from(next.overflowed);
         }
         assert!(
             overflowed > 0 && received + overflowed == sent,

@@ -23,9 +23,7 @@ pub(crate) use self::network::Obstacle;
 pub(crate) use self::plan::SteeringPlan;
 use super::reset::{reset, send_syn};
 use super::{MAX_SOCKETS, conntrack};
-use crate::engine::policy::{
-    MAX_LOST_RESETS, PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL, RETRY_INTERVAL,
-};
+use crate::engine::policy::{MAX_LOST_RESETS, POD_VISIT_INTERVAL};
 use crate::engine::verdict::Finding;
 use crate::root::IDLE_CHECK_INTERVAL;
 use crate::root::on_own_thread;
@@ -41,8 +39,17 @@ mod rules;
 /// longer than this to start, so a new pod is normally found before it connects.
 pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// How many times in quick succession the root service may reset one pod's connections. After that,
-/// it may do so once per [`RETRY_INTERVAL`], however often the agent asks.
+/// it may do so once per [`RESET_ROUND_INTERVAL`], however often the agent asks.
 const MAX_POD_RESET_ROUNDS: u32 = 6;
+/// The time in which a pod earns one more round of resets.
+const RESET_ROUND_INTERVAL: Duration = Duration::from_secs(30);
+/// The longest time between two tests of a pod's way to the ready apiservers. A network policy may
+/// log each test.
+const REACH_TEST_INTERVAL: Duration = Duration::from_secs(30);
+/// How often a pod is visited whose warning may be temporary.
+const WARNING_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a list of a pod's sockets stays valid if it has shown nothing to do.
+const SCAN_LIFETIME: Duration = Duration::from_secs(10);
 
 /// What the root service found and did when it last entered a pod's network namespace.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -111,7 +118,7 @@ impl Pod {
             steered: Vec::new(),
             unreachable: None,
             scanned: None,
-            reset_rounds: TokenBucket::new(MAX_POD_RESET_ROUNDS, RETRY_INTERVAL),
+            reset_rounds: TokenBucket::new(MAX_POD_RESET_ROUNDS, RESET_ROUND_INTERVAL),
             survivors: Vec::new(),
         }
     }
@@ -147,7 +154,7 @@ impl Pod {
         match (self.has_work(plan), may_be_starting) {
             (true, true) => POD_SEARCH_INTERVAL,
             (true, false) => POD_VISIT_INTERVAL,
-            (false, _) if warning_may_pass => PATH_CHECK_INTERVAL,
+            (false, _) if warning_may_pass => WARNING_RECHECK_INTERVAL,
             (false, _) => IDLE_CHECK_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
         }
     }
@@ -211,7 +218,7 @@ impl Pod {
         let is_current = self
             .scanned
             .as_ref()
-            .is_some_and(|(then, earlier)| earlier == plan && then.elapsed() < PATH_CHECK_INTERVAL);
+            .is_some_and(|(then, earlier)| earlier == plan && then.elapsed() < SCAN_LIFETIME);
         let has_no_use = self.outcome.connected_to.is_empty() && plan.evicted.is_empty();
         !(is_current && has_no_use)
     }
@@ -259,7 +266,7 @@ impl Pod {
             // it has succeeded recently. A changed network policy may block that apiserver by now.
             Some(steering)
                 if plan.targets.contains(&steering.target)
-                    && steering.reached.elapsed() < RETRY_INTERVAL =>
+                    && steering.reached.elapsed() < REACH_TEST_INTERVAL =>
             {
                 Some(steering)
             }
@@ -312,7 +319,7 @@ impl Pod {
         // Retry soon, with backoff: the network policy that admits a new pod may not be applied
         // yet.
         let pause = last.map_or(POD_SEARCH_INTERVAL, |(_, pause)| 2 * pause);
-        self.unreachable = Some((Instant::now(), pause.min(RETRY_INTERVAL)));
+        self.unreachable = Some((Instant::now(), pause.min(REACH_TEST_INTERVAL)));
         Ok(None)
     }
 

@@ -9,8 +9,10 @@ use nix::net::if_::if_nametoindex;
 use socket2::{Domain, SockFilter, Type};
 
 use super::rules;
-use crate::engine::policy::POD_VISIT_INTERVAL;
 use crate::world::real::sock_diag::Socket;
+
+/// The time for a test connection. It is short, because a network policy may drop the SYN silently.
+const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why prismesh cannot protect a pod.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,9 +59,8 @@ pub(super) fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
 /// that was used, or [`None`] if the connection is refused, times out or fails otherwise.
 pub(super) fn reach(apiserver: SocketAddr) -> io::Result<Option<IpAddr>> {
     let socket = half_open(apiserver)?;
-    // Use a short timeout, because a network policy may drop the SYN silently.
     if socket
-        .connect_timeout(&apiserver.into(), POD_VISIT_INTERVAL)
+        .connect_timeout(&apiserver.into(), REACH_TIMEOUT)
         .is_err()
     {
         return Ok(None);

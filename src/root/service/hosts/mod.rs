@@ -8,6 +8,7 @@
 //! survive every reboot: the service removes it at a shutdown, and cloud-init rewrites the file.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use anyhow::Result;
 use tokio::time::sleep;
@@ -16,7 +17,6 @@ use self::fallback::Fallback;
 use self::file::HostsFile;
 use super::inputs::Reloads;
 use super::problems::{Problems, Topic};
-use super::reconcile::RECONCILE_INTERVAL;
 use crate::config::Host;
 use crate::root::user::Account;
 
@@ -25,6 +25,9 @@ mod entry;
 mod fallback;
 mod file;
 mod outage;
+
+/// How soon a change of `/etc/hosts` is noticed.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(agent: Account, problems: &Problems, mut reloads: Reloads) -> Infallible {
     let file = HostsFile::new();
@@ -79,7 +82,7 @@ async fn follow(
         problems.update(Topic::Hosts, &result);
 
         loop {
-            sleep(RECONCILE_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             let is_due = fallback.as_ref().map_or(result.is_err(), Fallback::is_due);
             if is_due || file::version() != version {
                 break;

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::sync::watch;
@@ -18,13 +19,16 @@ use super::inputs::Reloads;
 use super::problems::{Problems, Topic};
 use crate::agent::root_link::AgentReport;
 use crate::config::Config;
-use crate::engine::policy::POD_VISIT_INTERVAL;
 use crate::root::STEERING_EXPIRY;
 use crate::root::redirect::pods::{self, Pod, SteeringPlan};
 use crate::world::real::uptime;
 
 mod planner;
 mod tasks;
+
+/// Limits the wait for all pods, so that a call that blocks in one's namespace cannot hold up a
+/// shutdown.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(
     reports: watch::Receiver<AgentReport>,
@@ -78,8 +82,7 @@ pub(super) async fn withdraw(config: &Config) {
     let visits = names
         .chain([None])
         .map(async |name| Pod::new(name).visit(&plan).await);
-    // Limit the wait, so that a call that blocks in a pod's namespace cannot hold up the shutdown.
-    let _ = timeout(POD_VISIT_INTERVAL, join_all(visits)).await;
+    let _ = timeout(WITHDRAW_TIMEOUT, join_all(visits)).await;
 }
 
 async fn serve(

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::engine::Endpoint;
 use crate::engine::event::PodOrders;
-use crate::engine::policy::{PATH_CHECK_INTERVAL, POD_VISIT_INTERVAL};
+use crate::engine::policy::POD_VISIT_INTERVAL;
 use crate::report::output::print_error;
 use crate::root::redirect::pods::{POD_SEARCH_INTERVAL, SteeringPlan};
 use crate::support::text::list;
@@ -23,6 +23,8 @@ use crate::world::real::is_own_address;
 /// one per [`POD_SEARCH_INTERVAL`]. Changes are costly, because the root service applies each in
 /// every pod's network namespace.
 const MAX_PLAN_CHANGES: u32 = 12;
+/// How soon a new pod is found while no apiserver is failing.
+const IDLE_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Planner {
     pub(super) plan: watch::Sender<Arc<SteeringPlan>>,
@@ -80,7 +82,7 @@ impl Planner {
 
     pub(super) fn time_to_next_update(&self) -> Duration {
         if self.is_idle() {
-            PATH_CHECK_INTERVAL
+            IDLE_UPDATE_INTERVAL
         } else if self.plan.borrow().is_urgent() {
             POD_SEARCH_INTERVAL
         } else {

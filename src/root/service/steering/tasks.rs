@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::{mpsc, watch};
@@ -12,11 +13,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::planner::Planner;
 use crate::admin::status::PodStatus;
-use crate::engine::policy::PATH_CHECK_INTERVAL;
 use crate::engine::verdict::Finding;
 use crate::report::output::print_error;
 use crate::root::redirect::pods::{self, POD_SEARCH_INTERVAL, Pod, SteeringPlan, VisitOutcome};
 use crate::world::real::netlink;
+
+/// The time in which a new pod's network is normally complete.
+const POD_START_TIME: Duration = Duration::from_secs(10);
 
 /// The name of a pod's network namespace; [`None`] for the host network.
 type Name = Option<String>;
@@ -134,7 +137,7 @@ impl PodTask {
     /// Why the pod cannot be steered. Not reported for a new pod, whose network may be incomplete.
     fn obstacle(&self) -> Option<&pods::Obstacle> {
         let obstacle = self.outcome.obstacle.as_ref();
-        obstacle.filter(|_| self.found.elapsed() >= PATH_CHECK_INTERVAL)
+        obstacle.filter(|_| self.found.elapsed() >= POD_START_TIME)
     }
 }
 
@@ -165,8 +168,8 @@ async fn visit_forever(
         }
         let mut pause = pod.visit(&plan).await;
         // Check a new pod again soon: a service mesh's init container may still add NAT rules.
-        if found.elapsed() < PATH_CHECK_INTERVAL {
-            pause = pause.min(PATH_CHECK_INTERVAL);
+        if found.elapsed() < POD_START_TIME {
+            pause = pause.min(POD_START_TIME);
         }
         let _ = visited.send((name.clone(), pod.outcome.clone())).await;
         let _ = timeout(pause, plans.changed()).await;
