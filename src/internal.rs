@@ -7,7 +7,7 @@ pub mod agent {
     pub use crate::proxy::handover::Handover;
 
     pub mod policy_engine {
-        pub use crate::agent::policy_engine::PolicyEngine;
+        pub use crate::agent::driver::policy_engine::PolicyEngine;
     }
 }
 
@@ -35,10 +35,10 @@ pub mod engine {
 }
 
 pub mod gossip {
-    pub use crate::engine::verdict::Level;
     pub use crate::gossip::crypto::{Cipher, Keyring, Kind};
     pub use crate::gossip::fuzz::receive as fuzz;
     pub use crate::gossip::message::{Record, Report, Update, decode, encode};
+    pub use crate::protection::verdict::Level;
 }
 
 pub mod names {
@@ -61,7 +61,9 @@ pub mod proxy {
 }
 
 pub mod service {
-    pub use crate::agent::service_manager::{Inherited, StoredSocket, raise_descriptor_limit};
+    pub use crate::agent::process::service_manager::{
+        Inherited, StoredSocket, raise_descriptor_limit,
+    };
 }
 
 pub mod world {

@@ -10,8 +10,10 @@ mod engine;
 mod gossip;
 #[doc(hidden)]
 pub mod internal;
+mod log;
 mod names;
 mod probe;
+mod protection;
 mod proxy;
 mod report;
 mod root;

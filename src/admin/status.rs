@@ -9,10 +9,10 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::event::{ApiserverState, HealthState, Role};
-pub(crate) use crate::engine::redirect::RedirectState;
-use crate::engine::verdict::{Finding, Verdict};
 use crate::engine::{Endpoint, Explanation, Source};
 use crate::gossip::Peer;
+pub(crate) use crate::protection::redirect::RedirectState;
+use crate::protection::verdict::{Finding, Verdict};
 
 /// The body of `/status`: this node's state, and the API endpoints and peers that it knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -1,10 +1,15 @@
 //! The agent: connects the policy engine to the proxy, gossip, probes, name resolution and the
 //! admin port.
 //!
-//! [`Agent`] runs over any [`World`], a real or a simulated one. [`process`] adds what belongs to a
-//! real process: sockets, signals, systemd and files that change. One task, the `driver`, owns the
-//! engine. The driver feeds the engine events and carries out its effects. Nothing here makes
-//! policy decisions: those belong in `src/engine`.
+//! [`Agent`] runs over any [`World`], a real or a simulated one. Nothing here makes policy decisions:
+//! those belong in `src/engine` and `src/protection`.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`driver`] | the one task that owns the engine, feeds it events and carries out its effects |
+//! | [`process`] | what belongs to a real process: sockets, signals, systemd and files that change |
+//! | [`reporting`] | the status, the verdict, metrics and the cluster view |
+//! | [`state`] | the files for the next start |
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -26,42 +31,22 @@ use crate::proxy::{DRAIN_TIMEOUT, Proxy};
 use crate::support::mutex::Mutex;
 use crate::world::{DatagramSocket, Listener, World};
 
-mod backend;
-pub(crate) mod cluster_view;
-mod counters;
-mod driver;
-mod endpoints;
-mod handover;
-mod heartbeat;
-mod learnt;
-pub(crate) mod log;
-pub(crate) mod logging;
-mod metrics;
-mod own_listeners;
-mod pings;
-pub(crate) mod policy_engine;
+pub(crate) mod driver;
 pub(crate) mod process;
-mod retrying_store;
-pub(crate) mod root_link;
-pub(crate) mod root_problems;
-pub(crate) mod runtime;
-pub(crate) mod service_manager;
-mod sockets;
-pub(crate) mod start;
-mod state_files;
+pub(crate) mod reporting;
+mod state;
 #[cfg(test)]
 mod tests;
-mod timeline;
-mod verdict;
 
-use backend::{AdminBackend, BoundAddresses, Conditions, WaitingFor, role};
-use counters::Counters;
+use self::driver::own_listeners::{BoundListener, OwnListeners};
+use self::driver::pings::Pings;
+use self::driver::policy_engine::PolicyEngine;
+use self::reporting::backend::{AdminBackend, BoundAddresses, Conditions, role};
+use self::reporting::counters::Counters;
+use self::state::files;
+use self::state::learnt::{self, Learnt};
+use self::state::retrying_store::RetryingStore;
 use driver::{Command, Driver, DriverQueues};
-use learnt::Learnt;
-use own_listeners::{BoundListener, OwnListeners};
-use pings::Pings;
-use policy_engine::PolicyEngine;
-use retrying_store::RetryingStore;
 
 /// Capacity of each channel to the policy engine's task. If the proxy's channel is full, the proxy
 /// drops its events instead of waiting.
@@ -329,7 +314,7 @@ fn start_learnt(
     if config.gossip.is_none() {
         return (learnt, None);
     }
-    let path = config.state_dir.join(state_files::LEARNT);
+    let path = config.state_dir.join(files::LEARNT);
     // Ignore a failed send: it means that the agent is shutting down.
     let restore = async move |found| _ = driver.send(Command::Restore(found)).await;
     let task = learnt::follow(world.store.clone(), path, learnt.clone(), restore);

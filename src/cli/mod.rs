@@ -12,12 +12,13 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 mod completions;
 mod man;
 
-use crate::agent::start;
+use crate::agent::process::start;
 use crate::config::ConfigOptions;
 use crate::report::output::{self, Failure};
 use crate::report::{peers, status};
-use crate::root::enrolment::{disable, enable};
-use crate::root::{bundle, config_check, doctor, drill, keys, service};
+use crate::root::commands::enrolment::{disable, enable};
+use crate::root::commands::{bundle, config_check, doctor, drill, key};
+use crate::root::service;
 
 /// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.
 #[derive(Debug, Parser)]
@@ -74,7 +75,7 @@ enum CliCommand {
     Bundle(Box<bundle::Bundle>),
     /// Make, show and rotate the keys of gossip.
     #[command(subcommand)]
-    Key(keys::KeyCommand),
+    Key(key::KeyCommand),
     /// Run the root service, which writes the agent's files and loads the rules of the redirect.
     ///
     /// The unit prismesh-root and the Helm chart run this command. It makes
@@ -110,7 +111,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             // This may be an agent restart with a wrong flag in the unit. systemd then holds the
             // previous agent's client connections. Take and close them, so that the clients do not
             // hang.
-            drop(crate::agent::service_manager::inherited());
+            drop(crate::agent::process::service_manager::inherited());
             // clap also returns `--help` and `--version` as errors. Ignore a failure to print.
             let _ = error.print();
             return u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from);

@@ -30,9 +30,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Moment;
 use super::policy::PING_INTERVAL;
 use super::selection::Score;
+use super::time::Moment;
 
 /// An endpoint counts as faulty after this many one-second ping intervals without a timely answer.
 const FAULT_INTERVALS: u32 = 5;

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::allowlist::Allowlist;
 pub use super::detector::{Eviction, History, ResetReason};
 pub use super::endpoint::HealthState;
-use super::selection::Score;
-use super::{Endpoint, EndpointTag, Moment, Routing, Source};
+use super::endpoint::{Endpoint, EndpointTag, Source};
+use super::selection::{Routing, Score};
+use super::time::Moment;
 
 /// An input to the engine. An event that carries a set or a map is a full snapshot, not a delta.
 #[derive(Clone, Debug, PartialEq)]

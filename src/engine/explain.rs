@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::endpoint::{Endpoint, Source};
 use super::event::{ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, ResetReason};
 use super::monitor::Monitor;
 use super::selection::{Distance, Locality, Score, UpstreamPath};
-use super::{Endpoint, Moment, Source};
+use super::time::Moment;
 
 /// An endpoint as `/status` shows it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

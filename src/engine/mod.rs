@@ -9,7 +9,7 @@
 //!
 //! | module | decides |
 //! |---|---|
-//! | [`membership`], [`allowlist`] | which endpoints there are |
+//! | [`endpoint_set`], [`allowlist`] | which endpoints there are |
 //! | [`pinger`], [`detector`] | when the connections of an endpoint are evicted |
 //! | [`monitor`], [`readiness`] | the health state of an endpoint |
 //! | [`probe_schedule`] | when an endpoint is probed |
@@ -18,9 +18,6 @@
 //! | [`pods`] | which apiservers pods use |
 //! | [`publishing`] | what this node gossips |
 //! | [`state_tracker`] | which changes of health are worth reporting |
-//!
-//! [`redirect`], [`sweep`], [`ownership`] and [`verdict`] are pure too, but are not part of
-//! [`Engine`]: the agent and the root service call them directly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,28 +25,24 @@ use std::time::Duration;
 pub(crate) mod allowlist;
 mod detector;
 pub(crate) mod endpoint;
+mod endpoint_set;
 pub(crate) mod event;
 pub(crate) mod explain;
 mod jitter;
 mod latency;
-mod membership;
 mod monitor;
 pub(crate) mod moves;
-pub(crate) mod ownership;
 mod pinger;
 pub(crate) mod pods;
 pub(crate) mod policy;
 mod probe_schedule;
 mod publishing;
 mod readiness;
-pub(crate) mod redirect;
 pub(crate) mod selection;
 mod state_tracker;
-pub(crate) mod sweep;
 #[cfg(test)]
 mod tests;
 pub(crate) mod time;
-pub(crate) mod verdict;
 
 pub use endpoint::{Endpoint, EndpointTag, Source};
 pub use event::{Effect, Event};
@@ -58,9 +51,9 @@ pub use selection::{Routing, Upstream};
 pub use time::Moment;
 pub(crate) use time::Tick;
 
+use self::endpoint_set::{EndpointInputs, Entry};
 use detector::{Evidence, History, Interval, ResetReason};
 use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
-use membership::{EndpointInputs, Entry};
 use monitor::{Context, Monitor};
 use moves::{Moves, Origin};
 use pinger::PingSchedule;
@@ -233,14 +226,14 @@ impl Engine {
     /// and gets no new connections.
     fn change(&mut self, change: impl FnOnce(&mut EndpointInputs)) {
         change(&mut self.inputs);
-        let membership = self.inputs.membership();
+        let set = self.inputs.endpoint_set();
         for monitor in self.monitors.values_mut() {
-            if !membership.entries.contains_key(&monitor.endpoint) {
+            if !set.entries.contains_key(&monitor.endpoint) {
                 monitor.retired.get_or_insert(self.now);
                 monitor.readiness.set_status(self.now, None);
             }
         }
-        for (endpoint, entry) in membership.entries {
+        for (endpoint, entry) in set.entries {
             let now = self.now;
             let monitor = self.monitor(endpoint, &entry);
             if monitor.entry.server_name != entry.server_name {
@@ -255,7 +248,7 @@ impl Engine {
             monitor.entry = entry;
             monitor.retired = None;
         }
-        for (&endpoint, &(source, reason)) in &membership.left_out {
+        for (&endpoint, &(source, reason)) in &set.left_out {
             if !self.left_out.contains_key(&endpoint) {
                 self.log(Notice::EndpointLeftOut {
                     endpoint,
@@ -264,7 +257,7 @@ impl Engine {
                 });
             }
         }
-        self.left_out = membership.left_out;
+        self.left_out = set.left_out;
     }
 
     /// Returns the `Monitor` that tracks the health of `endpoint`, and creates it if the endpoint

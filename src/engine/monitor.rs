@@ -15,19 +15,20 @@
 use std::time::Duration;
 
 use super::detector::{Eviction, Evidence};
+use super::endpoint::{Endpoint, EndpointTag};
+use super::endpoint_set::Entry;
 use super::event::{
     ApiserverState, Certificate, Effect, HealthState, PingEvent, PingOrder, ProbeLimits,
     ProbeOutcome, ProbeRequest, ProbeResult,
 };
 use super::jitter::Jitter;
 use super::latency::Latency;
-use super::membership::Entry;
 use super::pinger::{OVERLOAD_INTERVALS, Pinger};
 use super::probe_schedule::{MIN_RECHECK_DELAY, ProbeSchedule};
 use super::readiness::Readiness;
 use super::selection::{Candidate, Distance, Locality, Score, UpstreamPath};
 use super::state_tracker::StateTracker;
-use super::{Endpoint, EndpointTag, Moment};
+use super::time::Moment;
 
 /// The normal time between two probes of an endpoint's `/readyz`, for example while no gossip
 /// arrives from the apiserver's node.

@@ -19,9 +19,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::event::{ResetOrder, ResetResult};
+use super::endpoint::Endpoint;
+use super::event::{Effect, ResetOrder, ResetResult};
 use super::jitter::Jitter;
-use super::{Effect, Endpoint, Moment};
+use super::time::Moment;
 
 /// How long a better apiserver must be available before connections leave a wrong place. The delay
 /// also lets an apiserver that is shutting down close its connections itself.

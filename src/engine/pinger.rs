@@ -22,7 +22,7 @@ use std::time::Duration;
 use super::detector::{History, Interval};
 use super::event::PingOrder;
 use super::policy::PING_INTERVAL;
-use super::{Moment, Tick};
+use super::time::{Moment, Tick};
 
 /// A ping is late if its answer takes this much longer than the network round trip.
 const LATE_AFTER: Duration = Duration::from_millis(500);

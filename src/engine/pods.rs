@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Endpoint;
+use super::endpoint::Endpoint;
 use super::event::{HealthState, PodOrders, ResetReason};
 use super::monitor::Monitor;
 

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use super::Moment;
 use super::jitter::Jitter;
+use super::time::Moment;
 
 const MAX_HANDSHAKE_BURST: u32 = 5;
 const TIME_PER_HANDSHAKE: Duration = Duration::from_secs(12);

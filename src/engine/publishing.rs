@@ -8,10 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::endpoint::Endpoint;
 use super::event::{ApiserverState, HealthState, LocalHealth, Observation};
 use super::monitor::Monitor;
 use super::policy::{MAX_OBSERVATIONS, MAX_REASON_BYTES};
-use super::{Endpoint, Moment};
+use super::time::Moment;
 
 const MIN_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const NUMBERS_INTERVAL: Duration = Duration::from_secs(10);

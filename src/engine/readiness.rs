@@ -11,9 +11,9 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::Moment;
 use super::detector::ETCD_SKEW;
 use super::event::ApiserverState;
+use super::time::Moment;
 
 /// How long an apiserver can still look ready after it has lost etcd: `/readyz` returns a cached
 /// success while its etcd check waits for a timeout. So if all apiservers lose etcd at once, some

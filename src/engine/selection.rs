@@ -93,7 +93,7 @@ impl Routing {
 
     /// Whether the endpoint is one of the upstreams, and an apiserver of this cluster answers
     /// there, ready or not.
-    pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
+    pub(crate) fn is_available(&self, endpoint: Endpoint) -> bool {
         self.upstreams
             .iter()
             .any(|upstream| upstream.endpoint == endpoint && upstream.is_answering)
@@ -192,7 +192,7 @@ pub(crate) enum UpstreamPath {
     LoadBalancer,
 }
 
-pub(super) fn is_load_balancer(sources: &[Source]) -> bool {
+pub(crate) fn is_load_balancer(sources: &[Source]) -> bool {
     UpstreamPath::of(sources) == UpstreamPath::LoadBalancer
 }
 

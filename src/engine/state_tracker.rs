@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use super::Moment;
 use super::endpoint::HealthState;
 use super::policy::LASTING_FAULT_TIME;
+use super::time::Moment;
 
 const SETTLING_TIME: Duration = Duration::from_secs(1);
 

@@ -12,7 +12,7 @@ use super::Record;
 use super::contacts::{Contacts, Identity};
 use super::crypto::OpenError;
 use super::stats::DropReason;
-use crate::engine::verdict::Finding;
+use crate::protection::verdict::Finding;
 use crate::support::text::list;
 
 /// A node is isolated after this time without a live peer.

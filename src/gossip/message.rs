@@ -20,8 +20,8 @@ use super::crypto::KeyId;
 use crate::config::keyring::MAX_KEYS;
 use crate::engine::event::{ApiserverState, HealthState, Observation, Role};
 use crate::engine::policy::{MAX_ENDPOINTS_PER_MEMBER, MAX_OBSERVATIONS, MAX_REASON_BYTES};
-use crate::engine::verdict::Level;
 use crate::engine::{Endpoint, EndpointTag};
+use crate::protection::verdict::Level;
 
 /// The maximum number of control-plane node addresses in one message.
 pub(super) const MAX_MEMBERS: usize = 12;

@@ -58,7 +58,7 @@ use self::protocol::GossipProtocol;
 pub(crate) use self::protocol::{GossipSettings, News};
 use self::task::Task;
 use crate::engine::event::LocalHealth;
-use crate::engine::verdict::{Finding, Level};
+use crate::protection::verdict::{Finding, Level};
 use crate::world::{DatagramSocket, World};
 
 /// A handle to the gossip task. Dropping it stops the task.

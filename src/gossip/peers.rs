@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Record;
-use crate::engine::verdict::Finding;
+use crate::protection::verdict::Finding;
 
 /// A peer still counts as live for this long after its next message was due, which leaves time for
 /// all retransmissions.

@@ -19,7 +19,7 @@ use x509_parser::prelude::GeneralName;
 use super::Trust;
 use super::verify::{Chain, parse};
 use crate::engine::event::ProbeOutcome;
-use crate::engine::ownership::DIRECT_PROTOCOL;
+use crate::protection::ownership::DIRECT_PROTOCOL;
 use crate::world::{ANSWER_TIMEOUT, Net};
 
 /// What `Trust::inspect` has found out about a server's certificate and clock.

@@ -9,7 +9,7 @@
 
 use std::net::IpAddr;
 
-use crate::engine::ownership::{Addressee, DIRECT_PROTOCOL};
+use crate::protection::ownership::{Addressee, DIRECT_PROTOCOL};
 
 /// The classification of the bytes that a client has sent so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

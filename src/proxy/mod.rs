@@ -41,8 +41,8 @@ pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
 use self::stats::{RejectReason, Stats};
 use self::wait_queue::WaitQueue;
 use crate::engine::event::ResetOrder;
-use crate::engine::ownership::Redirected;
 use crate::engine::{Endpoint, Event, Routing};
+use crate::protection::ownership::Redirected;
 use crate::support::mutex::Mutex;
 use crate::world::{Listener, World};
 

@@ -1,6 +1,6 @@
 //! Finds and dials the original destination of a connection that is not meant for this cluster.
 //!
-//! [`ownership`](crate::engine::ownership) decides which connections these are. They do not affect
+//! [`ownership`](crate::protection::ownership) decides which connections these are. They do not affect
 //! endpoint health, and are never reset for failover, or to move their clients.
 
 use tokio::time::{sleep_until, timeout};
@@ -8,9 +8,9 @@ use tokio::time::{sleep_until, timeout};
 use super::clients::ConnectionPermit;
 use super::state::ProxyState;
 use super::stats::RejectReason;
-use crate::engine::ownership::{Addressee, Owner};
 use crate::engine::policy::{CLIENT_WAIT_TIMEOUT, HEARTBEAT_EXPIRY};
 use crate::engine::{Endpoint, Moment};
+use crate::protection::ownership::{Addressee, Owner};
 use crate::world::Stream;
 
 /// The address that the client dialled before NAT; [`None`] if it is unknown or no redirect is

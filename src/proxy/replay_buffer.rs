@@ -9,8 +9,8 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::client_hello::{HelloParser, HelloState};
-use crate::engine::ownership::Addressee;
 use crate::engine::policy::MAX_REPLAY_BYTES;
+use crate::protection::ownership::Addressee;
 use crate::world::Stream;
 
 /// Read size while an upstream is being chosen. Large enough for a typical ClientHello, or the

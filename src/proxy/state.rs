@@ -9,8 +9,8 @@ use super::handover::ClientConnection;
 use super::replay_budget::ReplayBudget;
 use super::stats::{DialOutcome, Stats, UpstreamCounts};
 use super::wait_queue::WaitQueue;
-use crate::engine::ownership::Redirected;
 use crate::engine::{Endpoint, Event, Routing};
+use crate::protection::ownership::Redirected;
 use crate::support::mutex::Mutex;
 use crate::world::{Clock, Net, Prober};
 

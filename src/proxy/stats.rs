@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::engine::event::ResetReason;
-use crate::engine::ownership::Addressee;
 use crate::engine::{Endpoint, policy};
+use crate::protection::ownership::Addressee;
 use crate::support::metrics::{Kind, Metrics, label_values};
 use crate::support::mutex::Mutex;
 

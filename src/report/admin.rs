@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::admin::Status;
-use crate::agent::runtime::runtime;
+use crate::agent::process::runtime::runtime;
 use crate::config::{AGENT_FILE, OPERATOR_FILE, Settings, Sources};
 use crate::report::output::{Failure, print_error};
 use crate::world::address::dialable;
@@ -176,7 +176,7 @@ pub(crate) mod testing {
             peers,
             redirects: Vec::new(),
             pods: None,
-            verdict: crate::engine::verdict::Verdict::default(),
+            verdict: crate::protection::verdict::Verdict::default(),
         }
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::admin::Status;
 use crate::admin::cluster::{Apiserver, ClusterFinding, ClusterView, Nodes};
 use crate::engine::event::HealthState;
-use crate::engine::verdict::CONFIRMATION_TIME;
+use crate::protection::verdict::CONFIRMATION_TIME;
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, WIDTH, print_error, print_json};
 use crate::report::table::{duration, table};
@@ -200,7 +200,7 @@ fn cut(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::cluster_view::tests::{Cluster, troubled};
+    use crate::agent::reporting::cluster_view::tests::{Cluster, troubled};
 
     #[test]
     fn the_verdict_comes_first_then_apiservers_then_findings() {

@@ -7,8 +7,8 @@ use clap::Args;
 
 use crate::admin;
 use crate::engine::event::HealthState;
-use crate::engine::verdict::{CONFIRMATION_TIME, Level};
 use crate::engine::{Explanation, Source};
+use crate::protection::verdict::{CONFIRMATION_TIME, Level};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
 use crate::report::table::{milliseconds, optional, state, table};

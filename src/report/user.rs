@@ -7,7 +7,7 @@ use std::fs;
 
 use anyhow::{Context as _, ensure};
 
-use crate::engine::verdict::Finding;
+use crate::protection::verdict::Finding;
 
 /// The account that the packages create.
 const ACCOUNT: &str = "prismesh";

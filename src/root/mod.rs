@@ -1,41 +1,25 @@
 //! All code that has credentials or capabilities. Only `cli` imports this module.
 //!
-//! One process runs as root all the time: the root [`service`]. Everything else here is a command
-//! that an operator runs, or a part that the service and the commands share. None of it trusts the
-//! agent, and the agent needs none of it to keep serving.
+//! One process runs as root all the time: the root [`service`]. Operators run the [`commands`]. The
+//! other modules are what these two use. None of it trusts the agent, and the agent needs none of it
+//! to keep serving.
 
 use std::time::Duration;
 
-pub(crate) mod bundle;
-mod choices;
-mod client_file;
-mod clients;
 mod cluster;
-pub(crate) mod config_check;
+pub(crate) mod commands;
 mod control_plane;
-pub(crate) mod doctor;
-pub(crate) mod drill;
-pub(crate) mod enrolment;
-mod installers;
-mod interruption;
-pub(crate) mod keys;
+mod keys;
 mod kubernetes;
+mod node;
+mod pods;
+mod problems;
 mod redirect;
-mod resolve;
 pub(crate) mod service;
-mod state;
-mod status;
-mod user;
 
-/// How often a CLI command polls while it waits for a result.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Roughly how often the root service rechecks the apiserver certificate and each pod's network
 /// namespace while nothing is failing.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
-/// The nftables rules that send a pod's new connections away from a failing apiserver stop applying
-/// after this time, unless the root service renews them. The root service also discards the agent's
-/// request for such rules once it is this old.
-const STEERING_EXPIRY: Duration = Duration::from_secs(3);
 
 /// Runs blocking work on a new thread, which ends with the work. Unlike a thread of tokio's pool, it
 /// may change its namespace, and may hang without keeping the process from exiting.

@@ -24,11 +24,19 @@ struct Reserved {
     advice: &'static str,
 }
 
-const RESERVED: [Reserved; 8] = [
+const IMPURE: &[&str] = &[
+    "tokio", "tracing", "rand", "HashMap", "HashSet", "env", "thread",
+];
+
+const RESERVED: [Reserved; 9] = [
     Reserved {
-        names: &[
-            "tokio", "tracing", "rand", "HashMap", "HashSet", "env", "thread",
-        ],
+        names: IMPURE,
+        folder: "src/protection/",
+        except: &[],
+        advice: "these rules are deterministic; pass the value in, or use a sorted collection",
+    },
+    Reserved {
+        names: IMPURE,
         folder: "src/engine/",
         except: &[],
         advice: "the engine is deterministic; pass the value in an event, or use a sorted collection",
@@ -46,8 +54,8 @@ const RESERVED: [Reserved; 8] = [
             "src/report/",
             "src/root/",
             // These two take over inherited sockets.
-            "src/agent/service_manager.rs",
-            "src/agent/sockets.rs",
+            "src/agent/process/service_manager.rs",
+            "src/agent/process/sockets.rs",
         ],
         advice: "use the traits in src/world/mod.rs, so that simulations can replace the network",
     },
@@ -61,7 +69,7 @@ const RESERVED: [Reserved; 8] = [
             "src/report/",
             "src/root/",
             // The handover uses only a file in memory, which it passes between two real processes.
-            "src/agent/handover.rs",
+            "src/agent/process/handover.rs",
         ],
         advice: "use the traits in src/world/mod.rs, so that simulations can replace the files",
     },
@@ -115,12 +123,7 @@ fn modules_import_only_what_the_architecture_page_allows() {
             .trim_matches('`')
             .trim_start_matches("src/")
             .trim_end_matches(".rs");
-        let all_above = imports.trim() == "all of the above";
-        let imports = if all_above {
-            table.keys().copied().collect()
-        } else {
-            imports.split('`').skip(1).step_by(2).collect()
-        };
+        let imports = imports.split('`').skip(1).step_by(2).collect();
         table.insert(module, imports);
     }
     let mut findings = Vec::new();

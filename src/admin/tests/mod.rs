@@ -155,7 +155,7 @@ fn a_status() -> Status {
             signing_keyring: true,
             connections: None,
         }],
-        verdict: crate::engine::verdict::Verdict::default(),
+        verdict: crate::protection::verdict::Verdict::default(),
     }
 }
 

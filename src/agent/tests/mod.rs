@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use super::metrics::tests::{agent, scrape};
+use super::reporting::metrics::tests::{agent, scrape};
 use crate::support::metrics::Family;
 
 const DASHBOARD: &str = "docs/deploy/chart/files/dashboard.json";

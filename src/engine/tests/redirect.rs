@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::engine::Routing;
-use crate::engine::redirect::{HeartbeatSchedule, RedirectState, Situation};
+use crate::protection::redirect::{HeartbeatSchedule, RedirectState, Situation};
 
 /// A worker with one apiserver and a load balancer, and one redirect.
 struct Node {

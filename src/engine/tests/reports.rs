@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::engine::Explanation;
-use crate::engine::verdict::{Facts, judge};
+use crate::protection::verdict::{Facts, judge};
 
 impl Harness {
     fn verdict(&self) -> String {

@@ -4,7 +4,7 @@ use super::*;
 use crate::engine::Endpoint;
 use crate::engine::event::ApiserverState::{NotReady, Ready, WithoutEtcd};
 use crate::engine::event::{HealthState, Observation};
-use crate::engine::verdict::Level;
+use crate::protection::verdict::Level;
 
 const MOMENT: Duration = Duration::from_millis(100);
 

@@ -9,9 +9,9 @@ use futures_util::future::join_all;
 
 use crate::config::HostPort;
 use crate::probe::{Inspection, Trust};
-use crate::root::installers::HOSTED_DOMAINS;
 use crate::root::kubernetes::APISERVER_NAME;
-use crate::root::resolve::resolve;
+use crate::root::node::installers::HOSTED_DOMAINS;
+use crate::root::node::resolve::resolve;
 use crate::support::text::list;
 use crate::world::real::{RealNet, SystemClock};
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::config::HostPort;
-use crate::engine::verdict::Finding;
+use crate::protection::verdict::Finding;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::program::Program;
 use crate::config::{Host, HostPort};
-use crate::root::client_file::ClientFile;
+use crate::root::node::client_file::ClientFile;
 use crate::support::text::list;
 use crate::world::real::Place;
 

@@ -15,11 +15,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use self::files::ControlPlaneFiles;
 use self::program::Program;
+use super::node::state;
 use crate::admin::Status;
 use crate::config::HostPort;
 use crate::engine::event::Role;
-use crate::engine::verdict::Finding;
-use crate::root::state;
+use crate::protection::verdict::Finding;
 use crate::support::text::list;
 
 mod files;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::report::output::print_error;
-use crate::root::clients::Process;
+use crate::root::node::clients::Process;
 
 /// Where kubeadm puts the kubeconfig files, on the node and in its static pods.
 pub(super) const DIRECTORY: &str = "/etc/kubernetes";

@@ -7,9 +7,9 @@ use kube::api::PostParams;
 
 use super::secret::{SealingKey, Shared};
 use crate::gossip::crypto::Keyring;
-use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
 use crate::root::kubernetes::{Client, Stored, explain, objects};
-use crate::root::state::{ApiAccess, Enrolment, File, is_deleted, read_settings};
+use crate::root::node::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
+use crate::root::node::state::{ApiAccess, Enrolment, File, is_deleted, read_settings};
 
 /// Reads and writes the Kubernetes Secret that holds the cluster's gossip keys.
 pub(crate) struct SecretStore {

@@ -26,8 +26,8 @@ use tower::{BoxError, ServiceBuilder};
 use super::kubeconfig::Kubeconfig;
 use super::transport::Transport;
 use crate::config::HostPort;
-use crate::engine::ownership::DIRECT_PROTOCOL;
 use crate::probe::{LimitedVerifier, with_identity};
+use crate::protection::ownership::DIRECT_PROTOCOL;
 
 pub(crate) struct Client {
     kube: kube::Client,
@@ -183,7 +183,7 @@ fn embedded_or_file(base64: Option<&str>, path: Option<&str>) -> Result<Option<V
     let Some(path) = path else {
         return Ok(None);
     };
-    let content = crate::root::state::read(path)?;
+    let content = crate::root::node::state::read(path)?;
     Ok(Some(
         content.with_context(|| format!("{path} does not exist"))?,
     ))
@@ -279,7 +279,7 @@ mod tests {
 
     use super::*;
     use crate::root::kubernetes::objects::Objects;
-    use crate::root::state::ApiAccess;
+    use crate::root::node::state::ApiAccess;
 
     fn config(server: &str) -> Config {
         let mut config = Config::new(format!("https://{server}").parse().unwrap());

@@ -11,8 +11,8 @@ use kube::config::{Cluster, ExecInteractiveMode, KubeconfigError};
 
 use super::transport::APISERVER_NAME;
 use crate::config::{Host, HostPort, to_pem};
-use crate::root::installers::{ADMIN_KUBECONFIGS, first_existing};
-use crate::root::state::ApiAccess;
+use crate::root::node::installers::{ADMIN_KUBECONFIGS, first_existing};
+use crate::root::node::state::ApiAccess;
 
 #[derive(Clone)]
 pub(crate) struct Kubeconfig {

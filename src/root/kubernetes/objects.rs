@@ -22,7 +22,7 @@ use super::client::{Client, explain, is_refused};
 use super::cluster_info::cluster_in;
 use super::kubeconfig::host_port;
 use crate::config::HostPort;
-use crate::root::state::ApiAccess;
+use crate::root::node::state::ApiAccess;
 
 /// The namespace and name of the Secret with the gossip keys, unless prismesh is installed with
 /// Helm.

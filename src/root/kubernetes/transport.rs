@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::config::HostPort;
-use crate::root::resolve::resolve;
+use crate::root::node::resolve::resolve;
 use crate::world::real::socket_for_any_mtu;
 
 /// A name that every apiserver's certificate covers, and a load balancer's normally does not.

@@ -39,23 +39,23 @@ struct ConntrackEntry {
 
 /// The connection's addresses as the other end sees them, after NAT; [`None`] without a conntrack
 /// entry.
-pub(super) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
+pub(crate) fn other_end(socket: Tuple) -> io::Result<Option<Tuple>> {
     Ok(find(socket)?.map(|entry| entry.other_end))
 }
 
 /// Whether conntrack knows the connection, and has seen neither a FIN nor a reset on it.
-pub(super) fn is_open(socket: Tuple) -> io::Result<bool> {
+pub(crate) fn is_open(socket: Tuple) -> io::Result<bool> {
     Ok(find(socket)?.is_some_and(|entry| entry.is_open))
 }
 
 /// Whether the connection has an entry, and that entry has seen no answer.
-pub(super) fn is_unanswered(socket: Tuple) -> io::Result<bool> {
+pub(crate) fn is_unanswered(socket: Tuple) -> io::Result<bool> {
     Ok(find(socket)?.is_some_and(|entry| entry.status & IPS_SEEN_REPLY == 0))
 }
 
 /// Deletes the conntrack entry, so that the connection's next packet goes through the NAT rules
 /// again.
-pub(super) fn forget(socket: Tuple) -> io::Result<()> {
+pub(crate) fn forget(socket: Tuple) -> io::Result<()> {
     request(IPCTNL_MSG_CT_DELETE, socket).map(drop)
 }
 

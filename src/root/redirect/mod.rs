@@ -24,12 +24,11 @@ use crate::world::real;
 use crate::world::real::sock_diag::Socket;
 use crate::world::real::socket_table::{Holder, holders, listening_users, peer_user};
 
-mod conntrack;
+pub(super) mod conntrack;
 mod cut;
-mod nftables;
-pub(super) mod pods;
-mod reset;
-mod rules;
+pub(super) mod nftables;
+pub(super) mod reset;
+pub(super) mod rules;
 mod sweeper;
 
 /// Each address family has its own table.
@@ -39,7 +38,7 @@ const FAMILIES: [IpAddr; 2] = [
 ];
 /// Limits the sockets listed when scanning a pod, or when cleaning up the node's conntrack entries.
 /// A longer scan would delay the failover of pods.
-const MAX_SOCKETS: usize = 1024;
+pub(super) const MAX_SOCKETS: usize = 1024;
 
 /// How `Loader::load` changed the rules. If the results for IPv4 and IPv6 differ, it returns the
 /// greater one: `None` < `Loaded` < `Repaired`.

@@ -27,7 +27,7 @@ const RESET_TIME: Duration = Duration::from_millis(100);
 ///
 /// This function puts the sockets' addresses into the nftables set `set`. `table` must have a rule
 /// that answers packets from those addresses with a RST.
-pub(super) fn reset<'a>(
+pub(crate) fn reset<'a>(
     table: &Table,
     set: &str,
     sockets: &[&'a Socket],
@@ -58,7 +58,7 @@ pub(super) fn reset<'a>(
 
 /// Sends a local client a SYN that appears to come from `server`. An established socket replies
 /// with an ACK, which an nftables rule can answer with a RST.
-pub(super) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()> {
+pub(crate) fn send_syn(server: SocketAddr, client: SocketAddr) -> io::Result<()> {
     let (kind, protocol) = (Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into()));
     let raw = socket2::Socket::new(Domain::for_address(server), kind, protocol)?;
     // Send only to a local address, so that the spoofed packet never leaves the node. The client's

@@ -32,11 +32,11 @@ pub(super) const RESTORED: &str = "restored";
 const CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Chain priority before conntrack, and before the `raw` table of iptables (-300).
-pub(super) const FIRST: i32 = -310;
+pub(crate) const FIRST: i32 = -310;
 /// Chain priority after conntrack (-200), and before all NAT.
 const AFTER_CONNTRACK: i32 = -150;
 /// Chain priority before kube-proxy's NAT (-100).
-pub(super) const BEFORE_NAT: i32 = -110;
+pub(crate) const BEFORE_NAT: i32 = -110;
 /// Chain priority after DNAT, and before firewalls (usually 0 to 10).
 pub(super) const BEFORE_FIREWALL: i32 = -50;
 /// How long a connection stays marked for a reset, if the root service dies before it removes the
@@ -44,7 +44,7 @@ pub(super) const BEFORE_FIREWALL: i32 = -50;
 const RESET_TIMEOUT: Duration = Duration::from_secs(2);
 
 const TCP: [u8; 1] = [6];
-pub(super) const SYN: [u8; 1] = [0x02];
+pub(crate) const SYN: [u8; 1] = [0x02];
 const PUSH: [u8; 1] = [0x08];
 /// The index of the interface through which the node reaches its own addresses.
 pub(super) const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
@@ -104,7 +104,7 @@ pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32) -> Table 
     table
 }
 
-pub(super) fn tcp(table: &Table) -> Rule {
+pub(crate) fn tcp(table: &Table) -> Rule {
     table.any_packet().is(Field::Protocol, &TCP)
 }
 
@@ -112,7 +112,7 @@ pub(super) fn tcp(table: &Table) -> Rule {
 ///
 /// Add any match on TCP flags before calling this. Otherwise `nft list ruleset` prints the port
 /// before anything that implies TCP, and `nft` cannot load that output again.
-pub(super) fn to(tcp: Rule, address: SocketAddr) -> Rule {
+pub(crate) fn to(tcp: Rule, address: SocketAddr) -> Rule {
     tcp.is(Field::Destination, &octets(address.ip()))
         .is(Field::DestinationPort, &address.port().to_be_bytes())
         .is(Field::Direction, &[ConntrackDirection::Original as u8])
@@ -120,7 +120,7 @@ pub(super) fn to(tcp: Rule, address: SocketAddr) -> Rule {
 
 /// Starts a rule that matches TCP packets whose source or destination (`side`) is `address`. The
 /// rule reads the packet's headers, so it works without a conntrack entry.
-pub(super) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> Rule {
+pub(crate) fn packets(table: &Table, side: HeaderSide, address: SocketAddr) -> Rule {
     table
         .any_packet()
         .is(Field::Ip(side), &octets(address.ip()))

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::inputs::Reloads;
-use super::problems::Problems;
-use crate::agent::root_link::{AgentReport, Request};
+use crate::agent::process::root_link::{AgentReport, Request};
 use crate::report::output::print_error;
-use crate::root::user::Account;
+use crate::root::node::state::Reloads;
+use crate::root::node::user::Account;
+use crate::root::problems::Problems;
 use crate::world::real::Link;
 
 /// Size limit of a message from the agent. The largest valid message takes about half of it.

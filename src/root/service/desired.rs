@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use anyhow::{Error, Result, anyhow, bail};
 
 use crate::config::{OPERATOR_FILE, Settings, ca};
-use crate::engine::verdict::Finding;
 use crate::gossip::crypto::Keyring;
-use crate::root::choices::Choices;
+use crate::protection::verdict::Finding;
 use crate::root::cluster::{Cluster, ClusterEndpoint};
 use crate::root::keys::secret::{DEFAULT_CLUSTER, SealingKey, Shared};
-use crate::root::state::File;
+use crate::root::node::choices::Choices;
+use crate::root::node::state::File;
 
 /// The inputs that the root service has read from disk. `desired` computes the agent's config from
 /// them.

@@ -13,18 +13,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::config::{Config, DEFAULT_CA, OPERATOR_FILE};
-use crate::root::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
-use crate::root::state::{ApiAccess, Enrolment, File, read_settings};
+use crate::config::{DEFAULT_CA, OPERATOR_FILE};
+use crate::root::node::installers::{SERVICE_ACCOUNT_KEYS, first_existing};
+use crate::root::node::state::{ApiAccess, Enrolment, File, read_settings};
 
 /// Files are read again after this time even if their metadata is unchanged, because coarse
 /// timestamps can hide an edit.
 const MAX_AGE: Duration = Duration::from_secs(30);
-
-/// A channel with the agent's current configuration; [`None`] while the config file is missing or
-/// invalid. The reconcile loop sends a value whenever it rereads its files, even if nothing
-/// changed.
-pub(super) type Reloads = tokio::sync::watch::Receiver<Option<Config>>;
 
 /// File metadata, recorded before the files are read, to detect later changes.
 pub(super) struct InputSnapshot {

@@ -7,7 +7,7 @@
 //! For example, a gossip key goes from the Secret to `secret.json`, and from there to `agent.yaml`,
 //! which the agent reloads.
 //!
-//! The agent can ask the service only to divert pods from a failing apiserver ([`steering`]). Files
+//! The agent can ask the service only to divert pods from a failing apiserver ([`pods`]). Files
 //! and rules outlive the service, so its crash or restart interrupts no connection.
 
 use std::convert::Infallible;
@@ -20,31 +20,30 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use self::inputs::{InputSnapshot, Reloads};
-use self::problems::{Problems, Topic};
+use self::inputs::InputSnapshot;
 use self::reconcile::RECONCILE_INTERVAL;
 use super::cluster::Cluster;
+use super::node::state::Reloads;
+use super::node::state::{Enrolment, agent_config};
+use super::node::user::{Account, check_is_root};
+use super::problems::{Problems, Topic};
 use super::redirect::{Loader, RulesChange, Sweeper};
-use super::state::{Enrolment, agent_config};
-use super::user::{Account, check_is_root};
-use super::{control_plane, redirect};
-use crate::agent::runtime::runtime;
+use super::{control_plane, pods, redirect};
+use crate::agent::process::runtime::runtime;
 use crate::config::Config;
-use crate::engine::verdict::Finding;
 use crate::names::{Names, SystemResolver};
+use crate::protection::verdict::Finding;
 use crate::report::output::{Failure, print_error, release_postponed};
 use crate::report::user::check_is_uncommon;
 
 mod agent_link;
+mod chart;
 pub(super) mod desired;
 pub(super) mod hosts;
 mod inputs;
 mod path_check;
-mod pod;
 pub(super) mod probe_token;
-mod problems;
 pub(super) mod reconcile;
-mod steering;
 mod watch;
 
 /// The pause between two reconciles while connections wait for their reset.
@@ -59,7 +58,7 @@ pub(crate) struct Service {
     #[arg(long, value_name = "UID")]
     user: Option<u32>,
     #[command(flatten, next_help_heading = "In a pod of the Helm chart")]
-    pod: pod::PodOptions,
+    pod: chart::PodOptions,
 }
 
 impl Service {
@@ -88,7 +87,7 @@ impl Service {
             never = follow_api(agent, &problems, reloads.clone()) => match never {},
             never = path_check::run(agent, &problems, reloads.clone()) => match never {},
             never = agent_link::run(agent, &problems, reloads.clone(), &agent_report) => match never {},
-            never = steering::run(agent_report.subscribe(), &problems, reloads.clone()) => match never {},
+            never = pods::run(agent_report.subscribe(), &problems, reloads.clone()) => match never {},
             never = probe_token::run(agent, agent_report.subscribe()) => match never {},
             never = hosts::run(agent, &problems, reloads) => match never {},
             never = release_postponed() => match never {},
@@ -96,7 +95,7 @@ impl Service {
         }
 
         if let Ok(config) = agent_config().await {
-            steering::withdraw(&config).await;
+            pods::withdraw(&config).await;
         }
         // Remove the rules only if the agent has already stopped, as when the package or the pod is
         // being removed. A running agent's connections still need them.

@@ -14,12 +14,12 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::agent::root_link::AgentReport;
+use crate::agent::process::root_link::AgentReport;
 use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
 use crate::probe::{TlsProber, Trust};
 use crate::root::kubernetes::APISERVER_NAME;
-use crate::root::state::{File, Writer, agent_config};
-use crate::root::user::Account;
+use crate::root::node::state::{File, Writer, agent_config};
+use crate::root::node::user::Account;
 use crate::world::real::{RealNet, SystemClock};
 use crate::world::{Clock, Prober as _};
 

@@ -8,14 +8,14 @@ use anyhow::{Result, bail, ensure};
 
 use super::desired::{MemberNode, Node, Observed, agent_settings, desired};
 use crate::config::{AGENT_FILE, DEFAULT_CA, OPERATOR_FILE, Settings};
-use crate::engine::verdict::Finding;
+use crate::protection::verdict::Finding;
 use crate::report::output::print_error;
 use crate::root::cluster::Cluster;
-use crate::root::installers::{CA_FILES, first_existing};
 use crate::root::keys::store;
 use crate::root::kubernetes::Kubeconfig;
-use crate::root::state::{self, Enrolment, File, Writer};
-use crate::root::user::{Account, check_only_root_can_write};
+use crate::root::node::installers::{CA_FILES, first_existing};
+use crate::root::node::state::{self, Enrolment, File, Writer};
+use crate::root::node::user::{Account, check_only_root_can_write};
 use crate::world::real;
 
 /// How often the root service applies config changes and restores deleted nftables rules.

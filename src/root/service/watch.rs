@@ -21,19 +21,19 @@ use futures_util::TryStreamExt as _;
 use hyper::StatusCode;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::inputs::Reloads;
-use super::pod;
-use super::problems::{Problems, Topic};
+use super::chart;
 use crate::config::{OPERATOR_FILE, Settings};
-use crate::engine::verdict::Finding;
+use crate::protection::verdict::Finding;
 use crate::report::output::print_error;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs, ListChange};
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::Objects;
 use crate::root::kubernetes::{API_TIMEOUT, Backoff, Client, Kubeconfig, is_refused};
+use crate::root::node::state::Reloads;
+use crate::root::node::state::{self, ApiAccess, Enrolment, File, Writer};
+use crate::root::node::user::Account;
 use crate::root::on_own_thread;
-use crate::root::state::{self, ApiAccess, Enrolment, File, Writer};
-use crate::root::user::Account;
+use crate::root::problems::{Problems, Topic};
 use crate::support::text::list;
 
 /// How often the stored cluster state is recomputed without a watch event. This must be one minute,
@@ -412,8 +412,8 @@ impl Watcher<'_> {
         let repair = async {
             // The sealing key, which encrypts the signing keyring, has a separate Secret. Restore
             // that too, or the next pod would generate a new key that cannot decrypt the keyring.
-            pod::fetch_sealing_key(client, self.node, self.agent).await?;
-            pod::fill_secret(client, self.node, secret).await
+            chart::fetch_sealing_key(client, self.node, self.agent).await?;
+            chart::fill_secret(client, self.node, secret).await
         };
         let result = timeout(REPAIR_TIMEOUT, repair)
             .await

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::netlink::{self, NLM_F_DUMP, ParsedAttributes, attributes, family, octets, take};
-use crate::engine::sweep::End;
+use crate::protection::sweep::End;
 
 const TCPDIAG_GETSOCK: u16 = 18;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use self::rule::data;
-pub(super) use self::rule::{ConntrackDirection, Field, HeaderSide, Rule, SetOperation};
+pub(crate) use self::rule::{ConntrackDirection, Field, HeaderSide, Rule, SetOperation};
 use self::uapi::*;
 use crate::world::real::netlink::{
     self, Attributes, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, ParsedAttributes, attributes, octets,
@@ -19,14 +19,14 @@ mod uapi;
 
 #[derive(Clone, Copy)]
 #[repr(u32)]
-pub(super) enum Hook {
+pub(crate) enum Hook {
     Output = NF_INET_LOCAL_OUT,
     Postrouting = NF_INET_POST_ROUTING,
 }
 
 /// What the elements of a set are.
 #[derive(Clone, Copy)]
-pub(super) enum SetKey {
+pub(crate) enum SetKey {
     Ip,
     /// An IP address and a port: see [`Field::Socket`].
     Socket,
@@ -39,7 +39,7 @@ pub(super) struct Snapshot(Vec<Vec<u8>>);
 
 /// The content that a table of one address family should have.
 #[derive(PartialEq)]
-pub(super) struct Table {
+pub(crate) struct Table {
     name: &'static str,
     /// Selects IPv4 or IPv6. The address itself is ignored.
     family: IpAddr,
@@ -57,7 +57,7 @@ impl Table {
         Table::named("prismesh", family)
     }
 
-    pub(super) fn named(name: &'static str, family: IpAddr) -> Table {
+    pub(crate) fn named(name: &'static str, family: IpAddr) -> Table {
         Table {
             name,
             family,
@@ -75,7 +75,7 @@ impl Table {
 
     /// Declares a set whose elements expire after `timeout`. No size is given, because that would
     /// preallocate memory; the kernel's default limit is 65,535 elements.
-    pub(super) fn set(&mut self, name: &str, key: SetKey, timeout: Duration) {
+    pub(crate) fn set(&mut self, name: &str, key: SetKey, timeout: Duration) {
         let (ip_type, ip_bytes) = if self.family.is_ipv4() {
             (TYPE_IPADDR, 4)
         } else {
@@ -101,7 +101,7 @@ impl Table {
     }
 
     /// Declares a chain with its type, hook and priority.
-    pub(super) fn chain(&mut self, name: &'static str, (kind, hook, priority): (&str, Hook, i32)) {
+    pub(crate) fn chain(&mut self, name: &'static str, (kind, hook, priority): (&str, Hook, i32)) {
         let hook = attributes()
             .number(NFTA_HOOK_HOOKNUM, hook as u32)
             .number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
@@ -116,7 +116,7 @@ impl Table {
         self.declarations.extend(message);
     }
 
-    pub(super) fn add(&mut self, chain: &str, comment: &str, rule: &Rule) {
+    pub(crate) fn add(&mut self, chain: &str, comment: &str, rule: &Rule) {
         let rule = attributes()
             .text(NFTA_RULE_TABLE, self.name)
             .text(NFTA_RULE_CHAIN, chain)
@@ -137,7 +137,7 @@ impl Table {
         elements.iter().filter_map(|key| netlink::ip(key)).collect()
     }
 
-    pub(super) fn contains(&self, set: &str, socket: SocketAddr) -> bool {
+    pub(crate) fn contains(&self, set: &str, socket: SocketAddr) -> bool {
         self.ask(
             NFT_MSG_GETSETELEM,
             0,
@@ -147,14 +147,14 @@ impl Table {
     }
 
     /// Replaces the elements of a set in the kernel.
-    pub(super) fn fill(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
+    pub(crate) fn fill(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
         transaction(&[&self.filling(set, sockets)])
     }
 
     /// Loads this table, and replaces the elements of `set`. Unlike [`Table::apply`], this does not
     /// read the existing table, which a malicious pod could make large enough to exhaust our
     /// memory.
-    pub(super) fn overwrite(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
+    pub(crate) fn overwrite(&self, set: &str, sockets: &[SocketAddr]) -> io::Result<()> {
         let all_rules = attributes().text(NFTA_RULE_TABLE, self.name);
         transaction(&[
             &self.creation(),
@@ -165,18 +165,18 @@ impl Table {
         ])
     }
 
-    pub(super) fn remove(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         let table = attributes().text(NFTA_TABLE_NAME, self.name);
         // Create the table first, so that deleting succeeds even if the table is already gone.
         transaction(&[&self.creation(), &self.message(NFT_MSG_DELTABLE, 0, &table)])
     }
 
-    pub(super) fn exists(&self) -> io::Result<bool> {
+    pub(crate) fn exists(&self) -> io::Result<bool> {
         Ok(self.read_table()?.is_some())
     }
 
     /// Whether any other nftables table has a NAT chain.
-    pub(super) fn has_foreign_nat(&self) -> io::Result<bool> {
+    pub(crate) fn has_foreign_nat(&self) -> io::Result<bool> {
         const MAX_CHAINS: usize = 256;
         let kind = u16::from_be_bytes([NFNL_SUBSYS_NFTABLES, NFT_MSG_GETCHAIN]);
         let header = nfgenmsg(NFPROTO_UNSPEC, 0);

@@ -11,10 +11,10 @@ use super::dns;
 use super::entry;
 use super::file::{self, HostsFile};
 use super::outage::{Outage, Symptom};
-use crate::engine::verdict::Finding;
 use crate::names::{MAX_RETRY_DELAY, RESOLV_CONF, ask_name_servers};
-use crate::root::state::{File, Writer};
-use crate::root::user::Account;
+use crate::protection::verdict::Finding;
+use crate::root::node::state::{File, Writer};
+use crate::root::node::user::Account;
 use crate::support::text::list;
 use crate::world::real::has_route;
 

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use rustix::fs::{Access, access};
 
 use super::entry::{Edit, next_edit};
-use crate::engine::verdict::Finding;
+use crate::protection::verdict::Finding;
 use crate::report::output::print_error;
 use crate::world::real::open_regular;
 

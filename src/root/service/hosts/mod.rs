@@ -15,10 +15,10 @@ use tokio::time::sleep;
 
 use self::fallback::Fallback;
 use self::file::HostsFile;
-use super::inputs::Reloads;
-use super::problems::{Problems, Topic};
 use crate::config::Host;
-use crate::root::user::Account;
+use crate::root::node::state::Reloads;
+use crate::root::node::user::Account;
+use crate::root::problems::{Problems, Topic};
 
 mod dns;
 mod entry;

@@ -1,0 +1,170 @@
+//! The agent's end of the Unix socket that the root service and privileged commands connect to.
+//!
+//! A command requests the status, and gets one response. The root service stays connected, and each
+//! side sends a report on connecting and after each change. Reports carry the full state, so
+//! reconnecting is enough to resynchronise after either side restarts.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tracing::warn;
+
+use crate::admin::Backend as _;
+use crate::agent::reporting::backend::AdminBackend;
+use crate::agent::reporting::root_problems::{RootReport, has_root_service};
+use crate::config::HostPort;
+use crate::engine::event::PodOrders;
+use crate::world::ANSWER_TIMEOUT;
+use crate::world::real::{Link, uptime};
+
+const MAX_CONNECTIONS: usize = 16;
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// The pause before the agent tries again to create its socket. A reload ends it early.
+const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How often an unused socket is created anew. This bounds how long a deleted socket file cuts off
+/// the root service.
+const SOCKET_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// How often orders for pods are repeated. Keep this well below the 3 s after which the root
+/// service discards them.
+const ORDER_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    Status,
+    Report(Box<RootReport>),
+}
+
+/// The agent's message to the root service, which treats it as untrusted input.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct AgentReport {
+    /// The machine's [`uptime`] when this report was sent, so that the root service can detect a
+    /// stale report.
+    pub(crate) sent: Option<Duration>,
+    pub(crate) orders: PodOrders,
+    /// An apiserver has answered its last probe with 401 or 403.
+    pub(crate) is_probe_refused: bool,
+}
+
+/// Listens on the Unix socket if the configuration needs the root service. While not listening,
+/// tries again periodically and after each configuration reload.
+pub(super) async fn run(
+    backend: Arc<AdminBackend>,
+    orders: watch::Receiver<PodOrders>,
+    mut reloads: watch::Receiver<Vec<HostPort>>,
+) -> Infallible {
+    let mut connections = JoinSet::new();
+    loop {
+        let config = backend.config.load_full();
+        if has_root_service(&config) {
+            let Err(error) = listen(&backend, &orders, &mut connections).await;
+            let path = Link::path(&config.state_dir);
+            let problem = format!(
+                "cannot listen for the root service at {}: {error}",
+                path.display()
+            );
+            let before = backend
+                .conditions
+                .lock()
+                .socket_problem
+                .replace(problem.clone());
+            if before.is_none() {
+                warn!("{problem}");
+            }
+        }
+        let retry = backend.world.clock.next_tick(LISTEN_RETRY_DELAY);
+        let _ = timeout_at(retry, reloads.changed()).await;
+    }
+}
+
+async fn listen(
+    backend: &Arc<AdminBackend>,
+    orders: &watch::Receiver<PodOrders>,
+    connections: &mut JoinSet<io::Result<()>>,
+) -> io::Result<Infallible> {
+    let state_dir = backend.config.load().state_dir.clone();
+    let users = [0, rustix::process::geteuid().as_raw()];
+    let mut listener = Link::listen(&state_dir).await?;
+    backend.conditions.lock().socket_problem = None;
+    loop {
+        let renewal = Instant::now() + SOCKET_RENEWAL_INTERVAL;
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
+                if let Ok(link) = Link::new(accepted?.0, &users, MAX_REQUEST_BYTES) {
+                    connections.spawn(serve(link, backend.clone(), orders.clone()));
+                }
+                yield_now().await;
+            }
+            Some(_) = connections.join_next() => {}
+            // Recreate the socket while nothing is connected, in case its file was deleted.
+            () = sleep_until(renewal), if connections.is_empty() => {
+                listener = Link::listen(&state_dir).await?;
+            }
+        }
+    }
+}
+
+async fn serve(
+    mut link: Link,
+    backend: Arc<AdminBackend>,
+    orders: watch::Receiver<PodOrders>,
+) -> io::Result<()> {
+    let Request::Report(report) = timeout(ANSWER_TIMEOUT, link.receive()).await?? else {
+        return link
+            .send(&backend.status().await.map_err(io::Error::other)?)
+            .await;
+    };
+    backend.conditions.lock().root_links += 1;
+    store(&backend, *report);
+    let Err(error) = exchange_reports(link, &backend, orders).await;
+    // The root service has disconnected. Keep its last report, because the firewall rules that it
+    // loaded stay in effect.
+    backend.conditions.lock().root_links -= 1;
+    backend.verdict_wanted.notify_one();
+    Err(error)
+}
+
+async fn exchange_reports(
+    mut link: Link,
+    backend: &AdminBackend,
+    mut orders: watch::Receiver<PodOrders>,
+) -> io::Result<Infallible> {
+    let mut refusals = backend.is_probe_refused.subscribe();
+    loop {
+        let own = AgentReport {
+            sent: uptime(),
+            orders: orders.borrow_and_update().clone(),
+            is_probe_refused: *refusals.borrow_and_update(),
+        };
+        link.send(&own).await?;
+        let repetition = Instant::now() + ORDER_REPEAT_INTERVAL;
+        loop {
+            // While pods must avoid an apiserver, resend `own` periodically. Otherwise the root
+            // service assumes that the agent has frozen, and stops diverting pods from that
+            // apiserver.
+            let has_orders =
+                !own.orders.avoided.is_empty() && backend.config.load().steer_pods.is_some();
+            tokio::select! {
+                request = link.receive() => match request? {
+                    Request::Report(report) => store(backend, *report),
+                    Request::Status => return Err(io::ErrorKind::InvalidData.into()),
+                },
+                Ok(()) = orders.changed() => break,
+                Ok(()) = refusals.changed() => break,
+                () = sleep_until(repetition), if has_orders => break,
+            }
+        }
+    }
+}
+
+fn store(backend: &AdminBackend, report: RootReport) {
+    backend.conditions.lock().root = report;
+    backend.verdict_wanted.notify_one();
+}

@@ -1,0 +1,131 @@
+//! The report that the root service sends to the agent: the problems it has found, and the result
+//! of its last test that redirected clients reach the agent.
+//!
+//! The agent keeps the last report while the service is frozen or stopped. The report therefore
+//! says when, and for which configuration, the test ran, so that the agent can detect a stale
+//! result.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::admin::status::PodStatus;
+use crate::config::Config;
+use crate::protection::verdict::{Finding, LastPathCheck, Paths};
+use crate::support::metrics::{Kind, Metrics};
+use crate::world::real::uptime;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RootReport {
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) check: Option<PathCheck>,
+    #[serde(default)]
+    pub(crate) counts: Counts,
+    /// Counts of this node's pods by state; [`None`] without the setting `steer-pods`.
+    #[serde(default)]
+    pub(crate) pods: Option<PodStatus>,
+}
+
+/// Counts of the connection resets and redirect repairs made since the root service started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Counts {
+    pub(crate) bypass_resets: u64,
+    pub(crate) lost_resets: u64,
+    pub(crate) rule_repairs: u64,
+    pub(crate) conntrack_repairs: u64,
+}
+
+impl Counts {
+    pub(crate) fn export(&self, metrics: &mut Metrics) {
+        metrics.add(
+            Kind::Counter,
+            "prismesh_redirect_resets_total",
+            "Connections that the root service reset, because they bypassed the agent or had lost it",
+            ["reason"],
+            [(["bypass".into()], self.bypass_resets), (["lost".into()], self.lost_resets)],
+        );
+        metrics.add(
+            Kind::Counter,
+            "prismesh_redirect_repairs_total",
+            "Times that the redirect's rules, or its entries in conntrack, had to be restored",
+            ["object"],
+            [
+                (["rules".into()], self.rule_repairs),
+                (["conntrack".into()], self.conntrack_repairs),
+            ],
+        );
+    }
+}
+
+impl PodStatus {
+    pub(crate) fn export(&self, metrics: &mut Metrics) {
+        metrics.add(
+            Kind::Gauge,
+            "prismesh_pods",
+            "Pods with a network of their own, by whether the root service steers them now, or cannot cover them",
+            ["state"],
+            [
+                (["untouched".into()], self.untouched),
+                (["steered".into()], self.steered),
+                (["uncovered".into()], self.uncovered),
+            ],
+        );
+        let help =
+            "Connections of pods that the root service reset, because their apiserver had failed";
+        metrics.counter("prismesh_pod_resets_total", help, self.resets);
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PathCheck {
+    /// When the check was made, as the machine's [`uptime`].
+    at: Duration,
+    subject: String,
+    pub(crate) paths: Paths,
+}
+
+impl PathCheck {
+    /// Records `paths`, the results of the root service's test that clients reach the agent. The
+    /// timestamp is the machine's uptime; returns [`None`] if that cannot be read from `/proc`.
+    pub(crate) fn new(config: &Config, paths: Paths) -> Option<PathCheck> {
+        Some(PathCheck {
+            at: uptime()?,
+            subject: subject(config),
+            paths,
+        })
+    }
+}
+
+impl RootReport {
+    /// The result and age of the root service's last check that clients reach the agent. A check
+    /// made for a different configuration counts as missing.
+    pub(crate) fn check_for(&self, config: &Config) -> LastPathCheck {
+        if !has_root_service(config) {
+            LastPathCheck::NotNeeded
+        } else if let Some(check) = &self.check
+            && check.subject == subject(config)
+            && let Some(age) = uptime().and_then(|now| now.checked_sub(check.at))
+        {
+            LastPathCheck::Made {
+                age,
+                paths: check.paths.clone(),
+            }
+        } else {
+            LastPathCheck::Missing
+        }
+    }
+}
+
+pub(crate) fn has_root_service(config: &Config) -> bool {
+    config.needs_root_service() || config.is_managed()
+}
+
+/// Joins the settings `cluster`, `redirect` and `steer-pods` into one string. The root service
+/// stores the string with each check that clients reach the agent, so that the agent can ignore a
+/// check made with other settings.
+fn subject(config: &Config) -> String {
+    let mut words = vec![config.cluster.clone()];
+    words.extend(config.redirect.as_ref().map(ToString::to_string));
+    words.extend(config.steer_pods.map(|pods| format!("pods={pods}")));
+    words.join(" ")
+}

@@ -1,0 +1,189 @@
+//! Computes the node's verdict (protected, degraded or unprotected), and publishes it through
+//! gossip and `/readyz`.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::timeout_at;
+use tracing::info;
+
+use super::backend::{AdminBackend, Conditions, WaitingFor};
+use crate::agent::driver::EngineStatus;
+use crate::config::Config;
+use crate::gossip::Gossip;
+use crate::protection::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
+use crate::support::panics;
+
+const NO_KEYS_REMEDY: &str = "the keys arrive once prismesh runs on a control-plane node. If that node \
+                              does not have its apiserver's address, as behind NAT, set `apiservers` there";
+/// How often a protected node computes its verdict without being asked. Rarely, because it wakes an
+/// idle agent.
+const PROTECTED_INTERVAL: Duration = Duration::from_secs(5);
+/// The same for any other node. Often, because `enable` and rollouts wait for its recovery.
+const TROUBLED_INTERVAL: Duration = Duration::from_secs(1);
+
+impl AdminBackend {
+    pub(crate) async fn follow_verdict(&self) -> Infallible {
+        let mut level = Level::Unprotected;
+        loop {
+            let config = self.config.load_full();
+            let before = std::mem::replace(&mut level, Level::Unprotected);
+            if let Ok(engine) = self.engine_status().await {
+                let is_refused = engine
+                    .endpoints
+                    .iter()
+                    .any(|endpoint| endpoint.readiness_unknown);
+                if is_refused != *self.is_probe_refused.borrow() {
+                    self.is_probe_refused.send_replace(is_refused);
+                }
+                let verdict = self.verdict(&engine);
+                self.update_readiness(&verdict);
+                level = verdict.level;
+                // Log a change of the verdict only if the redirect or the protection of pods is
+                // configured. Without those, the line would only repeat other log lines.
+                if level != before && config.needs_root_service() {
+                    info!("this node is {}", verdict.headline());
+                }
+            }
+            if let Some(gossip) = self.gossip.get() {
+                gossip.set_verdict(level);
+            }
+
+            let pause = match level {
+                Level::Protected => PROTECTED_INTERVAL,
+                Level::Degraded | Level::Unprotected => TROUBLED_INTERVAL,
+            };
+            let _ = timeout_at(
+                self.world.clock.next_tick(pause),
+                self.verdict_wanted.notified(),
+            )
+            .await;
+        }
+    }
+
+    fn update_readiness(&self, verdict: &Verdict) {
+        let protects = verdict.level != Level::Unprotected
+            && verdict.checked_s_ago.is_some()
+            && self.routing.borrow().has_available_apiserver();
+        let mut conditions = self.conditions.lock();
+        if protects {
+            conditions.not_yet_protected = None;
+        } else if let Some(text) = &mut conditions.not_yet_protected {
+            *text = verdict.to_string();
+        }
+    }
+
+    pub(super) fn verdict(&self, engine: &EngineStatus) -> Verdict {
+        let config = self.config.load();
+        let of_parts = self.findings_of_parts(engine);
+        let isolation = self.gossip.get().and_then(Gossip::isolation);
+
+        let mut conditions = self.conditions.lock();
+        let mut findings = conditions.findings();
+        if config.ca.is_none() {
+            findings.push(Finding::degraded(
+                "no CA is configured: apiservers cannot be verified",
+                "let `ca` name a readable file with the cluster's CA",
+            ));
+        }
+        findings.extend(of_parts);
+        // The keys come from the root service. If it reports a problem, name only that cause.
+        let no_keys = match conditions.waiting.get(&WaitingFor::Keyring) {
+            Some(reason)
+                if conditions
+                    .root
+                    .findings
+                    .iter()
+                    .all(|finding| finding.level == Level::Protected) =>
+            {
+                Some(Finding::warning(reason, NO_KEYS_REMEDY))
+            }
+            _ => None,
+        };
+        let held = conditions
+            .redirects
+            .iter()
+            .find(|redirect| redirect.path().is_none());
+        let mut verdict = judge(Facts {
+            findings,
+            endpoints: &engine.endpoints,
+            paths: paths(&config, &conditions),
+            check: conditions.root.check_for(&config),
+            held_address: held.map(|redirect| redirect.address),
+            without_gossip: no_keys.or(isolation),
+        });
+
+        if verdict.level == Level::Unprotected {
+            let now = self.world.clock.now();
+            let since = *conditions.unprotected_since.get_or_insert(now);
+            verdict.unprotected_s = Some(now.since(since).as_secs_f64());
+        } else {
+            conditions.unprotected_since = None;
+        }
+        verdict
+    }
+
+    fn findings_of_parts(&self, engine: &EngineStatus) -> Vec<Finding> {
+        let mut all = Vec::new();
+        for reason in self.missing_addresses() {
+            all.push(Finding::degraded(
+                reason,
+                "add the address, or correct the setting",
+            ));
+        }
+        for reason in self.store.notes() {
+            all.push(Finding::degraded(
+                reason,
+                "check the disk and the directory's owner",
+            ));
+        }
+        if let Some(count @ 1..) = panics::survived() {
+            all.push(Finding::warning(
+                format!("panics in gossip since the start: {count}"),
+                "report this bug with `prismesh bundle`",
+            ));
+        }
+        for reason in &engine.notes {
+            all.push(Finding::warning(
+                reason,
+                "check the configured addresses of all nodes",
+            ));
+        }
+        // A DNS failure is only a warning, because the agent keeps the last resolved addresses. The
+        // root service checks separately whether clients can still connect.
+        for (name, reason) in &*self.unresolved.borrow() {
+            all.push(Finding::warning(
+                format!("{name} cannot be resolved: {reason}"),
+                "check /etc/hosts and each server in /etc/resolv.conf",
+            ));
+        }
+        all
+    }
+}
+
+/// Whether the redirects and the protection of pods work, as far as the agent can tell.
+fn paths(config: &Config, conditions: &Conditions) -> Paths {
+    let mut paths = Paths::default();
+    for redirect in &conditions.redirects {
+        paths.host.extend(redirect.path());
+    }
+    if config.steer_pods.is_some() {
+        paths.pods.push(if conditions.root_links > 0 {
+            Ok(())
+        } else {
+            Err(Finding::unprotected(
+                "pods are not protected: the agent does not reach the root service",
+                "if this lasts, read the root service's log and restart it",
+            ))
+        });
+    }
+    if let Some(host) = &config.redirect
+        && conditions.redirects.is_empty()
+    {
+        paths.host.push(Err(Finding::unprotected(
+            format!("{host} is not redirected: the agent has no address for it"),
+            "if this lasts, repair DNS, or add the name to /etc/hosts",
+        )));
+    }
+    paths
+}

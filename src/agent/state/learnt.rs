@@ -1,0 +1,147 @@
+//! Saves the addresses learnt from gossip to a file, so that the agent can start during an outage.
+//!
+//! The file is neither encrypted nor signed, so that it is usable without a keyring. That is safe:
+//! the addresses are not secret, and an apiserver's certificate is verified before use.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::config::access;
+use crate::engine::Endpoint;
+use crate::world::Store;
+
+const MAX_FILE_BYTES: usize = 16 << 10;
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Learnt {
+    /// The configured cluster name, used to detect a file left over from another cluster.
+    pub(crate) cluster: String,
+    /// The SHA-256 fingerprints of the CA's certificates, used to detect a file left over from
+    /// another cluster. Empty if the agent has never had a CA.
+    pub(crate) ca: BTreeSet<String>,
+    pub(crate) apiservers: BTreeSet<Endpoint>,
+    /// The gossip addresses of control-plane nodes.
+    pub(crate) peers: BTreeSet<SocketAddr>,
+}
+
+impl Learnt {
+    /// Whether the cluster names are equal and the CAs match. To allow CA rotation, the CAs need to
+    /// share only one certificate. An unknown CA matches any other.
+    fn is_of_same_cluster(&self, other: &Learnt) -> bool {
+        let is_unknown = self.ca.is_empty() || other.ca.is_empty();
+        self.cluster == other.cluster && (is_unknown || !self.ca.is_disjoint(&other.ca))
+    }
+}
+
+/// Passes the saved addresses to `restore`, and then saves each change of `learnt`. Run this in a
+/// separate task, so that a slow disk does not delay the agent.
+pub(crate) async fn follow(
+    store: Arc<dyn Store>,
+    path: PathBuf,
+    learnt: watch::Sender<Learnt>,
+    restore: impl AsyncFnOnce(Learnt),
+) {
+    let mut written = match read(&*store, &path).await {
+        Ok(found) => found,
+        Err(error) => {
+            if error.kind() != io::ErrorKind::NotFound {
+                warn!(path = %path.display(), %error, "the learnt addresses are ignored");
+            }
+            Learnt::default()
+        }
+    };
+    if learnt.borrow().is_of_same_cluster(&written) {
+        learnt.send_modify(|current| {
+            current.apiservers.extend(&written.apiservers);
+            current.peers.extend(&written.peers);
+            if current.ca.is_empty() {
+                current.ca.clone_from(&written.ca);
+            }
+        });
+        restore(written.clone()).await;
+    } else if written != Learnt::default() {
+        info!(path = %path.display(), "the learnt addresses are ignored: they belong to another CA or `cluster`");
+    }
+
+    let mut changes = learnt.subscribe();
+    loop {
+        // Never overwrite the file with empty lists: if a misconfigured CA or cluster name made the
+        // agent ignore the file, its addresses are needed again once that is fixed.
+        let is_news =
+            |now: &Learnt| *now != written && !(now.apiservers.is_empty() && now.peers.is_empty());
+        let Ok(latest) = changes.wait_for(is_news).await.map(|latest| latest.clone()) else {
+            return;
+        };
+        let json = serde_json::to_vec_pretty(&latest).expect("strings and addresses");
+        // Ignore errors: `store` logs and retries failed writes.
+        let _ = store.write(&path, &json).await;
+        written = latest;
+        tokio::time::sleep(MIN_WRITE_INTERVAL).await;
+    }
+}
+
+/// Reads the file. Fails if its owner or mode would let another user write it.
+async fn read(store: &dyn Store, path: &Path) -> io::Result<Learnt> {
+    access::state_file(path, &store.access(path).await?, store.user())
+        .map_err(|invalid| io::Error::other(invalid.problem))?;
+    Ok(serde_json::from_slice(
+        &store.read(path, MAX_FILE_BYTES).await?,
+    )?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::state::files::LEARNT;
+    use crate::world::testing::{Disk, released_samples};
+
+    /// Starts from the saved addresses in `file`, as an agent whose CA has the fingerprints `ca`.
+    /// Returns the number of apiservers restored.
+    async fn restored(file: &[u8], ca: &[&str]) -> usize {
+        let disk = Arc::new(Disk::default());
+        disk.put(LEARNT, file.to_vec());
+        let learnt = watch::Sender::new(Learnt {
+            cluster: "sample".to_owned(),
+            ca: ca
+                .iter()
+                .map(|fingerprint| (*fingerprint).to_owned())
+                .collect(),
+            ..Learnt::default()
+        });
+        let mut count = 0;
+        let restore = async |found: Learnt| count = found.apiservers.len();
+        let task = follow(
+            disk.clone(),
+            Path::new("/state").join(LEARNT),
+            learnt,
+            restore,
+        );
+        let _ = tokio::time::timeout(Duration::from_mins(1), task).await;
+        if ca.len() < 2 {
+            assert_eq!(disk.file(LEARNT).unwrap(), file, "nothing new was learnt");
+        }
+        count
+    }
+
+    #[tokio::test(crate = "lab::virtual_time")]
+    async fn the_file_counts_only_with_the_same_ca() {
+        for release in released_samples() {
+            let file = std::fs::read(release.join(LEARNT)).unwrap();
+            assert_eq!(restored(&file, &["0123"]).await, 2);
+            assert_eq!(restored(&file, &["0123", "4567"]).await, 2, "a rotation");
+            assert_eq!(restored(&file, &[]).await, 2, "the CA cannot be read");
+            assert_eq!(restored(&file, &["4567"]).await, 0);
+            assert_eq!(restored(&file[..40], &["0123"]).await, 0, "damaged");
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! What the agent keeps on disk for its next start.
+
+pub(super) mod files;
+pub(super) mod learnt;
+pub(super) mod retrying_store;

@@ -1,0 +1,173 @@
+//! `prismesh disable`: undoes `enable` on this node, unless clients would then lose the API.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+
+use super::command;
+use super::install::Installation;
+use super::systemd::{self, AGENT, ROOT_SERVICE};
+use crate::agent::process::runtime::runtime;
+use crate::config::{OPERATOR_FILE, Settings};
+use crate::report::output::{Failure, Text, print, print_error};
+use crate::root::control_plane;
+use crate::root::node::client_file::ClientFile;
+use crate::root::node::clients::{Process, kube_proxy_file, kubelet_file};
+use crate::root::node::state::{self, File, agent_config, agent_status};
+use crate::root::service::hosts;
+use crate::support::text::list;
+
+#[derive(Debug, Args)]
+pub(crate) struct Disable {
+    /// Print what would change, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Go on although clients would lose the API
+    #[arg(long)]
+    force: bool,
+    /// For the packages' scripts: only undo the changes to files of other programs
+    #[arg(long, hide = true, conflicts_with = "dry_run")]
+    before_removal: bool,
+}
+
+impl Disable {
+    pub(crate) fn execute(self) -> Result<(), Failure> {
+        runtime()?.block_on(self.run())
+    }
+
+    async fn run(&self) -> Result<(), Failure> {
+        if self.before_removal {
+            return Ok(self.prepare_removal().await?);
+        }
+        let _lock = command::begin().await?;
+        if !File::Enrolment.exists() {
+            if systemd::is_active(AGENT) {
+                Text::from(format!(
+                    "The agent runs with the settings in {OPERATOR_FILE}, without `enable`. To stop it, run \
+                     `systemctl disable --now prismesh.socket prismesh` and then `systemctl stop prismesh-root`."
+                ))
+                .print()?;
+            }
+            return print("unchanged: this node is not enabled\n");
+        }
+        if !self.force {
+            check_load_balancer_works().await?;
+            check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
+            check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await?;
+        }
+        let removal = Installation::plan_removal();
+        let mut changed =
+            Vec::from([state::DIRECTORY, AGENT, ROOT_SERVICE, "the rules"].map(String::from));
+        changed.extend(removal.paths());
+        if self.dry_run {
+            changed.extend(control_plane::changes(None)?);
+            return command::report(&changed, true);
+        }
+
+        // The state directory marks the node as enabled. It is removed last, so that an interrupted
+        // `disable` can be run again.
+        print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
+        // Point control-plane components back at the local apiserver before the redirect ends.
+        changed.extend(self.restore_control_plane()?);
+        systemd::set_enabled(false)?;
+        command::turn_off()?;
+        removal.apply()?;
+        fs::remove_dir_all(state::DIRECTORY).context(state::DIRECTORY)?;
+        let removal = "kubectl delete secret,serviceaccount,role,rolebinding -A -l app.kubernetes.io/managed-by=prismesh";
+        print(&format!(
+            "After the last node, remove the keys and RBAC roles:\n{removal}\n"
+        ))?;
+        command::report(&changed, false)
+    }
+
+    /// Undoes the edits to other programs' files before the package is removed. Works without
+    /// systemd, and on a node that is not enabled. The package's scripts stop the units.
+    async fn prepare_removal(&self) -> Result<()> {
+        if !self.force {
+            check_load_balancer_works().await?;
+            check_is_not_pointed("kubelet", Some(kubelet_file()), Process::kubelet()).await?;
+        }
+        // If kube-proxy's kubeconfig names the agent as its server, only warn. The operator cannot
+        // change that kubeconfig for a single node, and kube-proxy's existing Service rules keep
+        // working without the API.
+        if let Err(error) =
+            check_is_not_pointed("kube-proxy", kube_proxy_file(), Process::kube_proxy()).await
+        {
+            print_error(&format!("warning: {error:#}"));
+        }
+        self.restore_control_plane()?;
+        hosts::remove()
+    }
+
+    fn restore_control_plane(&self) -> Result<Vec<String>> {
+        match control_plane::restore() {
+            Err(error) if self.force => {
+                print_error(&format!("warning: {error:#}"));
+                Ok(Vec::new())
+            }
+            restored => restored,
+        }
+    }
+}
+
+/// Fails if the load balancer is down, because clients would then lose the API without the
+/// redirect.
+async fn check_load_balancer_works() -> Result<()> {
+    let Ok(status) = agent_status().await else {
+        return Ok(());
+    };
+    let mut down = Vec::new();
+    for redirect in status.active_redirects() {
+        let mut upstreams = status.upstreams.iter();
+        match upstreams.find(|upstream| upstream.endpoint.addr() == redirect.address) {
+            Some(upstream) if !upstream.can_serve() => down.push(redirect.address),
+            // One working address of the load balancer is enough. An address whose health is
+            // unknown counts as working.
+            _ => return Ok(()),
+        }
+    }
+    if down.is_empty() {
+        return Ok(());
+    }
+    bail!(
+        "the load balancer {} is down, and this node would lose the API. Repair it first, or give --force",
+        list(&down)
+    )
+}
+
+/// Fails if `client` would lose the API without the agent: its kubeconfig names the agent's
+/// listener, or its process is still connected to that listener. Also fails if the kubeconfig
+/// cannot be read.
+async fn check_is_not_pointed(
+    client: &str,
+    path: Option<PathBuf>,
+    process: Option<Process>,
+) -> Result<()> {
+    let Some(path) = path.filter(|path| path.exists()) else {
+        return Ok(());
+    };
+    let file =
+        ClientFile::read(&path).with_context(|| format!("{client} may be pointed at the agent"))?;
+    let listeners = if let Ok(status) = agent_status().await {
+        status.listen
+    } else if let Ok(config) = agent_config().await {
+        config.listen.iter().map(|listener| listener.addr).collect()
+    } else {
+        Settings::default_addresses("listen")
+    };
+    ensure!(
+        file.find_server(&listeners).await.is_none(),
+        "{client} is pointed at the agent, and would lose the API; first give it another server \
+         with `kubectl config set-cluster`, and restart it"
+    );
+    // The kubeconfig no longer points at the agent, but the running client keeps using its old
+    // server until it restarts.
+    ensure!(
+        !process.is_some_and(|process| process.is_connected_to(&listeners)),
+        "{client} still uses the agent, and would lose the API; first restart it, so that it reads \
+         its new kubeconfig"
+    );
+    Ok(())
+}

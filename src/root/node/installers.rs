@@ -1,0 +1,59 @@
+//! Where installers keep their files. These paths are only defaults: `enable` has flags for other paths.
+
+use std::path::Path;
+
+/// Default paths, used if no kubelet process is found: it is stopped, or embedded as in k3s.
+pub(crate) const KUBELET_KUBECONFIGS: &[&str] = &[
+    // kubeadm, and the installers that use it.
+    "/etc/kubernetes/kubelet.conf",
+    // kOps.
+    "/var/lib/kubelet/kubeconfig",
+    "/var/lib/k0s/kubelet.conf",
+    "/var/lib/rancher/k3s/agent/kubelet.kubeconfig",
+    "/var/lib/rancher/rke2/agent/kubelet.kubeconfig",
+    "/var/snap/microk8s/current/credentials/kubelet.config",
+];
+
+pub(crate) const ADMIN_KUBECONFIGS: &[&str] = &[
+    "/etc/kubernetes/admin.conf",
+    // kOps.
+    "/var/lib/kubectl/kubeconfig",
+    "/var/lib/k0s/pki/admin.conf",
+    "/etc/rancher/k3s/k3s.yaml",
+    "/etc/rancher/rke2/rke2.yaml",
+    "/var/snap/microk8s/current/credentials/client.config",
+];
+
+/// Where installers keep the cluster's CA. Used to detect that a node has left the cluster: both
+/// its kubeconfig and its CA file are then gone. A missing kubeconfig is not enough: k0s, for
+/// example, loses its kubeconfig in `/run` at each reboot.
+pub(crate) const CA_FILES: &[&str] = &[
+    "/etc/kubernetes/pki/ca.crt",
+    // kOps.
+    "/srv/kubernetes/ca.crt",
+    "/var/lib/k0s/pki/ca.crt",
+];
+
+/// The apiserver's `--service-account-signing-key-file`. All control-plane nodes of a cluster have
+/// the same key, also with an external CA.
+pub(crate) const SERVICE_ACCOUNT_KEYS: &[&str] = &[
+    "/etc/kubernetes/pki/sa.key",
+    // kOps.
+    "/srv/kubernetes/kube-apiserver/service-account.key",
+    "/var/lib/k0s/pki/sa.key",
+    "/var/lib/rancher/k3s/server/tls/service.key",
+    "/var/lib/rancher/rke2/server/tls/service.key",
+    "/var/snap/microk8s/current/certs/serviceaccount.key",
+];
+
+/// DNS suffixes that identify a hosted control plane. We cannot use the Kubernetes version for
+/// that, because self-managed distributions also have versions with `-eks-` or `-gke`.
+pub(crate) const HOSTED_DOMAINS: &[&str] = &[".eks.amazonaws.com", ".azmk8s.io", ".gke.goog"];
+
+pub(crate) fn first_existing(paths: &[&'static str]) -> Option<&'static Path> {
+    paths
+        .iter()
+        .copied()
+        .map(Path::new)
+        .find(|path| path.exists())
+}

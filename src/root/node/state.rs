@@ -1,0 +1,285 @@
+//! The root service's directory. Only root writes there, and the agent reads only [`File::Agent`].
+//!
+//! Everything that the service learns from the operator or from the API is stored here first, so
+//! that the service can configure the node while the API is unreachable, even after a reboot.
+
+use std::ffi::OsStr;
+use std::fs::{self, OpenOptions, Permissions, TryLockError};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::choices::Choices;
+use crate::admin::Status;
+use crate::config::{AGENT_FILE, Config, MAX_FILE_BYTES, Settings, Sources};
+use crate::world::real::{Files, Place};
+
+/// A channel with the agent's current configuration; [`None`] while the config file is missing or
+/// invalid. The reconcile loop sends a value whenever it rereads its files, even if nothing
+/// changed.
+pub(crate) type Reloads = tokio::sync::watch::Receiver<Option<Config>>;
+
+pub(crate) const DIRECTORY: &str = "/var/lib/prismesh-root";
+/// How long to wait for a file lock, which is normally held for milliseconds. Without a timeout, a
+/// frozen root service could keep the agent from starting.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two attempts to take a lock: about as long as it is normally held.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum File {
+    /// The saved options of `prismesh enable` ([`Enrolment`]). The node is enabled if this file
+    /// exists.
+    Enrolment,
+    /// The last valid content of the Secret that holds the gossip keys.
+    Secret,
+    /// The last known apiserver addresses and control-plane endpoint: see `root::cluster`.
+    Cluster,
+    /// Exists once the node has joined the Kubernetes cluster. Holds the path of the node's CA
+    /// file.
+    Joined,
+    /// The token with which the agent probes apiservers that refuse anonymous requests.
+    ProbeToken,
+    /// Exists while an apiserver refuses anonymous probes.
+    NeedsToken,
+    /// The last DNS answer for the load balancer's name: see `root::service::hosts`.
+    LastAnswer,
+    /// The key that decrypts the signing keyring, which is stored encrypted in a Secret. Only the
+    /// Helm chart's control-plane pods have this file.
+    SealingKey,
+    /// The last valid content of the operator's config file.
+    Accepted,
+    /// The validated configuration from which the agent runs, with CA, keys and token.
+    Agent,
+    /// A copy of the CA certificates that the node's kubeconfig last named.
+    Ca,
+}
+
+impl File {
+    /// The files to delete when the node leaves its cluster. [`File::Joined`] must be last: if the
+    /// deletion is interrupted, that file tells the root service to try again.
+    pub(crate) const LEARNED: [File; 7] = [
+        File::Cluster,
+        File::Secret,
+        File::ProbeToken,
+        File::NeedsToken,
+        File::LastAnswer,
+        File::Ca,
+        File::Joined,
+    ];
+
+    pub(crate) fn path(self) -> String {
+        let name = match self {
+            File::Enrolment => "enrolment.json",
+            File::Secret => "secret.json",
+            File::Cluster => "cluster.json",
+            File::Joined => "joined",
+            File::ProbeToken => "probe-token",
+            File::NeedsToken => "needs-token",
+            File::LastAnswer => "last-answer.json",
+            File::SealingKey => "sealing-key",
+            File::Accepted => "accepted.yaml",
+            File::Agent => return AGENT_FILE.to_owned(),
+            File::Ca => "ca.crt",
+        };
+        format!("{DIRECTORY}/{name}")
+    }
+
+    fn mode(self) -> u32 {
+        match self {
+            File::Secret | File::SealingKey | File::Accepted | File::ProbeToken => 0o600,
+            File::Agent => 0o640,
+            _ => 0o644,
+        }
+    }
+
+    pub(crate) fn exists(self) -> bool {
+        Path::new(&self.path()).exists()
+    }
+
+    /// [`None`] if the file does not exist.
+    pub(crate) fn read(self) -> Result<Option<Vec<u8>>> {
+        read(&self.path())
+    }
+
+    pub(crate) fn read_json<T: DeserializeOwned>(self) -> Result<Option<T>> {
+        let Some(json) = self.read()? else {
+            return Ok(None);
+        };
+        serde_json::from_slice(&json)
+            .with_context(|| format!("{} is damaged; run `prismesh enable`", self.path()))
+    }
+
+    /// Whether the file has exactly `content`, the expected permissions and the agent's `group`. If
+    /// `content` is [`None`], whether the file is absent.
+    pub(crate) fn holds(self, content: Option<&[u8]>, group: u32) -> bool {
+        let Ok(found) = fs::metadata(self.path()) else {
+            return content.is_none();
+        };
+        found.mode() & 0o777 == self.mode()
+            && found.gid() == group
+            && self.read().is_ok_and(|old| old.as_deref() == content)
+    }
+}
+
+/// Holds the write lock on the root service's state directory until it is dropped.
+pub(crate) struct Writer {
+    _lock: fs::File,
+    group: u32,
+}
+
+impl Writer {
+    /// Takes the write lock, after creating the state directory if it is missing. `group` is the
+    /// agent's GID, which becomes the group of the written files.
+    pub(crate) async fn lock(group: u32) -> Result<Writer> {
+        if fs::create_dir(DIRECTORY).is_ok() {
+            fs::set_permissions(DIRECTORY, Permissions::from_mode(0o755))?;
+        }
+        let _lock = lock(&format!("{DIRECTORY}/.lock")).await?;
+        Ok(Writer { _lock, group })
+    }
+
+    /// Replaces a file atomically, or removes it if `content` is [`None`]. Returns whether that
+    /// changed anything.
+    pub(crate) fn write(&self, file: File, content: Option<&[u8]>) -> Result<bool> {
+        if file.holds(content, self.group) {
+            return Ok(false);
+        }
+        let path = file.path();
+        match content {
+            Some(content) => replace(path.as_ref(), content, file.mode(), self.group),
+            None => fs::remove_file(&path),
+        }
+        .with_context(|| format!("cannot write {path}"))?;
+        Ok(true)
+    }
+}
+
+/// The saved options of `prismesh enable`. They are kept when the node leaves its cluster. In a pod
+/// of the Helm chart, the root service saves its own flags instead.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct Enrolment {
+    pub(crate) access: ApiAccess,
+    #[serde(default)]
+    pub(crate) choices: Choices,
+}
+
+/// How the root service authenticates to the Kubernetes API.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
+pub(crate) enum ApiAccess {
+    /// With kubelet's kubeconfig. That file does not exist until the node has joined the cluster.
+    Machine { kubeconfig: PathBuf },
+    /// With the pod's service account. `secret` names the Secret with the gossip keys, in the pod's
+    /// namespace. `manages_keys` is true for control-plane pods, which may write that Secret and
+    /// decrypt its signing keyring.
+    Pod { secret: String, manages_keys: bool },
+}
+
+impl Enrolment {
+    /// [`None`] if the node is not enabled.
+    pub(crate) fn read() -> Result<Option<Enrolment>> {
+        File::Enrolment.read_json()
+    }
+
+    pub(crate) fn to_json(&self) -> Result<Vec<u8>> {
+        Ok(serde_json::to_vec_pretty(self)?)
+    }
+
+    pub(crate) fn is_pod(&self) -> bool {
+        matches!(self.access, ApiAccess::Pod { .. })
+    }
+
+    pub(crate) fn has_credentials(&self) -> bool {
+        match &self.access {
+            ApiAccess::Machine { kubeconfig } => !is_deleted(kubeconfig),
+            ApiAccess::Pod { .. } => true,
+        }
+    }
+
+    /// Whether the node has left its cluster: both its kubeconfig and its CA file are deleted, as
+    /// by `kubeadm reset`. A missing kubeconfig is not enough, because operators delete it to renew
+    /// an expired certificate.
+    pub(crate) fn has_left(&self) -> bool {
+        let Ok(Some(ca_file)) = File::Joined.read() else {
+            return false;
+        };
+        !self.has_credentials() && is_deleted(OsStr::from_bytes(&ca_file).as_ref())
+    }
+}
+
+/// Whether `path` is certainly absent. False for a dangling symlink and for other I/O errors.
+pub(crate) fn is_deleted(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+}
+
+/// The configuration from which the agent runs.
+pub(crate) async fn agent_config() -> Result<Config> {
+    let sources = Sources::from_process(Some(AGENT_FILE.into()), Settings::default());
+    Ok(sources.load(&Files).await?)
+}
+
+/// Fetches the local agent's status over its Unix socket.
+pub(crate) async fn agent_status() -> Result<Status> {
+    super::status::ask(&agent_config().await?).await
+}
+
+/// The settings in a file; none if the file does not exist.
+pub(crate) fn read_settings(path: &str) -> Result<Settings> {
+    let text = read(path)?.unwrap_or_default();
+    Ok(Settings::from_yaml(path.as_ref(), &text)?)
+}
+
+/// Reads a regular file without following another user's links; [`None`] if it does not exist.
+pub(crate) fn read(path: &str) -> Result<Option<Vec<u8>>> {
+    match Place::of(path.as_ref(), None).and_then(|place| place.read(MAX_FILE_BYTES)) {
+        Ok((_, content)) => Ok(Some(content)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("cannot read {path}")),
+    }
+}
+
+/// Atomically replaces a file in a root-owned directory, including its mode and group. The caller
+/// must hold a lock, because the temporary file has a fixed name.
+pub(crate) fn replace(path: &Path, content: &[u8], mode: u32, group: u32) -> io::Result<()> {
+    let draft = path.with_added_extension("new");
+    // Remove the temporary file that a crash may have left.
+    let _ = fs::remove_file(&draft);
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&draft)?;
+    file.write_all(content)?;
+    fchown(&file, None, Some(group))?;
+    file.set_permissions(Permissions::from_mode(mode))?;
+    file.sync_all()?;
+    fs::rename(draft, path)?;
+    // Sync the directory, so that files that depend on each other reach the disk in order.
+    fs::File::open(path.with_file_name("."))?.sync_all()
+}
+
+/// Takes an exclusive lock on a file that only root can open. Locking the directory instead would
+/// let any user hold the lock.
+pub(crate) async fn lock(path: &str) -> Result<fs::File> {
+    let file = Place::of(path.as_ref(), None)
+        .and_then(|place| Ok(place.open(rustix::fs::OFlags::CREATE)?))
+        .with_context(|| format!("cannot open {path}"))?;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    while Instant::now() < deadline {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) => sleep(LOCK_POLL_INTERVAL).await,
+            Err(error) => bail!("cannot lock {path}: {error}"),
+        }
+    }
+    bail!("another prismesh process holds the lock {path}")
+}

@@ -1,0 +1,129 @@
+//! Steers pods away from the apiservers that the agent reports as failing.
+//!
+//! The agent is not trusted. Pods are steered only to endpoints of the Service `kubernetes`, which
+//! they would use anyway. Each [`Pod`] rate-limits the resets of its connections.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use self::plan::STEERING_EXPIRY;
+use self::plan::SteeringPlan;
+use self::planner::Planner;
+use self::pod::Pod;
+pub(super) use self::pod::try_out;
+use self::tasks::Tasks;
+use super::node::state::Reloads;
+use super::problems::{Problems, Topic};
+use crate::agent::process::root_link::AgentReport;
+use crate::config::Config;
+use crate::world::real::uptime;
+
+mod namespace;
+mod network;
+mod plan;
+mod planner;
+mod pod;
+mod rules;
+mod tasks;
+
+/// Limits the wait for all pods, so that a call that blocks in one's namespace cannot hold up a
+/// shutdown.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn run(
+    reports: watch::Receiver<AgentReport>,
+    problems: &Problems,
+    mut reloads: Reloads,
+) -> Infallible {
+    loop {
+        let config = reloads.borrow_and_update().clone();
+        let cluster_ip = config.as_ref().and_then(|config| config.steer_pods);
+        let mut own_reloads = reloads.clone();
+        let work = async {
+            let (Some(config), Some(cluster_ip)) = (&config, cluster_ip) else {
+                return pending().await;
+            };
+            serve(
+                reports.clone(),
+                cluster_ip,
+                config,
+                problems,
+                &mut own_reloads,
+            )
+            .await
+        };
+        // Ignore an invalid configuration (`None`): the agent also keeps its last valid one.
+        let differs =
+            |new: &Option<Config>| new.as_ref().is_some_and(|new| new.steer_pods != cluster_ip);
+        tokio::select! {
+            never = work => match never {},
+            _ = reloads.wait_for(differs) => {
+                problems.update(Topic::Pods, &Ok(()));
+                problems.set_pods(None);
+            }
+        }
+        if let Some(config) = &config {
+            withdraw(config).await;
+        }
+    }
+}
+
+/// Stops redirecting pods' API connections to other apiservers. Removes each pod's nftables table,
+/// unless an open connection still depends on that table's address translation.
+pub(super) async fn withdraw(config: &Config) {
+    let Some(cluster_ip) = config.steer_pods else {
+        return;
+    };
+    let plan = Arc::new(SteeringPlan {
+        apiservers: config.all_service_endpoints(),
+        ..SteeringPlan::new(cluster_ip)
+    });
+    let names = namespace::names().unwrap_or_default().into_iter().map(Some);
+    let visits = names
+        .chain([None])
+        .map(async |name| Pod::new(name).visit(&plan).await);
+    let _ = timeout(WITHDRAW_TIMEOUT, join_all(visits)).await;
+}
+
+async fn serve(
+    mut reports: watch::Receiver<AgentReport>,
+    cluster_ip: SocketAddr,
+    config: &Config,
+    problems: &Problems,
+    reloads: &mut Reloads,
+) -> Infallible {
+    let (mut planner, mut tasks) = (Planner::new(cluster_ip, config), Tasks::new());
+    let mut next_tick = Instant::now();
+    loop {
+        let mut is_tick = false;
+        tokio::select! {
+            Ok(()) = reports.changed() => {
+                let AgentReport { sent, orders, .. } = reports.borrow().clone();
+                let age = uptime().zip(sent).map(|(now, sent)| now.saturating_sub(sent));
+                is_tick = planner.is_idle();
+                planner.set_orders(orders, STEERING_EXPIRY.saturating_sub(age.unwrap_or_default()));
+            }
+            () = tasks.next_outcome() => {}
+            Ok(()) = reloads.changed() => {
+                if let Some(config) = &*reloads.borrow() {
+                    planner.configure(config);
+                }
+            }
+            () = sleep_until(next_tick) => is_tick = true,
+        }
+        planner.update();
+        if is_tick {
+            let found = tasks.find_pods(&planner);
+            problems.update(Topic::Pods, &found.and_then(|()| tasks.assess()));
+            next_tick = Instant::now() + planner.time_to_next_update();
+        }
+        problems.set_pods(Some(tasks.status()));
+    }
+}

@@ -1,0 +1,180 @@
+//! Runs one task per pod to steer its API connections away from failed apiservers, so that a slow
+//! pod delays no other pod.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::namespace;
+use super::network::Obstacle;
+use super::plan::SteeringPlan;
+use super::planner::Planner;
+use super::pod::{POD_SEARCH_INTERVAL, Pod, VisitOutcome};
+use crate::admin::status::PodStatus;
+use crate::protection::verdict::Finding;
+use crate::report::output::print_error;
+use crate::world::real::netlink;
+
+/// The time in which a new pod's network is normally complete.
+const POD_START_TIME: Duration = Duration::from_secs(10);
+
+/// The name of a pod's network namespace; [`None`] for the host network.
+type Name = Option<String>;
+
+pub(super) struct Tasks {
+    pods: BTreeMap<Name, PodTask>,
+    visited: mpsc::Sender<(Name, VisitOutcome)>,
+    outcomes: mpsc::Receiver<(Name, VisitOutcome)>,
+    resets: u64,
+}
+
+struct PodTask {
+    found: Instant,
+    outcome: VisitOutcome,
+    _handle: AbortOnDropHandle<()>,
+}
+
+impl Tasks {
+    pub(super) fn new() -> Tasks {
+        let (visited, outcomes) = mpsc::channel(1);
+        Tasks {
+            pods: BTreeMap::new(),
+            visited,
+            outcomes,
+            resets: 0,
+        }
+    }
+
+    /// Starts the tasks of new pods, and ends those of deleted pods.
+    pub(super) fn find_pods(&mut self, planner: &Planner) -> Result<()> {
+        let names = namespace::names()
+            .with_context(|| format!("cannot look for pods in {}", namespace::DIRECTORY))?;
+        let names: BTreeSet<Name> = names.into_iter().map(Some).chain([None]).collect();
+        self.pods.retain(|name, _| names.contains(name));
+        for name in names {
+            self.pods.entry(name).or_insert_with_key(|name| {
+                let (plans, expiry) = (planner.plan.subscribe(), planner.expiry.subscribe());
+                let visits = visit_forever(name.clone(), plans, expiry, self.visited.clone());
+                PodTask {
+                    found: Instant::now(),
+                    outcome: VisitOutcome::default(),
+                    _handle: AbortOnDropHandle::new(tokio::spawn(visits)),
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Waits until the task of any pod has applied the failover plan in that pod's network
+    /// namespace, and records the outcome. Cancel-safe.
+    pub(super) async fn next_outcome(&mut self) {
+        let (name, outcome) = self.outcomes.recv().await.expect("`visited` is open");
+        self.resets += outcome.resets;
+        if outcome.resets > 0 {
+            let (pod, count) = (describe(&name, outcome.address), outcome.resets);
+            print_error(&format!("has reset connections of {pod}: {count}"));
+        }
+        if let Some(pod) = self.pods.get_mut(&name) {
+            pod.outcome = outcome;
+        }
+    }
+
+    pub(super) fn status(&self) -> PodStatus {
+        let mut status = PodStatus {
+            resets: self.resets,
+            ..PodStatus::default()
+        };
+        for (_, pod) in self.pods.iter().filter(|(name, _)| name.is_some()) {
+            if pod.outcome.is_steered {
+                status.steered += 1;
+            } else if pod.obstacle().is_some() {
+                status.uncovered += 1;
+            } else {
+                status.untouched += 1;
+            }
+        }
+        status
+    }
+
+    /// Reports problems with the failover of pods. They are only warnings: an untrusted pod can
+    /// cause some of them, and must not be able to degrade the node's verdict.
+    pub(super) fn assess(&self) -> Result<()> {
+        if self.pods.len() == 1 && netlink::has_peer_namespaces()? {
+            bail!(Finding::warning(
+                format!(
+                    "no pod was found in {}, although this node has other networks",
+                    namespace::DIRECTORY
+                ),
+                "if pods with their own network run here, make the container runtime use that directory",
+            ));
+        }
+        for (name, pod) in &self.pods {
+            let example = describe(name, pod.outcome.address);
+            if let Some(obstacle) = pod.obstacle() {
+                let reason = format!("some pods are not protected, such as {example}: {obstacle}");
+                bail!(Finding::warning(
+                    reason,
+                    "run important controllers in other pods"
+                ));
+            }
+            if pod.outcome.has_unknown_apiserver {
+                bail!(Finding::warning(
+                    format!(
+                        "some pods can be steered but not reset, such as {example}: conntrack does not know their apiserver"
+                    ),
+                    "if this lasts and the CNI is Cilium, turn socketLB.hostNamespaceOnly or bpf.masquerade off",
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl PodTask {
+    /// Why the pod cannot be steered. Not reported for a new pod, whose network may be incomplete.
+    fn obstacle(&self) -> Option<&Obstacle> {
+        let obstacle = self.outcome.obstacle.as_ref();
+        obstacle.filter(|_| self.found.elapsed() >= POD_START_TIME)
+    }
+}
+
+/// Identifies a pod by its IP address, because the root service has no permission to read pods from
+/// the API. `kubectl get pods -A -o wide` maps addresses to names.
+fn describe(name: &Name, address: Option<IpAddr>) -> String {
+    match (name, address) {
+        (None, _) => "the pods in the node's network".to_owned(),
+        (Some(_), Some(address)) => format!("the pod {address}"),
+        (Some(name), None) => format!("the pod in the network namespace {name}"),
+    }
+}
+
+async fn visit_forever(
+    name: Name,
+    mut plans: watch::Receiver<Arc<SteeringPlan>>,
+    expiry: watch::Receiver<Instant>,
+    visited: mpsc::Sender<(Name, VisitOutcome)>,
+) {
+    let (mut pod, found) = (Pod::new(name.clone()), Instant::now());
+    loop {
+        let plan = plans.borrow_and_update().clone();
+        // The agent's request to avoid an apiserver expires unless it is repeated. Do not apply an
+        // expired request, which can still be here if this process was suspended.
+        if !plan.avoided.is_empty() && Instant::now() >= *expiry.borrow() {
+            let _ = timeout(POD_SEARCH_INTERVAL, plans.changed()).await;
+            continue;
+        }
+        let mut pause = pod.visit(&plan).await;
+        // Check a new pod again soon: a service mesh's init container may still add NAT rules.
+        if found.elapsed() < POD_START_TIME {
+            pause = pause.min(POD_START_TIME);
+        }
+        let _ = visited.send((name.clone(), pod.outcome.clone())).await;
+        let _ = timeout(pause, plans.changed()).await;
+    }
+}

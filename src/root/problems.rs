@@ -1,0 +1,139 @@
+//! The root service's current problems. Each is logged once, and is part of the node's verdict for
+//! as long as it lasts.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use tokio::sync::{Notify, watch};
+
+use crate::admin::status::PodStatus;
+use crate::agent::reporting::root_problems::{Counts, PathCheck, RootReport};
+use crate::log::is_logging_to_journal;
+use crate::protection::verdict::{Finding, Level};
+use crate::report::output::{print_error, print_with_priority};
+use crate::support::text::printable;
+
+/// Limits the length of a finding's reason, because an error may quote a long server response.
+const MAX_REASON_BYTES: usize = 1_000;
+
+/// The area of the root service's work that a problem belongs to. Only the latest problem of each
+/// area is kept.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Topic {
+    Files,
+    Rules,
+    User,
+    Membership,
+    Api,
+    Rbac,
+    Secret,
+    Repair,
+    Endpoint,
+    Excluded,
+    Hosts,
+    ControlPlane,
+    Connections,
+    Pods,
+}
+
+#[derive(Default)]
+pub(super) struct Problems {
+    findings: RefCell<BTreeMap<Topic, Finding>>,
+    check: RefCell<Option<PathCheck>>,
+    counts: Cell<Counts>,
+    pods: Cell<Option<PodStatus>>,
+    report: watch::Sender<RootReport>,
+    reconcile_ended: Notify,
+}
+
+impl Problems {
+    /// Sets or clears the problem for `topic`. An error that is not a [`Finding`] gets the level
+    /// `degraded`.
+    pub(super) fn update<T>(&self, topic: Topic, result: &Result<T>) {
+        let mut findings = self.findings.borrow_mut();
+        let Err(error) = result else {
+            if let Some(finding) = findings.remove(&topic) {
+                print_error(&format!("resolved: {}", finding.reason));
+            }
+            return;
+        };
+        let Finding {
+            level,
+            reason,
+            remedy,
+        } = match error.downcast_ref::<Finding>() {
+            Some(finding) => finding.clone(),
+            None => Finding::degraded(
+                format!("{error:#}"),
+                "correct this, and the root service tries again",
+            ),
+        };
+        let reason = printable(&reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]);
+        let finding = Finding::new(level, reason, printable(&remedy));
+        if findings.get(&topic) != Some(&finding) {
+            // journald takes a line's priority from this prefix: `<4>` is a warning, `<3>` an error,
+            // and `<6>` information. See sd-daemon(3).
+            let priority = match level {
+                _ if !is_logging_to_journal() => "",
+                // Connections bypass the agent for some seconds after each start of the redirect.
+                Level::Protected if topic == Topic::Connections => "<6>",
+                Level::Protected | Level::Degraded => "<4>",
+                Level::Unprotected => "<3>",
+            };
+            print_with_priority(priority, &finding.to_string());
+            findings.insert(topic, finding);
+        }
+    }
+
+    pub(super) fn set_counts(&self, counts: Counts) {
+        self.counts.set(counts);
+    }
+
+    pub(super) fn set_pods(&self, pods: Option<PodStatus>) {
+        self.pods.set(pods);
+    }
+
+    /// Whether, at the last check, a test connection to the load balancer's address reached an
+    /// apiserver through the agent.
+    pub(super) fn path_works(&self) -> bool {
+        let check = self.check.borrow();
+        check
+            .as_ref()
+            .is_some_and(|check| check.paths.host.iter().any(Result::is_ok))
+    }
+
+    /// Reports the root service's status and problems to the agent. Call it after each reconcile.
+    pub(super) fn publish(&self) {
+        self.update_report();
+        self.reconcile_ended.notify_one();
+    }
+
+    /// Waits until the root service finishes a pass of its reconcile loop. Only one task may call
+    /// this, because each pass wakes only one waiter.
+    pub(super) async fn next_reconcile(&self) {
+        self.reconcile_ended.notified().await;
+    }
+
+    pub(super) fn publish_check(&self, check: Option<PathCheck>) {
+        self.check.replace(check);
+        self.update_report();
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<RootReport> {
+        self.report.subscribe()
+    }
+
+    fn update_report(&self) {
+        let report = RootReport {
+            findings: self.findings.borrow().values().cloned().collect(),
+            check: self.check.borrow().clone(),
+            counts: self.counts.get(),
+            pods: self.pods.get(),
+        };
+        // Send only changes, so that the agent is not woken after every reconcile.
+        if report != *self.report.borrow() {
+            self.report.send_replace(report);
+        }
+    }
+}
