@@ -15,26 +15,27 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use self::limit::Origin;
 use self::writer::Log;
-use crate::config::{Config, LogFormat};
-use crate::support::log_limit::{self, Origin};
+use crate::config::LogFormat;
 use crate::support::text::takes_colour;
 
+mod limit;
 pub(crate) mod writer;
 
-/// Starts logging as configured. A subscriber that is already installed, as in a test, stays.
-pub(crate) fn start(config: &Config, log: &'static Log) -> anyhow::Result<()> {
+/// Starts logging. A subscriber that is already installed, as in a test, stays.
+pub(crate) fn start(filter: &str, format: LogFormat, log: &'static Log) -> anyhow::Result<()> {
     let filter = EnvFilter::builder()
-        .parse(with_quiet_libraries(&config.log_level))
+        .parse(with_quiet_libraries(filter))
         .context("the log filter")?;
     // An error means that a subscriber is installed already.
-    let _ = subscriber(filter, config.log_format == LogFormat::Json, log).try_init();
+    let _ = subscriber(filter, format == LogFormat::Json, log).try_init();
     Ok(())
 }
 
 /// Writes the lines that the rate limit has postponed.
-pub(super) async fn release_postponed() -> Infallible {
-    log_limit::release_postponed(|line| writer::start().line(line.as_bytes())).await
+pub(crate) async fn release_postponed() -> Infallible {
+    limit::release_postponed(|line| writer::start().line(line.as_bytes())).await
 }
 
 /// Writes the reason why the agent exits, whether or not logging has started.
@@ -45,7 +46,7 @@ pub(crate) fn fatal(log: &'static Log, reason: &impl Display) {
 
 /// Whether standard error is connected to the journal. `JOURNAL_STREAM` is compared with the actual
 /// stream, because a process whose output is redirected inherits the variable too.
-pub(crate) fn is_logging_to_journal() -> bool {
+fn is_logging_to_journal() -> bool {
     let stream =
         rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
     stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
@@ -149,7 +150,7 @@ impl io::Write for LogWriter {
                 statement: self.statement.to_owned(),
                 endpoint: endpoint_in(&text),
             };
-            log_limit::submit(origin, format)
+            limit::submit(origin, format)
         };
         for line in lines {
             self.log.line(line.as_bytes());

@@ -9,7 +9,6 @@ use std::process::ExitCode;
 
 use crate::agent::process::StartError;
 use crate::config::ConfigError;
-use crate::support::log_limit;
 pub(crate) use crate::support::text::printable;
 use crate::support::text::{is_control, takes_colour};
 
@@ -197,38 +196,8 @@ pub(crate) fn print_raw(text: &str) -> Result<(), Failure> {
 
 /// Prints a line to standard error, ignoring write errors. The line is not wrapped, because the
 /// systemd journal treats each line as a separate message.
-#[track_caller]
 pub(crate) fn print_error(line: &str) {
-    print_with_priority("", line);
-}
-
-/// Like [`print_error`], with a journal priority prefix such as `<3>`. [`log_limit`] rate-limits
-/// each call site separately.
-#[track_caller]
-pub(crate) fn print_with_priority(priority: &str, line: &str) {
-    let origin = log_limit::Origin {
-        statement: std::panic::Location::caller().to_string(),
-        endpoint: None,
-    };
-    let format = |suppressed| match suppressed {
-        0 => format!("{priority}prismesh: {}", printable(line)),
-        _ => format!(
-            "{priority}prismesh: {} suppressed={suppressed}",
-            printable(line)
-        ),
-    };
-    for line in log_limit::submit(origin, format) {
-        write_error(&line);
-    }
-}
-
-/// Prints the lines of [`print_error`] that the rate limit has postponed.
-pub(crate) async fn release_postponed() -> std::convert::Infallible {
-    log_limit::release_postponed(write_error).await
-}
-
-fn write_error(line: &str) {
-    let _ = writeln!(io::stderr().lock(), "{line}");
+    let _ = writeln!(io::stderr().lock(), "prismesh: {}", printable(line));
 }
 
 /// Reports a failure and returns the exit code of the process.

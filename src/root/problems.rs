@@ -6,12 +6,11 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use tokio::sync::{Notify, watch};
+use tracing::{error, info, warn};
 
 use crate::admin::status::PodStatus;
 use crate::agent::reporting::root_problems::{Counts, PathCheck, RootReport};
-use crate::log::is_logging_to_journal;
 use crate::protection::verdict::{Finding, Level};
-use crate::report::output::{print_error, print_with_priority};
 use crate::support::text::printable;
 
 /// Limits the length of a finding's reason, because an error may quote a long server response.
@@ -54,7 +53,7 @@ impl Problems {
         let mut findings = self.findings.borrow_mut();
         let Err(error) = result else {
             if let Some(finding) = findings.remove(&topic) {
-                print_error(&format!("resolved: {}", finding.reason));
+                info!("resolved: {}", finding.reason);
             }
             return;
         };
@@ -72,16 +71,12 @@ impl Problems {
         let reason = printable(&reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]);
         let finding = Finding::new(level, reason, printable(&remedy));
         if findings.get(&topic) != Some(&finding) {
-            // journald takes a line's priority from this prefix: `<4>` is a warning, `<3>` an error,
-            // and `<6>` information. See sd-daemon(3).
-            let priority = match level {
-                _ if !is_logging_to_journal() => "",
+            match level {
                 // Connections bypass the agent for some seconds after each start of the redirect.
-                Level::Protected if topic == Topic::Connections => "<6>",
-                Level::Protected | Level::Degraded => "<4>",
-                Level::Unprotected => "<3>",
-            };
-            print_with_priority(priority, &finding.to_string());
+                Level::Protected if topic == Topic::Connections => info!("{finding}"),
+                Level::Protected | Level::Degraded => warn!("{finding}"),
+                Level::Unprotected => error!("{finding}"),
+            }
             findings.insert(topic, finding);
         }
     }

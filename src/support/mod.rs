@@ -1,7 +1,6 @@
 //! Small parts that several modules share, and that know nothing about prismesh.
 
 pub(crate) mod budget;
-pub(crate) mod log_limit;
 pub(crate) mod metrics;
 pub(crate) mod mutex;
 pub(crate) mod panics;

@@ -54,7 +54,7 @@ async fn serve(
     let signals = Signals::new().context("cannot handle signals")?;
     let settings = sources.read(&real::Files).await?;
     let config = sources.parse(&settings)?;
-    log::start(&config, log)?;
+    log::start(&config.log_level, config.log_format, log)?;
     for warning in &inherited.warnings {
         tracing::warn!("{warning}");
     }

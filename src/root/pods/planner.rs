@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tracing::info;
 
 use super::plan::SteeringPlan;
 use super::pod::POD_SEARCH_INTERVAL;
@@ -15,7 +16,6 @@ use crate::config::Config;
 use crate::engine::Endpoint;
 use crate::engine::event::PodOrders;
 use crate::engine::policy::POD_VISIT_INTERVAL;
-use crate::report::output::print_error;
 use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::is_own_address;
@@ -121,11 +121,11 @@ impl Planner {
         }
         let (from, to) = (&plan.avoided, &plan.targets);
         if before.steers_all_pods() && !plan.steers_all_pods() {
-            print_error("no longer steers all pods");
+            info!("no longer steering all pods");
         } else if plan.steers_all_pods()
             && (!before.steers_all_pods() || (from, to) != (&before.avoided, &before.targets))
         {
-            print_error(&format!("steers pods from {} to {}", list(from), list(to)));
+            info!(from = %list(from), to = %list(to), "steering pods");
         }
         self.plan.send_replace(Arc::new(plan));
     }

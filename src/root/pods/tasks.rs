@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, bail};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::info;
 
 use super::namespace;
 use super::network::Obstacle;
@@ -18,7 +19,6 @@ use super::planner::Planner;
 use super::pod::{POD_SEARCH_INTERVAL, Pod, VisitOutcome};
 use crate::admin::status::PodStatus;
 use crate::protection::verdict::Finding;
-use crate::report::output::print_error;
 use crate::world::real::netlink;
 
 /// The time in which a new pod's network is normally complete.
@@ -78,7 +78,7 @@ impl Tasks {
         self.resets += outcome.resets;
         if outcome.resets > 0 {
             let (pod, count) = (describe(&name, outcome.address), outcome.resets);
-            print_error(&format!("has reset connections of {pod}: {count}"));
+            info!(connections = count, "reset connections of {pod}");
         }
         if let Some(pod) = self.pods.get_mut(&name) {
             pod.outcome = outcome;

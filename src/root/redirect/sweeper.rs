@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result};
 use tokio::time::Instant;
+use tracing::info;
 
 use super::conntrack::{self, Tuple};
 use super::nftables::Table;
@@ -18,7 +19,6 @@ use crate::agent::reporting::root_problems::Counts;
 use crate::engine::Moment;
 use crate::protection::sweep::{ClientPath, ClientSocket, Inode, Orders, Phase, Scan, Sweep};
 use crate::protection::verdict::{Finding, Level};
-use crate::report::output::print_error;
 use crate::root::on_own_thread;
 use crate::support::text::list;
 use crate::world::real::sock_diag::Socket;
@@ -85,9 +85,7 @@ impl Sweeper {
         let is_restored = !elements(rules::RESTORED).is_empty();
         if is_restored && !self.was_restored {
             self.counts.conntrack_repairs += 1;
-            print_error(
-                "conntrack had lost redirected connections, and the rules have restored them",
-            );
+            info!("conntrack had lost redirected connections, and the rules have restored them");
         }
         self.was_restored = is_restored;
 
@@ -163,9 +161,7 @@ impl Sweeper {
                         .map(|socket| socket.local.to_string())
                         .collect();
                     let clients = clients.join(", ");
-                    print_error(&format!(
-                        "has reset connections to {address} ({reason}): {clients}"
-                    ));
+                    info!(%address, %reason, %clients, "reset connections");
                 }
                 survivors.retain(|inode| sweep.may_abort(*inode));
                 findings.extend(about(
@@ -336,9 +332,7 @@ fn release<'a>(address: SocketAddr, dials: impl Iterator<Item = &'a Socket>) -> 
         count += 1;
     }
     if count > 0 {
-        print_error(&format!(
-            "has released dials to {address} that the agent did not answer: {count}"
-        ));
+        info!(%address, dials = count, "released dials that the agent did not answer");
     }
     Ok(())
 }

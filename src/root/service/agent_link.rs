@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
+use tracing::warn;
 
 use crate::agent::process::root_link::{AgentReport, Request};
-use crate::report::output::print_error;
 use crate::root::node::state::Reloads;
 use crate::root::node::user::Account;
 use crate::root::problems::Problems;
@@ -50,10 +50,7 @@ pub(super) async fn run(
                 Err(error) if logged == Some(error.kind()) => {}
                 Err(error) => {
                     logged = Some(error.kind());
-                    print_error(&format!(
-                        "cannot connect to {}: {error}",
-                        Link::path(&state_dir).display()
-                    ));
+                    warn!(socket = %Link::path(&state_dir).display(), %error, "cannot connect to the agent");
                 }
             }
         }

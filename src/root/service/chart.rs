@@ -9,10 +9,10 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use tracing::info;
 
 use crate::config::OPERATOR_FILE;
 use crate::gossip::crypto::Keyring;
-use crate::report::output::print_error;
 use crate::root::keys::secret::Shared;
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::{Client, Stored};
@@ -127,7 +127,7 @@ pub(super) async fn fill_secret(client: &Client, node: &Enrolment, secret: &Secr
         .await?
         == Stored::Written
     {
-        print_error("has written the Secret");
+        info!("wrote the Secret");
     }
     Ok(())
 }

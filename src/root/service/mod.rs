@@ -19,21 +19,23 @@ use anyhow::Result;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
+use tracing::info;
 
 use self::inputs::InputSnapshot;
 use self::reconcile::RECONCILE_INTERVAL;
 use super::cluster::Cluster;
 use super::node::state::Reloads;
-use super::node::state::{Enrolment, agent_config};
+use super::node::state::{Enrolment, agent_config, read_settings};
 use super::node::user::{Account, check_is_root};
 use super::problems::{Problems, Topic};
 use super::redirect::{Loader, RulesChange, Sweeper};
 use super::{control_plane, pods, redirect};
 use crate::agent::process::runtime::runtime;
-use crate::config::Config;
+use crate::config::{Config, LogFormat, OPERATOR_FILE};
+use crate::log;
 use crate::names::{Names, SystemResolver};
 use crate::protection::verdict::Finding;
-use crate::report::output::{Failure, print_error, release_postponed};
+use crate::report::output::Failure;
 use crate::report::user::check_is_uncommon;
 
 mod agent_link;
@@ -48,6 +50,9 @@ mod watch;
 
 /// The pause between two reconciles while connections wait for their reset.
 const URGENT_RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// `log-level` does not apply here, because libraries could then log root's credentials.
+const LOG_FILTER: &str = "prismesh=info";
 
 #[derive(Debug, Args)]
 pub(crate) struct Service {
@@ -68,12 +73,17 @@ impl Service {
             Some(user) => Account { user, group: user },
             None => Account::of_agent()?,
         };
-        if self.once {
-            return Ok(runtime()?
-                .block_on(reconcile::write_files(agent))
-                .or_else(reconcile::ignore_finding)?);
-        }
-        Ok(runtime()?.block_on(self.run(agent))?)
+        let writer = log::writer::start();
+        log::start(LOG_FILTER, log_format(), writer)?;
+        let runtime = runtime()?;
+        let result = if self.once {
+            let written = runtime.block_on(reconcile::write_files(agent));
+            written.or_else(reconcile::ignore_finding)
+        } else {
+            runtime.block_on(self.run(agent))
+        };
+        writer.finish();
+        Ok(result?)
     }
 
     async fn run(&self, agent: Account) -> Result<()> {
@@ -90,7 +100,7 @@ impl Service {
             never = pods::run(agent_report.subscribe(), &problems, reloads.clone()) => match never {},
             never = probe_token::run(agent, agent_report.subscribe()) => match never {},
             never = hosts::run(agent, &problems, reloads) => match never {},
-            never = release_postponed() => match never {},
+            never = log::release_postponed() => match never {},
             _ = terminate.recv() => {}
         }
 
@@ -104,11 +114,19 @@ impl Service {
             && !redirect::is_in_use(&config)
         {
             if redirect::unload()? {
-                print_error("has removed the rules, because the agent has stopped");
+                info!("removed the rules, because the agent has stopped");
             }
             hosts::remove()?;
         }
         Ok(())
+    }
+}
+
+/// The operator's `log-format`. A mistake in that file is reported by the reconcile.
+fn log_format() -> LogFormat {
+    match read_settings(OPERATOR_FILE) {
+        Ok(settings) if settings.log_format.as_deref() == Some("json") => LogFormat::Json,
+        _ => LogFormat::Human,
     }
 }
 
@@ -199,10 +217,10 @@ async fn keep_reconciling(
             }
             let loaded = loader.load(&config, &names.resolved.borrow_and_update(), agent.user);
             match loaded {
-                Ok(RulesChange::Loaded) => print_error("has loaded the rules"),
+                Ok(RulesChange::Loaded) => info!("loaded the rules"),
                 Ok(RulesChange::Repaired) => {
-                    print_error(
-                        "has loaded the rules again, because another program changed or removed them",
+                    info!(
+                        "loaded the rules again, because another program changed or removed them"
                     );
                     sweeper.note_repair();
                 }

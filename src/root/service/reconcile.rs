@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use tracing::info;
 
 use super::desired::{MemberNode, Node, Observed, agent_settings, desired};
 use crate::config::{AGENT_FILE, DEFAULT_CA, OPERATOR_FILE, Settings};
 use crate::protection::verdict::Finding;
-use crate::report::output::print_error;
 use crate::root::cluster::Cluster;
 use crate::root::keys::store;
 use crate::root::kubernetes::Kubeconfig;
@@ -31,11 +31,11 @@ pub(super) async fn write_files(agent: Account) -> Result<()> {
     for (file, content) in &desired.files {
         if writer.write(*file, content.as_deref())? {
             let verb = if content.is_some() {
-                "written"
+                "wrote"
             } else {
                 "removed"
             };
-            print_error(&format!("has {verb} {}", file.path()));
+            info!(path = %file.path(), "{verb} a file");
         }
     }
     desired.problem.map_or(Ok(()), Err)

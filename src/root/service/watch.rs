@@ -20,11 +20,11 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::TryStreamExt as _;
 use hyper::StatusCode;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::info;
 
 use super::chart;
 use crate::config::{OPERATOR_FILE, Settings};
 use crate::protection::verdict::Finding;
-use crate::report::output::print_error;
 use crate::root::cluster::{Cluster, ClusterEndpoint, ClusterInputs, ListChange};
 use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::objects::Objects;
@@ -34,7 +34,7 @@ use crate::root::node::state::{self, ApiAccess, Enrolment, File, Writer};
 use crate::root::node::user::Account;
 use crate::root::on_own_thread;
 use crate::root::problems::{Problems, Topic};
-use crate::support::text::list;
+use crate::support::text::{list, printable};
 
 /// How often the stored cluster state is recomputed without a watch event. This must be one minute,
 /// because [`Cluster::count_minute`] measures time by counting its calls.
@@ -141,7 +141,7 @@ struct Watcher<'a> {
 impl Watcher<'_> {
     async fn repeat_sessions(&mut self) -> Infallible {
         if !self.node.has_credentials() && !File::Joined.exists() {
-            print_error("waiting until this node has joined a cluster");
+            info!("waiting until this node has joined a cluster");
             for topic in [Topic::Membership, Topic::Api, Topic::Rbac, Topic::Secret] {
                 self.problems.update(topic, &Ok(()));
             }
@@ -189,7 +189,7 @@ impl Watcher<'_> {
         if is_first || is_refusal || persists {
             self.problems.update::<()>(Topic::Api, &Err(error));
         } else {
-            print_error(&format!("{error:#}"));
+            info!("{}", printable(&format!("{error:#}")));
         }
         // In the Helm chart's pod, the agent's configuration is not generated until the cluster
         // file exists. Write an empty file, so that the agent can start and report the failure.
@@ -448,10 +448,7 @@ impl Watcher<'_> {
         ensure!(self.node.has_credentials(), "the kubeconfig is deleted");
         writer.write(File::Cluster, Some(&cluster.to_json()?))?;
         if cluster.listed != before {
-            print_error(&format!(
-                "the Service lists the apiservers [{}]",
-                list(&cluster.listed)
-            ));
+            info!(apiservers = %list(&cluster.listed), "the list of the Service changed");
         }
         // If the API has no token for `/readyz` probes, keep the saved one, which may still work.
         if let Some(token) = objects.probe_token() {
@@ -474,10 +471,8 @@ impl Watcher<'_> {
         if let Ok(Some(shared)) = &usable
             && writer.write(File::Secret, Some(&shared.to_json()?))?
         {
-            print_error(&format!(
-                "has copied the Secret, with the keys {}",
-                list(shared.keyring(None)?.key_ids())
-            ));
+            let keys = list(shared.keyring(None)?.key_ids());
+            info!(%keys, "copied the Secret");
         }
         store::check_can_change(secret, &SecretStore::new(client, &self.node.access).name)?;
         // Check that the workers' verify-only keyring matches the signing keyring. Only

@@ -26,6 +26,6 @@ gets_verdict worker-1 protected
 
 choose_victim "The trial of --pods steers and resets pods, and costs no lease"
 output_of worker-1 pods#see-it-work "APISERVER=$(address "$victim")" | tee trial
-prints 'steers pods from' cat trial
-prints 'has reset connections of' cat trial
+prints 'steering pods' cat trial
+prints 'reset connections of' cat trial
 prints '^0$' lost_leases worker-1

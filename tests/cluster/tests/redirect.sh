@@ -170,7 +170,7 @@ flush() {
     watch_notices after-flush
     within 30 has_renewed_lease worker-1 "$EPOCHSECONDS"
     within 60 has_counted worker-1 'repairs_total.*rules'
-    prints 'has loaded the rules again' on worker-1 journalctl --unit prismesh-root
+    prints 'loaded the rules again' on worker-1 journalctl --unit prismesh-root
     on worker-1 'systemctl stop kubectl 2>/dev/null || true'
     quietly kubectl delete configmap after-conntrack after-flush
     # Nothing restores the rules of the pod network and of the ingress's host port. kube-proxy takes up to a minute.
@@ -212,6 +212,6 @@ each "$workers worker-3" start_leaders
 older=$(connections_of worker-1 kubelet)
 enable_everywhere
 step "The reset of kubelet's older connection is logged and counted"
-prints "$older" on worker-1 "journalctl --unit prismesh-root | grep 'has reset .*(bypass)'"
+prints "$older" on worker-1 "journalctl --unit prismesh-root | grep 'reset connections .*reason=bypass'"
 within 60 has_counted worker-1 'resets_total.*bypass'
 run_parts "$@"

@@ -11,10 +11,11 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use anyhow::{Context as _, Result, bail};
 use rustix::fs::{Access, access};
+use tracing::info;
 
 use super::entry::{Edit, next_edit};
+use crate::log;
 use crate::protection::verdict::Finding;
-use crate::report::output::print_error;
 use crate::world::real::open_regular;
 
 const PATH: &str = "/etc/hosts";
@@ -55,7 +56,8 @@ impl HostsFile {
                 && self.was_writable
                 && !is_writable()
             {
-                print_error("restarts to mount /etc/hosts again, which has been replaced");
+                info!("restarting to mount /etc/hosts again, which has been replaced");
+                log::writer::start().finish();
                 std::process::exit(0);
             }
             let written = match edit {

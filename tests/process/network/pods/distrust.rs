@@ -61,7 +61,7 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
         ensure!((1..=6).contains(&resets), "{resets} resets");
 
         // An agent that keeps changing where pods should go must not flood the root service's log.
-        let changes = || service.output().matches("steers pods from").count();
+        let changes = || service.output().matches("steering pods").count();
         let (began, before) = (Instant::now(), changes());
         for round in 0..500 {
             order(

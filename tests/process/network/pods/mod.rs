@@ -51,7 +51,7 @@ async fn check_fault<T>(
     wait_until_steered(&node.client(Some("cni-new"))?, true).await?;
     let is_counted = async || agent.metric("prismesh_pod_resets_total").await.ok() >= Some(2.0);
     wait_until("the resets are counted", START_TIMEOUT, is_counted).await?;
-    ensure!(service.output().contains("steers pods from"));
+    ensure!(service.output().contains("steering pods"));
     Ok(())
 }
 
@@ -436,7 +436,7 @@ fn of_250_pods_all_are_steered_at_once_and_none_is_kept_alive() -> Result<()> {
         let mut unsteered = namespaces.collect::<Result<Vec<_>, _>>()?;
         let began = Instant::now();
         node.apiservers[0].suspend()?;
-        let is_ordered = async || service.output().contains("steers pods from");
+        let is_ordered = async || service.output().contains("steering pods");
         wait_until("the order", TIMEOUT, is_ordered).await?;
         // conntrack starts in a pod's namespace only when the root service loads its rules there.
         // So a pod that tracks this datagram has the rules.

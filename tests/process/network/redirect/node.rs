@@ -22,7 +22,7 @@ pub(super) const LOAD_BALANCER: &str = "192.0.2.10:6443";
 pub(super) const NAME: &str = "kubernetes.default.svc:6443";
 /// The operator's file, below `/etc`.
 pub(super) const CONFIG: &str = "prismesh/config.yaml";
-pub(super) const LOADED: &str = "has loaded the rules";
+pub(super) const LOADED: &str = "loaded the rules";
 /// If this variable is set, it names the script that gives each node a firewall.
 pub(super) const FIREWALL: &str = "LAB_FIREWALL";
 const NOBODY: u32 = 65_534;

@@ -16,7 +16,7 @@ use crate::support::*;
 const IPV6: &str = "[fd00:96::1]:6443";
 const RESETS: &str = "prismesh_redirect_resets_total";
 const LOST: &str = r#"prismesh_redirect_resets_total{reason="lost"}"#;
-const REPAIRED: &str = "has loaded the rules again";
+const REPAIRED: &str = "loaded the rules again";
 
 struct Protected {
     node: Node,

@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use super::mutex::Mutex;
-use super::token_bucket::TokenBucket;
+use crate::support::mutex::Mutex;
+use crate::support::token_bucket::TokenBucket;
 
 const BURST: u32 = 20;
 const TIME_PER_LINE: Duration = Duration::from_mins(1);
@@ -25,20 +25,20 @@ static LIMITER: LazyLock<Mutex<Limiter>> = LazyLock::new(Mutex::default);
 
 /// Where a line comes from, and what it is about.
 #[derive(PartialEq)]
-pub(crate) struct Origin {
+pub(super) struct Origin {
     /// The source file and line of the log statement.
-    pub(crate) statement: String,
-    pub(crate) endpoint: Option<SocketAddr>,
+    pub(super) statement: String,
+    pub(super) endpoint: Option<SocketAddr>,
 }
 
 /// Applies the limit to one line, and returns the lines to write now. `format` makes the line from
 /// the number of earlier lines that it replaces.
-pub(crate) fn submit(origin: Origin, format: impl FnOnce(u64) -> String) -> Vec<String> {
+pub(super) fn submit(origin: Origin, format: impl FnOnce(u64) -> String) -> Vec<String> {
     LIMITER.lock().submit(origin, format)
 }
 
 /// Passes the postponed lines to `write` periodically.
-pub(crate) async fn release_postponed(write: impl Fn(&str)) -> Infallible {
+pub(super) async fn release_postponed(write: impl Fn(&str)) -> Infallible {
     loop {
         tokio::time::sleep(RELEASE_INTERVAL).await;
         let lines = LIMITER.lock().release();
