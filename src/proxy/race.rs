@@ -50,8 +50,8 @@ use crate::world::connection_error::ConnectionError;
 pub(super) const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How many times one connection's ClientHello may be replayed to another upstream.
 pub(super) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
-/// While this many upstreams have the ClientHello, a slow one does not get it too. All are then
-/// probably overloaded. The replay budget does not protect them, because every node has its own burst.
+/// While this many upstreams have the ClientHello, one with late pings does not get it too. All are
+/// then probably overloaded. The replay budget does not protect them, because every node has its own burst.
 const MAX_ATTEMPTS_IN_OVERLOAD: usize = 2;
 
 pub(super) enum RaceOutcome {
@@ -201,7 +201,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     fn next_candidate(&self) -> Option<&DialTarget> {
         let next = self.candidates.front()?;
         let pending = self.attempts.iter().filter(|attempt| attempt.is_pending());
-        if next.is_slow && pending.count() >= MAX_ATTEMPTS_IN_OVERLOAD {
+        if next.is_late && pending.count() >= MAX_ATTEMPTS_IN_OVERLOAD {
             return None;
         }
         Some(next)

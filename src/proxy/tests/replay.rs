@@ -68,11 +68,11 @@ async fn after_two_replays_the_client_waits_without_a_limit() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn only_two_of_several_slow_upstreams_get_a_client_hello() {
+async fn only_two_of_several_late_upstreams_get_a_client_hello() {
     let fixture = Fixture::new(&[(1, AnswersAfter(ms(8_000))), (2, Silent), (3, Silent)]);
     let mut routing = Arc::unwrap_or_clone(ready(&[1, 2, 3]));
     for upstream in &mut routing.upstreams {
-        upstream.is_slow = true;
+        upstream.is_late = true;
     }
     fixture.routing.send_replace(Arc::new(routing));
     assert_eq!(fixture.served_client().await.1, 1);
