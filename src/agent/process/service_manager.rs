@@ -428,6 +428,10 @@ mod tests {
     #[test]
     #[ignore = "the tests below run it in a process of its own"]
     fn as_a_child() {
+        // A run of all ignored tests must not notify the machine's own service manager.
+        if !env::args().any(|argument| argument == "--exact") {
+            return;
+        }
         let inherited = inherited();
         for (name, socket) in &inherited.tcp {
             println!("tcp {name:?} {}", socket.local_addr().unwrap());

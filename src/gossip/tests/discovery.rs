@@ -129,7 +129,7 @@ async fn a_silent_node_is_away_and_then_disappears() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-#[ignore = "computes for a minute: .ci/run simulations"]
+#[ignore = "computes for long: .ci/run long-tests"]
 async fn hundreds_of_replacements_leave_nothing_behind() {
     let lan = Lan::new();
     let (mut control_plane, worker) = lan.cluster().await;

@@ -146,6 +146,10 @@ fn the_largest_update_is_valid_and_fits_into_a_datagram() {
 #[ignore = "writes the datagrams of a new release: see tests/samples/README.md"]
 async fn record_samples() {
     let release = Path::new("tests/samples").join(env!("CARGO_PKG_VERSION"));
+    // The samples of a release never change.
+    if !release.exists() || release.join("datagrams").exists() {
+        return;
+    }
     let mut lan = Lan::new();
     lan.keyring = keyring(&release, "signing-keyring");
     let _cluster = lan.cluster().await;
