@@ -21,6 +21,7 @@ fault-worker-isolated() { for_a_while "links worker-1 all down" "links worker-1 
 fault-hang() { for_a_while "on $victim pkill -STOP -x kube-apiserver" "on $victim pkill -CONT -x kube-apiserver"; }
 fault-etcd-frozen() { for_a_while "on $victim pkill -STOP -x etcd" "on $victim pkill -CONT -x etcd"; }
 fault-apiserver-killed() { kill_apiserver "$victim" 15; }
+fault-rolling-restart() { restart_apiservers; }
 fault-conntrack-flushed() { quietly on worker-1 conntrack --flush; }
 fault-rules-deleted() { each "$protected" on nft delete table ip prismesh; }
 fault-pods-replaced() {
@@ -45,6 +46,12 @@ recover() {
 }
 
 is_not_steering() { on worker-1 prismesh status --json | jq -e '.pods.steered == 0'; }
+
+# print_resets NODE SINCE: what prismesh has reset, so that each reset can be matched with its fault.
+print_resets() {
+    on "$1" journalctl --quiet --output cat --unit prismesh --unit prismesh-root --since "@$2" |
+        sed -nE "s/.*: ((connections reset|connection moved|reset connections).*)/        $1: \1/p"
+}
 
 # A restart would hide a leak.
 processes_of() { on "$1" systemctl show --value --property MainPID prismesh prismesh-root | grep .; }
@@ -107,8 +114,10 @@ while ((SECONDS < end)); do
     seed=$(((seed * 1103515245 + 12345) % 2 ** 31))
     fault=${faults[(seed >> 8) % ${#faults[@]}]} victim=cp-$(((seed >> 20) % 3 + 1))
     step "${fault#fault-}, $victim"
+    began=$EPOCHSECONDS
     "$fault"
     recover
+    for node in $protected; do print_resets "$node" "$began"; done
     for node in $protected; do sample "$node"; done >>samples
 done
 cp samples "$repository/target/cluster/soak-samples"
