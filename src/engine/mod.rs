@@ -41,6 +41,8 @@ mod readiness;
 pub(crate) mod selection;
 mod state_tracker;
 #[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
 mod tests;
 pub(crate) mod time;
 

@@ -13,4 +13,6 @@
 pub(crate) mod ownership;
 pub(crate) mod redirect;
 pub(crate) mod sweep;
+#[cfg(test)]
+mod tests;
 pub(crate) mod verdict;

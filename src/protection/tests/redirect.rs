@@ -44,7 +44,7 @@ impl Node {
         let (start, mut sent) = (self.harness.now, Vec::new());
         while self.harness.now < start + duration {
             self.harness.run_for(policy::HEARTBEAT_INTERVAL);
-            if self.tick(&self.harness.engine.routing.clone()) {
+            if self.tick(&self.harness.routing().clone()) {
                 sent.push(self.harness.now.since(start));
             }
         }
@@ -83,7 +83,7 @@ fn a_redirect_pauses_while_only_the_load_balancer_answers() {
     assert_eq!(node.state_after(secs(10)), RedirectState::Active);
     node.harness.set(1, Server::Silent);
     assert_eq!(node.state_after(secs(10)), RedirectState::NoApiserver);
-    assert!(node.harness.engine.routing.has_available_upstream());
+    assert!(node.harness.routing().has_available_upstream());
     assert_eq!(node.run_for(secs(60)).len(), 0);
 }
 
@@ -185,7 +185,7 @@ fn the_first_apiserver_after_a_start_is_used_at_once() {
 fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
     let mut node = Node::host();
     node.run_for(secs(1));
-    let mut only_load_balancer = node.harness.engine.routing.clone();
+    let mut only_load_balancer = node.harness.routing().clone();
     only_load_balancer
         .upstreams
         .retain(|upstream| upstream.endpoint == apiserver(LOAD_BALANCER));

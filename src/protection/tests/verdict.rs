@@ -1,0 +1,70 @@
+//! Tests the verdict on the engine's endpoints.
+
+use super::*;
+use crate::protection::verdict::{Facts, judge};
+
+impl Harness {
+    fn verdict(&self) -> String {
+        let facts = Facts {
+            endpoints: &self.engine.explain(),
+            ..Facts::default()
+        };
+        judge(facts).to_string()
+    }
+}
+
+#[test]
+fn a_node_with_one_usable_apiserver_warns_after_five_minutes() {
+    for fault in [Server::Silent, Server::Refusing, Server::Status(500)] {
+        let mut node = Harness::unstarted(&[1, 2, 3]);
+        node.set(2, fault);
+        node.set(3, fault);
+        node.run_for(secs(290));
+        assert!(!node.verdict().contains("warning"), "{}", node.verdict());
+        node.run_for(secs(20));
+        let verdict = node.verdict();
+        assert!(verdict.contains("nowhere to fail over to"), "{verdict}");
+        assert!(verdict.contains("10.0.0.2:6443"), "{verdict}");
+
+        node.set(2, Server::Status(200));
+        node.run_for(secs(60));
+        assert!(!node.verdict().contains("warning"), "{}", node.verdict());
+    }
+}
+
+#[test]
+fn a_single_apiserver_with_a_second_address_causes_no_warning() {
+    let mut node = Harness::new(&[1]);
+    node.set(2, Server::Silent);
+    node.announce(2, ApiserverState::Ready);
+    node.run_for(secs(400));
+    assert!(!node.verdict().contains("warning"), "{}", node.verdict());
+}
+
+#[test]
+fn a_starting_apiserver_is_not_shown_as_ready_and_degrades_nothing() {
+    let mut node = Harness::new(&[1, 2]);
+    node.set(2, Server::Refusing);
+    node.run_for(secs(10));
+    node.set(2, Server::Status(403));
+    node.run_for(secs(10));
+    assert_eq!(node.explanation(2).state, HealthState::Unverified);
+    assert!(!node.settled_states().ends_with(&[HealthState::Ready]));
+    assert!(node.verdict().starts_with("protected"));
+
+    node.run_for(secs(300));
+    assert!(node.verdict().starts_with("degraded: readiness unknown"));
+}
+
+#[test]
+fn apiservers_that_deny_probes_have_no_lasting_fault() {
+    let mut node = Harness::unstarted(&[1, 2]);
+    node.set(1, Server::Status(401));
+    node.set(2, Server::Status(401));
+    node.run_for(secs(400));
+    node.set(1, Server::Hung);
+    node.run_for(secs(10));
+    let is_lasting = |effect: &Effect| matches!(effect, Effect::Notice(Notice::FaultLasts { .. }));
+    assert_eq!(node.count(is_lasting), 0);
+    assert!(!node.verdict().contains("nowhere"), "{}", node.verdict());
+}
