@@ -38,7 +38,7 @@ pub(crate) async fn release_postponed() -> Infallible {
     limit::release_postponed(|line| writer::start().line(line.as_bytes())).await
 }
 
-/// Writes the reason why the agent exits, whether or not logging has started.
+/// Writes the reason why the process exits, whether or not logging has started.
 pub(crate) fn fatal(log: &'static Log, reason: &impl Display) {
     let prefix = LogWriter::new(log, LogFormat::Human).prefix(Level::ERROR);
     log.line(format!("{prefix}prismesh: {reason}\n").as_bytes());

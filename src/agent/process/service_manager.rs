@@ -413,7 +413,7 @@ mod tests {
             .args(["-c", &script, env::current_exe().unwrap().to_str().unwrap()])
             .args([
                 "--exact",
-                "agent::service_manager::tests::as_a_child",
+                "agent::process::service_manager::tests::as_a_child",
                 "--nocapture",
                 "--include-ignored",
             ])

@@ -19,6 +19,7 @@ use super::planner::Planner;
 use super::pod::{POD_SEARCH_INTERVAL, Pod, VisitOutcome};
 use crate::admin::status::PodStatus;
 use crate::protection::verdict::Finding;
+use crate::support::text::printable;
 use crate::world::real::netlink;
 
 /// The time in which a new pod's network is normally complete.
@@ -78,7 +79,11 @@ impl Tasks {
         self.resets += outcome.resets;
         if outcome.resets > 0 {
             let (pod, count) = (describe(&name, outcome.address), outcome.resets);
-            info!(connections = count, "reset connections of {pod}");
+            info!(
+                connections = count,
+                "reset connections of {}",
+                printable(&pod)
+            );
         }
         if let Some(pod) = self.pods.get_mut(&name) {
             pod.outcome = outcome;

@@ -37,6 +37,7 @@ use crate::names::{Names, SystemResolver};
 use crate::protection::verdict::Finding;
 use crate::report::output::Failure;
 use crate::report::user::check_is_uncommon;
+use crate::support::text::printable;
 
 mod agent_link;
 mod chart;
@@ -82,8 +83,13 @@ impl Service {
         } else {
             runtime.block_on(self.run(agent))
         };
+        let result = result.map_err(|error| {
+            let failure = Failure::from(error);
+            log::fatal(writer, &printable(&failure.to_string()));
+            Failure::Reported(failure.exit_code())
+        });
         writer.finish();
-        Ok(result?)
+        result
     }
 
     async fn run(&self, agent: Account) -> Result<()> {

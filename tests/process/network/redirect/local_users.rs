@@ -41,7 +41,9 @@ fn the_many_sockets_of_a_user_do_not_delay_the_reset_of_roots() -> Result<()> {
         check_is_reset(kubelet).await?;
         eventually(async || {
             let log = service.output();
-            let first = log.lines().find(|line| line.contains("(bypass): "));
+            let first = log
+                .lines()
+                .find(|line| line.contains("reason=bypass clients="));
             ensure!(first.is_some_and(|line| line.contains(&address)), "{log}");
             Ok(())
         })
@@ -97,7 +99,11 @@ fn a_connection_from_the_same_port_does_not_hide_a_bypass() -> Result<()> {
         let _twin = client.connect_socket(socket_at(62_000)?).await?;
         let service = node.load().await?;
         check_is_reset(older).await?;
-        let is_logged = async || service.output().contains("(bypass): 198.51.1.1:62000");
+        let is_logged = async || {
+            service
+                .output()
+                .contains("reason=bypass clients=198.51.1.1:62000")
+        };
         wait_until("the reset", TIMEOUT, is_logged).await.map(drop)
     })
 }

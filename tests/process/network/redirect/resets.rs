@@ -114,7 +114,10 @@ async fn check_flushes(address: &'static str) -> Result<()> {
         .wait_for_metric(RESETS, TIMEOUT, |count| count >= 2.0)
         .await?;
     let log = host.service.output();
-    ensure!(log.contains(REPAIRED) && log.contains("(lost): "), "{log}");
+    ensure!(
+        log.contains(REPAIRED) && log.contains("reason=lost clients="),
+        "{log}"
+    );
     Ok(())
 }
 
@@ -261,7 +264,7 @@ fn after_a_stall_direct_connections_stay_until_the_load_balancer_fails() -> Resu
             .wait_for_metric(RESETS, 2 * TIMEOUT, |count| count > 0.0)
             .await?;
         ensure!(error_of(&mut direct).await? == ErrorKind::ConnectionReset);
-        ensure!(service.output().contains("(bypass): "));
+        ensure!(service.output().contains("reason=bypass clients="));
         Ok(())
     })
 }
