@@ -38,7 +38,7 @@ pub(crate) struct Side {
 /// How one direction of a connection has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DirectionEnd {
-    /// The sender closed its side, and the proxy forwarded the EOF.
+    /// The sender closed its side, and the proxy has forwarded all its bytes.
     Complete,
     ReadFailed,
     WriteFailed {

@@ -162,7 +162,8 @@ impl Direction {
                 Some(DirectionEnd::WriteFailed {
                     is_broken_pipe: false,
                 }) => DirectionEnd::ReadFailed,
-                // Both peers have finished, so the sockets are about to be closed, which sends the FIN.
+                // Both peers have finished. Usually the sockets are now closed, which sends the FIN.
+                // If they must stay open, `Pair::forward` sends it.
                 Some(DirectionEnd::Complete) => DirectionEnd::Complete,
                 _ => {
                     // Ignore a shutdown error: the receiver is gone, and needs no FIN.

@@ -84,14 +84,8 @@ impl Ending {
                 self.0 = None;
                 break;
             }
-            // After both peers' FIN, the upstream awaits nothing more, so its state is not needed.
-            let is_complete = ends == (Some(Complete), Some(Complete));
-            let upstream = if is_complete {
-                None
-            } else {
-                upstream.ack_state()
-            };
-            if is_complete || upstream.is_some_and(|acks| acks.remote_end != RemoteEnd::Open) {
+            let upstream = upstream.ack_state();
+            if upstream.is_some_and(|acks| acks.remote_end != RemoteEnd::Open) {
                 stats.record_upstream_closed();
             }
             if let Some(result) = checks.result(upstream, client.ack_state()) {

@@ -20,7 +20,7 @@
 //! is lost. The same holds for a write during upstream selection. The proxy then forwards the reset
 //! as a normal close, after the last byte.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -107,6 +107,7 @@ impl Pair {
             to_client,
         } = self;
         let mut ending = Ending::default();
+        let mut has_sent_last_fin = false;
         let mut request = pin!(stats.reset_requested());
         let forwarding = std::future::poll_fn(|cx| {
             if request.as_mut().poll(cx).is_ready() {
@@ -148,7 +149,16 @@ impl Pair {
             // poll, so discarding first could starve the direction that still works.
             to_upstream.discard_if_undeliverable(cx, client);
             to_client.discard_if_undeliverable(cx, upstream);
-            ending.poll(cx, [to_upstream, to_client], [upstream, client], stats)
+            let result = ending.poll(cx, [to_upstream, to_client], [upstream, client], stats);
+            let is_complete =
+                [to_upstream.end(), to_client.end()] == [Some(DirectionEnd::Complete); 2];
+            if result.is_pending() && is_complete && !has_sent_last_fin {
+                // Bytes are still under way. Their receiver must not wait for its EOF until the close.
+                has_sent_last_fin = true;
+                let _ = Pin::new(client).poll_shutdown(cx);
+                let _ = Pin::new(upstream).poll_shutdown(cx);
+            }
+            result
         });
         let result = forwarding.await;
         if result != ForwardResult::Closed {
