@@ -31,8 +31,8 @@ pub struct Upstream {
     /// Whether this node can reach a verified apiserver at this endpoint, ready or not. Unlike
     /// `state`, this does not depend on gossip.
     pub is_answering: bool,
-    /// Whether it leaves this node waiting now, or has often done so lately.
-    pub is_late: bool,
+    /// Whether it leaves a ping or a probe unanswered now, or its pings are often late.
+    pub has_late_pings: bool,
     /// The number of the upstream's group, 0 for the best. Upstreams of one group are equally good.
     pub group: u32,
     /// The estimated round trip.
@@ -146,7 +146,7 @@ impl Upstream {
             |first: Duration, second: Duration| first.max(second) > first.min(second).mul_f64(1.25);
         (self.endpoint, self.state, self.group) != (other.endpoint, other.state, other.group)
             || self.is_answering != other.is_answering
-            || self.is_late != other.is_late
+            || self.has_late_pings != other.has_late_pings
             || self.sources != other.sources
             || is_apart(self.attempt_delay, other.attempt_delay)
             || is_apart(self.first_byte_timeout, other.first_byte_timeout)
@@ -316,7 +316,7 @@ fn upstream(candidate: &Candidate, group: u32) -> Upstream {
         endpoint: candidate.endpoint,
         state: candidate.class.state,
         is_answering: candidate.is_answering,
-        is_late: candidate.class.is_silent || candidate.class.is_slow,
+        has_late_pings: candidate.class.is_silent || candidate.class.is_slow,
         group,
         rtt: candidate.rtt,
         attempt_delay: attempt_delay(candidate.own_rtt),

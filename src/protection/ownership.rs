@@ -188,7 +188,7 @@ mod tests {
             endpoint: at(host),
             state,
             is_answering: state == HealthState::Ready,
-            is_late: false,
+            has_late_pings: false,
             group: 0,
             rtt: None,
             attempt_delay: Duration::ZERO,

@@ -21,7 +21,7 @@ pub(super) struct DialTarget {
     pub(super) endpoint: Endpoint,
     /// The upstream's health state when it was queued for dialling.
     pub(super) state: HealthState,
-    pub(super) is_late: bool,
+    pub(super) has_late_pings: bool,
     is_load_balancer: bool,
     head_start: Option<Duration>,
     pub(super) attempt_delay: Duration,
@@ -37,7 +37,7 @@ impl From<&Upstream> for DialTarget {
         DialTarget {
             endpoint: upstream.endpoint,
             state: upstream.state,
-            is_late: upstream.is_late,
+            has_late_pings: upstream.has_late_pings,
             is_load_balancer: upstream.is_load_balancer(),
             head_start: upstream.head_start(),
             attempt_delay: upstream.attempt_delay,

@@ -13,6 +13,8 @@
 //! | is or becomes `down` | at once, if an untried upstream is not `down`. The first attempt stays open, because its upstream may be recovering, or merely too slow for probes |
 //! | does not answer within `first_byte_timeout` | if the rate limit in `replay_budget` allows, because each extra TLS handshake loads the control plane |
 //!
+//! An upstream with late pings is not tried while two others have the ClientHello.
+//!
 //! A load balancer that refused or closed is dialled again after all others
 //! ([`DialTarget::max_redials`]), because its next connection may lead to another apiserver.
 //!
@@ -185,7 +187,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
 
     fn start_due_dials(&mut self) {
         while self.next_dial().is_some_and(|due| due <= Instant::now())
-            && let Some(next) = self.candidates.pop_front()
+            && let Some(index) = self.next_candidate()
+            && let Some(next) = self.candidates.remove(index)
         {
             self.tried.push((next.endpoint, next.state));
             self.dials.start(next);
@@ -193,18 +196,17 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     }
 
     fn next_dial(&self) -> Option<Instant> {
-        let next = self.next_candidate().filter(|_| self.wants_connection)?;
-        Some(self.dials.next_start(next))
+        let index = self.next_candidate().filter(|_| self.wants_connection)?;
+        Some(self.dials.next_start(&self.candidates[index]))
     }
 
-    /// The upstream to dial next; [`None`] if none is left, or if that would only add load.
-    fn next_candidate(&self) -> Option<&DialTarget> {
-        let next = self.candidates.front()?;
+    /// The index of the candidate to dial next; [`None`] if none is left that would do more than add
+    /// load.
+    fn next_candidate(&self) -> Option<usize> {
         let pending = self.attempts.iter().filter(|attempt| attempt.is_pending());
-        if next.is_late && pending.count() >= MAX_ATTEMPTS_IN_OVERLOAD {
-            return None;
-        }
-        Some(next)
+        let is_overload = pending.count() >= MAX_ATTEMPTS_IN_OVERLOAD;
+        let mut candidates = self.candidates.iter();
+        candidates.position(|next| !(is_overload && next.has_late_pings))
     }
 
     /// Returns the final outcome once no dial or answer is awaited any more. If upstream
@@ -409,6 +411,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         // already overdue, or their upstreams are `down`.
         self.wants_connection |= is_newest || !self.attempts.iter().any(Attempt::is_pending);
         self.attempt_failed(attempt.candidate);
+        // A replay may have been waiting for fewer attempts.
+        self.replay_if_late();
         None
     }
 

@@ -114,7 +114,7 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
         endpoint: endpoint(*port),
         state: *state,
         is_answering: *state <= HealthState::NotReady,
-        is_late: false,
+        has_late_pings: false,
         group,
         rtt: None,
         attempt_delay: ATTEMPT_DELAY,
