@@ -131,11 +131,5 @@ pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// DNS query. After three missed checks, the node no longer counts as protected.
 pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-// Pods.
-
-/// While an apiserver is failing, the root service refreshes each pod's firewall rules and checks
-/// the pod's connections at this interval. New instructions from the agent are applied at once.
-pub(crate) const POD_VISIT_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The maximum length of the gossiped text that explains why an apiserver is not ready.
 pub(crate) const MAX_REASON_BYTES: usize = 64;

@@ -19,10 +19,10 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::admin::Status;
-use crate::agent::process::runtime::runtime;
 use crate::config::{AGENT_FILE, OPERATOR_FILE, Settings, Sources};
 use crate::report::output::{Failure, print_error};
 use crate::world::address::dialable;
+use crate::world::real::runtime;
 use crate::world::{ANSWER_TIMEOUT, real};
 
 /// Maximum response size. It allows for very large clusters, at a few hundred bytes per node.

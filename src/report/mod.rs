@@ -1,4 +1,5 @@
-//! Unprivileged commands, which query the agent's admin port and print the response.
+//! Unprivileged commands, which query the agent's admin port and print the response. All
+//! commands share `output`.
 
 pub(crate) mod admin;
 pub(crate) mod cluster;

@@ -31,7 +31,6 @@ use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 mod handover;
 mod heartbeat;
 pub(crate) mod root_link;
-pub(crate) mod runtime;
 pub(crate) mod service_manager;
 mod sockets;
 pub(crate) mod start;

@@ -3,7 +3,6 @@
 use anyhow::Context as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::runtime::runtime;
 use super::service_manager::{self, Inherited};
 use super::{Signals, StartError};
 use crate::agent::process;
@@ -12,6 +11,7 @@ use crate::log;
 use crate::log::writer::{self, Log};
 use crate::support::panics;
 use crate::world::real;
+use crate::world::real::runtime;
 
 /// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal
 /// or pipe cannot block the agent.

@@ -4,7 +4,7 @@
 pub(super) mod backend;
 pub(crate) mod cluster_view;
 pub(super) mod counters;
+mod facts;
 pub(super) mod metrics;
 pub(crate) mod root_problems;
 pub(super) mod timeline;
-mod verdict;

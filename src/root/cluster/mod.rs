@@ -97,7 +97,8 @@ impl Cluster {
     /// `departed`.
     pub(crate) fn apiservers(&self) -> Vec<SocketAddr> {
         let all = self.listed.iter().chain(self.departed.keys());
-        Vec::from_iter(all.copied().collect::<BTreeSet<_>>())
+        let distinct: BTreeSet<SocketAddr> = all.copied().collect();
+        distinct.into_iter().collect()
     }
 
     pub(crate) fn compare(&self, listed: &BTreeSet<SocketAddr>, operator: &Settings) -> ListChange {

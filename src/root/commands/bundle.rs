@@ -11,11 +11,11 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::doctor;
-use crate::agent::process::runtime::runtime;
 use crate::config::{ConfigOptions, Sources};
 use crate::report::admin::{admin_address, fetch};
 use crate::report::output::{Failure, print, printable, to_json};
 use crate::root::redirect;
+use crate::world::real::runtime;
 use crate::world::{Store as _, real};
 
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);

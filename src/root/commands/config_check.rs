@@ -3,13 +3,13 @@
 use anyhow::{Context as _, Result};
 use nix::unistd::geteuid;
 
-use crate::agent::process::runtime::runtime;
 use crate::config::{AGENT_FILE, ConfigOptions, OPERATOR_FILE, Settings, Sources};
 use crate::report::output::{Failure, print, print_error};
 use crate::root::node::state::{self, File};
 use crate::root::service::desired::agent_settings;
 use crate::root::service::reconcile;
 use crate::world::real;
+use crate::world::real::runtime;
 
 pub(crate) fn check(options: ConfigOptions) -> Result<(), Failure> {
     let sources = options.sources();

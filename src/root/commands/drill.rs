@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::POLL_INTERVAL;
 use super::interruption::unless_interrupted;
 use crate::admin::Status;
-use crate::agent::process::runtime::runtime;
 use crate::config::{Config, HostPort};
 use crate::engine::Source;
 use crate::protection::verdict::{Finding, Level};
@@ -29,6 +28,7 @@ use crate::root::node::state::{Enrolment, File, agent_config, agent_status};
 use crate::root::node::user::check_is_root;
 use crate::root::redirect::{Cut, active_addresses, bypassing_programs};
 use crate::support::text::list;
+use crate::world::real::runtime;
 use crate::world::{WallClock as _, real};
 
 /// How long the load balancer is blocked: longer than kubelet's lease renewal interval (10 s), and

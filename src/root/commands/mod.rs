@@ -1,4 +1,4 @@
-//! The commands that an operator runs as root. Nothing else in `root` imports them.
+//! The commands that need root's files, keys or capabilities. Nothing else in `root` imports them.
 
 use std::time::Duration;
 

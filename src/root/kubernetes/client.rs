@@ -261,7 +261,7 @@ pub(crate) fn is_refused(error: &anyhow::Error, status: StatusCode) -> bool {
 pub(crate) struct Backoff(pub(crate) Duration);
 
 impl Backoff {
-    /// Bounds how long a node lags behind an API that has recovered.
+    /// Before jitter. A node lags about this long behind an API that has recovered.
     pub(crate) const MAX: Duration = Duration::from_secs(30);
 
     pub(crate) fn next(&mut self) -> Duration {

@@ -1,4 +1,5 @@
-//! Steers pods away from the apiservers that the agent reports as failing.
+//! Steers pods away from the apiservers that the agent reports as failing. `src/engine/pods.rs`
+//! decides which those are.
 //!
 //! The agent is not trusted. Pods are steered only to endpoints of the Service `kubernetes`, which
 //! they would use anyway. Each [`Pod`] rate-limits the resets of its connections.

@@ -11,19 +11,19 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::plan::SteeringPlan;
-use super::pod::POD_SEARCH_INTERVAL;
+use super::pod::{POD_SEARCH_INTERVAL, POD_VISIT_INTERVAL};
 use crate::config::Config;
 use crate::engine::Endpoint;
 use crate::engine::event::PodOrders;
-use crate::engine::policy::POD_VISIT_INTERVAL;
 use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::is_own_address;
 
 /// The burst size of the token bucket that limits changes to the pods' failover plan. It refills by
-/// one per [`POD_SEARCH_INTERVAL`]. Changes are costly, because the root service applies each in
+/// one per [`PLAN_CHANGE_INTERVAL`]. Changes are costly, because the root service applies each in
 /// every pod's network namespace.
 const MAX_PLAN_CHANGES: u32 = 12;
+const PLAN_CHANGE_INTERVAL: Duration = Duration::from_millis(250);
 /// How soon a new pod is found while no apiserver is failing.
 const IDLE_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -42,7 +42,7 @@ impl Planner {
             plan: watch::Sender::new(Arc::new(SteeringPlan::new(cluster_ip))),
             expiry: watch::Sender::new(Instant::now()),
             orders: PodOrders::default(),
-            changes: TokenBucket::new(MAX_PLAN_CHANGES, POD_SEARCH_INTERVAL),
+            changes: TokenBucket::new(MAX_PLAN_CHANGES, PLAN_CHANGE_INTERVAL),
         };
         planner.configure(config);
         planner
@@ -149,7 +149,7 @@ mod tests {
             })),
             expiry: watch::Sender::new(Instant::now()),
             orders: PodOrders::default(),
-            changes: TokenBucket::new(MAX_PLAN_CHANGES, POD_SEARCH_INTERVAL),
+            changes: TokenBucket::new(MAX_PLAN_CHANGES, PLAN_CHANGE_INTERVAL),
         };
         let (mut plans, mut changes) = (planner.plan.subscribe(), 0);
         for round in 0..100 {

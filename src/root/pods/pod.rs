@@ -21,7 +21,7 @@ use super::namespace::{self, inside};
 use super::network::{self, Obstacle};
 use super::plan::SteeringPlan;
 use super::rules;
-use crate::engine::policy::{MAX_LOST_RESETS, POD_VISIT_INTERVAL};
+use crate::engine::policy::MAX_LOST_RESETS;
 use crate::protection::verdict::Finding;
 use crate::root::IDLE_CHECK_INTERVAL;
 use crate::root::on_own_thread;
@@ -33,6 +33,9 @@ use crate::world::real::sock_diag::Socket;
 /// While an apiserver is failing, the root service looks for new pods this often. A container takes
 /// longer than this to start, so a new pod is normally found before it connects.
 pub(crate) const POD_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
+/// While an apiserver is failing, the root service refreshes each pod's firewall rules and checks
+/// the pod's connections at this interval. New instructions from the agent are applied at once.
+pub(super) const POD_VISIT_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times in quick succession the root service may reset one pod's connections. After that,
 /// it may do so once per [`RESET_ROUND_INTERVAL`], however often the agent asks.
 const MAX_POD_RESET_ROUNDS: u32 = 6;
@@ -428,12 +431,8 @@ impl Pod {
             rules::table(plan.cluster_ip, plan.cluster_ip, None).overwrite(rules::STEERED, &[])?;
         }
         let table = rules::empty(plan.cluster_ip);
-        let servers = Vec::from_iter(
-            doomed
-                .iter()
-                .map(|socket| socket.remote)
-                .collect::<BTreeSet<_>>(),
-        );
+        let servers: BTreeSet<_> = doomed.iter().map(|socket| socket.remote).collect();
+        let servers = Vec::from_iter(servers);
         table.fill(rules::SERVERS, &servers)?;
         let may_abort = |socket: &Socket| self.survivors.contains(&socket.inode);
         let survivors = reset(&table, rules::CLIENTS, &doomed, may_abort);

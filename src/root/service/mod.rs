@@ -30,7 +30,6 @@ use super::node::user::{Account, check_is_root};
 use super::problems::{Problems, Topic};
 use super::redirect::{Loader, RulesChange, Sweeper};
 use super::{control_plane, pods, redirect};
-use crate::agent::process::runtime::runtime;
 use crate::config::{Config, LogFormat, OPERATOR_FILE};
 use crate::log;
 use crate::names::{Names, SystemResolver};
@@ -38,6 +37,7 @@ use crate::protection::verdict::Finding;
 use crate::report::output::Failure;
 use crate::report::user::check_is_uncommon;
 use crate::support::text::printable;
+use crate::world::real::runtime;
 
 mod agent_link;
 mod chart;

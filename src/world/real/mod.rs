@@ -6,6 +6,7 @@ mod net;
 pub(crate) mod netlink;
 mod place;
 mod process;
+mod runtime;
 pub(crate) mod sock_diag;
 pub(crate) mod socket_table;
 mod store;
@@ -22,6 +23,7 @@ pub(crate) use net::{
 };
 pub(crate) use place::Place;
 pub(crate) use process::ProcessStats;
+pub(crate) use runtime::runtime;
 pub use store::Files;
 pub(crate) use store::open_regular;
 #[cfg(test)]

@@ -9,13 +9,13 @@ use serde::Serialize;
 
 use self::outcome::Outcome;
 use crate::admin::Status;
-use crate::agent::process::runtime::runtime;
 use crate::config::{Config, ConfigOptions, Sources};
 use crate::probe::Trust;
 use crate::protection::verdict::{CONFIRMATION_TIME, Level, Verdict};
 use crate::report::admin::{admin_address, ask};
 use crate::report::output::{Failure, Text, Tone, print_json};
 use crate::world::real;
+use crate::world::real::runtime;
 
 mod apiservers;
 mod clients;

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use anyhow::{Context as _, Result};
 
-use super::systemd::{AGENT, ROOT_SERVICE, stop, systemctl};
+use super::units::{AGENT, ROOT_SERVICE, stop, systemctl};
 use crate::report::output::{Failure, print};
 use crate::root::node::state;
 use crate::root::node::user::check_is_root;

@@ -8,8 +8,7 @@ use clap::Args;
 
 use super::command;
 use super::install::Installation;
-use super::systemd::{self, AGENT, ROOT_SERVICE};
-use crate::agent::process::runtime::runtime;
+use super::units::{self, AGENT, ROOT_SERVICE};
 use crate::config::{OPERATOR_FILE, Settings};
 use crate::report::output::{Failure, Text, print, print_error};
 use crate::root::control_plane;
@@ -18,6 +17,7 @@ use crate::root::node::clients::{Process, kube_proxy_file, kubelet_file};
 use crate::root::node::state::{self, File, agent_config, agent_status};
 use crate::root::service::hosts;
 use crate::support::text::list;
+use crate::world::real::runtime;
 
 #[derive(Debug, Args)]
 pub(crate) struct Disable {
@@ -43,7 +43,7 @@ impl Disable {
         }
         let _lock = command::begin().await?;
         if !File::Enrolment.exists() {
-            if systemd::is_active(AGENT) {
+            if units::is_active(AGENT) {
                 Text::from(format!(
                     "The agent runs with the settings in {OPERATOR_FILE}, without `enable`. To stop it, run \
                      `systemctl disable --now prismesh.socket prismesh` and then `systemctl stop prismesh-root`."
@@ -71,7 +71,7 @@ impl Disable {
         print("Stopping, which takes about 10 s. If this is interrupted, run it again.\n")?;
         // Point control-plane components back at the local apiserver before the redirect ends.
         changed.extend(self.restore_control_plane()?);
-        systemd::set_enabled(false)?;
+        units::set_enabled(false)?;
         command::turn_off()?;
         removal.apply()?;
         fs::remove_dir_all(state::DIRECTORY).context(state::DIRECTORY)?;

@@ -9,15 +9,15 @@ use anyhow::{Result, anyhow, ensure};
 use super::install::Installation;
 pub(crate) use super::options::Options;
 use super::plan::{FileContents, Plan};
-use super::systemd::{self, AGENT, ROOT_SERVICE, systemctl};
+use super::units::{self, AGENT, ROOT_SERVICE, systemctl};
 use super::{command, proof};
-use crate::agent::process::runtime::runtime;
 use crate::protection::verdict::Level;
 use crate::report::output::{Failure, Text, print};
 use crate::root::commands::interruption::unless_interrupted;
 use crate::root::control_plane;
 use crate::root::node::state::{self, File, Writer, agent_status};
 use crate::root::node::user::Account;
+use crate::world::real::runtime;
 
 impl Options {
     pub(crate) fn execute(self) -> Result<(), Failure> {
@@ -53,7 +53,7 @@ impl Options {
         }
         let needs_restart = !changed.is_empty();
         for unit in [ROOT_SERVICE, AGENT] {
-            if !systemd::is_active(unit) || !systemd::is_enabled() {
+            if !units::is_active(unit) || !units::is_enabled() {
                 changed.push(unit.to_owned());
             }
         }
@@ -86,10 +86,10 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
     if needs_restart {
         // Stop the root service first: it still uses the old options, and would overwrite these
         // files.
-        systemd::stop(ROOT_SERVICE)?;
+        units::stop(ROOT_SERVICE)?;
         write(&plan.inputs()?, Account::of_agent()?).await?;
     }
-    systemd::set_enabled(true)?;
+    units::set_enabled(true)?;
     // The agent's unit also starts the root service. On a restart, the new agent process inherits
     // the open connections.
     systemctl(&[if needs_restart { "restart" } else { "start" }, AGENT])?;
@@ -129,8 +129,8 @@ impl Before {
             files,
             has_pointed_clients: !control_plane::changes(None)?.is_empty(),
             has_directory: Path::new(state::DIRECTORY).exists(),
-            is_enabled: systemd::is_enabled(),
-            is_active: systemd::is_active(AGENT),
+            is_enabled: units::is_enabled(),
+            is_active: units::is_active(AGENT),
         })
     }
 
@@ -138,12 +138,12 @@ impl Before {
         if !self.has_pointed_clients {
             control_plane::restore()?;
         }
-        systemd::set_enabled(self.is_enabled)?;
+        units::set_enabled(self.is_enabled)?;
         if self.is_active && !needs_restart {
             return Ok(());
         }
         if self.is_active {
-            systemd::stop(ROOT_SERVICE)?;
+            units::stop(ROOT_SERVICE)?;
         } else {
             command::turn_off()?;
         }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use rustix::fs::{Access, access};
 
-use super::systemd::{AGENT, ROOT_SERVICE, SOCKET, run, systemctl};
+use super::units::{AGENT, ROOT_SERVICE, SOCKET, run, systemctl};
 use crate::root::node::state::replace;
 
 const UNITS: [(&str, &str); 3] = [

@@ -11,4 +11,4 @@ mod options;
 mod plan;
 mod proof;
 mod publish;
-mod systemd;
+mod units;

@@ -14,7 +14,6 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::readiness::{not_ready, warn_of_absent_nodes};
-use crate::agent::process::runtime::runtime;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::report::output::{Failure, Text, print};
 use crate::root::cluster::Cluster;
@@ -24,6 +23,7 @@ use crate::root::keys::store::{self, SecretStore};
 use crate::root::kubernetes::{Client, Kubeconfig, Stored};
 use crate::root::node::state::{Enrolment, agent_status};
 use crate::root::node::user::check_is_root;
+use crate::world::real::runtime;
 
 /// With `--force`, how long each rotation step waits for lagging nodes. This is ample for a healthy
 /// node, which needs about 6 s.

@@ -1,5 +1,4 @@
-//! Computes the node's verdict (protected, degraded or unprotected), and publishes it through
-//! gossip and `/readyz`.
+//! Gathers the facts that [`judge`] needs, and publishes its verdict through gossip and `/readyz`.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 
-use crate::world::real;
+use super::wall::TICKS;
 
 /// Builds a single-threaded runtime. One thread can forward more traffic than a node needs, and
 /// waking a second thread costs CPU (docs/design/decisions/0010-data-path.md).
@@ -17,6 +17,6 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     // so discard the first runtime.
     drop(build());
     build()
-        .inspect(|_| _ = *real::TICKS)
+        .inspect(|_| _ = *TICKS)
         .context("cannot start the runtime")
 }
