@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Record;
-use crate::sim::model::log::{Client, Connection, End, Latency, Request};
+use crate::sim::model::log::{Client, ClientKind, Connection, End, Latency, Request};
 use crate::sim::model::state::{MachineId, Ms};
 
 /// A request that has waited for this long at the end of the run has failed, in ms.
@@ -20,6 +20,8 @@ pub(crate) struct Figures {
     pub(crate) failed_in_minority: usize,
     /// The number of leases that leaders and kubelets have lost.
     pub(crate) lost_leases: usize,
+    /// Those of kubelets, whose nodes become `NotReady`.
+    pub(crate) lost_node_leases: usize,
     pub(crate) cut_watches: usize,
     pub(crate) most_cuts_of_a_client: usize,
     /// Each cut watch costs an apiserver a handshake.
@@ -86,6 +88,7 @@ impl Figures {
             })
             .count()
         };
+        let lost_leases = record.lost_leases();
         Figures {
             most_cuts_of_a_client: largest_group(record.cuts().map(|(client, _)| client)),
             most_cuts_in_a_second: largest_group(record.cuts().map(|(_, at)| at / 1_000)),
@@ -96,7 +99,11 @@ impl Figures {
                 .failed_connections()
                 .filter(|request| record.is_in_minority(request.node, request.began))
                 .count(),
-            lost_leases: record.lost_leases().len(),
+            lost_leases: lost_leases.len(),
+            lost_node_leases: lost_leases
+                .iter()
+                .filter(|(client, _)| client.kind == ClientKind::Kubelet)
+                .count(),
             cut_watches: record.cut_watches().len(),
             longest_silence: silences.map(|(from, to)| to - from).max().unwrap_or(0),
             request_latency: Histogram::of(record.request_latencies()),
@@ -115,6 +122,7 @@ impl Figures {
         self.failed += other.failed;
         self.failed_in_minority += other.failed_in_minority;
         self.lost_leases += other.lost_leases;
+        self.lost_node_leases += other.lost_node_leases;
         self.cut_watches += other.cut_watches;
         self.longest_silence = self.longest_silence.max(other.longest_silence);
         self.most_cuts_of_a_client = self.most_cuts_of_a_client.max(other.most_cuts_of_a_client);
@@ -163,8 +171,8 @@ impl Record<'_> {
         clients.flat_map(|client| client.renewal_latencies.iter().copied())
     }
 
-    /// The node and the time of each lost lease.
-    pub(crate) fn lost_leases(&self) -> Vec<(MachineId, Ms)> {
+    /// The client and the time of each lost lease.
+    pub(crate) fn lost_leases(&self) -> Vec<(&Client, Ms)> {
         let mut losses = Vec::new();
         for client in &self.log.clients {
             let Some(lease) = client.kind.lease_duration() else {
@@ -172,7 +180,7 @@ impl Record<'_> {
             };
             for (from, to) in self.gaps(client, &client.renewals) {
                 if to - from > lease {
-                    losses.push((client.node, from + lease));
+                    losses.push((client, from + lease));
                 }
             }
         }

@@ -146,7 +146,7 @@ impl Record<'_> {
         let state = self.history.at(at);
         let mut reached = state
             .apiservers()
-            .filter(|server| state.round_trip(node, server.machine, Traffic::Api).open)
+            .filter(|server| state.reaches(node, server.machine, Traffic::Api))
             .peekable();
         reached.peek().is_some() && reached.all(|server| server.is_in_minority)
     }

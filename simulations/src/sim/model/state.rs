@@ -20,6 +20,9 @@ pub(crate) type RunId = u64;
 
 pub(crate) type ConnId = u64;
 
+/// A path that loses this share of its packets counts as cut for etcd. This is an assumption.
+const USELESS_LOSS: f64 = 0.5;
+
 /// Where an agent listens for clients.
 pub(crate) const PROXY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7445);
 
@@ -236,6 +239,12 @@ impl State {
         }
     }
 
+    /// Whether the path between two machines is of any use.
+    pub(crate) fn reaches(&self, from: MachineId, to: MachineId, class: Traffic) -> bool {
+        let path = self.round_trip(from, to, class);
+        path.open && path.loss < USELESS_LOSS
+    }
+
     /// Finds the etcd members that are in a minority. Elections take no time, and a member that
     /// reaches a majority is assumed to reach the leader.
     pub(crate) fn update_quorum(&mut self) {
@@ -244,10 +253,7 @@ impl State {
         }
         let members: Vec<MachineId> = self.apiservers().map(|server| server.machine).collect();
         for &member in &members {
-            let is_reached = |other: &&MachineId| {
-                let path = self.round_trip(member, **other, Traffic::Etcd);
-                path.open && path.loss < 1.0
-            };
+            let is_reached = |other: &&MachineId| self.reaches(member, **other, Traffic::Etcd);
             let has_quorum = 2 * members.iter().filter(is_reached).count() > members.len();
             if let Some(server) = self.servers.get_mut(&api_address(member)) {
                 server.is_in_minority = self.machines[member].up && !has_quorum;

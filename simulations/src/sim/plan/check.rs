@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use serde_saphyr::Spanned;
 
 use super::{Cluster, Fault, Names, NodeGroup, Plan, Step};
-use crate::sim::model::state::{Mode, Ms};
+use crate::sim::model::state::{EtcdTopology, Mode, Ms, Traffic};
 
 /// Sanity limits. A larger value is probably a typo, and the simulation would never finish.
 const MAX_NODES: usize = 16_384;
@@ -173,6 +173,7 @@ fn check_duration(time: Ms, least: Ms) -> Result<()> {
 
 fn check_step(plan: &Plan, step: &Step) -> Result<()> {
     ensure!(step.at < plan.lasts, "the run ends at {}", Span(plan.lasts));
+    ensure!(step.lasts != Some(0), "a fault lasts for at least 1 ms");
     let machines = plan.targets(&step.fault)?;
     let all = plan.cluster.machines(&Names::One("*".into()))?;
     match &step.fault {
@@ -183,6 +184,14 @@ fn check_step(plan: &Plan, step: &Step) -> Result<()> {
             if machines == all =>
         {
             bail!("this fault acts between the machines in `of` and others, but no other is left");
+        }
+        Fault::Partition {
+            only: Some(Traffic::Etcd),
+            ..
+        } if plan.cluster.etcd == EtcdTopology::External => {
+            bail!(
+                "an external etcd has no links; write `apiserver: {{of: NAME, mode: etcd-frozen}}`"
+            );
         }
         Fault::Apiserver { .. } | Fault::Shutdown { .. } => {
             let has_apiserver = !machines.is_disjoint(&plan.cluster.control_planes());

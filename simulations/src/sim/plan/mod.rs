@@ -178,9 +178,28 @@ impl TryFrom<StepInFile> for Step {
         Ok(Step {
             at: step.at.0,
             lasts: step.lasts.map(|span| span.0),
-            fault: serde_json::from_value(step.rest.into()).map_err(|error| error.to_string())?,
+            fault: serde_json::from_value(step.rest.into())
+                .map_err(|error| explain_fault(&error))?,
         })
     }
+}
+
+/// Replaces the names of Rust's types in a message about a fault.
+fn explain_fault(error: &serde_json::Error) -> String {
+    let mut message = error.to_string();
+    for (in_rust, in_words) in [
+        (
+            "invalid type: unit variant, expected newtype variant",
+            "this mode needs a number, as in {slow: 200}",
+        ),
+        ("struct variant", "keys, as in {of: cp-1}"),
+        ("expected u16", "expected a whole number from 0 to 65535"),
+        ("expected u32", "expected a whole number, 0 or more"),
+        ("expected f64", "expected a number from 0 to 1"),
+    ] {
+        message = message.replace(in_rust, in_words);
+    }
+    message
 }
 
 /// What can happen to a cluster. A fault concerns the machines in `of`, and ends with its step.
@@ -406,6 +425,8 @@ lasts: 60s
             ("apiserver:", "apisever:", ["line 5", "power-off"]),
             ("lasts: 5s", "last: 5s", ["line 5", "\"last\""]),
             ("{slow: 20}", "lazy", ["line 5", "etcd-frozen"]),
+            ("{slow: 20}", "slow", ["line 5", "{slow: 200}"]),
+            ("{slow: 20}", "{slow: -1}", ["line 5", "a whole number"]),
             ("only: gossip", "only: udp", ["line 6", "`api`"]),
             ("control-plane", "control-plan", ["line 3", "control-plan"]),
             ("of: cp-1", "of: cp-9", ["line 5", "worker-1 to worker-3"]),

@@ -88,7 +88,7 @@ impl Service {
         };
         let loaded = sources.load(&host).await;
         let config =
-            loaded.context("prismesh rejects the cluster's `config`, or the name of a node")?;
+            loaded.context("prismesh rejects the cluster's `config`, whose lines are counted from 1, or the name of a node")?;
         let mut sockets = Sockets {
             proxy: vec![Net::listen(&host, PROXY).await?],
             admin: None,

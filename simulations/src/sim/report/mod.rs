@@ -44,6 +44,9 @@ impl Report {
             });
         }
         row("lost leases", |run| run.lost_leases.to_string());
+        row("  of kubelets (NotReady)", |run| {
+            run.lost_node_leases.to_string()
+        });
         row("cut watches", |run| run.cut_watches.to_string());
         row("  most of one client", |run| {
             run.most_cuts_of_a_client.to_string()
@@ -116,6 +119,12 @@ impl Report {
             let (from, to) = (Span(minority.from), Span(minority.to));
             writeln!(f, "note: from {from} to {to}, {minority}")?;
         }
+        if with.failed_in_minority > 0 {
+            writeln!(
+                f,
+                "note: promise 4 does not count the connections that failed in a minority of etcd"
+            )?;
+        }
         if with.lost_leases > 0 && !is_broken(2) {
             writeln!(
                 f,
@@ -125,7 +134,7 @@ impl Report {
         if !self.verdict.0.contains_key(&4) {
             writeln!(
                 f,
-                "note: the run without prismesh got a load balancer that no fault names"
+                "note: the cluster has no `balancer`, so the run without prismesh got one that never fails"
             )?;
         } else if !is_broken(4)
             && (with.failed_outside_minority() > without.failed_outside_minority()

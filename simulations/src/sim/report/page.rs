@@ -56,7 +56,11 @@ fn axis(lasts: Ms) -> String {
     let mut ticks = String::new();
     for at in (0..lasts / interval).map(|tick| tick * interval) {
         let left = 100.0 * at as f64 / lasts as f64;
-        let _ = write!(ticks, "<span style='left:{left:.2}%'>{}</span>", Span(at));
+        let label = match interval {
+            ..60_000 => format!("{}s", at / 1_000),
+            _ => format!("{}m", at / 60_000),
+        };
+        let _ = write!(ticks, "<span style='left:{left:.2}%'>{label}</span>");
     }
     ticks
 }
@@ -157,14 +161,17 @@ fn latency(label: &str, runs: [&[Series; 2]; 2]) -> String {
 
 fn gossip(plan: &Plan, run: &Timeline) -> String {
     let nodes = plan.cluster.expand().len() as u64;
-    let informed = |label: &str, series: &Series, lasts: Ms| {
-        let note = match series.iter().position(|count| *count == nodes) {
-            Some(column) => {
-                let seconds = (column as f64 + 0.5) / COLUMNS as f64 * lasts as f64 / 1e3;
-                format!("all within {seconds:.1} s")
-            }
-            None => format!("at most {}", highest([series])),
-        };
+    let first_complete = |series: &Series, lasts: Ms| {
+        let column = series.iter().position(|count| *count == nodes)?;
+        Some((column as f64 + 0.5) / COLUMNS as f64 * lasts as f64 / 1e3)
+    };
+    let complete = first_complete(&run.informed_at_start, run.start_time)
+        .or_else(|| first_complete(&run.informed_nodes, plan.lasts));
+    let note = match complete {
+        Some(seconds) => format!("all within {seconds:.1} s"),
+        None => format!("at most {}", highest([&run.informed_nodes])),
+    };
+    let informed = |label: &str, series: &Series| {
         let charts = [
             chart(&bars("gossip", series, nodes), &note),
             chart("", "no agent runs"),
@@ -175,11 +182,8 @@ fn gossip(plan: &Plan, run: &Timeline) -> String {
         "the first {:.1} s of that, magnified",
         run.start_time as f64 / 1e3
     );
-    informed(
-        "nodes that know all apiservers",
-        &run.informed_nodes,
-        plan.lasts,
-    ) + &informed(&start, &run.informed_at_start, run.start_time)
+    informed("nodes that know all apiservers", &run.informed_nodes)
+        + &informed(&start, &run.informed_at_start)
 }
 
 fn highest<'s>(series: impl IntoIterator<Item = &'s Series>) -> u64 {

@@ -72,9 +72,9 @@ impl Timeline {
             .filter(|watch| watch.answer.is_some_and(|answer| answer.is_relayed));
         let lost_leases = record.lost_leases();
         let mut lost_leases_by_zone = BTreeMap::new();
-        for (node, _) in &lost_leases {
+        for (client, _) in &lost_leases {
             *lost_leases_by_zone
-                .entry(record.nodes[*node].zone)
+                .entry(record.nodes[client.node].zone)
                 .or_default() += 1;
         }
         let thousands = record.nodes.len().div_ceil(1_000) as Ms;
