@@ -77,12 +77,12 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
     (
         "answers /readyz with 401",
         |options, _| options.readyz_status = 401,
-        "ready",
+        "unverified",
     ),
     (
         "answers /readyz with 403",
         |options, _| options.readyz_status = 403,
-        "ready",
+        "unverified",
     ),
 ];
 
