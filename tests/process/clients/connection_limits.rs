@@ -19,7 +19,7 @@ const ANSWER: &str = "answer";
 const CLOSE: &str = "close";
 /// ... or to close it after [`LATE`].
 const CLOSE_LATE: &str = "close-late";
-const LATE: Duration = millis(2_500);
+const LATE: Duration = secs(5);
 
 fn start_upstream(env: &TestEnv) -> Result<Arc<ScriptedUpstream>> {
     ScriptedUpstream::start(
@@ -104,8 +104,11 @@ async fn a_client_that_finds_no_upstream_releases_no_other_client() -> Result<()
         redialled,
     )
     .await?;
-    // A second probe may have made the waiting clients dial once more. Let those dials finish
-    // before counting; no `CLOSE_LATE` client has failed by then.
+    // The waiting clients dial once a second, until a probe has shown the agent the failure. Let
+    // those dials finish before counting; no `CLOSE_LATE` client has failed by then.
+    agent
+        .wait_for_state(env.endpoint(11), "down", TIMEOUT)
+        .await?;
     sleep(millis(300)).await;
     ensure!(
         begin.elapsed() < LATE - millis(800),
@@ -113,7 +116,7 @@ async fn a_client_that_finds_no_upstream_releases_no_other_client() -> Result<()
         begin.elapsed()
     );
     let before = upstream.client_hellos.load(Ordering::SeqCst);
-    sleep(LATE).await;
+    tokio::time::sleep_until(begin + LATE + millis(300)).await;
     let dials = upstream.client_hellos.load(Ordering::SeqCst) - before;
     ensure!(
         dials <= 2 * LATE_CLIENTS,
