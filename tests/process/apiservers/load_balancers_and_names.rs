@@ -177,7 +177,10 @@ fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()
     with_both(async |access| {
         let setup = Setup::start_with_endpoints(access, |_| (), &[13]).await?;
         setup.wait_for_state("ready").await?;
-        let mut clients = connect_nine(&setup.env, &setup.agent).await?;
+        let mut clients = Vec::new();
+        for _ in 0..9 {
+            clients.push(RawClient::offering_http2(&setup.env, &setup.agent).await?);
+        }
         // Without another apiserver that answers, the clients would have nowhere better to go.
         let _other = setup.env.start_apiserver(13).await?;
         setup
@@ -225,11 +228,12 @@ fn only_connections_to_the_unreachable_address_of_a_name_are_reset() -> Result<(
         let mut uploading = reachable.pop().context("two clients")?;
         // This upload to the reachable address is still running when the agent resets the
         // connections to the unreachable address, and must survive that.
-        let upload = tokio::spawn(async move { uploading.upload(20_000_000, 8_000).await });
+        let upload = tokio::spawn(async move { uploading.upload(20_000_000, 35_000).await });
         sleep(millis(500)).await;
         let blackhole = Blackhole::start(setup.env.endpoint(11).ip())?;
+        // Connections without HTTP/2 outlast a fault of 30 s.
         for client in &mut unreachable {
-            client.check_is_reset(allowed(secs(6))).await?;
+            client.check_is_reset(allowed(secs(33))).await?;
         }
         ensure!(
             upload

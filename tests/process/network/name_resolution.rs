@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use lab::netns::run;
+use lab::watcher::Watcher;
 
 use crate::support::name_server::{
     Etc, FORMERR, NOTIMP, NameServer, Protocols, Question, REFUSED, Reply, SERVFAIL,
@@ -507,7 +508,11 @@ fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
             .flag("--config", &config)
             .start_ready(&[12])
             .await?;
-        let watcher = env.start_watch(&agent).await?;
+        let watcher = Watcher::start(env.client(&agent, "/watch")?.offering_http2());
+        wait_until("the watch runs", TIMEOUT, async || {
+            watcher.current().is_some()
+        })
+        .await?;
         std::fs::write(
             &config,
             format!("static-endpoints:\n  - {}\n", env.endpoint(11)),

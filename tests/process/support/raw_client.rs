@@ -17,6 +17,17 @@ impl RawClient {
         Ok(client)
     }
 
+    /// Connects as a client with HTTP/2 does, and reads the server's settings. The connection is
+    /// good for no request.
+    pub(crate) async fn offering_http2(env: &TestEnv, agent: &Agent) -> Result<RawClient> {
+        let mut connection = env.client(agent, "/")?.offering_http2().connect().await?;
+        let mut header = [0; 9];
+        connection.read_exact(&mut header).await?;
+        let length = u16::from_be_bytes([header[1], header[2]]);
+        connection.read_exact(&mut vec![0; length.into()]).await?;
+        Ok(RawClient(connection))
+    }
+
     /// Sends a request, and reads the body of the response.
     pub(crate) async fn get(&mut self, path: &str) -> Result<String> {
         self.send_get(path).await?;
