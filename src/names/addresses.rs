@@ -18,7 +18,7 @@ use crate::world::Lookup;
 
 /// The first backoff after a failed look-up. It doubles with each further failure.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 const MAX_ADDRESSES: usize = 48;
 
 #[derive(Default)]

@@ -24,7 +24,6 @@ mod resolver;
 mod tests;
 
 use addresses::Addresses;
-pub(crate) use addresses::MAX_RETRY_DELAY;
 pub use resolver::SystemResolver;
 pub(crate) use resolver::{MAX_TTL, RESOLV_CONF, address_for, ask_name_servers};
 

@@ -4,8 +4,6 @@
 //! other modules are what these two use. None of it trusts the agent, and the agent needs none of it
 //! to keep serving.
 
-use std::time::Duration;
-
 mod cluster;
 pub(crate) mod commands;
 mod control_plane;
@@ -16,10 +14,6 @@ mod pods;
 mod problems;
 mod redirect;
 pub(crate) mod service;
-
-/// Roughly how often the root service rechecks the apiserver certificate and each pod's network
-/// namespace while nothing is failing.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Runs blocking work on a new thread, which ends with the work. Unlike a thread of tokio's pool, it
 /// may change its namespace, and may hang without keeping the process from exiting.

@@ -21,6 +21,9 @@ const CONCURRENT_DIALS: usize = 16;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The balancers are measured in turns. Each turn lasts at least this long.
 const TURN: Duration = Duration::from_millis(100);
+/// After a turn, the balancer gets this time to close the last connections, so that its CPU time
+/// includes that work.
+const CLOSING_TIME: Duration = Duration::from_millis(5);
 
 /// An open connection.
 pub(super) struct Connection {
@@ -107,9 +110,7 @@ impl Work {
         self.latencies
             .extend(try_join_all(clients.iter_mut().map(run)).await?.concat());
         self.seconds += began.elapsed().as_secs_f64();
-        // Give the balancer time to close the last connections, so that its CPU time includes that
-        // work.
-        sleep(TURN / 20).await;
+        sleep(CLOSING_TIME).await;
         self.cpu += node.cpu()? - cpu;
         self.latencies.sort();
         Ok(())

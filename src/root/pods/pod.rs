@@ -23,7 +23,6 @@ use super::plan::SteeringPlan;
 use super::rules;
 use crate::engine::policy::MAX_LOST_RESETS;
 use crate::protection::verdict::Finding;
-use crate::root::IDLE_CHECK_INTERVAL;
 use crate::root::on_own_thread;
 use crate::root::redirect::reset::{reset, send_syn};
 use crate::root::redirect::{MAX_SOCKETS, conntrack};
@@ -46,6 +45,9 @@ const RESET_ROUND_INTERVAL: Duration = Duration::from_secs(30);
 const REACH_TEST_INTERVAL: Duration = Duration::from_secs(30);
 /// How often a pod is visited whose warning may be temporary.
 const WARNING_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The longest time between two visits to a pod while nothing fails. Visits are rare, because a
+/// node can have hundreds of pods.
+const IDLE_VISIT_INTERVAL: Duration = Duration::from_mins(5);
 /// How long a list of a pod's sockets stays valid if it has shown nothing to do.
 const SCAN_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -153,7 +155,7 @@ impl Pod {
             (true, true) => POD_SEARCH_INTERVAL,
             (true, false) => POD_VISIT_INTERVAL,
             (false, _) if warning_may_pass => WARNING_RECHECK_INTERVAL,
-            (false, _) => IDLE_CHECK_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
+            (false, _) => IDLE_VISIT_INTERVAL.mul_f64(rand::random_range(0.5..1.0)),
         }
     }
 

@@ -21,7 +21,6 @@ use crate::config::{Config, HostPort};
 use crate::engine::policy::PATH_CHECK_INTERVAL;
 use crate::probe::Trust;
 use crate::protection::verdict::{Finding, Paths};
-use crate::root::IDLE_CHECK_INTERVAL;
 use crate::root::cluster::Cluster;
 use crate::root::control_plane;
 use crate::root::kubernetes::Backoff;
@@ -40,6 +39,8 @@ const RULES_REMEDY: &str =
 const STARTING_TIME: Duration = Duration::from_secs(10);
 /// A name that takes longer counts as unresolved. This allows for glibc's two attempts of 5 s.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The mean time between two checks of a valid certificate. Each one costs an apiserver a handshake.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_mins(5);
 
 pub(super) async fn run(agent: Account, problems: &Problems, reloads: Reloads) -> Infallible {
     let started = Instant::now();
@@ -204,7 +205,7 @@ impl CertificateCheck {
             self.result = handshake(config, host, address).await;
             let pause = if self.result.is_ok() {
                 self.backoff = Backoff::default();
-                IDLE_CHECK_INTERVAL.mul_f64(rand::random_range(0.75..1.25))
+                CERTIFICATE_CHECK_INTERVAL.mul_f64(rand::random_range(0.75..1.25))
             } else {
                 self.backoff.next()
             };

@@ -28,6 +28,8 @@ use crate::world::real::runtime;
 /// With `--force`, how long each rotation step waits for lagging nodes. This is ample for a healthy
 /// node, which needs about 6 s.
 const FORCED_WAIT: Duration = Duration::from_secs(30);
+/// A step that has waited this long prints advice, because a healthy node would have followed.
+const ADVICE_DELAY: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Args)]
 pub(crate) struct Rotate {
@@ -100,8 +102,7 @@ impl Rotate {
             if self.force && began.elapsed() > FORCED_WAIT {
                 return print_progress(&format!("going on, although {behind}"));
             }
-            // Add troubleshooting advice once the wait is longer than a healthy node needs.
-            let advice = match began.elapsed() > FORCED_WAIT / 2 {
+            let advice = match began.elapsed() > ADVICE_DELAY {
                 true => {
                     ". See `journalctl -u prismesh-root` or the pod's log there, or use --force"
                 }

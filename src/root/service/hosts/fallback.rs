@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::dns;
 use super::entry;
 use super::file::{self, HostsFile};
-use super::outage::{Outage, Symptom};
-use crate::names::{MAX_RETRY_DELAY, RESOLV_CONF, ask_name_servers};
+use super::outage::{MAX_LOOKUP_INTERVAL, Outage, Symptom};
+use crate::names::{RESOLV_CONF, ask_name_servers};
 use crate::protection::verdict::Finding;
 use crate::root::node::state::{File, Writer};
 use crate::root::node::user::Account;
@@ -68,7 +68,7 @@ impl Fallback {
     /// the name resolves only because of the entry.
     pub(super) async fn update(&mut self, file: &HostsFile, agent: Account) -> Result<()> {
         let begin = Instant::now();
-        self.due = begin + MAX_RETRY_DELAY;
+        self.due = begin + MAX_LOOKUP_INTERVAL;
         let name = self.last.name.clone();
         let found = entry::find(&file::read()?, &name);
         if found.has_foreign_line {

@@ -10,8 +10,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::names::{MAX_RETRY_DELAY, MAX_TTL};
+use crate::names::MAX_TTL;
 
+/// The longest time between two lookups of the name. It bounds how late the service notices that a
+/// DNS outage has begun or ended.
+pub(super) const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// DNS must fail for this long before the hosts entry is written. A brief failure must not add the
 /// entry, because a pod that starts meanwhile keeps its copy of `/etc/hosts` for life.
 const MIN_OUTAGE: Duration = Duration::from_secs(10);
@@ -74,7 +77,7 @@ impl Outage {
     /// When to query DNS again. The delay grows as the outage goes on, so that the cluster's nodes
     /// do not overload the DNS servers.
     pub(super) fn next_lookup(&self, now: Instant) -> Instant {
-        now + ((now - self.since) / 2).min(MAX_RETRY_DELAY)
+        now + ((now - self.since) / 2).min(MAX_LOOKUP_INTERVAL)
     }
 }
 
