@@ -84,10 +84,8 @@ impl Harness {
             postponed: Vec::new(),
             effects: Vec::new(),
         };
-        (
-            harness.configuration.evicts,
-            harness.configuration.steers_pods,
-        ) = (true, true);
+        harness.configuration.evicts = true;
+        harness.configuration.steers_pods = true;
         harness.configure(Source::LoadBalancer, &[LOAD_BALANCER]);
         harness.configure(Source::Service, listed);
         harness

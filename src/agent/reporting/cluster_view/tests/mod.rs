@@ -184,10 +184,8 @@ fn the_minority_disagrees_also_if_it_is_this_node() {
     );
 
     cluster.set_state(1, Ready);
-    (
-        cluster.known[1].state,
-        cluster.nodes[0].record.observations[1].state,
-    ) = (Down, Down);
+    cluster.known[1].state = Down;
+    cluster.nodes[0].record.observations[1].state = Down;
     let own = "1 of 4 nodes cannot use cp-2 [cp-1]";
     cluster.check(
         false,
