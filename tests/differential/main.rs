@@ -47,8 +47,7 @@ mod vip;
 /// A new trial starts only if at least this much of the run is left. A trial takes longer only if
 /// it has a long pause or a long outage of the network.
 const USUAL_TRIAL_DURATION: Duration = Duration::from_secs(45);
-/// Number and size of the widgets (the tests' custom resources) that are created to make a list
-/// response large.
+/// Number and size of the widgets that make a list large.
 const LARGE_WIDGETS: usize = 60;
 const LARGE_WIDGET_BYTES: usize = 100_000;
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -29,8 +29,7 @@ impl Impostor {
         }
     }
 
-    /// Sends this worker's gossip message (a `Report`) to a control-plane node, and returns the
-    /// answer.
+    /// Sends this worker's report to a control-plane node, and returns the answer.
     pub(crate) async fn report(&mut self, cipher: &Cipher, to: SocketAddr) -> Result<Update> {
         let socket = UdpSocket::bind(self.address).await?;
         let report = encode(&Report {
