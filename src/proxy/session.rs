@@ -11,16 +11,15 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
-use super::ProxyState;
 use super::attempt::Attempt;
 use super::clients::ConnectionPermit;
 use super::dial::Dials;
 use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
 use super::handover::{ClientConnection, Route, Side};
-use super::passthrough;
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
+use super::{ProxyState, passthrough};
 use crate::engine::{Endpoint, policy};
 use crate::world::Stream;
 

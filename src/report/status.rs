@@ -12,8 +12,7 @@ use crate::protection::verdict::{CONFIRMATION_TIME, Level};
 use crate::report::admin::StatusOptions;
 use crate::report::output::{Failure, Span, Text, Tone, print, print_json, print_raw};
 use crate::report::table::{milliseconds, optional, state, table};
-use crate::support::text::list;
-use crate::support::text::takes_escapes;
+use crate::support::text::{list, takes_escapes};
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusCommand {

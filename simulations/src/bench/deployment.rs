@@ -9,7 +9,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use lab::Lab;
 use lab::agent::AgentBuilder;
 use lab::client::Client;
 use lab::cluster::{Cluster, ClusterConfig, FIRST_APISERVER_HOST, FIRST_NODE_HOST};
@@ -18,10 +17,10 @@ use lab::machine::Machine;
 use lab::netns::Namespace;
 use lab::network::{CLUSTER_IP, NodeNetwork, create_pod};
 use lab::process::{self, Process};
-use lab::procfs;
 use lab::status::Status;
 use lab::subnet::{ADMIN_PORT, PROXY_PORT};
 use lab::time::{START_TIMEOUT, TIMEOUT};
+use lab::{Lab, procfs};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::balancer::{Balancer, Kind};

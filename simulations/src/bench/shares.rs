@@ -14,12 +14,11 @@ use lab::subnet::ADMIN_PORT;
 use lab::time::secs;
 use tokio::time::{Instant, sleep};
 
-use super::Options;
 use super::balancer::{Balancer, Kind};
 use super::deployment::{CONTROL_PLANES, Deployment, real_cluster};
 use super::results::Results;
 use super::stage::Stage;
-use super::trials;
+use super::{Options, trials};
 
 const NODES: u8 = 12;
 const CALM_SECONDS: u64 = 900;

@@ -4,8 +4,7 @@
 //! A scrape never delays forwarding. An endpoint's series disappear when the engine forgets the
 //! endpoint. A test checks the metrics against `docs/reference/METRICS.md`.
 
-use super::backend::AdminBackend;
-use super::backend::WaitingFor;
+use super::backend::{AdminBackend, WaitingFor};
 use super::counters::Counters;
 use crate::agent::driver::EngineStatus;
 use crate::engine::Explanation;

@@ -9,8 +9,7 @@ use rustix::io::Errno;
 use tokio::time::{Instant, timeout};
 
 use super::fixture::*;
-use crate::engine::event::ProbeLimits;
-use crate::engine::event::{ProbeOutcome, ProbeRequest};
+use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest};
 use crate::probe::dial;
 use crate::world::Prober as _;
 

@@ -14,8 +14,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use self::plan::STEERING_EXPIRY;
-use self::plan::SteeringPlan;
+use self::plan::{STEERING_EXPIRY, SteeringPlan};
 use self::planner::Planner;
 use self::pod::Pod;
 pub(super) use self::pod::try_out;

@@ -22,14 +22,13 @@ use crate::engine::policy::PATH_CHECK_INTERVAL;
 use crate::probe::Trust;
 use crate::protection::verdict::{Finding, Paths};
 use crate::root::cluster::Cluster;
-use crate::root::control_plane;
 use crate::root::kubernetes::Backoff;
 use crate::root::node::resolve::resolve;
 use crate::root::node::state::Reloads;
 use crate::root::node::user::Account;
-use crate::root::pods;
 use crate::root::problems::Problems;
 use crate::root::redirect::{active_addresses, connect_through};
+use crate::root::{control_plane, pods};
 use crate::support::text::printable;
 use crate::world::real::{self, RealNet, SystemClock};
 

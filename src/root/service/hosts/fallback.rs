@@ -7,10 +7,9 @@ use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::dns;
-use super::entry;
 use super::file::{self, HostsFile};
 use super::outage::{MAX_LOOKUP_INTERVAL, Outage, Symptom};
+use super::{dns, entry};
 use crate::names::{RESOLV_CONF, ask_name_servers};
 use crate::protection::verdict::Finding;
 use crate::root::node::state::{File, Writer};

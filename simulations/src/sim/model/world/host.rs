@@ -12,10 +12,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
-use prismesh::internal::world::AckState;
 use prismesh::internal::world::{
-    BoxFuture, Datagram, DatagramSocket, Listener, Lookup, Net, Received, Resolver, Store, Stream,
-    WallClock,
+    AckState, BoxFuture, Datagram, DatagramSocket, Listener, Lookup, Net, Received, Resolver,
+    Store, Stream, WallClock,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prismesh::internal::proxy::forward::{ConnectionStats, ForwardResult, forward};
-use prismesh::internal::world::RemoteEnd;
-use prismesh::internal::world::{Clock, Listener, Stream};
+use prismesh::internal::world::{Clock, Listener, RemoteEnd, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
