@@ -60,10 +60,10 @@ mod lifecycle {
     mod clock;
     mod handover;
     mod hanging_files;
+    mod joining;
     mod kernel;
     mod listening;
     mod logging;
-    mod membership;
     mod next_start;
     mod panics;
     mod reload;
