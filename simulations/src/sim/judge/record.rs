@@ -104,7 +104,7 @@ impl Record<'_> {
     }
 
     /// When the connection ended, or the end of the run if it stayed open.
-    pub(crate) fn end_of(&self, connection: &Connection) -> Ms {
+    pub(super) fn end_of(&self, connection: &Connection) -> Ms {
         connection.ended.map_or(self.plan.lasts, |(at, _)| at)
     }
 
