@@ -93,7 +93,7 @@ fn a_hung_apiserver_fails_no_request() {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[FIRST], Fault::Suspended)?;
         cluster
-            .wait_until(allowed(secs(10)), async |cluster| {
+            .wait_until(allowed(secs(8)), async |cluster| {
                 cluster.have_watches_ended("api-1")
             })
             .await;
@@ -103,7 +103,7 @@ fn a_hung_apiserver_fails_no_request() {
         cluster.finish(checks).await;
         cluster.check_latency(secs(2), millis(0), checks);
         cluster.check_latency(NOT_LATE, secs(5), checks);
-        cluster.check_watches_ended("api-1", millis(0), secs(10), checks);
+        cluster.check_watches_ended("api-1", millis(0), secs(8), checks);
         cluster.check_other_watches(Some("api-1"), checks);
         Ok(())
     });
