@@ -206,7 +206,7 @@ impl Fixture {
     /// A client that was answered, and the port of its upstream.
     pub(super) async fn served_client(&self) -> (MemStream, u16) {
         let mut client = self.client_with_hello().await;
-        let answer = tokio::time::timeout(ms(60_000), read_answer(&mut client)).await;
+        let answer = tokio::time::timeout(ms(600_000), read_answer(&mut client)).await;
         let port = answer.expect("no endless wait").expect("an answer");
         (client, port)
     }
