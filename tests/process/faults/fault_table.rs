@@ -101,10 +101,7 @@ fn a_hung_apiserver_fails_no_request() {
             .sleep_until(strict_or_ordinary(secs(11), secs(6)))
             .await;
         cluster.finish(checks).await;
-        cluster.check_latency_on(1.., secs(2), millis(0), checks);
-        // The apiserver's own node sends it every connection, which can be more than the replay
-        // budget covers. The rest wait until the pings have shown that the apiserver is `down`.
-        cluster.check_latency_on(..1, secs(3), millis(0), checks);
+        cluster.check_latency(secs(2), millis(0), checks);
         cluster.check_latency(NOT_LATE, secs(5), checks);
         cluster.check_watches_ended("api-1", millis(0), secs(8), checks);
         cluster.check_other_watches(Some("api-1"), checks);

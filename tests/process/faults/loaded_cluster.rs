@@ -4,7 +4,6 @@
 //!
 //! Each method `check_*` adds a guarantee and its measured value to the test's [`Checks`].
 
-use std::ops::RangeBounds;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -264,23 +263,12 @@ impl LoadedCluster {
     /// Checks that no request took more than `late` longer than usual. Ignores requests that began
     /// before `after` had passed since the fault. Only a strict run makes this check.
     pub(crate) fn check_latency(&self, late: Duration, after: Duration, checks: &mut Checks) {
-        self.check_latency_on(.., late, after, checks);
-    }
-
-    /// Like [`LoadedCluster::check_latency`], for the nodes with these indices.
-    pub(crate) fn check_latency_on(
-        &self,
-        nodes: impl RangeBounds<usize>,
-        late: Duration,
-        after: Duration,
-        checks: &mut Checks,
-    ) {
         if !is_strict() {
             return;
         }
-        let slowest = (0..self.cluster.nodes.len())
-            .filter(|node| nodes.contains(node))
-            .flat_map(|node| self.requests_of(node, after))
+        let slowest = self
+            .requests(after)
+            .iter()
             .map(|request| request.took().saturating_sub(self.usual))
             .max();
         let slowest = slowest.unwrap_or(Duration::MAX);
