@@ -15,8 +15,8 @@ pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const MAX_REPLAY_BYTES: usize = 16 * 1024;
 /// The burst size of the token bucket that limits resending ClientHellos to another upstream.
 pub(crate) const MAX_REPLAY_TOKENS: u32 = 10;
-/// The proxy earns the right to resend one ClientHello per this many new connections. In the long
-/// run, that caps the extra handshakes at 10%.
+/// The proxy earns the right to resend one ClientHello per this many new connections. While no
+/// apiserver is better than another, that caps the extra handshakes at 10% in the long run.
 pub(crate) const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 
 // New connections: dials.

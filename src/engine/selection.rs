@@ -99,6 +99,13 @@ impl Routing {
             .any(|upstream| upstream.endpoint == endpoint && upstream.is_answering)
     }
 
+    /// Whether the endpoint is one of the upstreams, and its pings are late.
+    pub(crate) fn has_late_pings(&self, endpoint: Endpoint) -> bool {
+        self.upstreams
+            .iter()
+            .any(|upstream| upstream.endpoint == endpoint && upstream.has_late_pings)
+    }
+
     /// The health state of an endpoint; [`None`] if it is not eligible for new connections.
     pub fn state(&self, endpoint: Endpoint) -> Option<HealthState> {
         self.upstreams

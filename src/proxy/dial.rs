@@ -22,7 +22,7 @@ pub(super) struct DialTarget {
     /// The upstream's health state when it was queued for dialling.
     pub(super) state: HealthState,
     pub(super) has_late_pings: bool,
-    is_load_balancer: bool,
+    pub(super) is_load_balancer: bool,
     head_start: Option<Duration>,
     pub(super) attempt_delay: Duration,
     pub(super) dial_timeout: Duration,

@@ -13,6 +13,9 @@
 //! | is or becomes `down` | at once, if an untried upstream is not `down`. The first attempt stays open, because its upstream may be recovering, or merely too slow for probes |
 //! | does not answer within `first_byte_timeout` | if the rate limit in `replay_budget` allows, because each extra TLS handshake loads the control plane |
 //!
+//! That limit does not apply if the silent upstream's pings are late too, and the next candidate is
+//! a ready apiserver whose pings are on time.
+//!
 //! An upstream with late pings is not tried while two others have the ClientHello.
 //!
 //! A load balancer that refused or closed is dialled again after all others
@@ -47,8 +50,7 @@ use crate::engine::{Endpoint, Routing};
 use crate::world::Stream;
 use crate::world::connection_error::ConnectionError;
 
-/// Resending a ClientHello to another upstream is rate-limited. A connection that hits the limit
-/// retries after this delay.
+/// A connection that finds the replay budget empty asks again after this delay.
 pub(super) const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How many times one connection's ClientHello may be replayed to another upstream.
 pub(super) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
@@ -446,16 +448,33 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         self.replay_if_late();
     }
 
-    /// Tries another upstream if no connected one has answered the ClientHello in time, subject to
-    /// the rate limit on such retries.
+    /// Tries another upstream if no connected one has answered the ClientHello in time. That needs
+    /// a token from the replay budget, unless pings show that the other upstream is better.
     fn replay_if_late(&mut self) {
-        if self.wants_replay()
-            && self
-                .next_budget_check
-                .is_none_or(|next| next <= Instant::now())
-        {
-            self.wants_connection = self.take_from_budget();
+        if !self.wants_replay() {
+            return;
         }
+        let is_allowed = self.is_next_candidate_better() || self.take_from_budget();
+        if is_allowed {
+            self.wants_connection = true;
+            self.context.replays += 1;
+            self.shared.stats.count(|counts| counts.replays += 1);
+        }
+    }
+
+    /// Whether all upstreams that owe an answer have late pings, while the next candidate is a
+    /// ready apiserver whose pings are on time. A load balancer's pings show nothing about the
+    /// apiserver that it will choose next.
+    fn is_next_candidate_better(&self) -> bool {
+        let Some(next) = self.next_candidate().map(|index| &self.candidates[index]) else {
+            return false;
+        };
+        let routing = self.routing.borrow();
+        let mut pending = self.attempts.iter().filter(|attempt| attempt.is_pending());
+        pending.all(|attempt| routing.has_late_pings(attempt.candidate.endpoint))
+            && next.state == HealthState::Ready
+            && !next.has_late_pings
+            && !next.is_load_balancer
     }
 
     fn wants_replay(&self) -> bool {
@@ -474,12 +493,12 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     /// Takes a rate-limit token for resending the ClientHello. If none is left, schedules a retry
     /// and returns false.
     fn take_from_budget(&mut self) -> bool {
+        let now = Instant::now();
+        if self.next_budget_check.is_some_and(|next| now < next) {
+            return false;
+        }
         let is_granted = self.shared.replay_budget.try_take();
-        self.context.replays += u32::from(is_granted);
-        self.shared.stats.count(|counts| {
-            counts.replays += u64::from(is_granted);
-        });
-        self.next_budget_check = (!is_granted).then(|| Instant::now() + REPLAY_RETRY_DELAY);
+        self.next_budget_check = (!is_granted).then(|| now + REPLAY_RETRY_DELAY);
         is_granted
     }
 

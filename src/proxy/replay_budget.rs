@@ -1,8 +1,8 @@
 //! A token bucket that limits replays: resending an unanswered ClientHello to another upstream.
 //!
-//! An overloaded control plane answers late, and each replay adds load. The long-run limit is
-//! therefore one replay per ten new connections. The bucket starts full, so that clients fail over
-//! quickly from a single hung upstream.
+//! An overloaded control plane answers late, and each replay adds load. Ten new connections
+//! therefore earn only one token. The bucket starts full, so that clients fail over quickly from a
+//! hung upstream. Once pings show the hang, a replay to a healthy apiserver needs no token.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

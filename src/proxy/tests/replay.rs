@@ -9,6 +9,7 @@ use super::Behaviour::{
     Answers, AnswersAfter, Closes, Echoes, Refuses, Resets, SendsAlert, Silent, SpeaksPlainText,
 };
 use super::*;
+use crate::engine::Source;
 use crate::engine::event::HealthState;
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -86,6 +87,66 @@ async fn a_late_upstream_does_not_hide_a_prompt_one() {
     routing.upstreams[2].has_late_pings = true;
     fixture.routing.send_replace(Arc::new(routing));
     assert_eq!(fixture.served_client().await.1, 4);
+}
+
+/// Sends more clients to the silent upstream 1 than the replay budget covers, and returns them when
+/// it is empty.
+async fn exhaust_replay_budget(fixture: &Fixture) -> Vec<MemStream> {
+    let mut clients = Vec::new();
+    for _ in 0..30 {
+        clients.push(fixture.client_with_hello().await);
+    }
+    sleep(FIRST_BYTE_TIMEOUT + ms(100)).await;
+    assert!(fixture.net.dials_to(2).len() < clients.len());
+    clients
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn all_clients_leave_a_silent_upstream_when_its_pings_are_late_too() {
+    let fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
+    let clients = exhaust_replay_budget(&fixture).await;
+    let ranking = ranked(&[(2, HealthState::Ready), (1, HealthState::Suspect)]);
+    let mut routing = Arc::unwrap_or_clone(ranking);
+    routing.upstreams[1].has_late_pings = true;
+    fixture.routing.send_replace(Arc::new(routing));
+    sleep(ms(1)).await;
+    assert_eq!(fixture.net.dials_to(2).len(), clients.len());
+    for mut client in clients {
+        assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn the_replay_budget_protects_an_upstream_that_is_no_better() {
+    for case in [
+        (HealthState::Ready, true, Source::Static),
+        (HealthState::NotReady, false, Source::Static),
+        (HealthState::Ready, false, Source::LoadBalancer),
+    ] {
+        let (state, has_late_pings, source) = case;
+        let fixture = Fixture::new(&[(1, Silent), (2, Silent)]);
+        let _clients = exhaust_replay_budget(&fixture).await;
+        let replayed = fixture.net.dials_to(2).len();
+        let mut routing = Arc::unwrap_or_clone(ranked(&[(2, state), (1, HealthState::Suspect)]));
+        routing.upstreams[0].has_late_pings = has_late_pings;
+        routing.upstreams[0].sources = vec![source];
+        routing.upstreams[1].has_late_pings = true;
+        fixture.routing.send_replace(Arc::new(routing));
+        sleep(ms(5_000)).await;
+        assert_eq!(fixture.net.dials_to(2).len(), replayed, "{case:?}");
+    }
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
+async fn the_replay_budget_applies_while_an_awaited_upstream_has_prompt_pings() {
+    let fixture = Fixture::new(&[(1, Silent), (2, Silent), (3, Silent)]);
+    let clients = exhaust_replay_budget(&fixture).await;
+    let mut routing = Arc::unwrap_or_clone(ready(&[2, 3, 1]));
+    routing.upstreams[2].has_late_pings = true;
+    fixture.routing.send_replace(Arc::new(routing));
+    sleep(ms(5_000)).await;
+    assert_eq!(fixture.net.dials_to(2).len(), clients.len());
+    assert_eq!(fixture.net.dials_to(3).len(), 0);
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
