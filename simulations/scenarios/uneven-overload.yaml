@@ -1,4 +1,4 @@
-# All apiservers are short of capacity, one more than the others. Moving its clients can overload those too.
+# All apiservers are short of capacity, one more than the others. Evicting its clients can overload those too.
 cluster:
   nodes: [{control-plane: true, count: 3}, {count: 12}]
   balancer: 0

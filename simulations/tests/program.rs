@@ -51,10 +51,10 @@ fn each_promise_is_broken_by_its_mutator() {
         (2, "never-resets", "apiserver-loses-etcd"),
         (3, "resets-early", "apiserver-loses-etcd"),
         (4, "fails-closed", "agents-fail"),
-        (5, "loses-bytes", "calm"),
+        (5, "loses-bytes", "no-fault"),
         (6, "balancer-only", "agents-restart"),
         (7, "forgets", "reboot-in-an-outage"),
-        (8, "probes-often", "calm-without-gossip"),
+        (8, "probes-often", "no-fault-without-gossip"),
     ] {
         let run = format!("run --cluster {scenario}.yaml");
         let (_, printed) = simulate(&run);
@@ -82,7 +82,7 @@ fn hangs_that_pings_miss_cost_leases_only_without_prismesh() {
     }
 }
 
-/// Runs two zones, 20 ms apart, for 16 minutes. The first has two apiservers and both workers.
+/// Runs two zones, 20 ms apart, for 17 minutes. The first has two apiservers and both workers.
 fn run_for_long(steps: impl Iterator<Item = String>) -> String {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let steps = Vec::from_iter(steps).join(", ");
@@ -94,8 +94,9 @@ cluster:
   listed: true
   leaders: 10
   request-every: 0
+  config: 'rebalance-after: 1m'
 steps: [{steps}]
-lasts: 16m"
+lasts: 17m"
     );
     std::fs::write(&file, plan).expect("written");
     expect(&format!("run --cluster {}", file.path().display()), 0, &[])
@@ -112,7 +113,7 @@ fn connections_return_to_their_zone_after_a_fault() {
 
 #[test]
 #[ignore = "computes for long: .ci/run long-tests"]
-fn a_late_ping_each_minute_moves_no_connection() {
+fn a_late_ping_each_minute_rebalances_no_connection() {
     let step =
         |minute| format!("{{at: {minute}m, lasts: 1900ms, apiserver: {{of: cp-1, mode: hung}}}}");
     let printed = run_for_long((1..16).map(step));

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use ipnet::IpNet;
@@ -291,6 +292,18 @@ pub(super) fn max_connections(text: &str) -> Result<usize, InvalidValue> {
     number.ok_or_else(|| InvalidValue::new(problem(), "write a whole number, 1 or more"))
 }
 
+/// Zero is rejected, because it often means "off" elsewhere, and would mean "at once" here.
+pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, InvalidValue> {
+    match humantime::parse_duration(text) {
+        Ok(duration) if !duration.is_zero() => Ok(Some(duration)),
+        _ if text == "never" => Ok(None),
+        _ => Err(InvalidValue::new(
+            format!("{} is not a duration above zero", quoted(text)),
+            "write a duration such as 1h or 90m, or never",
+        )),
+    }
+}
+
 pub(super) fn boolean(text: &str) -> Result<bool, InvalidValue> {
     text.parse().map_err(|_| {
         InvalidValue::new(
@@ -456,6 +469,15 @@ mod tests {
         assert!(node(&"n".repeat(254)).is_err());
         for bad in ["", "a b", "knöten", "a\tb"] {
             assert!(node(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_duration_has_a_unit_and_is_above_zero_or_never() {
+        let parsed = ["1h30m", "never"].map(|text| duration_or_never(text).unwrap());
+        assert_eq!(parsed, [Some(Duration::from_mins(90)), None]);
+        for bad in ["0", "0s", "60", "-1h", "off", "", "99999999999999999999h"] {
+            assert!(duration_or_never(bad).is_err(), "{bad:?}");
         }
     }
 

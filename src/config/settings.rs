@@ -92,6 +92,8 @@ pub struct Settings {
     #[arg(skip)]
     pub evict: Option<String>,
     #[arg(skip)]
+    pub rebalance_after: Option<String>,
+    #[arg(skip)]
     pub redirect: Option<String>,
     #[arg(skip)]
     pub steer_pods: Option<String>,
@@ -127,6 +129,7 @@ impl Settings {
             state_dir: Some("/var/lib/prismesh".into()),
             gossip_listen: Some("[::]:7447".into()),
             evict: Some("true".into()),
+            rebalance_after: Some("1h".into()),
             hosts_fallback: Some("true".into()),
             server_name: Some("kubernetes".into()),
             log_format: Some("human".into()),

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use hyper::header::HeaderValue;
 
@@ -34,8 +35,10 @@ pub struct Config {
     /// Addresses that were recently removed from the endpoints of the Service `kubernetes`.
     pub former_service_endpoints: Vec<SocketAddr>,
     /// Whether to reset client connections to a failed apiserver. If false, the agent only logs
-    /// what it would reset, and moves no connection back after a fault.
+    /// what it would reset, and rebalances no connection between apiservers.
     pub evict: bool,
+    /// The age from which connections are rebalanced between apiservers; [`None`] for never.
+    pub rebalance_after: Option<Duration>,
     /// The load balancer whose clients on this node are redirected to the agent.
     pub redirect: Option<HostPort>,
     /// The ClusterIP of the Service `kubernetes`. If set, pods' connections to it are routed to a

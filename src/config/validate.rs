@@ -41,6 +41,7 @@ pub(super) fn config(given: &Settings, file: Option<PathBuf>) -> Result<Config, 
         service_endpoints: service_endpoints(given, "service-endpoints")?,
         former_service_endpoints: service_endpoints(given, "former-service-endpoints")?,
         evict: given.required("evict", parse::boolean)?,
+        rebalance_after: given.required("rebalance-after", parse::duration_or_never)?,
         hosts_fallback: given.required("hosts-fallback", parse::boolean)?,
         ca: given.content("ca", "ca-data", |pem| {
             ca::parse(pem.as_bytes()).map(ca::to_pem)

@@ -192,9 +192,8 @@ pub enum ResetReason {
     WithoutEtcd,
     Degraded,
     CutOff,
-    /// The connection works, but is reset so that its client reconnects to a better endpoint, for
-    /// example to an apiserver instead of the load balancer. See [`moves`](super::moves).
-    Moved,
+    /// The connection works, but is reset so that its client reconnects to a preferred upstream.
+    Rebalanced,
 }
 
 impl ResetReason {
@@ -203,7 +202,7 @@ impl ResetReason {
         ResetReason::WithoutEtcd,
         ResetReason::Degraded,
         ResetReason::CutOff,
-        ResetReason::Moved,
+        ResetReason::Rebalanced,
     ];
 
     /// The name in logs and metrics.
@@ -213,7 +212,7 @@ impl ResetReason {
             ResetReason::WithoutEtcd => "without_etcd",
             ResetReason::Degraded => "degraded",
             ResetReason::CutOff => "cut_off",
-            ResetReason::Moved => "moved",
+            ResetReason::Rebalanced => "rebalanced",
         }
     }
 }

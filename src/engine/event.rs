@@ -77,9 +77,11 @@ pub struct Configuration {
     pub allowlist: Allowlist,
     pub has_redirect: bool,
     pub steers_pods: bool,
-    /// If false, failover only logs that it would reset connections, and no connections return to
-    /// the best apiservers.
+    /// If false, failover only logs that it would reset connections, and `rebalance_after` counts as
+    /// [`None`].
     pub evicts: bool,
+    /// The age from which connections are rebalanced between apiservers; [`None`] for never.
+    pub rebalance_after: Option<Duration>,
 }
 
 /// An endpoint that the configuration names.
@@ -330,16 +332,33 @@ pub enum ProbeOutcome {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ResetOrder {
     Evict(Eviction),
-    /// Reset one idle, misplaced HTTP/2 connection, so that its client draws an upstream again.
-    Move {
-        /// A connection is idle if its client has its response, and has sent nothing for this long.
-        /// If this is zero, each connection counts as idle.
-        pause: Duration,
-        /// A younger connection does not count as misplaced yet.
-        min_age: Duration,
-        /// Today's best upstreams, which decide whether a connection is misplaced.
-        best: Vec<Endpoint>,
-    },
+    Rebalance(RebalanceOrder),
+}
+
+/// Resets one idle HTTP/2 connection that has a [`RebalanceCause`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RebalanceOrder {
+    /// A connection is idle if its client has its response, and has sent nothing for this long.
+    /// If this is zero, each connection counts as idle.
+    pub pause: Duration,
+    /// Younger connections stay.
+    pub min_age: Duration,
+    pub preferred: Vec<Endpoint>,
+    /// Set if all connections must leave the endpoint.
+    pub detour: Option<RebalanceCause>,
+}
+
+/// Why a working connection is rebalanced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RebalanceCause {
+    LoadBalancer,
+    LastResort,
+    /// The upstream has been [left out](LeftOut).
+    Excluded,
+    NotPreferred,
+    /// The upstream is preferred. So is this one, which was unavailable when the connection was
+    /// opened.
+    WasUnavailable(Endpoint),
 }
 
 /// The outcome of a [`ResetOrder`], as the proxy reports it.
@@ -347,9 +366,11 @@ pub enum ResetOrder {
 pub struct ResetResult {
     pub endpoint: Endpoint,
     pub reason: ResetReason,
+    /// Set if a connection was rebalanced.
+    pub cause: Option<RebalanceCause>,
     pub reset: u32,
     /// The number of connections to the endpoint that the proxy left open. For a
-    /// `ResetOrder::Move`, only misplaced HTTP/2 connections are counted.
+    /// [`RebalanceOrder`], only those that are still to be rebalanced are counted.
     pub spared: u32,
 }
 
@@ -393,9 +414,9 @@ pub enum Notice {
         endpoint: Endpoint,
         reason: String,
     },
-    /// The set of best upstreams changed.
-    BestChanged {
-        /// The best upstreams, all equally good; empty if no endpoint is eligible.
+    /// The set of preferred upstreams changed.
+    PreferredChanged {
+        /// Empty if no endpoint is eligible.
         endpoints: Vec<Endpoint>,
         /// The rank that all of `endpoints` share.
         score: Option<Score>,

@@ -6,7 +6,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::endpoint::{Endpoint, Source};
-use super::event::{ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, ResetReason};
+use super::event::{
+    ApiserverState, Certificate, HealthState, LeftOut, ProbeOutcome, RebalanceCause, ResetReason,
+};
 use super::monitor::Monitor;
 use super::selection::{Distance, Locality, Score, UpstreamPath};
 use super::time::Moment;
@@ -32,7 +34,7 @@ pub struct Explanation {
     /// Whether the endpoint may receive new connections.
     pub eligible: bool,
     /// Whether the endpoint is among the top-ranked ones, which new connections try first.
-    pub best: bool,
+    pub preferred: bool,
     /// Whether the last probe was answered with 401 or 403.
     #[serde(default)]
     pub readiness_unknown: bool,
@@ -64,7 +66,7 @@ impl Explanation {
             rtt_via_peer_ms: None,
             connections: 0,
             eligible: true,
-            best: false,
+            preferred: false,
             readiness_unknown: false,
             lacks_http2: false,
             last_resort: false,
@@ -86,7 +88,7 @@ impl Explanation {
     }
 
     /// Describes the endpoint that `monitor` tracks. `best` is the best score among all endpoints;
-    /// the endpoint is marked as best if it has that score.
+    /// the endpoint is marked as preferred if it has that score.
     pub(super) fn of(monitor: &Monitor, best: Option<Score>, now: Moment) -> Explanation {
         let exclusion = if !monitor.is_answering() || monitor.score.is_some() {
             None
@@ -114,7 +116,7 @@ impl Explanation {
             rtt_via_peer_ms: monitor.latency.via_peer.map(milliseconds),
             connections: monitor.connections,
             eligible: monitor.score.is_some(),
-            best: monitor.score.is_some() && monitor.score == best,
+            preferred: monitor.score.is_some() && monitor.score == best,
             readiness_unknown: monitor.is_readiness_unknown(),
             lacks_http2: monitor.pinger.lacks_http2(),
             last_resort: monitor.entry.is_last_resort,
@@ -204,8 +206,27 @@ impl Display for ResetReason {
             Self::WithoutEtcd => "the apiserver's check of etcd fails, and another's passes",
             Self::Degraded => "pings are often late or /readyz gives no answer, and another apiserver is faultless",
             Self::CutOff => "the endpoint has not acknowledged a ping for 7 s",
-            Self::Moved => "the best upstreams have changed since the connection was made",
+            Self::Rebalanced => "the client can reconnect to a preferred apiserver",
         })
+    }
+}
+
+impl Display for RebalanceCause {
+    fn fmt(&self, f: &mut Formatter) -> fmt::Result {
+        match self {
+            Self::LoadBalancer => {
+                f.write_str("it used the load balancer, and an apiserver is ready")
+            }
+            Self::LastResort => f.write_str("the Service `kubernetes` does not list its apiserver"),
+            Self::Excluded => f.write_str("its endpoint is left out"),
+            Self::NotPreferred => f.write_str("its apiserver is not preferred"),
+            Self::WasUnavailable(other) => {
+                write!(
+                    f,
+                    "{other} is preferred too, and was unavailable when it was opened"
+                )
+            }
+        }
     }
 }
 

@@ -14,7 +14,7 @@
 //! | [`monitor`], [`readiness`] | the health state of an endpoint |
 //! | [`probe_schedule`] | when an endpoint is probed |
 //! | [`latency`], [`selection`] | where new connections go |
-//! | [`moves`] | when working connections are moved to a better endpoint |
+//! | [`rebalancing`] | when working connections return to the preferred endpoints |
 //! | [`pods`] | which apiservers pods use |
 //! | [`publishing`] | what this node gossips |
 //! | [`state_tracker`] | which changes of health are worth reporting |
@@ -31,13 +31,13 @@ pub(crate) mod explain;
 mod jitter;
 mod latency;
 mod monitor;
-pub(crate) mod moves;
 mod pinger;
 pub(crate) mod pods;
 pub(crate) mod policy;
 mod probe_schedule;
 mod publishing;
 mod readiness;
+mod rebalancing;
 pub(crate) mod selection;
 mod state_tracker;
 #[cfg(test)]
@@ -55,11 +55,11 @@ pub(crate) use time::Tick;
 
 use self::endpoint_set::{EndpointInputs, Entry};
 use detector::{Evidence, History, Interval, ResetReason};
-use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, ResetOrder};
+use event::{HealthState, LeftOut, Notice, PingEvent, PodOrders, RebalanceCause, ResetOrder};
 use monitor::{Context, Monitor};
-use moves::{Moves, Origin};
 use pinger::PingSchedule;
 use publishing::HealthPublisher;
+use rebalancing::{Origin, Rebalancer};
 use state_tracker::Transition;
 
 /// At startup, the load balancer is withheld for up to this long while apiservers are discovered.
@@ -96,7 +96,7 @@ pub struct Engine {
     /// Since when all endpoints have been down.
     outage_began: Option<Moment>,
     pod_orders: PodOrders,
-    moves: Moves,
+    rebalancer: Rebalancer,
     publisher: HealthPublisher,
     /// The effects of the current event. Empty between two calls of [`Engine::handle`].
     effects: Vec<Effect>,
@@ -117,7 +117,7 @@ impl Engine {
             routing: Routing::default(),
             outage_began: None,
             pod_orders: PodOrders::default(),
-            moves: Moves::new(settings.seed),
+            rebalancer: Rebalancer::new(settings.seed),
             publisher: HealthPublisher::default(),
             effects: Vec::new(),
             settings,
@@ -141,7 +141,7 @@ impl Engine {
         self.update_routing();
         self.evict(has_closed_interval);
         self.update_pod_orders();
-        self.move_connections();
+        self.rebalance();
         self.learn_addresses();
         if let Some(health) = self.publisher.update(self.now, &self.monitors) {
             self.effects.push(Effect::Publish(health));
@@ -152,7 +152,7 @@ impl Engine {
     /// When [`Engine::handle`] must be called with [`Event::Wake`], unless another event comes first.
     pub fn next_deadline(&self) -> Moment {
         let started = Some(Moment::START + LOAD_BALANCER_START_DELAY).filter(|at| *at > self.now);
-        let others = started.into_iter().chain(self.moves.next_deadline());
+        let others = started.into_iter().chain(self.rebalancer.next_deadline());
         others.fold(self.schedule.due(), Moment::min)
     }
 
@@ -212,8 +212,8 @@ impl Engine {
                 }
             }
             Event::ResetFinished(result) => {
-                if result.reason == ResetReason::Moved {
-                    self.moves.handle_result(now, result);
+                if result.reason == ResetReason::Rebalanced {
+                    self.rebalancer.handle_result(now, result);
                 }
                 if result.reset > 0 {
                     self.log(Notice::ConnectionsReset(result));
@@ -396,7 +396,8 @@ impl Engine {
         Context {
             has_answering_endpoint: all().any(Monitor::is_answering),
             has_ready_apiserver: ready().next().is_some(),
-            has_calm_apiserver: ready().any(|monitor| monitor.probes.is_calm(self.now)),
+            has_responsive_apiserver: ready()
+                .any(|monitor| !monitor.probes.is_overloaded(self.now)),
         }
     }
 
@@ -502,9 +503,9 @@ impl Engine {
         if !routing.differs_from(&self.routing) {
             return;
         }
-        if !routing.best().eq(self.routing.best()) {
-            self.log(Notice::BestChanged {
-                endpoints: routing.best().collect(),
+        if !routing.preferred().eq(self.routing.preferred()) {
+            self.log(Notice::PreferredChanged {
+                endpoints: routing.preferred().collect(),
                 score: scores.first().copied(),
             });
         }
@@ -610,15 +611,14 @@ impl Engine {
         }
     }
 
-    fn move_connections(&mut self) {
+    fn rebalance(&mut self) {
         let configuration = &self.inputs.configuration;
-        let best: Vec<_> = self.routing.best().collect();
-        let targets = || best.iter().map(|endpoint| &self.monitors[endpoint]);
-        let is_detour =
-            |monitor: &Monitor| monitor.entry.is_last_resort || monitor.entry.is_load_balancer();
-        let has_target = !best.is_empty()
-            && targets()
-                .all(|monitor| monitor.state() == HealthState::Ready && !is_detour(monitor));
+        let preferred: Vec<_> = self.routing.preferred().collect();
+        let targets = || preferred.iter().map(|endpoint| &self.monitors[endpoint]);
+        let has_target = !preferred.is_empty()
+            && targets().all(|monitor| {
+                monitor.state() == HealthState::Ready && self.detour(monitor).is_none()
+            });
         let is_faultless = has_target
             && targets().all(|monitor| {
                 !monitor.pinger.history.is_slow() && !monitor.readiness.is_recovering()
@@ -626,26 +626,48 @@ impl Engine {
 
         let mut origins = BTreeMap::new();
         for monitor in self.monitors.values() {
-            let is_excluded = self.left_out.contains_key(&monitor.endpoint);
-            // Move clients off the load balancer only if the operator has enabled the redirect.
-            if monitor.entry.is_load_balancer() && !configuration.has_redirect && !is_excluded {
+            let detour = self.detour(monitor);
+            // Clients leave the load balancer only if the operator has enabled the redirect.
+            if detour == Some(RebalanceCause::LoadBalancer) && !configuration.has_redirect {
                 continue;
             }
-            // A last resort that is not ready may be shutting down, and will then close its
-            // connections itself.
-            let is_wrong_place = is_excluded
-                || monitor.entry.is_load_balancer()
-                || monitor.entry.is_last_resort && monitor.state() == HealthState::Ready;
+            let min_age = match (detour, configuration.rebalance_after) {
+                (Some(_), _) if has_target => Duration::ZERO,
+                // It has not been ready for the whole stabilization window.
+                (None, _) if monitor.entry.is_last_resort && configuration.evicts => Duration::ZERO,
+                (None, Some(age)) if configuration.evicts => age,
+                _ => continue,
+            };
             let origin = Origin {
                 connections: monitor.connections,
-                must_leave: is_wrong_place && has_target,
+                detour,
+                min_age,
             };
-            if origin.must_leave || configuration.evicts {
-                origins.insert(monitor.endpoint, origin);
-            }
+            origins.insert(monitor.endpoint, origin);
         }
-        self.moves
-            .update(self.now, &best, is_faultless, origins, &mut self.effects);
+        self.rebalancer.update(
+            self.now,
+            &preferred,
+            is_faultless,
+            origins,
+            &mut self.effects,
+        );
+    }
+
+    /// Why all connections must leave this endpoint once an apiserver is ready; [`None`] if they
+    /// need not.
+    fn detour(&self, monitor: &Monitor) -> Option<RebalanceCause> {
+        if self.left_out.contains_key(&monitor.endpoint) {
+            Some(RebalanceCause::Excluded)
+        } else if monitor.entry.is_load_balancer() {
+            Some(RebalanceCause::LoadBalancer)
+        } else if monitor.entry.is_last_resort && monitor.state() == HealthState::Ready {
+            // A last resort that is not ready may be shutting down, and will then close its
+            // connections itself.
+            Some(RebalanceCause::LastResort)
+        } else {
+            None
+        }
     }
 
     /// Saves the apiserver addresses from gossip that have shown a valid certificate. Forgets a

@@ -52,7 +52,7 @@ pub(super) struct Context {
     pub(super) has_answering_endpoint: bool,
     pub(super) has_ready_apiserver: bool,
     /// At least one apiserver is ready and not overloaded.
-    pub(super) has_calm_apiserver: bool,
+    pub(super) has_responsive_apiserver: bool,
 }
 
 #[derive(Debug)]
@@ -251,14 +251,6 @@ impl Monitor {
     }
 
     pub(super) fn candidate(&self) -> Candidate {
-        let class = self.class(self.state());
-        // Pass on the previous score for hysteresis: an endpoint that ranked as near keeps that
-        // rank even if its RTT rises slightly. Rank it afresh if its state has changed, or if this
-        // node has fewer than eight RTT samples of its own.
-        let last = self.score.filter(|last| {
-            (last.state, last.is_readiness_unknown) == (class.state, class.is_readiness_unknown)
-                && self.latency.is_stable()
-        });
         let has_timed_out = self.failure.as_ref().is_some_and(|failure| {
             matches!(
                 failure.outcome,
@@ -269,13 +261,13 @@ impl Monitor {
             endpoint: self.endpoint,
             class: Score {
                 is_silent: has_timed_out || self.pinger.history.unanswered() > 0,
-                ..class
+                ..self.class(self.state())
             },
             is_answering: self.is_answering(),
             sources: self.entry.sources.clone(),
             rtt: self.latency.estimate(),
             own_rtt: self.latency.own_estimate(),
-            last_distance: last.map_or(Distance::Unmeasured, |last| last.distance),
+            last_score: self.score.filter(|_| self.latency.is_stable()),
         }
     }
 
@@ -329,7 +321,7 @@ impl Monitor {
         // another apiserver. `patience` is how many seconds of silence to tolerate first. It is
         // longer while all apiservers are overloaded or not ready, because another one would be no
         // better.
-        let patience = if context.has_calm_apiserver {
+        let patience = if context.has_responsive_apiserver {
             1
         } else {
             OVERLOAD_INTERVALS
@@ -438,7 +430,7 @@ impl Monitor {
             // Do not count a handshake timeout against a remote apiserver that is overloaded. Its
             // late pings already show the overload.
             ProbeOutcome::HandshakeTimedOut
-                if !self.probes.is_calm(now) && !self.entry.is_local() =>
+                if self.probes.is_overloaded(now) && !self.entry.is_local() =>
             {
                 return;
             }

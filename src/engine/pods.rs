@@ -2,7 +2,7 @@
 //! agent, so the root service applies the decision in each pod's network namespace.
 //!
 //! The root service cannot tell a pod's HTTP/2 connections from `exec` sessions, which cannot
-//! resume. It therefore resets connections only when their apiserver fails, never to move them.
+//! resume. It therefore resets connections only when their apiserver fails, never to rebalance them.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +61,7 @@ pub(super) fn orders(monitors: &BTreeMap<Endpoint, Monitor>, evicts: bool) -> Po
             );
         }
     }
-    // Leave pods alone if there is no healthy apiserver to move them to. But if this node has lost
+    // Leave pods alone if there is no healthy apiserver to steer them to. But if this node has lost
     // its network, still reset their connections: when the network returns, new connections work
     // sooner than stalled ones.
     if orders.avoided.is_empty() || orders.targets.is_empty() && !is_cut_off {

@@ -31,8 +31,7 @@ pub(super) struct ProbeSchedule {
     next: Moment,
     /// The number of probes that await their result.
     pending: u32,
-    /// The apiserver counts as overloaded until this time.
-    calm_at: Moment,
+    overloaded_until: Moment,
     /// When the token bucket is full again. Each handshake moves this `TIME_PER_HANDSHAKE` later.
     refilled: Moment,
     jitter: Jitter,
@@ -44,7 +43,7 @@ impl ProbeSchedule {
             last: None,
             next: Moment::START,
             pending: 0,
-            calm_at: Moment::START,
+            overloaded_until: Moment::START,
             refilled: Moment::START,
             jitter: Jitter::new(seed),
         }
@@ -54,14 +53,15 @@ impl ProbeSchedule {
         self.pending > 0
     }
 
-    pub(super) fn is_calm(&self, now: Moment) -> bool {
-        now >= self.calm_at
+    pub(super) fn is_overloaded(&self, now: Moment) -> bool {
+        now < self.overloaded_until
     }
 
     /// Postpones probes until the apiserver has answered pings promptly for a while. Otherwise all
     /// nodes would probe at its first answer, and their handshakes would overload it again.
     pub(super) fn note_overload(&mut self, now: Moment) {
-        self.calm_at = now + MIN_OVERLOAD_PAUSE + OVERLOAD_PAUSE_SPREAD.mul_f64(self.jitter.next());
+        self.overloaded_until =
+            now + MIN_OVERLOAD_PAUSE + OVERLOAD_PAUSE_SPREAD.mul_f64(self.jitter.next());
     }
 
     /// Makes the next probe due at `at`, unless it is due earlier.
@@ -101,7 +101,7 @@ impl ProbeSchedule {
     /// Returns whether to probe a remote endpoint now. `interval` is the longest time between two
     /// probes.
     pub(super) fn start_probe(&mut self, now: Moment, interval: Duration) -> bool {
-        if self.is_pending() || !self.is_calm(now) {
+        if self.is_pending() || self.is_overloaded(now) {
             return false;
         }
         // If the interval has shrunk, reschedule at random, so that nodes do not probe in step.

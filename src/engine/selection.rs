@@ -1,6 +1,6 @@
 //! Ranks the endpoints for new connections, and orders the upstreams for one connection.
 //!
-//! Endpoints with the same rank form a group, and each connection draws a member of the group at
+//! Endpoints with the same rank form a group, and each connection picks a member of the group at
 //! random. All endpoints whose round trip is close to the lowest share a rank (the *latency band*).
 //! The obvious alternative, a single nearest endpoint, would change with every millisecond of
 //! noise, and the connections of the whole cluster would move at once each time.
@@ -31,9 +31,12 @@ pub struct Upstream {
     /// Whether this node can reach a verified apiserver at this endpoint, ready or not. Unlike
     /// `state`, this does not depend on gossip.
     pub is_answering: bool,
+    /// Whether the upstream answers, and is preferred or ranks lower only because it is farther
+    /// away. So one that is not ready, recovering or slow is unavailable, unless all are.
+    pub is_available: bool,
     /// Whether it leaves a ping or a probe unanswered now, or its pings are often late.
     pub has_late_pings: bool,
-    /// The number of the upstream's group, 0 for the best. Upstreams of one group are equally good.
+    /// The number of the upstream's group, 0 if it is preferred. Upstreams of one group are equally good.
     pub group: u32,
     /// The estimated round trip.
     pub rtt: Option<Duration>,
@@ -61,8 +64,8 @@ impl Routing {
         {
             let mut left: Vec<&Upstream> = group.iter().collect();
             while left.len() > 1 {
-                let drawn = random_below(left.len() as u64);
-                order.push(left.remove(usize::try_from(drawn).unwrap_or(0)));
+                let picked = random_below(left.len() as u64);
+                order.push(left.remove(usize::try_from(picked).unwrap_or(0)));
             }
             order.append(&mut left);
         }
@@ -70,30 +73,38 @@ impl Routing {
     }
 
     /// The top-ranked upstreams, which are all equally good.
-    pub(crate) fn best(&self) -> impl Iterator<Item = Endpoint> {
-        let best = self
+    pub(crate) fn preferred(&self) -> impl Iterator<Item = Endpoint> {
+        let preferred = self
             .upstreams
             .iter()
             .take_while(|upstream| upstream.group == 0);
-        best.map(|upstream| upstream.endpoint)
+        preferred.map(|upstream| upstream.endpoint)
     }
 
-    pub(crate) fn has_available_upstream(&self) -> bool {
+    pub(crate) fn available(&self) -> impl Iterator<Item = Endpoint> {
+        let available = self
+            .upstreams
+            .iter()
+            .filter(|upstream| upstream.is_available);
+        available.map(|upstream| upstream.endpoint)
+    }
+
+    pub(crate) fn has_answering_upstream(&self) -> bool {
         self.upstreams.iter().any(|upstream| upstream.is_answering)
     }
 
     /// Whether any apiserver answers this node directly, without the load balancer.
-    pub(crate) fn has_available_apiserver(&self) -> bool {
-        let mut available = self
+    pub(crate) fn has_answering_apiserver(&self) -> bool {
+        let mut answering = self
             .upstreams
             .iter()
             .filter(|upstream| upstream.is_answering);
-        available.any(|upstream| !upstream.is_load_balancer())
+        answering.any(|upstream| !upstream.is_load_balancer())
     }
 
     /// Whether the endpoint is one of the upstreams, and an apiserver of this cluster answers
     /// there, ready or not.
-    pub(crate) fn is_available(&self, endpoint: Endpoint) -> bool {
+    pub(crate) fn is_answering(&self, endpoint: Endpoint) -> bool {
         self.upstreams
             .iter()
             .any(|upstream| upstream.endpoint == endpoint && upstream.is_answering)
@@ -153,6 +164,7 @@ impl Upstream {
             |first: Duration, second: Duration| first.max(second) > first.min(second).mul_f64(1.25);
         (self.endpoint, self.state, self.group) != (other.endpoint, other.state, other.group)
             || self.is_answering != other.is_answering
+            || self.is_available != other.is_available
             || self.has_late_pings != other.has_late_pings
             || self.sources != other.sources
             || is_apart(self.attempt_delay, other.attempt_delay)
@@ -185,6 +197,17 @@ pub struct Score {
     pub(super) is_recovering: bool,
     pub(super) locality: Locality,
     pub(super) distance: Distance,
+}
+
+impl Score {
+    fn is_only_farther_than(self, best: Score) -> bool {
+        let if_as_near = Score {
+            locality: best.locality,
+            distance: best.distance,
+            ..self
+        };
+        self.distance != Distance::Unmeasured && if_as_near == best
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -247,10 +270,9 @@ pub(super) struct Candidate {
     /// The round trip as measured by this node. Timeouts are based on this instead of `rtt`, which
     /// can be too low while it rests on the figures of peers.
     pub(super) own_rtt: Option<Duration>,
-    /// Whether the endpoint was near or far in the previous ranking. A near endpoint gets a higher
-    /// RTT limit, so that its rank does not flap. `Unmeasured` if the endpoint's health state has
-    /// changed since, or while its RTT estimate still includes values from peers.
-    pub(super) last_distance: Distance,
+    /// The endpoint's score in the previous ranking; [`None`] if it had none, or while it has too
+    /// few samples of its round trip.
+    pub(super) last_score: Option<Score>,
 }
 
 /// Ranks the candidates. Returns the routing, and the score of each of its upstreams in the same
@@ -263,8 +285,12 @@ pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
     scored.sort_by_key(|(score, candidate)| (*score, candidate.endpoint));
     let mut routing = Routing::default();
     for (group, members) in (0..).zip(scored.chunk_by(|(score, _), (next, _)| score == next)) {
-        for (_, member) in members {
-            routing.upstreams.push(upstream(member, group));
+        for (score, member) in members {
+            let is_available =
+                member.is_answering && (group == 0 || score.is_only_farther_than(scored[0].0));
+            routing
+                .upstreams
+                .push(upstream(member, group, is_available));
         }
     }
     (
@@ -277,16 +303,17 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     let nearest = all
         .iter()
         .filter(|other| other.class == candidate.class)
-        .filter_map(|other| Some((other.rtt?, other.last_distance)))
+        .filter_map(|other| Some((other.rtt?, other.last_score)))
         .min();
     let (Some(rtt), Some((lowest, last_of_nearest))) = (candidate.rtt, nearest) else {
         return candidate.class;
     };
-    // Hysteresis: an endpoint that ranked as near last time gets the higher RTT limit, so that
-    // noise does not flip its rank. That earlier rank is ignored if the endpoint that is now
-    // nearest had no RTT then, because the two were never compared.
-    let was_near =
-        candidate.last_distance == Distance::Near && last_of_nearest != Distance::Unmeasured;
+    // Hysteresis: an endpoint that shared the band with the nearest one last time gets twice the
+    // margin, so that noise does not flip its rank. Having been near is not enough: an endpoint is
+    // also near while it is alone in its class, or while the nearer ones are away.
+    let was_near = candidate
+        .last_score
+        .is_some_and(|last| last.distance == Distance::Near && Some(last) == last_of_nearest);
     // Jitter grows with distance, so the margin is at least a tenth of the round trip.
     let margin = MIN_BAND_MARGIN.max(lowest / 10);
     let limit = lowest + if was_near { 2 * margin } else { margin };
@@ -318,11 +345,12 @@ fn attempt_delay(rtt: Option<Duration>) -> Duration {
         .clamp(policy::MIN_ATTEMPT_DELAY, max)
 }
 
-fn upstream(candidate: &Candidate, group: u32) -> Upstream {
+fn upstream(candidate: &Candidate, group: u32, is_available: bool) -> Upstream {
     Upstream {
         endpoint: candidate.endpoint,
         state: candidate.class.state,
         is_answering: candidate.is_answering,
+        is_available,
         has_late_pings: candidate.class.is_silent || candidate.class.is_slow,
         group,
         rtt: candidate.rtt,
@@ -361,7 +389,7 @@ mod tests {
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),
             own_rtt: None,
-            last_distance: Distance::Far(Duration::MAX),
+            last_score: None,
         }
     }
 
@@ -384,15 +412,15 @@ mod tests {
             candidate(2, Some(20.0)),
             candidate(3, Some(20.0)),
         ]);
-        let mut draws = 0;
+        let mut picks = 0;
         let order = routing.order(|_| {
-            draws += 1;
+            picks += 1;
             0
         });
         assert_eq!(
-            (order.len(), draws),
+            (order.len(), picks),
             (3, 1),
-            "one draw for the group of two"
+            "one random number for the group of two"
         );
     }
 
@@ -466,9 +494,9 @@ mod tests {
             candidate(2, Some(0.3)),
             candidate(3, Some(0.9)),
         ]);
-        for draw in 0..2000 {
+        for number in 0..2000 {
             assert_ne!(
-                routing.order(|n| draw % n)[0].endpoint,
+                routing.order(|n| number % n)[0].endpoint,
                 candidate(1, None).endpoint
             );
         }
@@ -483,38 +511,56 @@ mod tests {
             (100.0, 112.0, 1),
         ] {
             let (routing, _) = rank(&[candidate(1, Some(lowest)), candidate(2, Some(other))]);
-            assert_eq!(routing.best().count(), equals, "{lowest} and {other} ms");
+            assert_eq!(
+                routing.preferred().count(),
+                equals,
+                "{lowest} and {other} ms"
+            );
         }
     }
 
     #[test]
-    fn the_band_is_wider_for_endpoints_that_are_already_in_it() {
-        let (near, mut edge) = (candidate(1, Some(10.0)), candidate(2, Some(18.0)));
+    fn the_band_is_wider_only_for_an_endpoint_that_shared_it_with_the_nearest() {
+        let (mut nearest, mut edge) = (candidate(1, Some(10.0)), candidate(2, Some(18.0)));
+        edge.last_score = Some(Score {
+            distance: Distance::Near,
+            ..edge.class
+        });
         assert_eq!(
-            rank(&[near.clone(), edge.clone()]).1[1].distance,
-            Distance::Far(Duration::from_millis(18))
+            rank(&[nearest.clone(), edge.clone()]).0.preferred().count(),
+            1
         );
-        edge.last_distance = Distance::Near;
-        assert_eq!(rank(&[near, edge]).1[1].distance, Distance::Near);
+        nearest.last_score = edge.last_score;
+        assert_eq!(rank(&[nearest, edge]).0.preferred().count(), 2);
     }
 
     #[test]
-    fn a_newly_measured_nearest_endpoint_resets_the_membership_in_the_band() {
-        let (mut newcomer, mut edge) = (candidate(1, Some(10.0)), candidate(2, Some(18.0)));
-        newcomer.last_distance = Distance::Unmeasured;
-        edge.last_distance = Distance::Near;
-        assert_eq!(
-            rank(&[newcomer, edge]).1[1].distance,
-            Distance::Far(Duration::from_millis(18))
-        );
+    fn a_far_upstream_is_available_but_a_recovering_or_slow_one_is_not() {
+        let mut all: Vec<_> = (1..=7).map(|last| candidate(last, Some(1.0))).collect();
+        all[0].class.locality = Locality::Local;
+        all[2].rtt = Some(Duration::from_millis(50));
+        all[3].class.is_recovering = true;
+        all[4].class.is_slow = true;
+        all[5].class.state = HealthState::NotReady;
+        all[6].rtt = None;
+        let expected = all[..3].iter().map(|member| member.endpoint);
+        assert!(rank(&all).0.available().eq(expected));
+    }
+
+    #[test]
+    fn an_upstream_that_is_down_is_unavailable_even_if_all_are() {
+        let mut down = candidate(1, Some(1.0));
+        down.class.state = HealthState::Down;
+        down.is_answering = false;
+        assert_eq!(rank(&[down]).0.available().count(), 0);
     }
 
     #[test]
     fn each_member_of_a_group_is_first_equally_often() {
         let all: Vec<_> = (1..=3).map(|last| candidate(last, Some(1.0))).collect();
         let (routing, _) = rank(&all);
-        for (draw, member) in (0..).zip(&all) {
-            assert_eq!(routing.order(|n| draw % n)[0].endpoint, member.endpoint);
+        for (number, member) in (0..).zip(&all) {
+            assert_eq!(routing.order(|n| number % n)[0].endpoint, member.endpoint);
         }
     }
 

@@ -47,6 +47,8 @@ pub(crate) struct Harness {
     pub(crate) configuration: Configuration,
     /// An endpoint that is missing here is healthy.
     pub(crate) servers: BTreeMap<Endpoint, Server>,
+    /// The round trips that differ from [`ROUND_TRIP`].
+    pub(crate) round_trips: BTreeMap<Endpoint, Duration>,
     pub(crate) is_cut_off: bool,
     /// The endpoints whose current ping connection loses all packets.
     pub(crate) dropped_flows: BTreeSet<Endpoint>,
@@ -78,6 +80,7 @@ impl Harness {
             now: Moment::START,
             configuration: Configuration::default(),
             servers: BTreeMap::new(),
+            round_trips: BTreeMap::new(),
             is_cut_off: false,
             dropped_flows: BTreeSet::new(),
             queue: Vec::new(),
@@ -85,6 +88,7 @@ impl Harness {
             effects: Vec::new(),
         };
         harness.configuration.evicts = true;
+        harness.configuration.rebalance_after = Some(Duration::from_hours(1));
         harness.configuration.steers_pods = true;
         harness.configure(Source::LoadBalancer, &[LOAD_BALANCER]);
         harness.configure(Source::Service, listed);
@@ -165,6 +169,7 @@ impl Harness {
 
     fn ping(&mut self, endpoint: Endpoint, order: &PingOrder) {
         let server = self.server(endpoint);
+        let rtt = *self.round_trips.get(&endpoint).unwrap_or(&ROUND_TRIP);
         match order {
             PingOrder::Connect(_) => _ = self.dropped_flows.remove(&endpoint),
             PingOrder::Ping | PingOrder::CheckAck if self.dropped_flows.contains(&endpoint) => {
@@ -185,7 +190,7 @@ impl Harness {
                 report(ROUND_TRIP, PingEvent::ConnectFailed(ProbeOutcome::Refused));
             }
             (PingOrder::Connect(_), _) => {
-                report(Duration::ZERO, PingEvent::Dialled { rtt: ROUND_TRIP });
+                report(Duration::ZERO, PingEvent::Dialled { rtt });
                 let has_http2 = server != Server::WithoutHttp2;
                 let certificate = match server {
                     Server::Expired => Certificate::Expired,
@@ -200,7 +205,7 @@ impl Harness {
                 );
             }
             (PingOrder::Ping, _) => {
-                let (took, was_retransmitted) = (ROUND_TRIP, server == Server::Lossy);
+                let (took, was_retransmitted) = (rtt, server == Server::Lossy);
                 self.answer(
                     endpoint,
                     PingEvent::Answered {

@@ -51,7 +51,7 @@ impl Redirected {
     /// has asked for the cluster by name.
     pub(crate) fn lacks_facts(&self, addressee: &Addressee, routing: &Routing) -> bool {
         !self.is_named_by(addressee)
-            && (self.addresses.is_empty() || !routing.has_available_apiserver())
+            && (self.addresses.is_empty() || !routing.has_answering_apiserver())
     }
 
     /// Decides whether a connection may go to any apiserver of this cluster, or must go to
@@ -188,6 +188,7 @@ mod tests {
             endpoint: at(host),
             state,
             is_answering: state == HealthState::Ready,
+            is_available: true,
             has_late_pings: false,
             group: 0,
             rtt: None,

@@ -125,7 +125,7 @@ impl HeartbeatSchedule {
     /// Returns whether to send a heartbeat now, which keeps the redirect active. Call this once in
     /// each [`HEARTBEAT_INTERVAL`].
     pub(crate) fn handle_tick(&mut self, now: Moment, situation: &Situation<'_>) -> bool {
-        if situation.routing.has_available_apiserver() {
+        if situation.routing.has_answering_apiserver() {
             self.apiserver_answered = Some(now);
         }
         let reason = self.reason_to_pause(now, situation);
@@ -201,7 +201,7 @@ impl HeartbeatSchedule {
     }
 
     fn has_fail_open_path(&self, routing: &Routing) -> bool {
-        routing.is_available(self.load_balancer)
+        routing.is_answering(self.load_balancer)
     }
 
     /// Whether to keep redirecting although no apiserver answers, so that clients wait in the
@@ -222,7 +222,7 @@ impl HeartbeatSchedule {
             RedirectState::NoListener
         } else if situation.is_local {
             RedirectState::Local
-        } else if !situation.routing.has_available_apiserver()
+        } else if !situation.routing.has_answering_apiserver()
             && !self.hides_outage(now, situation.routing)
         {
             RedirectState::NoApiserver

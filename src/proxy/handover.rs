@@ -3,6 +3,8 @@
 //! The proxy keeps no TLS state, so it passes only the sockets and the bytes that it has read but
 //! not yet written. The client and the apiserver notice only a pause.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::engine::Endpoint;
@@ -47,13 +49,18 @@ pub(crate) enum DirectionEnd {
 }
 
 /// The properties of an established connection that decide whether the proxy may reset it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Route {
     pub(crate) endpoint: Endpoint,
     pub(crate) is_http2: bool,
     /// The connection was redirected to the proxy but is not meant for this cluster. `endpoint` is
     /// then the address that the client dialled.
     pub(crate) is_passthrough: bool,
+    /// The upstreams that were available when the connection was opened; [`None`] if unknown.
+    pub(crate) available: Option<Vec<Endpoint>>,
+    /// How long previous agent processes have forwarded the connection.
+    #[serde(default)]
+    pub(crate) inherited_age: Duration,
 }
 
 impl ClientConnection {

@@ -1,7 +1,7 @@
 //! Finds and dials the original destination of a connection that is not meant for this cluster.
 //!
 //! [`ownership`](crate::protection::ownership) decides which connections these are. They do not affect
-//! endpoint health, and are never reset for failover, or to move their clients.
+//! endpoint health, and are never evicted or rebalanced.
 
 use tokio::time::{sleep_until, timeout};
 

@@ -77,8 +77,8 @@ pub(super) struct ClientContext<'a> {
     pub(super) client: &'a mut Box<dyn Stream>,
     pub(super) buffer: &'a mut ReplayBuffer,
     pub(super) replays: u32,
-    /// The best upstreams at the time of the first dial of the last race.
-    pub(super) draw: Vec<Endpoint>,
+    /// The available upstreams at the time of the first dial of the last race.
+    pub(super) available: Vec<Endpoint>,
     /// The time at which the client is disconnected if it is still waiting for a working upstream.
     pub(super) wait_deadline: Instant,
 }
@@ -159,7 +159,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         candidates.retain(|next| !self.has_tried(next.endpoint));
         self.candidates = candidates.into();
         if self.tried.is_empty() {
-            self.context.draw = routing.best().collect();
+            self.context.available = routing.available().collect();
         }
     }
 
@@ -173,10 +173,10 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     /// Only a load balancer allows such redials, because it may pick another backend.
     fn attempt_failed(&mut self, candidate: DialTarget) {
         // The upstream has probably just stopped, and the ranking does not show that yet. The client
-        // had no chance to get it, so it should draw again once that upstream is back.
+        // had no chance to get it, so it should be rebalanced once that upstream is back.
         self.context
-            .draw
-            .retain(|drawn| *drawn != candidate.endpoint);
+            .available
+            .retain(|available| *available != candidate.endpoint);
         if self.redials < candidate.max_redials {
             self.redials += 1;
             self.requeue(candidate);

@@ -8,8 +8,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::ProxyState;
 use super::forward::ConnectionStats;
-use crate::engine::event::{Eviction, ResetOrder, ResetReason, ResetResult};
-use crate::engine::moves::is_misplaced;
+use crate::engine::event::{
+    Eviction, RebalanceCause, RebalanceOrder, ResetOrder, ResetReason, ResetResult,
+};
 use crate::engine::{Endpoint, Event, Moment};
 
 /// A failover spreads its connection resets over this time, so that the clients do not all
@@ -27,29 +28,20 @@ pub(super) fn start(shared: &Arc<ProxyState>, endpoint: Endpoint, order: ResetOr
     });
     let (shared, now) = (shared.clone(), shared.clock.now());
     tokio::spawn(async move {
-        let (reason, reset) = match order {
+        let (reason, cause, reset) = match order {
             ResetOrder::Evict(eviction) => {
-                (eviction.reason, evict(&connections, eviction, now).await)
+                let reset = evict(&connections, eviction, now).await;
+                (eviction.reason, None, reset)
             }
-            ResetOrder::Move {
-                pause,
-                min_age,
-                best,
-            } => {
-                connections.retain(|connection| now.since(connection.opened) >= min_age);
-                connections.retain(|connection| {
-                    connection.is_http2 && is_misplaced(endpoint, connection.draw.as_deref(), &best)
-                });
-                let paused = connections
-                    .iter()
-                    .find(|connection| has_paused(connection, pause, now));
-                paused.inspect(|connection| connection.request_reset(Some(ResetReason::Moved)));
-                (ResetReason::Moved, u32::from(paused.is_some()))
+            ResetOrder::Rebalance(order) => {
+                let cause = rebalance(&mut connections, endpoint, &order, now);
+                (ResetReason::Rebalanced, cause, u32::from(cause.is_some()))
             }
         };
         let result = ResetResult {
             endpoint,
             reason,
+            cause,
             reset,
             spared: u32::try_from(connections.len()).unwrap_or(u32::MAX) - reset,
         };
@@ -88,6 +80,26 @@ async fn evict(connections: &[Arc<ConnectionStats>], eviction: Eviction, now: Mo
         connection.request_reset(Some(eviction.reason));
     }
     count
+}
+
+/// Reduces `connections` to those that `order` selects, and resets one of them that is idle.
+/// Returns why, or [`None`] if it resets none.
+fn rebalance(
+    connections: &mut Vec<Arc<ConnectionStats>>,
+    endpoint: Endpoint,
+    order: &RebalanceOrder,
+    now: Moment,
+) -> Option<RebalanceCause> {
+    let cause =
+        |connection: &ConnectionStats| order.cause(endpoint, connection.available.as_deref());
+    connections.retain(|connection| {
+        connection.is_http2 && connection.age() >= order.min_age && cause(connection).is_some()
+    });
+    let idle = connections
+        .iter()
+        .find(|connection| has_paused(connection, order.pause, now))?;
+    idle.request_reset(Some(ResetReason::Rebalanced));
+    cause(idle)
 }
 
 /// Whether the connection appears to have no request in flight. Always true if `pause` is zero.

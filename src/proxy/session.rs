@@ -30,8 +30,8 @@ pub(super) const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 type Found = Result<Server, Hangup>;
 
 enum Server {
-    /// The apiserver or load balancer that was chosen for the client, and the upstreams that were the
-    /// best at that time.
+    /// The apiserver or load balancer that was chosen for the client, and the upstreams that were
+    /// available at that time.
     Upstream(Attempt, Vec<Endpoint>),
     /// The address that the client dialled, for a connection not meant for this cluster. Nothing
     /// has been written to the stream yet.
@@ -85,15 +85,11 @@ pub(super) async fn serve(
 }
 
 impl Established {
-    fn new(
-        shared: &ProxyState,
-        pair: Pair,
-        route: Route,
-        draw: Option<Vec<Endpoint>>,
-    ) -> Established {
+    fn new(shared: &ProxyState, pair: Pair, route: Route) -> Established {
         let mut stats = ConnectionStats::new(shared.clock);
         stats.is_http2 = route.is_http2;
-        stats.draw = draw;
+        stats.available.clone_from(&route.available);
+        stats.inherited_age = route.inherited_age;
         Established {
             route,
             stats: Arc::new(stats),
@@ -103,7 +99,7 @@ impl Established {
 
     async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
         let (endpoint, stats) = (self.route.endpoint, &self.stats);
-        // Register the connection, so that it can be reset to move its client elsewhere. Skip
+        // Register the connection, so that it can be evicted or rebalanced. Skip
         // connections that are not meant for this cluster.
         let _listed =
             (!self.route.is_passthrough).then(|| permit.forwarding(endpoint, stats.clone()));
@@ -126,6 +122,7 @@ impl Established {
             (Some(_), _) => {}
             (None, _) => {
                 let [client, upstream] = self.pair.pause();
+                self.route.inherited_age = stats.age();
                 let upstream = Some((upstream, self.route));
                 shared
                     .paused
@@ -150,12 +147,7 @@ async fn establish(
             // even if it exceeds the limit on passthrough connections.
             permit.mark_passthrough();
         }
-        return Some(Established::new(
-            shared,
-            Pair::new(client, upstream),
-            route,
-            None,
-        ));
+        return Some(Established::new(shared, Pair::new(client, upstream), route));
     }
     let (mut buffer, mut client) = (ReplayBuffer::new(client.unsent), client.stream);
     let found = tokio::select! {
@@ -163,8 +155,8 @@ async fn establish(
         reason = reset_requested => reject(shared, reason),
         found = find_upstream(shared, &mut client, &mut buffer, permit) => found,
     };
-    let (winner, draw) = match found {
-        Ok(Server::Upstream(winner, draw)) => (winner, draw),
+    let (winner, available) = match found {
+        Ok(Server::Upstream(winner, available)) => (winner, available),
         Ok(Server::Passthrough(endpoint, server)) => {
             let client = Side::new(client, buffer.bytes_from(0).to_vec());
             let pair = Pair::new(client, Side::new(server, Vec::new()));
@@ -172,8 +164,10 @@ async fn establish(
                 endpoint,
                 is_http2: false,
                 is_passthrough: true,
+                available: None,
+                inherited_age: Duration::ZERO,
             };
-            return Some(Established::new(shared, pair, route, None));
+            return Some(Established::new(shared, pair, route));
         }
         Err(Hangup::Close) => return None,
         Err(Hangup::Reset) => {
@@ -193,9 +187,11 @@ async fn establish(
         endpoint: winner.candidate.endpoint,
         is_http2: buffer.offers_http2(),
         is_passthrough: false,
+        available: Some(available),
+        inherited_age: Duration::ZERO,
     };
     let answered = upstream.unsent.len();
-    let established = Established::new(shared, Pair::new(client, upstream), route, Some(draw));
+    let established = Established::new(shared, Pair::new(client, upstream), route);
     established.stats.count_to_client(answered);
     established.stats.count_to_upstream(winner.forwarded);
     Some(established)
@@ -239,7 +235,7 @@ async fn find_upstream(
             client,
             buffer,
             replays: 0,
-            draw: Vec::new(),
+            available: Vec::new(),
             wait_deadline,
         },
     );
@@ -263,7 +259,7 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
         // dialling, so that `slot.wait` does not miss one that happens during the dials.
         let releases = shared.wait_queue.releases();
         match Race::new(shared, &mut context, &mut dials).run().await {
-            RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner, context.draw)),
+            RaceOutcome::Won(winner) => return Ok(Server::Upstream(winner, context.available)),
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
             RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
             RaceOutcome::Handover => return Err(Hangup::Handover),

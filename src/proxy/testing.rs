@@ -114,6 +114,7 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
         endpoint: endpoint(*port),
         state: *state,
         is_answering: *state <= HealthState::NotReady,
+        is_available: group == 0,
         has_late_pings: false,
         group,
         rtt: None,

@@ -125,7 +125,10 @@ fn text(status: &admin::Status) -> Text {
     }
     text.paragraph("");
     let row = |upstream: &Explanation| -> [Span; 7] {
-        let (mark, endpoint) = (if upstream.best { '*' } else { ' ' }, upstream.endpoint);
+        let (mark, endpoint) = (
+            if upstream.preferred { '*' } else { ' ' },
+            upstream.endpoint,
+        );
         let is_fine = upstream.state == HealthState::Ready && upstream.eligible;
         let reason = (!is_fine).then_some(&upstream.reason);
         [

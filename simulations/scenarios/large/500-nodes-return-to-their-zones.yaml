@@ -12,8 +12,9 @@ cluster:
   listed: true
   leaders: 100
   request-every: 0
+  config: "rebalance-after: 1m"
 steps:
   - {at: 20s, lasts: 15s, shutdown: {of: cp-1}}
   - {at: 50s, lasts: 15s, shutdown: {of: cp-2}}
   - {at: 80s, lasts: 15s, shutdown: {of: cp-3}}
-lasts: 1000s
+lasts: 1060s

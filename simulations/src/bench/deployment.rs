@@ -228,7 +228,9 @@ fn agent(lab: &Lab, cluster: &Cluster, name: &str, first_host: u8, index: u8) ->
     let mut agent = lab
         .agent()
         .node(name, first_host + index)
-        .gossip(lab.keyring());
+        .gossip(lab.keyring())
+        // Only the suite `shares` runs for so long.
+        .flag("--rebalance-after", "5m");
     if cluster.has_load_balancer() {
         agent = agent.flag(
             "--load-balancer",

@@ -1,5 +1,6 @@
 //! The suite `shares`: where client-go's long-lived connections are a quarter of an hour after a
-//! rolling restart of real API servers, and what it has cost to get them there.
+//! rolling restart of real API servers, and what it has cost to get them there. The agents have a
+//! short `rebalance-after`, because the default would take more than an hour.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,9 +22,9 @@ use super::stage::Stage;
 use super::{Options, trials};
 
 const NODES: u8 = 12;
-const CALM_SECONDS: u64 = 900;
+const SETTLING_SECONDS: u64 = 900;
 const RESTART: &str = "a rolling restart";
-const CALM: &str = "15 minutes later";
+const SETTLED: &str = "15 minutes later";
 
 /// Runs one round.
 pub(super) async fn run(
@@ -62,11 +63,11 @@ pub(super) async fn run(
 
     let writer = stage.cluster.client(Target::Apiserver(0), "/")?;
     let began = Instant::now();
-    while began.elapsed() < secs(options.full_or_smoke(CALM_SECONDS, 0)) {
+    while began.elapsed() < secs(options.full_or_smoke(SETTLING_SECONDS, 0)) {
         create_widget(&writer, &format!("at-{}", began.elapsed().as_secs()), 1).await?;
         sleep(secs(5)).await;
     }
-    record(CALM, &stage, &mut leaders, results).await?;
+    record(SETTLED, &stage, &mut leaders, results).await?;
     stage
         .deployments
         .iter_mut()
@@ -107,14 +108,14 @@ async fn record(
         let figures = counts.map(|(name, count)| (name, count as f64));
         results.add(case, deployment.balancer, figures);
         if deployment.balancer.kind == Kind::Prismesh {
-            let mut moves = 0.0;
+            let mut resets = 0.0;
             for node in &deployment.nodes {
                 let admin = SocketAddr::new(node.ip, ADMIN_PORT);
-                moves += metric(admin, "prismesh_", "reason=\"moved\"")
+                resets += metric(admin, "prismesh_", "reason=\"rebalanced\"")
                     .await?
                     .unwrap_or(0.0);
             }
-            results.add(case, deployment.balancer, [("moves so far", moves)]);
+            results.add(case, deployment.balancer, [("rebalanced so far", resets)]);
         }
     }
     Ok(())

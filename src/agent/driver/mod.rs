@@ -18,7 +18,7 @@ use super::state::learnt::Learnt;
 use crate::config::Config;
 use crate::engine::event::{
     Configuration, HealthState, History, LeftOut, LocalHealth, Notice, PingEvent, PodOrders,
-    ProbeRequest, ResetReason,
+    ProbeRequest,
 };
 use crate::engine::policy::LASTING_FAULT_TIME;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -214,6 +214,7 @@ impl Driver {
             has_redirect: self.config.redirect.is_some(),
             steers_pods: self.config.steer_pods.is_some(),
             evicts: self.config.evict,
+            rebalance_after: self.config.rebalance_after,
         }));
     }
 
@@ -370,27 +371,28 @@ fn log(notice: &Notice, prober: &dyn Prober) {
                 warn!(%endpoint, reason, "the certificate is outside its validity period: the endpoint is used only if no other answers");
             }
         }
-        Notice::BestChanged { score: None, .. } => {
+        Notice::PreferredChanged { score: None, .. } => {
             warn!(
                 reason = "no endpoint is eligible",
                 "no endpoint may receive connections"
             );
         }
-        Notice::BestChanged {
+        Notice::PreferredChanged {
             endpoints,
             score: Some(score),
         } => {
-            let best: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
+            let preferred: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
             debug!(
-                best = best.join(" "),
+                preferred = preferred.join(" "),
                 reason = score.to_string(),
-                "best upstream changed"
+                "preferred upstreams changed"
             );
         }
         Notice::ConnectionsReset(result) => {
             let (endpoint, reason) = (result.endpoint, result.reason.as_str());
-            if result.reason == ResetReason::Moved {
-                info!(%endpoint, reason, left = result.spared, "connection moved");
+            if let Some(cause) = result.cause {
+                let reason = cause.to_string();
+                info!(from = %endpoint, reason, remaining = result.spared, "connection rebalanced");
             } else {
                 warn!(%endpoint, reason, reset = result.reset, spared = result.spared, "connections reset");
             }

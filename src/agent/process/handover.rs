@@ -123,7 +123,7 @@ impl Sender {
                 client: side_state(client),
                 upstream: upstream
                     .as_ref()
-                    .map(|upstream| (side_state(&upstream.0), upstream.1)),
+                    .map(|upstream| (side_state(&upstream.0), upstream.1.clone())),
             };
         let state = State {
             histories: handover.histories,

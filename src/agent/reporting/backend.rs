@@ -223,7 +223,7 @@ impl admin::Backend for AdminBackend {
                 Some(verdict) => Err(Unavailable::NotYetProtected(verdict)),
                 None => Ok(()),
             }
-        } else if self.routing.borrow().has_available_upstream() {
+        } else if self.routing.borrow().has_answering_upstream() {
             Ok(())
         } else {
             Err(Unavailable::NoUpstream)

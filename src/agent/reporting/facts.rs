@@ -63,7 +63,7 @@ impl AdminBackend {
     fn update_readiness(&self, verdict: &Verdict) {
         let protects = verdict.level != Level::Unprotected
             && verdict.checked_s_ago.is_some()
-            && self.routing.borrow().has_available_apiserver();
+            && self.routing.borrow().has_answering_apiserver();
         let mut conditions = self.conditions.lock();
         if protects {
             conditions.not_yet_protected = None;

@@ -8,7 +8,7 @@ fn without_a_list_the_apiservers_of_gossip_come_first() {
     let mut node = Harness::new(&[]);
     node.announce(1, ApiserverState::Ready);
     node.run_for(secs(1));
-    assert!(node.engine.routing.best().eq([apiserver(1)]));
+    assert!(node.engine.routing.preferred().eq([apiserver(1)]));
 }
 
 #[test]
@@ -38,20 +38,21 @@ fn connections_leave_an_apiserver_that_stays_unlisted() {
     node.handle(Event::Connections([(apiserver(2), 50)].into()));
     node.configure(Source::Departed, &[2]);
     node.configure(Source::Service, &[1]);
-    let is_move = |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Move { .. }));
+    let is_rebalance =
+        |effect: &Effect| matches!(effect, Effect::Reset(_, ResetOrder::Rebalance(_)));
     node.run_for(secs(30));
-    assert_eq!(node.count(is_move), 0, "it may only be shutting down");
+    assert_eq!(node.count(is_rebalance), 0, "it may only be shutting down");
     node.run_for(secs(60));
-    assert!(node.count(is_move) > 0);
+    assert!(node.count(is_rebalance) > 0);
 }
 
 #[test]
 fn a_status_applies_at_once_and_a_probe_corrects_it() {
     let mut node = Harness::new(&[1, 2]);
     node.announce(1, ApiserverState::NotReady);
-    assert!(node.engine.routing.best().eq([apiserver(2)]));
+    assert!(node.engine.routing.preferred().eq([apiserver(2)]));
     node.run_for(secs(60));
-    assert_eq!(node.engine.routing.best().count(), 2);
+    assert_eq!(node.engine.routing.preferred().count(), 2);
 }
 
 #[test]
@@ -110,7 +111,7 @@ fn gossip_cannot_add_endpoints_without_limit() {
     }
     node.run_for(secs(10));
     assert_eq!(node.engine.explain().len(), policy::MAX_ENDPOINTS);
-    assert!(node.engine.routing.best().eq([apiserver(1)]));
+    assert!(node.engine.routing.preferred().eq([apiserver(1)]));
 }
 
 #[test]
@@ -124,6 +125,38 @@ fn a_seed_names_the_apiservers_of_its_members_and_each_must_answer() {
     }]));
     node.run_for(secs(5));
     assert_eq!(node.eligible(), [1, 2, LOAD_BALANCER]);
+}
+
+#[test]
+fn after_a_fault_the_ranking_is_that_of_a_new_agent() {
+    let faults: [fn(&mut Harness, u8); 5] = [
+        |node, number| node.set(number, Server::Refusing),
+        |node, number| node.set(number, Server::Hung),
+        |node, number| node.set(number, Server::Lossy),
+        |node, number| node.announce(number, ApiserverState::NotReady),
+        |node, number| _ = node.round_trips.insert(apiserver(number), 50 * ROUND_TRIP),
+    ];
+    // The second is outside the band, but would stay in it once it is there.
+    let round_trips = [(apiserver(1), ROUND_TRIP), (apiserver(2), 9 * ROUND_TRIP)];
+    let mut wrong = Vec::new();
+    for (index, fault) in faults.iter().enumerate() {
+        for number in [1, 2] {
+            let mut node = Harness::unstarted(&[]);
+            node.round_trips = round_trips.into();
+            node.configure(Source::Service, &[1, 2]);
+            node.run_for(secs(60));
+            fault(&mut node, number);
+            node.run_for(secs(20));
+            node.round_trips = round_trips.into();
+            node.set(number, Server::Status(200));
+            node.announce(number, ApiserverState::Ready);
+            node.run_for(secs(60));
+            if !node.routing().preferred().eq([apiserver(1)]) {
+                wrong.push(format!("fault {index} of apiserver {number}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[test]
@@ -141,6 +174,6 @@ fn a_peer_corrects_a_first_sample_that_is_too_long() {
             ..MemberRecord::default()
         }]));
         node.run_for(10 * ROUND_TRIP);
-        assert_eq!(node.engine.routing.best().count(), equals);
+        assert_eq!(node.engine.routing.preferred().count(), equals);
     }
 }

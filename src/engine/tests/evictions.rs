@@ -37,7 +37,7 @@ fn a_hang_evicts_nothing_without_a_ready_reference() {
 }
 
 #[test]
-fn with_evictions_off_they_are_logged_and_new_connections_still_move() {
+fn with_evictions_off_they_are_logged_and_new_connections_fail_over() {
     let mut node = Harness::new(&[1, 2]);
     node.configuration.evicts = false;
     node.configure(Source::Service, &[1, 2]);
@@ -53,7 +53,7 @@ fn with_evictions_off_they_are_logged_and_new_connections_still_move() {
         )
     };
     assert_eq!((node.first_eviction(), node.count(is_logged)), (None, 1));
-    assert!(node.engine.routing.best().eq([apiserver(2)]));
+    assert!(node.engine.routing.preferred().eq([apiserver(2)]));
     let orders = &node.engine.pod_orders;
     assert!(orders.evicted.is_empty() && orders.avoided.contains(&apiserver(1)));
 }
@@ -196,12 +196,12 @@ fn slow_apiservers_still_rank_above_the_load_balancer_and_an_unready_apiserver()
     node.set(2, Server::Lossy);
     node.set(3, Server::Status(500));
     node.run_for(secs(20));
-    assert!(node.engine.routing.best().eq([1, 2].map(apiserver)));
+    assert!(node.engine.routing.preferred().eq([1, 2].map(apiserver)));
     assert_eq!(node.engine.pod_orders.targets, [1, 2].map(apiserver).into());
 
     node.set(2, Server::Status(200));
     node.run_for(secs(20));
-    assert!(node.engine.routing.best().eq([apiserver(2)]));
+    assert!(node.engine.routing.preferred().eq([apiserver(2)]));
     assert_eq!(node.engine.pod_orders.targets, [apiserver(2)].into());
 }
 
@@ -253,9 +253,9 @@ fn an_apiserver_that_leaves_the_service_to_shut_down_keeps_its_connections() {
 #[test]
 fn an_overdue_ping_postpones_the_next_handshake_only_in_a_long_hang() {
     let is_handshake = |effect: &Effect| matches!(effect, Effect::Ping(to, PingOrder::Connect(_)) if *to == apiserver(1));
-    let mut calm = Harness::new(&[1]);
-    calm.run_for(secs(30));
-    let mut handshakes = calm
+    let mut healthy = Harness::new(&[1]);
+    healthy.run_for(secs(30));
+    let mut handshakes = healthy
         .effects
         .iter()
         .filter(|(_, effect)| is_handshake(effect));

@@ -8,6 +8,6 @@ use super::{Moment, Source, policy};
 
 mod endpoints;
 mod evictions;
-mod moves;
 mod readiness;
+mod rebalancing;
 mod reports;

@@ -3,11 +3,11 @@
 use super::*;
 
 impl Harness {
-    fn is_among_best(&self, number: u8) -> bool {
+    fn is_preferred(&self, number: u8) -> bool {
         self.engine
             .routing
-            .best()
-            .any(|best| best == apiserver(number))
+            .preferred()
+            .any(|preferred| preferred == apiserver(number))
     }
 }
 
@@ -39,8 +39,8 @@ fn flap(channel: Channel, passing: u32, period: u32) -> (Harness, f64) {
             node.announce(1, status);
         }
         node.run_for(Duration::from_millis(100));
-        if node.is_among_best(1) {
-            share += 1.0 / node.engine.routing.best().count() as f64;
+        if node.is_preferred(1) {
+            share += 1.0 / node.engine.routing.preferred().count() as f64;
         }
     }
     (node, share / f64::from(TENTHS))
@@ -59,7 +59,7 @@ fn an_apiserver_whose_readyz_flaps_gets_next_to_no_connections() {
             } else {
                 12
             }));
-            assert!(node.is_among_best(1), "{channel:?}");
+            assert!(node.is_preferred(1), "{channel:?}");
         }
     }
 }
@@ -68,9 +68,9 @@ fn an_apiserver_whose_readyz_flaps_gets_next_to_no_connections() {
 fn the_only_ready_apiserver_is_used_at_its_first_good_answer() {
     let mut node = Harness::new(&[1]);
     node.announce(1, ApiserverState::NotReady);
-    assert!(node.is_among_best(LOAD_BALANCER));
+    assert!(node.is_preferred(LOAD_BALANCER));
     node.announce(1, ApiserverState::Ready);
-    assert!(node.is_among_best(1));
+    assert!(node.is_preferred(1));
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_refused_anonymous_probe_does_not_hide_a_ready_status() {
     node.run_for(secs(1));
     node.set(1, Server::Status(401));
     node.run_for(secs(60));
-    assert!(node.is_among_best(1));
+    assert!(node.is_preferred(1));
 }
 
 #[test]
@@ -91,10 +91,10 @@ fn one_refused_renewal_of_the_ping_connection_is_soon_forgotten() {
     let mut node = Harness::new(&[1, 2]);
     node.announce(1, ApiserverState::Ready);
     node.servers.insert(apiserver(1), Server::Refusing);
-    while node.is_among_best(1) {
+    while node.is_preferred(1) {
         node.run_for(Duration::from_millis(100));
     }
     node.set(1, Server::Status(200));
     node.run_for(secs(3));
-    assert!(node.is_among_best(1));
+    assert!(node.is_preferred(1));
 }

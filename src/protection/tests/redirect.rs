@@ -83,7 +83,7 @@ fn a_redirect_pauses_while_only_the_load_balancer_answers() {
     assert_eq!(node.state_after(secs(10)), RedirectState::Active);
     node.harness.set(1, Server::Silent);
     assert_eq!(node.state_after(secs(10)), RedirectState::NoApiserver);
-    assert!(node.harness.routing().has_available_upstream());
+    assert!(node.harness.routing().has_answering_upstream());
     assert_eq!(node.run_for(secs(60)).len(), 0);
 }
 

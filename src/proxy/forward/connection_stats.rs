@@ -2,6 +2,7 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -17,11 +18,12 @@ pub struct ConnectionStats {
     /// The client offered `h2` by ALPN. That implies HTTP/2, because every kube-apiserver accepts
     /// it. False for `kubectl exec` and `port-forward`.
     pub is_http2: bool,
-    /// The best upstreams at the time at which the connection was made; [`None`] if a previous agent
-    /// process made it.
-    pub draw: Option<Vec<Endpoint>>,
+    /// The upstreams that were available when the connection was opened; [`None`] if unknown.
+    pub available: Option<Vec<Endpoint>>,
+    /// How long previous agent processes have forwarded the connection.
+    pub inherited_age: Duration,
     /// When this agent process began to forward the connection.
-    pub opened: Moment,
+    began: Moment,
     to_upstream: AtomicU64,
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
@@ -39,8 +41,9 @@ impl ConnectionStats {
         ConnectionStats {
             clock,
             is_http2: false,
-            draw: None,
-            opened: clock.now(),
+            available: None,
+            inherited_age: Duration::ZERO,
+            began: clock.now(),
             to_upstream: AtomicU64::new(0),
             to_client: AtomicU64::new(0),
             last_from_upstream: AtomicU64::new(clock.now().as_nanos()),
@@ -50,6 +53,11 @@ impl ConnectionStats {
             reset: OnceLock::new(),
             requests: Notify::new(),
         }
+    }
+
+    pub(crate) fn age(&self) -> Duration {
+        let own = self.clock.now().since(self.began);
+        self.inherited_age.saturating_add(own)
     }
 
     /// Counts bytes that were written to the upstream's socket just now.

@@ -8,7 +8,7 @@ use super::*;
 
 /// Hands the connections over to a new proxy, which has a limit of one client and a single upstream
 /// on port 9.
-async fn restart(old: &Fixture) -> Fixture {
+pub(super) async fn restart(old: &Fixture) -> Fixture {
     sleep(ms(10)).await;
     let begun = Instant::now();
     let connections = old.proxy.pause().await;

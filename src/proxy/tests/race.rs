@@ -13,7 +13,7 @@ use crate::proxy::DialOutcome;
 use crate::proxy::session::CLIENT_HELLO_TIMEOUT;
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn the_best_upstream_serves_the_client() {
+async fn the_preferred_upstream_serves_the_client() {
     let mut fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
     let (mut client, port) = fixture.served_client().await;
     assert_eq!(port, 1);

@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
 use super::Behaviour::{Answers, AnswersOnce};
-use super::moves::http2_client;
+use super::rebalancing::http2_client;
 use super::*;
 use crate::engine::Event;
 use crate::engine::event::{Eviction, ResetOrder, ResetReason, ResetResult};

@@ -191,7 +191,7 @@ secret() {
 # readiness_is_unknown true|false: this holds for the apiserver, which the worker uses.
 readiness_is_unknown() {
     on worker-1 prismesh status --json |
-        jq -e "any(.upstreams[]; .endpoint == \"10.88.0.11:6443\" and .best and .readiness_unknown == $1)"
+        jq -e "any(.upstreams[]; .endpoint == \"10.88.0.11:6443\" and .preferred and .readiness_unknown == $1)"
 }
 
 probe-token() {

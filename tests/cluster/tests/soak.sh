@@ -1,4 +1,4 @@
-# soak [MINUTES [SEED]]: during drawn faults, the memory, descriptors and rules of the agent and the root service do not grow.
+# soak [MINUTES [SEED]]: during random faults, the memory, descriptors and rules of the agent and the root service do not grow.
 #
 # The default is 60 minutes, and a new seed. Other scripts judge what each fault costs clients.
 source "$(dirname "$0")/../guides.sh"
@@ -50,7 +50,7 @@ is_not_steering() { on worker-1 prismesh status --json | jq -e '.pods.steered ==
 # print_resets NODE SINCE: what prismesh has reset, so that each reset can be matched with its fault.
 print_resets() {
     on "$1" journalctl --quiet --output cat --unit prismesh --unit prismesh-root --since "@$2" |
-        sed -nE "s/.*: ((connections reset|connection moved|reset connections).*)/        $1: \1/p"
+        sed -nE "s/.*: ((connections reset|connection rebalanced|reset connections).*)/        $1: \1/p"
 }
 
 # A restart would hide a leak.

@@ -100,7 +100,7 @@ impl AgentBuilder {
         }
     }
 
-    /// Lets the agent log each change of a health state and of the best upstream, however short.
+    /// Lets the agent log each change of a health state and of the preferred upstreams, however short.
     /// That also lifts the log's rate limit.
     pub fn logging_flaps(self) -> Self {
         self.set_flag("--log-level", "info,prismesh::agent::driver=debug")

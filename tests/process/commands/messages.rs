@@ -64,7 +64,7 @@ async fn a_restart_of_an_apiserver_is_logged_without_a_warning() -> Result<()> {
     apiservers[0] = env.start_apiserver(11).await?;
     let has_recovered = async || agent.log_lines(&recovery).len() >= 2;
     wait_until("the recovery is logged", START_TIMEOUT, has_recovered).await?;
-    for words in ["WARN", "best upstream"] {
+    for words in ["WARN", "preferred upstream"] {
         agent.check_logged(0, &[words])?;
     }
     Ok(())

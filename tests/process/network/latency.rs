@@ -224,7 +224,7 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_40_ms() -> Result<()>
 }
 
 /// Lets the delay of each packet vary by 20%, with the same round trip to both apiservers.
-fn jitter(round_trip: Duration, duration: Duration, max_changes_of_best: usize) -> Result<()> {
+fn jitter(round_trip: Duration, duration: Duration, max_changes_of_preferred: usize) -> Result<()> {
     with_distant_apiservers(&[FIRST, SECOND], async |setup| {
         for host in [FIRST, SECOND] {
             setup.network.set_links(
@@ -252,7 +252,7 @@ fn jitter(round_trip: Duration, duration: Duration, max_changes_of_best: usize) 
         ));
         requests.check_none_failed(&agent)?;
         ensure!(
-            changes.state == 0 && changes.best <= max_changes_of_best,
+            changes.state == 0 && changes.preferred <= max_changes_of_preferred,
             "{changes:?}\n{}",
             agent.log()
         );

@@ -119,8 +119,11 @@ async fn start_with_nearest(setup: &DistantApiservers) -> Result<(Agent, Client)
 
 #[test]
 #[ignore = "slow: three minutes"]
-fn a_path_that_loses_1_percent_stays_the_best_for_3_minutes() -> Result<()> {
-    let max = RankingChanges { state: 4, best: 12 };
+fn a_path_that_loses_1_percent_stays_preferred_for_3_minutes() -> Result<()> {
+    let max = RankingChanges {
+        state: 4,
+        preferred: 12,
+    };
     random_loss(0.01, secs(180), max)
 }
 
@@ -156,7 +159,7 @@ fn random_loss(loss: f64, duration: Duration, max: RankingChanges) -> Result<()>
             agent.log()
         );
         ensure!(
-            changes.state <= max.state && changes.best <= max.best,
+            changes.state <= max.state && changes.preferred <= max.preferred,
             "{changes:?}\n{}",
             agent.log()
         );

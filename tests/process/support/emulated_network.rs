@@ -167,22 +167,22 @@ impl RequestStats {
 pub(crate) struct RankingChanges {
     /// Changes of a health state.
     pub(crate) state: usize,
-    /// Changes of the best endpoints.
-    pub(crate) best: usize,
+    /// Changes of the preferred endpoints.
+    pub(crate) preferred: usize,
 }
 
 impl RankingChanges {
     pub(crate) fn count(agent: &Agent) -> RankingChanges {
         RankingChanges {
             state: agent.log_lines(&["health transition"]).len(),
-            best: agent.log_lines(&["best upstream changed"]).len(),
+            preferred: agent.log_lines(&["preferred upstreams changed"]).len(),
         }
     }
 
     pub(crate) fn since(self, before: RankingChanges) -> RankingChanges {
         RankingChanges {
             state: self.state - before.state,
-            best: self.best - before.best,
+            preferred: self.preferred - before.preferred,
         }
     }
 }

@@ -85,7 +85,7 @@ impl Setup {
                 if agent
                     .upstream(self.env.endpoint(*host))
                     .await?
-                    .is_some_and(|upstream| upstream["best"] == true)
+                    .is_some_and(|upstream| upstream["preferred"] == true)
                 {
                     watchers.push(Watcher::start(client.clone()));
                 }

@@ -45,7 +45,7 @@ impl Verdict {
         let mut verdict = Verdict::default();
         for connection in &record.log.connections {
             promises::connects(record, connection, &mut verdict);
-            promises::leader_moves(record, connection, &mut verdict);
+            promises::leader_fails_over(record, connection, &mut verdict);
             promises::is_not_cut(record, connection, &mut verdict);
             promises::keeps_bytes(record, connection, &mut verdict);
             promises::goes_near(record, connection, &mut verdict);

@@ -11,15 +11,14 @@ const FAILOVER_TIME: Ms = 8_000;
 /// only if another apiserver has been healthy for this long.
 const MEMORY: Ms = 30_000;
 /// Promise 2: a failover target still counts as healthy if its faults total at most this many ms.
-const BLIP: Ms = 500;
+const NEGLIGIBLE_FAULT: Ms = 500;
 /// Promise 3: a fault that lasts at most this long must not cause a connection reset.
 const SHORT_FAULT: Ms = 3_000;
 /// Promise 3: the same for a connection without HTTP/2. The promise is 30 s, of which the first
 /// seconds can lie before `MEMORY`.
 const SHORT_FAULT_OF_SESSION: Ms = 25_000;
-/// Promise 3: a connection may be moved to a better apiserver, but not before this age.
-const MOVE_DELAY: Ms = 300_000;
-/// Promise 6: a connection is back on a near apiserver after this much calm.
+/// Promise 6: a connection is back on a near apiserver once the cluster has been stable for
+/// `rebalance-after` and this long.
 const RETURN_TIME: Ms = 900_000;
 /// Promise 6: an apiserver is far if its round trip exceeds twice the lowest by this many ms.
 const FAR_MARGIN: u32 = 10;
@@ -73,7 +72,11 @@ pub(super) fn connects(record: &Record<'_>, connection: &Connection, verdict: &m
 }
 
 /// Checks promise 2: a leader fails over from a failed apiserver in time.
-pub(super) fn leader_moves(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
+pub(super) fn leader_fails_over(
+    record: &Record<'_>,
+    connection: &Connection,
+    verdict: &mut Verdict,
+) {
     let (client, history) = (record.client(connection), &record.history);
     let is_covered = connection.is_proxied || client.kind == ClientKind::Pod;
     let (Some(answer), Some(lease)) = (connection.answer, client.kind.lease_duration()) else {
@@ -104,7 +107,7 @@ pub(super) fn leader_moves(record: &Record<'_>, connection: &Connection, verdict
         };
         let stays = |other: MachineId, condition: Condition, from: Ms, to: Ms| {
             let differs = |state: &State| Condition::of(state, node, other) != condition;
-            history.time_with(from, to, differs) <= BLIP
+            history.time_with(from, to, differs) <= NEGLIGIBLE_FAULT
         };
         let mut others = record
             .apiservers
@@ -192,7 +195,7 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     };
     if is_covered
         && client.kind.has_watch()
-        && !(is_cut && may_be_moved(record, connection))
+        && !(is_cut && has_reason_to_rebalance(record, connection, answer))
         && trouble <= short_fault
         && history.throughout(answer.at, ended, goes_on)
     {
@@ -204,19 +207,22 @@ pub(super) fn is_not_cut(record: &Record<'_>, connection: &Connection, verdict: 
     }
 }
 
-fn is_movable(record: &Record<'_>, connection: &Connection) -> bool {
+fn can_be_rebalanced(record: &Record<'_>, connection: &Connection) -> bool {
     let kind = record.client(connection).kind;
     connection.is_proxied && matches!(kind, ClientKind::Kubelet | ClientKind::Leader)
 }
 
-/// Whether the end of a connection can be a move: the best apiservers may have changed since it was
-/// made, and that is some minutes ago.
-fn may_be_moved(record: &Record<'_>, connection: &Connection) -> bool {
+/// Whether promise 3 allows the end of a connection as rebalancing. The connection must be old. And
+/// an apiserver was unavailable when it was opened, or its own is no longer preferred.
+fn has_reason_to_rebalance(record: &Record<'_>, connection: &Connection, answer: Answer) -> bool {
     let (node, opened) = (record.client(connection).node, connection.opened);
-    let changed_by = record.end_of(connection).saturating_sub(MOVE_DELAY);
-    is_movable(record, connection)
-        && changed_by > opened
-        && !record.is_calm(node, opened.saturating_sub(MEMORY), changed_by)
+    let ended = record.end_of(connection);
+    let is_old = record
+        .rebalance_after
+        .is_some_and(|age| ended - opened >= age);
+    let is_needless = record.has_all_available(node, opened, answer.at)
+        && record.must_prefer(node, answer.apiserver, ended);
+    can_be_rebalanced(record, connection) && is_old && !is_needless
 }
 
 /// Checks promise 5: no bytes are lost, corrupted or sent to a server outside the cluster.
@@ -248,10 +254,10 @@ pub(super) fn keeps_bytes(record: &Record<'_>, connection: &Connection, verdict:
     let Some(answer) = connection.answer.filter(|answer| !answer.is_relayed) else {
         return;
     };
-    let is_calm = |state: &State| {
+    let is_healthy = |state: &State| {
         has_agent(state, node) && Condition::of(state, node, answer.apiserver) == Condition::Healthy
     };
-    if client.kind != ClientKind::Download || history.throughout(opened, ended, is_calm) {
+    if client.kind != ClientKind::Download || history.throughout(opened, ended, is_healthy) {
         verdict.check(
             5,
             !matches!(connection.ended, Some((_, End::Corrupted))),
@@ -277,14 +283,15 @@ pub(super) fn goes_near(record: &Record<'_>, connection: &Connection, verdict: &
     }
 }
 
-/// Checks promise 6: after a long calm, a connection is on a near apiserver. Simulated agents have
-/// no redirect, so their clients may stay on the load balancer.
+/// Checks promise 6: in a stable cluster, a connection returns to a near apiserver. Simulated agents
+/// have no redirect, so their clients may stay on the load balancer.
 pub(super) fn returns(record: &Record<'_>, connection: &Connection, verdict: &mut Verdict) {
     let (node, ended) = (record.client(connection).node, record.end_of(connection));
-    if let (Some(answer), Some(since)) = (connection.answer, ended.checked_sub(RETURN_TIME))
-        && is_movable(record, connection)
+    if let (Some(answer), Some(age)) = (connection.answer, record.rebalance_after)
+        && let Some(since) = ended.checked_sub(age.saturating_add(RETURN_TIME))
+        && can_be_rebalanced(record, connection)
         && !answer.is_relayed
-        && record.is_calm(node, since, ended)
+        && record.is_stable(node, since, ended)
     {
         check_distance(record, node, answer, (since, ended), verdict);
     }

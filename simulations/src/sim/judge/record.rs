@@ -11,6 +11,10 @@ use crate::sim::plan::{Node, Plan};
 
 /// A node must know an apiserver once gossip about it has been possible for this long, in ms.
 const DISCOVERY_TIME: Ms = 5_000;
+/// An agent has verified the apiservers that it knows this long after its start, in ms.
+const GREETING_TIME: Ms = 1_000;
+/// An agent has noticed that an apiserver is healthy again after this time, in ms.
+const RECOVERY_TIME: Ms = 90_000;
 /// The longest round trip of a healthy path, in ms. Beyond it, connecting with TLS takes about a
 /// second or more.
 const MAX_ROUND_TRIP: u32 = 300;
@@ -19,6 +23,8 @@ const MAX_ROUND_TRIP: u32 = 300;
 /// this many ms longer, are still healthy.
 const NEGLIGIBLE_LOSS: f64 = 0.01;
 const NEGLIGIBLE_DELAY: u32 = 100;
+/// Round trips that differ by at most this many ms are equal for a client.
+const NEGLIGIBLE_DISTANCE: u32 = 2;
 
 pub(crate) struct Record<'a> {
     pub(crate) plan: &'a Plan,
@@ -27,6 +33,7 @@ pub(crate) struct Record<'a> {
     pub(crate) apiservers: BTreeSet<MachineId>,
     pub(crate) nodes: Vec<Node>,
     seeds: BTreeSet<MachineId>,
+    pub(super) rebalance_after: Option<Ms>,
 }
 
 /// The true condition of an apiserver from one node's point of view.
@@ -92,6 +99,7 @@ impl Record<'_> {
             apiservers: plan.cluster.control_planes(),
             nodes: plan.cluster.expand(),
             seeds: plan.cluster.seed_machines()?,
+            rebalance_after: plan.cluster.rebalance_after(),
         })
     }
 
@@ -126,7 +134,7 @@ impl Record<'_> {
 
     /// Whether the node has had a working agent in all this time, and nothing has changed about its
     /// apiservers or its ways to them.
-    pub(super) fn is_calm(&self, node: MachineId, from: Ms, to: Ms) -> bool {
+    pub(super) fn is_stable(&self, node: MachineId, from: Ms, to: Ms) -> bool {
         let view = |state: &State, apiserver: MachineId| {
             let delay = state.round_trip(node, apiserver, Traffic::Api).delay;
             (Condition::of(state, node, apiserver), delay)
@@ -139,6 +147,40 @@ impl Record<'_> {
                     .iter()
                     .all(|apiserver| view(state, *apiserver) == view(last, *apiserver))
         })
+    }
+
+    /// Whether the node's agent must have regarded all apiservers as available in `at..=until`.
+    pub(super) fn has_all_available(&self, node: MachineId, at: Ms, until: Ms) -> bool {
+        let Some(greeted) = at.checked_sub(GREETING_TIME) else {
+            return false;
+        };
+        let is_ready = |state: &State| {
+            let mut all = self.apiservers.iter();
+            all.all(|apiserver| Condition::of(state, node, *apiserver) == Condition::Healthy)
+        };
+        let mut starts = self.log.agent_starts[&node].iter();
+        let mut all = self.apiservers.iter();
+        !starts.any(|start| (greeted..=until).contains(start))
+            && all.all(|apiserver| self.can_know(node, *apiserver, at))
+            && self
+                .history
+                .throughout(at.saturating_sub(RECOVERY_TIME), until, is_ready)
+    }
+
+    /// Whether the node's agent must prefer this apiserver at this time: it has been ready, and is
+    /// the node's own, or else no other is noticeably nearer.
+    pub(super) fn must_prefer(&self, node: MachineId, apiserver: MachineId, at: Ms) -> bool {
+        let is_first = |state: &State| {
+            let delay = |to| state.round_trip(node, to, Traffic::Api).delay;
+            let is_nearer = |other: &MachineId| {
+                *other == node || delay(*other) + NEGLIGIBLE_DISTANCE < delay(apiserver)
+            };
+            state.server(apiserver).mode == Mode::Ready
+                && Condition::of(state, node, apiserver) == Condition::Healthy
+                && (apiserver == node || !self.apiservers.iter().any(is_nearer))
+        };
+        self.history
+            .throughout(at.saturating_sub(RECOVERY_TIME), at, is_first)
     }
 
     /// Whether the node reaches apiservers, but only ones whose etcd member is in a minority.

@@ -346,6 +346,16 @@ impl Cluster {
     pub(crate) fn is_listed(&self) -> bool {
         self.listed || self.pods > 0
     }
+
+    /// The age from which `config` lets the agents rebalance a connection, in ms; [`None`] for
+    /// never. An agent reports the errors in that text.
+    pub(crate) fn rebalance_after(&self) -> Option<Ms> {
+        let config: serde_json::Value = serde_saphyr::from_str(&self.config).unwrap_or_default();
+        if config["evict"] == false || config["evict"] == "false" {
+            return None;
+        }
+        span::parse(config["rebalance-after"].as_str().unwrap_or("1h")).ok()
+    }
 }
 
 impl Plan {

@@ -8,8 +8,8 @@ use super::check::check;
 use super::{Cluster, Fault, Names, NodeGroup, Plan, RoundTrip, Step};
 use crate::sim::model::state::{Mode, Traffic};
 
-/// Every plan whose number is a multiple of this goes on calmly for long enough that connections
-/// move back after its faults.
+/// Every plan whose number is a multiple of this goes on without faults for long enough that
+/// connections are rebalanced.
 const LONG_PLAN_INTERVAL: u64 = 10;
 
 /// The plan with this number. It does not depend on the seed of a run.
@@ -44,12 +44,13 @@ pub(crate) fn plan(number: u64) -> Plan {
         } else {
             30_000
         },
+        config: "rebalance-after: 1m".into(),
         ..Cluster::default()
     };
     let mut plan = Plan {
         cluster,
         steps: Vec::new(),
-        lasts: if is_long { 1_080_000 } else { 120_000 },
+        lasts: if is_long { 1_140_000 } else { 120_000 },
     };
     for _ in 0..rng.random_range(1..=5) {
         plan.steps.push(step(rng));

@@ -205,7 +205,7 @@ fn columns<'a>(nodes: &[Peer<'_>], known: &'a [Explanation]) -> Vec<Column<'a>> 
     // new connections.
     let in_use = known
         .iter()
-        .filter(|explanation| explanation.best)
+        .filter(|explanation| explanation.preferred)
         .map(|explanation| explanation.endpoint);
     for endpoint in from(Source::Static)
         .chain(from(Source::Service))

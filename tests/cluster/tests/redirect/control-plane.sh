@@ -65,7 +65,7 @@ works_again() {
 
 resets_of() {
     on "$1" curl --silent --fail http://127.0.0.1:7446/metrics |
-        awk '/^prismesh_(upstream|pod)_resets_total/ && !/"moved"/ { sum += $NF } END { print sum }' | grep .
+        awk '/^prismesh_(upstream|pod)_resets_total/ && !/"rebalanced"/ { sum += $NF } END { print sum }' | grep .
 }
 
 etcd-frozen() {

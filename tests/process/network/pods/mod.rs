@@ -15,11 +15,11 @@ mod node;
 const POD: &str = "cni-1";
 
 /// Checks that the watches of a pod and of the node fail over from the first apiserver. After
-/// waiting for `calm`, it calls `begin` to start the fault, and keeps the returned value until the
+/// waiting for `lead_time`, it calls `begin` to start the fault, and keeps the returned value until the
 /// end.
 async fn check_fault<T>(
     network: Network,
-    calm: Duration,
+    lead_time: Duration,
     begin: impl FnOnce(&mut Node) -> Result<T>,
 ) -> Result<()> {
     let mut node = Node::new(network).await?;
@@ -37,7 +37,7 @@ async fn check_fault<T>(
         start_watch(&host.with_addr(first)).await?,
     ];
 
-    sleep(calm).await;
+    sleep(lead_time).await;
     let began = Instant::now();
     let _fault = begin(&mut node)?;
     for watcher in &moving {

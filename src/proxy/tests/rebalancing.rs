@@ -1,4 +1,4 @@
-//! Tests of moving clients: the proxy resets one idle HTTP/2 connection, so that its client
+//! Tests of rebalancing: the proxy resets one idle HTTP/2 connection, so that its client
 //! reconnects.
 
 use std::sync::Arc;
@@ -7,9 +7,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
 use super::Behaviour::{Answers, AnswersOnce, DropsPackets, Refuses};
+use super::handover::restart;
 use super::*;
 use crate::engine::Event;
-use crate::engine::event::ResetOrder;
+use crate::engine::event::{RebalanceOrder, ResetOrder};
 use crate::proxy::testing::hello_offering_http2;
 
 pub(super) async fn http2_client(fixture: &Fixture) -> MemStream {
@@ -22,29 +23,30 @@ pub(super) async fn http2_client(fixture: &Fixture) -> MemStream {
     client
 }
 
-/// Asks the proxy to move one HTTP/2 connection that has been idle for `pause` milliseconds to
+/// Asks the proxy to rebalance one HTTP/2 connection that has been idle for `pause` milliseconds to
 /// another upstream.
 async fn order(fixture: &mut Fixture, pause: u64) -> (u32, u32) {
-    order_towards(fixture, pause, &[2]).await
+    let order = RebalanceOrder {
+        pause: ms(pause),
+        ..towards(&[2])
+    };
+    carry_out(fixture, order).await
 }
 
-async fn order_towards(fixture: &mut Fixture, pause: u64, best: &[u16]) -> (u32, u32) {
-    let (pause, best) = (ms(pause), best.iter().map(|port| endpoint(*port)).collect());
-    let min_age = ms(0);
-    carry_out(
-        fixture,
-        ResetOrder::Move {
-            pause,
-            min_age,
-            best,
-        },
-    )
-    .await
+fn towards(preferred: &[u16]) -> RebalanceOrder {
+    RebalanceOrder {
+        pause: ms(0),
+        min_age: ms(0),
+        preferred: preferred.iter().map(|port| endpoint(*port)).collect(),
+        detour: None,
+    }
 }
 
-/// Returns how many misplaced connections were reset and how many were kept.
-async fn carry_out(fixture: &mut Fixture, order: ResetOrder) -> (u32, u32) {
-    fixture.proxy.reset(endpoint(1), order);
+/// Returns how many connections were reset, and how many are still to be rebalanced.
+async fn carry_out(fixture: &mut Fixture, order: RebalanceOrder) -> (u32, u32) {
+    fixture
+        .proxy
+        .reset(endpoint(1), ResetOrder::Rebalance(order));
     sleep(ms(10)).await;
     let result = fixture
         .all_events()
@@ -57,7 +59,7 @@ async fn carry_out(fixture: &mut Fixture, order: ResetOrder) -> (u32, u32) {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn an_order_moves_one_http2_connection() {
+async fn an_order_resets_one_http2_connection() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let _clients = [
         http2_client(&fixture).await,
@@ -71,7 +73,7 @@ async fn an_order_moves_one_http2_connection() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_connection_is_moved_only_after_its_client_has_paused() {
+async fn a_connection_is_rebalanced_only_after_its_client_has_paused() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let mut client = http2_client(&fixture).await;
     client.write_all(b"request").await.expect("written");
@@ -106,38 +108,48 @@ async fn a_client_that_has_not_read_its_answer_is_passed_over() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_connection_to_a_best_upstream_moves_only_if_its_draw_lacked_another() {
-    let mut fixture = Fixture::new(&[(1, Answers)]);
-    let _client = http2_client(&fixture).await;
-    assert_eq!(order_towards(&mut fixture, 0, &[1]).await, (0, 0));
-    assert_eq!(order_towards(&mut fixture, 0, &[1, 2]).await, (1, 0));
+async fn a_connection_leaves_a_preferred_upstream_only_if_another_was_unavailable() {
+    for (was_available, resets) in [(false, 1), (true, 0)] {
+        let mut fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
+        let mut routing = Arc::unwrap_or_clone(ready(&[1, 2]));
+        routing.upstreams[1].is_available = was_available;
+        fixture.routing.send_replace(Arc::new(routing));
+        let _client = http2_client(&fixture).await;
+        assert_eq!(carry_out(&mut fixture, towards(&[1])).await, (0, 0));
+        assert_eq!(carry_out(&mut fixture, towards(&[1, 2])).await, (resets, 0));
+    }
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn an_upstream_that_has_refused_was_not_in_the_draw_but_a_slow_one_was() {
-    for (first, moves) in [(Refuses, 1), (DropsPackets, 0)] {
+async fn an_upstream_that_has_refused_was_unavailable_but_a_late_one_was_not() {
+    for (first, resets) in [(Refuses, 1), (DropsPackets, 0)] {
         let mut fixture = Fixture::new(&[(2, first), (1, Answers)]);
         let mut routing = Arc::unwrap_or_clone(ready(&[2, 1]));
         routing.upstreams[1].group = 0;
+        routing.upstreams[1].is_available = true;
         fixture.routing.send_replace(Arc::new(routing));
         let mut clients = Vec::new();
         while fixture.net.dials_to(2).is_empty() {
             clients.push(http2_client(&fixture).await);
         }
-        assert_eq!(order_towards(&mut fixture, 0, &[1, 2]).await, (moves, 0));
+        assert_eq!(carry_out(&mut fixture, towards(&[1, 2])).await, (resets, 0));
     }
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
-async fn a_young_connection_stays() {
+async fn a_young_connection_stays_and_restarts_do_not_make_it_younger() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let _client = http2_client(&fixture).await;
-    let order = ResetOrder::Move {
-        pause: ms(0),
-        min_age: ms(2_000),
-        best: vec![endpoint(2)],
+    let order = |preferred| RebalanceOrder {
+        min_age: ms(3_000),
+        ..towards(preferred)
     };
-    assert_eq!(carry_out(&mut fixture, order.clone()).await, (0, 0));
-    sleep(ms(2_000)).await;
-    assert_eq!(carry_out(&mut fixture, order).await, (1, 0));
+    for _ in 0..3 {
+        assert_eq!(carry_out(&mut fixture, order(&[2])).await, (0, 0));
+        sleep(ms(1_000)).await;
+        fixture = restart(&fixture).await;
+        sleep(ms(10)).await;
+    }
+    assert_eq!(carry_out(&mut fixture, order(&[1])).await, (0, 0));
+    assert_eq!(carry_out(&mut fixture, order(&[1, 2])).await, (1, 0));
 }
