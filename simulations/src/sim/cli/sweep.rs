@@ -43,8 +43,11 @@ impl Sweep {
         let mut runs = stream::iter(runs).buffered(PLANS_AT_ONCE);
         let (mut known, mut new) = (0, 0);
         print(&format!(
-            "{:28}  {:>22}  {:>15}  known failures",
-            "with / without prismesh", "failed connections", "lost leases"
+            "{:28}  {:>22}  {:>15}  {:>23}  known failures",
+            "with / without prismesh",
+            "failed connections",
+            "lost leases",
+            "seconds without a lease"
         ));
         while let Some((name, result)) = runs.next().await {
             let report = result.with_context(|| name.clone())?;
@@ -55,13 +58,18 @@ impl Sweep {
             let (with, without) = (&report.with, &report.without);
             let failed = format!("{} / {}", with.failed, without.failed);
             let lost = format!("{} / {}", with.lost_leases, without.lost_leases);
+            let seconds = format!(
+                "{:.0} / {:.0}",
+                with.seconds_without_lease(),
+                without.seconds_without_lease()
+            );
             let numbers: Vec<String> = listed
                 .iter()
                 .map(|(promise, _)| promise.to_string())
                 .collect();
             print(
                 format!(
-                    "{name:28}  {failed:>22}  {lost:>15}  {}",
+                    "{name:28}  {failed:>22}  {lost:>15}  {seconds:>23}  {}",
                     numbers.join(", ")
                 )
                 .trim_end(),

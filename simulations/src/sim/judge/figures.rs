@@ -18,10 +18,13 @@ pub(crate) struct Figures {
     pub(crate) failed: usize,
     /// The failed ones whose node could reach only apiservers in a minority of etcd.
     pub(crate) failed_in_minority: usize,
-    /// The number of leases that leaders and kubelets have lost.
+    /// The number of leases that leaders and kubelets have lost. A client that never recovers counts
+    /// only once.
     pub(crate) lost_leases: usize,
     /// Those of kubelets, whose nodes become `NotReady`.
     pub(crate) lost_node_leases: usize,
+    /// For each lost lease, the time until the next renewal, or until the end of the run.
+    pub(crate) times_without_lease: Vec<Ms>,
     pub(crate) cut_watches: usize,
     pub(crate) most_cuts_of_a_client: usize,
     /// Each cut watch costs an apiserver a handshake.
@@ -32,6 +35,14 @@ pub(crate) struct Figures {
     pub(crate) longest_silence: Ms,
     pub(crate) request_latency: Histogram,
     pub(crate) renewal_latency: Histogram,
+}
+
+/// A period in which a client was without its lease.
+pub(crate) struct LostLease {
+    pub(crate) node: MachineId,
+    kind: ClientKind,
+    pub(crate) at: Ms,
+    until: Ms,
 }
 
 /// How often each latency in ms has occurred.
@@ -102,8 +113,12 @@ impl Figures {
             lost_leases: lost_leases.len(),
             lost_node_leases: lost_leases
                 .iter()
-                .filter(|(client, _)| client.kind == ClientKind::Kubelet)
+                .filter(|lost| lost.kind == ClientKind::Kubelet)
                 .count(),
+            times_without_lease: lost_leases
+                .iter()
+                .map(|lost| lost.until - lost.at)
+                .collect(),
             cut_watches: record.cut_watches().len(),
             longest_silence: silences.map(|(from, to)| to - from).max().unwrap_or(0),
             request_latency: Histogram::of(record.request_latencies()),
@@ -117,12 +132,18 @@ impl Figures {
         self.failed - self.failed_in_minority
     }
 
+    /// Summed over all clients.
+    pub(crate) fn seconds_without_lease(&self) -> f64 {
+        self.times_without_lease.iter().sum::<Ms>() as f64 / 1e3
+    }
+
     pub(crate) fn add(&mut self, other: &Figures) {
         self.connections += other.connections;
         self.failed += other.failed;
         self.failed_in_minority += other.failed_in_minority;
         self.lost_leases += other.lost_leases;
         self.lost_node_leases += other.lost_node_leases;
+        self.times_without_lease.extend(&other.times_without_lease);
         self.cut_watches += other.cut_watches;
         self.longest_silence = self.longest_silence.max(other.longest_silence);
         self.most_cuts_of_a_client = self.most_cuts_of_a_client.max(other.most_cuts_of_a_client);
@@ -171,8 +192,7 @@ impl Record<'_> {
         clients.flat_map(|client| client.renewal_latencies.iter().copied())
     }
 
-    /// The client and the time of each lost lease.
-    pub(crate) fn lost_leases(&self) -> Vec<(&Client, Ms)> {
+    pub(crate) fn lost_leases(&self) -> Vec<LostLease> {
         let mut losses = Vec::new();
         for client in &self.log.clients {
             let Some(lease) = client.kind.lease_duration() else {
@@ -180,7 +200,12 @@ impl Record<'_> {
             };
             for (from, to) in self.gaps(client, &client.renewals) {
                 if to - from > lease {
-                    losses.push((client, from + lease));
+                    losses.push(LostLease {
+                        node: client.node,
+                        kind: client.kind,
+                        at: from + lease,
+                        until: to,
+                    });
                 }
             }
         }

@@ -58,21 +58,33 @@ impl Verdict {
     /// Checks promise 4: clients fare no worse with prismesh than without, summed over several
     /// runs.
     pub(crate) fn compare(&mut self, with: &Figures, without: &Figures) {
-        for (harm, with, without) in [
-            (
-                "failed connections",
-                with.failed_outside_minority(),
-                without.failed_outside_minority(),
-            ),
-            ("lost leases", with.lost_leases, without.lost_leases),
-        ] {
-            // Tolerate random noise: two standard deviations of the difference of two Poisson
-            // counts.
-            let noise = 2.0 * ((with + without) as f64).sqrt();
-            self.check(4, with as f64 <= without as f64 + noise, || {
-                format!("{with} {harm}, and {without} without prismesh")
-            });
-        }
+        let (failed, control) = (
+            with.failed_outside_minority(),
+            without.failed_outside_minority(),
+        );
+        self.check(4, !is_more(failed, control), || {
+            format!("{failed} failed connections, and {control} without prismesh")
+        });
+
+        // The variance of a sum of independent losses is about the sum of their squares.
+        let times = with.times_without_lease.iter();
+        let times = times.chain(&without.times_without_lease);
+        let variance: f64 = times.map(|ms| (*ms as f64 / 1e3).powi(2)).sum();
+        let (seconds, control) = (
+            with.seconds_without_lease(),
+            without.seconds_without_lease(),
+        );
+        self.check(4, seconds <= control + tolerance(variance), || {
+            format!("{seconds:.0} s without a lease, and {control:.0} s without prismesh")
+        });
+
+        // A client that recovers can lose its lease again, so more losses are no harm if they take
+        // less time.
+        let is_shorter = seconds < control;
+        let (lost, control) = (with.lost_leases, without.lost_leases);
+        self.check(4, is_shorter || !is_more(lost, control), || {
+            format!("{lost} lost leases, and {control} without prismesh")
+        });
     }
 
     fn check(&mut self, promise: usize, is_kept: bool, describe: impl FnOnce() -> String) {
@@ -100,5 +112,40 @@ impl Verdict {
     pub(crate) fn broken(&self) -> impl Iterator<Item = (usize, &str)> {
         let all = self.0.iter();
         all.filter_map(|(promise, finding)| Some((*promise, finding.example.as_deref()?)))
+    }
+}
+
+/// Whether a count of random events exceeds another by more than chance. The variance of such a
+/// Poisson count equals its mean.
+fn is_more(count: usize, control: usize) -> bool {
+    count as f64 > control as f64 + tolerance((count + control) as f64)
+}
+
+/// How far two results may differ by chance: two standard deviations.
+fn tolerance(variance: f64) -> f64 {
+    2.0 * variance.sqrt()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn promise_4_counts_a_lease_that_stays_lost_by_its_time() {
+        let losses = |(count, ms)| Figures {
+            lost_leases: count,
+            times_without_lease: vec![ms; count],
+            ..Figures::default()
+        };
+        for (with, without, is_kept) in [
+            ((146, 10_000), (48, 500_000), true),
+            ((48, 500_000), (48, 10_000), false),
+            ((146, 4_000), (48, 12_000), false),
+            ((2, 100_000), (0, 0), true),
+        ] {
+            let mut verdict = Verdict::default();
+            verdict.compare(&losses(with), &losses(without));
+            assert_eq!(verdict.broken().count() == 0, is_kept, "{with:?}");
+        }
     }
 }

@@ -47,6 +47,9 @@ impl Report {
         row("  of kubelets (NotReady)", |run| {
             run.lost_node_leases.to_string()
         });
+        row("seconds without a lease", |run| {
+            format!("{:.0}", run.seconds_without_lease())
+        });
         row("cut watches", |run| run.cut_watches.to_string());
         row("  most of one client", |run| {
             run.most_cuts_of_a_client.to_string()
@@ -138,7 +141,7 @@ impl Report {
             )?;
         } else if !is_broken(4)
             && (with.failed_outside_minority() > without.failed_outside_minority()
-                || with.lost_leases > without.lost_leases)
+                || with.seconds_without_lease() > without.seconds_without_lease())
         {
             writeln!(
                 f,

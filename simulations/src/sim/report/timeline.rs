@@ -72,9 +72,9 @@ impl Timeline {
             .filter(|watch| watch.answer.is_some_and(|answer| answer.is_relayed));
         let lost_leases = record.lost_leases();
         let mut lost_leases_by_zone = BTreeMap::new();
-        for (client, _) in &lost_leases {
+        for lost in &lost_leases {
             *lost_leases_by_zone
-                .entry(record.nodes[client.node].zone)
+                .entry(record.nodes[lost.node].zone)
                 .or_default() += 1;
         }
         let thousands = record.nodes.len().div_ceil(1_000) as Ms;
@@ -90,7 +90,7 @@ impl Timeline {
             relayed_connections: columns.open(relayed),
             failed_connections: columns
                 .count(record.failed_connections().map(|request| request.began)),
-            lost_leases: columns.count(lost_leases.iter().map(|(_, at)| *at)),
+            lost_leases: columns.count(lost_leases.iter().map(|lost| lost.at)),
             lost_leases_by_zone,
             cut_watches: columns.count(record.cut_watches()),
             request_latency: columns.percentiles(record.request_latencies()),
