@@ -78,14 +78,16 @@ pub(super) async fn find_all(prismesh: &Path, options: &Options) -> Result<Vec<B
     Ok(found)
 }
 
-fn installed(name: &str) -> Result<PathBuf> {
+pub(super) fn installed(name: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut candidates = std::env::split_paths(&path)
         .chain(["/usr/sbin".into()])
         .map(|dir| dir.join(name));
     candidates
         .find(|program| program.is_file())
-        .with_context(|| format!("install {name}, or choose other balancers with --peer"))
+        .with_context(|| {
+            format!("install {name}, or choose other suites, or other balancers with --peer")
+        })
 }
 
 /// What a program prints to either stream.
@@ -124,6 +126,10 @@ impl Balancer {
 
     pub(super) fn takes_part_in(&self, suite: Suite) -> bool {
         match self.kind {
+            // Its balancers run one after the other, so each one adds to its duration.
+            kind if suite == Suite::Overload => {
+                matches!(kind, Kind::Prismesh | Kind::PatientHaproxy | Kind::Nothing)
+            }
             // `Suite::Cost` saturates the cores. The frequent health checks of the tuned HAProxies
             // would then fail, and reset the measured connections.
             Kind::Haproxy | Kind::PrismeshOnItsPort => suite == Suite::Cost,

@@ -19,9 +19,10 @@ use lab::network::{CLUSTER_IP, NodeNetwork, create_pod};
 use lab::process::{self, Process};
 use lab::status::Status;
 use lab::subnet::{ADMIN_PORT, PROXY_PORT};
-use lab::time::{START_TIMEOUT, TIMEOUT};
+use lab::time::{START_TIMEOUT, TIMEOUT, secs};
 use lab::{Lab, procfs};
 use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::time::sleep;
 
 use super::balancer::{Balancer, Kind};
 
@@ -152,6 +153,16 @@ impl<'b> Deployment<'b> {
             process.wait_until(START_TIMEOUT, serves).await?;
         }
         Ok(())
+    }
+
+    /// Waits, and meanwhile reads the agents' notifications, as systemd does.
+    pub(super) async fn wait(&self, seconds: u64) {
+        for _ in 0..seconds {
+            sleep(secs(1)).await;
+            for machine in self.nodes.iter().filter_map(Node::machine) {
+                machine.discard_notifications();
+            }
+        }
     }
 
     /// Starts the balancer of a node without waiting for it.

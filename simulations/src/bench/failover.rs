@@ -140,11 +140,7 @@ async fn measure(
     let _faults = stage
         .play(trial, options.full_or_smoke(trial.seconds, 3))
         .await?;
-    let cores = std::thread::available_parallelism()?.get() as f64;
-    let used = machine_cpu()?.saturating_sub(cpu);
-    let busy = (100.0 * used.div_duration_f64(began.elapsed()) / cores).round();
-    progress(&format!("    the machine was {busy}% busy"));
-    results.busiest = Some(results.busiest.unwrap_or_default().max(busy));
+    results.note_busy(began, cpu)?;
 
     for (clients, deployment) in all.iter_mut().zip(&stage.deployments) {
         results.add(trial.name, deployment.balancer, clients.figures(began)?);

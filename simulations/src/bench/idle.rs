@@ -5,15 +5,14 @@
 use std::path::Path;
 
 use anyhow::Result;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::Target;
 use lab::kubernetes::DEFINITIONS;
 use lab::network::PacketFilter;
 use lab::procfs;
-use lab::time::secs;
 use lab::watcher::Watcher;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Options;
 use super::balancer::Balancer;
@@ -59,15 +58,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Waits, and meanwhile reads the agents' notifications, as systemd does.
 async fn idle(sites: &[Site<'_>], seconds: u64) {
-    for _ in 0..seconds {
-        sleep(secs(1)).await;
-        let nodes = sites.iter().flat_map(|site| &site.deployment.nodes);
-        for machine in nodes.filter_map(Node::machine) {
-            machine.discard_notifications();
-        }
-    }
+    join_all(sites.iter().map(|site| site.deployment.wait(seconds))).await;
 }
 
 /// One balancer with its cluster.

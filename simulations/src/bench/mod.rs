@@ -22,6 +22,7 @@ mod deployment;
 mod failover;
 mod idle;
 mod load;
+mod overload;
 mod results;
 mod shares;
 mod stage;
@@ -78,6 +79,8 @@ enum Suite {
     Failover,
     /// Where connections are 15 minutes after a rolling restart
     Shares,
+    /// What clients notice of apiservers near or beyond their CPU quota
+    Overload,
 }
 
 impl Suite {
@@ -87,6 +90,7 @@ impl Suite {
             Suite::Idle => "idle",
             Suite::Failover => "failover",
             Suite::Shares => "shares",
+            Suite::Overload => "overload",
         }
     }
 }
@@ -167,6 +171,9 @@ async fn measure(options: &Options, balancers: &[Balancer], kubernetes: &Path) -
                     failover::run(options, &balancers, kubernetes, &mut results).await?;
                 }
                 Suite::Shares => shares::run(options, &balancers, kubernetes, &mut results).await?,
+                Suite::Overload => {
+                    overload::run(options, &balancers, kubernetes, &mut results).await?;
+                }
             }
             if results.is_empty() {
                 break;

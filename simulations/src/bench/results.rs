@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::fs::{self, read_to_string};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Result;
 use lab::process::shell;
+use lab::procfs::machine_cpu;
 use lab::stats::quantile;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
-use super::Suite;
 use super::balancer::Balancer;
+use super::{Suite, progress};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Results {
@@ -56,6 +59,16 @@ impl Results {
                 .collect(),
             ..Results::default()
         })
+    }
+
+    /// Notes how busy the machine has been since `began`, when its CPU time was `cpu`.
+    pub(super) fn note_busy(&mut self, began: Instant, cpu: Duration) -> Result<()> {
+        let cores = std::thread::available_parallelism()?.get() as f64;
+        let used = machine_cpu()?.saturating_sub(cpu);
+        let busy = (100.0 * used.div_duration_f64(began.elapsed()) / cores).round();
+        progress(&format!("    the machine was {busy}% busy"));
+        self.busiest = Some(self.busiest.unwrap_or_default().max(busy));
+        Ok(())
     }
 
     /// Adds one round of one balancer.

@@ -56,13 +56,10 @@ func runLeaders(ctx context.Context, args []string) error {
 		"ADDRESS@FILE is dialled in the network namespace of that file")
 	apiServers := flags.Int("apiservers", 3, "the number of API servers, each with a certificate of its own")
 	each := flags.Int("each", 3, "the number of leaders on each API server")
-	tls := rest.TLSClientConfig{ServerName: "kubernetes"}
-	flags.StringVar(&tls.CAFile, "ca", "", "a PEM `file` with the CA of the API servers")
-	flags.StringVar(&tls.CertFile, "cert", "", "a PEM `file` with the client's certificate")
-	flags.StringVar(&tls.KeyFile, "key", "", "a PEM `file` with the client's private key")
+	tls := tlsFlags(flags)
 	parse(flags, args)
 
-	clients, err := spread(strings.Split(*balancers, ","), tls, *apiServers, *each)
+	clients, err := spread(strings.Split(*balancers, ","), *tls, *apiServers, *each)
 	if err != nil {
 		return err
 	}
@@ -83,6 +80,15 @@ func runLeaders(ctx context.Context, args []string) error {
 	fmt.Println(`{"ready":"leaders"}`)
 	<-ctx.Done()
 	return nil
+}
+
+// tlsFlags defines the flags for the certificates of a client.
+func tlsFlags(flags *flag.FlagSet) *rest.TLSClientConfig {
+	tls := &rest.TLSClientConfig{ServerName: "kubernetes"}
+	flags.StringVar(&tls.CAFile, "ca", "", "a PEM `file` with the CA of the API servers")
+	flags.StringVar(&tls.CertFile, "cert", "", "a PEM `file` with the client's certificate")
+	flags.StringVar(&tls.KeyFile, "key", "", "a PEM `file` with the client's private key")
+	return tls
 }
 
 // spread connects through the balancers in turn, until each API server has the same number of clients. Otherwise chance would decide
@@ -119,10 +125,10 @@ func spread(balancers []string, tls rest.TLSClientConfig, apiServers, each int) 
 	return clients, nil
 }
 
-// connect opens a connection, and returns the certificate of the API server that it has reached.
-func connect(balancer string, tls rest.TLSClientConfig) (leaderClient, string, error) {
+// configFor configures a client that shares its connection with no other.
+func configFor(balancer string, tls rest.TLSClientConfig) *rest.Config {
 	address, namespace, _ := strings.Cut(balancer, "@")
-	config := &rest.Config{
+	return &rest.Config{
 		Host:            "https://" + address,
 		TLSClientConfig: tls,
 		// As in resourcelock.NewFromKubeconfig: a request that hangs leaves time for a second request.
@@ -138,6 +144,11 @@ func connect(balancer string, tls rest.TLSClientConfig) (leaderClient, string, e
 			return (&net.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}).DialContext(ctx, network, address)
 		},
 	}
+}
+
+// connect opens a connection, and returns the certificate of the API server that it has reached.
+func connect(balancer string, tls rest.TLSClientConfig) (leaderClient, string, error) {
+	config := configFor(balancer, tls)
 	client, err := rest.HTTPClientFor(config)
 	if err != nil {
 		return leaderClient{}, "", err
@@ -175,23 +186,31 @@ func (client leaderClient) lead(ctx context.Context, name string, ready chan<- s
 		Transport: &reportingTransport{next: client.http.Transport, name: name, balancer: client.balancer},
 		Timeout:   client.http.Timeout,
 	}))
-	leaderelection.RunOrDie(ctx, leaderelection.LeaderElectionConfig{
-		Lock: reportingLock{&resourcelock.LeaseLock{
-			LeaseMeta:  meta.ObjectMeta{Namespace: "default", Name: name},
-			Client:     leases,
-			LockConfig: resourcelock.ResourceLockConfig{Identity: name},
-		}},
+	leaderelection.RunOrDie(ctx, electionFor(reportingLock{leaseLock(name, leases)}, leaderelection.LeaderCallbacks{
+		OnStartedLeading: func(leading context.Context) {
+			ready <- struct{}{}
+			client.inform(leading, ready)
+		},
+		OnStoppedLeading: func() { fmt.Fprintln(os.Stderr, "lost the lease", name) },
+	}))
+}
+
+func leaseLock(name string, leases coordination.LeasesGetter) resourcelock.Interface {
+	return &resourcelock.LeaseLock{
+		LeaseMeta:  meta.ObjectMeta{Namespace: "default", Name: name},
+		Client:     leases,
+		LockConfig: resourcelock.ResourceLockConfig{Identity: name},
+	}
+}
+
+func electionFor(lock resourcelock.Interface, callbacks leaderelection.LeaderCallbacks) leaderelection.LeaderElectionConfig {
+	return leaderelection.LeaderElectionConfig{
+		Lock:          lock,
 		LeaseDuration: leaseDuration,
 		RenewDeadline: renewDeadline,
 		RetryPeriod:   retryPeriod,
-		Callbacks: leaderelection.LeaderCallbacks{
-			OnStartedLeading: func(leading context.Context) {
-				ready <- struct{}{}
-				client.inform(leading, ready)
-			},
-			OnStoppedLeading: func() { fmt.Fprintln(os.Stderr, "lost the lease", name) },
-		},
-	})
+		Callbacks:     callbacks,
+	}
 }
 
 // inform lists and watches the widgets until ctx ends. A reflector is the part of an informer that talks to the API server.
@@ -240,11 +259,16 @@ func (transport *reportingTransport) RoundTrip(request *http.Request) (*http.Res
 	if err != nil {
 		return nil, err
 	}
-	if server := response.TLS.PeerCertificates[0].IPAddresses[0].String(); server != transport.server {
+	if server := serverOf(response); server != transport.server {
 		transport.server = server
 		fmt.Fprintln(os.Stderr, "is served:", transport.name, transport.balancer, server)
 	}
 	return response, nil
+}
+
+// serverOf returns the address of the API server that has answered, which is the first one in its certificate.
+func serverOf(response *http.Response) string {
+	return response.TLS.PeerCertificates[0].IPAddresses[0].String()
 }
 
 // reportingLock reports each renewal that client-go returns as an error.

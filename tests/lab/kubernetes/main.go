@@ -20,9 +20,10 @@ func main() {
 		"etcd":      runEtcd,
 		"apiserver": runAPIServer,
 		"leaders":   runLeaders,
+		"workload":  runWorkload,
 	}
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: prismesh-kubernetes etcd|apiserver|leaders FLAGS (--help lists them)")
+		fmt.Fprintln(os.Stderr, "usage: prismesh-kubernetes etcd|apiserver|leaders|workload FLAGS (--help lists them)")
 		os.Exit(2)
 	}
 

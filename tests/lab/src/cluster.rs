@@ -51,6 +51,8 @@ pub struct ClusterConfig {
     pub shutdown_delay: Duration,
     /// The program that runs real API servers, to use them instead of the lab's own.
     pub kubernetes: Option<PathBuf>,
+    /// A complete kube-apiserver, which replaces the API servers of that program, but not its etcd.
+    pub kube_apiserver: Option<PathBuf>,
     /// Whether each real API server has its own member of etcd, which syncs its files. Otherwise all
     /// share one member, which does not.
     pub stacked_etcd: bool,
@@ -69,6 +71,7 @@ impl Default for ClusterConfig {
             redirect: false,
             shutdown_delay: secs(5),
             kubernetes: None,
+            kube_apiserver: None,
             stacked_etcd: false,
             audit: false,
             prismesh: None,
@@ -311,10 +314,14 @@ impl Cluster {
                 let (options, source) = (&self.apiservers[index], self.etcd_client_ip(index)?);
                 let member = if self.config.stacked_etcd { index } else { 0 };
                 let etcd = self.addr(Target::Etcd(member));
-                let mut command =
-                    kubernetes::apiserver(program, options, etcd, source, &self.lab.ca);
-                command.args(self.config.audit.then_some("--audit"));
-                command
+                if let Some(program) = &self.config.kube_apiserver {
+                    kubernetes::kube_apiserver(program, options, etcd, &self.lab.ca)
+                } else {
+                    let mut command =
+                        kubernetes::apiserver(program, options, etcd, source, &self.lab.ca);
+                    command.args(self.config.audit.then_some("--audit"));
+                    command
+                }
             }
             (Target::Etcd(member), Some(program)) => {
                 let dir = self.lab.path(&format!("etcd-{member}"));

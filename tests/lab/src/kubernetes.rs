@@ -131,6 +131,46 @@ pub(crate) fn apiserver(
     command
 }
 
+/// A complete kube-apiserver, with API Priority and Fairness.
+pub(crate) fn kube_apiserver(
+    program: &Path,
+    options: &Options,
+    etcd: SocketAddr,
+    ca: &Ca,
+) -> Command {
+    let (listen, certificate) = (options.listen, &options.certificate);
+    let mut command = Command::new(program);
+    command.arg(format!("--bind-address={}", listen.ip()));
+    command.arg(format!("--advertise-address={}", listen.ip()));
+    command.arg(format!("--secure-port={}", listen.port()));
+    command.arg(format!("--etcd-servers=http://{etcd}"));
+    command.args([
+        "--authorization-mode=RBAC",
+        "--service-cluster-ip-range=10.96.0.0/16",
+        "--service-account-issuer=https://kubernetes.default.svc",
+    ]);
+    // No client uses a token, so any key can sign them.
+    for (flag, file) in [
+        ("--tls-cert-file", &certificate.cert),
+        ("--tls-private-key-file", &certificate.key),
+        ("--service-account-key-file", &certificate.cert),
+        ("--service-account-signing-key-file", &certificate.key),
+        ("--client-ca-file", &ca.cert_file()),
+    ] {
+        command.arg(flag).arg(file);
+    }
+    command
+}
+
+/// The address of a client and its network namespace, as the Go program's flag `--balancers` takes
+/// them.
+pub(crate) fn dialled_by(client: &Client) -> String {
+    match &client.namespace {
+        Some(namespace) => format!("{}@{}", client.addr, namespace.network_path()),
+        None => client.addr.to_string(),
+    }
+}
+
 /// Creates a widget with this many bytes of text.
 pub async fn create_widget(client: &Client, name: &str, bytes: usize) -> Result<()> {
     let (metadata, spec) = (

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::fault::Target;
-use crate::kubernetes::{DEFINITIONS, create};
+use crate::kubernetes::{DEFINITIONS, create, dialled_by};
 use crate::process::{self, Process};
 
 /// What has happened to the leaders since their start.
@@ -47,11 +47,7 @@ impl Leaders {
         create(&client, DEFINITIONS, "application/yaml", definition).await?;
         let certificate = lab.client_certificate.as_ref();
         let certificate = certificate.context("leaders need real API servers")?;
-        let balancer = |client: &&Client| match &client.namespace {
-            Some(namespace) => format!("{}@{}", client.addr, namespace.network_path()),
-            None => client.addr.to_string(),
-        };
-        let balancers: Vec<String> = clients.iter().map(balancer).collect();
+        let balancers: Vec<String> = clients.iter().copied().map(dialled_by).collect();
         let (list, apiservers) = (balancers.join(","), cluster.apiservers.len());
         let flags =
             format!("--name {name} --balancers {list} --apiservers {apiservers} --each {each}");

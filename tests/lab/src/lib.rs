@@ -6,10 +6,10 @@
 //! | files, a CA and addresses; then single apiservers and agents | [`Lab`], [`agent`] |
 //! | a whole control plane, and faults of its parts | [`cluster`], [`fault`] |
 //! | a node with the redirect and the root service | [`machine`] |
-//! | clients that measure | [`client`], [`load`], [`watcher`], [`leaders`] |
+//! | clients that measure | [`client`], [`load`], [`watcher`], [`leaders`], [`workload`] |
 //! | a restart of an agent with a handover | [`service_manager`] |
 //! | lost or delayed packets | [`network`], inside a [`netns`] |
-//! | a process that is slow | [`starvation`] |
+//! | a process that is slow | [`starvation`], [`quota`] |
 //! | a test that not every machine can run | [`needs`] |
 //! | real API servers | [`kubernetes`] |
 //! | a test that takes the same course in each run | [`virtual_time`], [`seed`] |
@@ -37,6 +37,7 @@ mod own_process;
 pub mod process;
 pub mod procfs;
 pub mod programs;
+pub mod quota;
 pub mod request_log;
 pub mod seed;
 pub mod service_manager;
@@ -49,6 +50,7 @@ pub mod subnet;
 pub mod time;
 pub mod virtual_time;
 pub mod watcher;
+pub mod workload;
 
 pub use site::Lab;
 
