@@ -87,9 +87,9 @@ impl Explanation {
             || self.state == HealthState::Unverified && self.readiness_unknown
     }
 
-    /// Describes the endpoint that `monitor` tracks. `best` is the best score among all endpoints;
-    /// the endpoint is marked as preferred if it has that score.
-    pub(super) fn of(monitor: &Monitor, best: Option<Score>, now: Moment) -> Explanation {
+    /// Describes the endpoint that `monitor` tracks. `preferred` is the score of the preferred
+    /// endpoints.
+    pub(super) fn of(monitor: &Monitor, preferred: Option<Score>, now: Moment) -> Explanation {
         let exclusion = if !monitor.is_answering() || monitor.score.is_some() {
             None
         } else if monitor.retired.is_some() {
@@ -116,7 +116,7 @@ impl Explanation {
             rtt_via_peer_ms: monitor.latency.via_peer.map(milliseconds),
             connections: monitor.connections,
             eligible: monitor.score.is_some(),
-            preferred: monitor.score.is_some() && monitor.score == best,
+            preferred: monitor.score.is_some() && monitor.score == preferred,
             readiness_unknown: monitor.is_readiness_unknown(),
             lacks_http2: monitor.pinger.lacks_http2(),
             last_resort: monitor.entry.is_last_resort,
@@ -218,12 +218,12 @@ impl Display for RebalanceCause {
                 f.write_str("it used the load balancer, and an apiserver is ready")
             }
             Self::LastResort => f.write_str("the Service `kubernetes` does not list its apiserver"),
-            Self::Excluded => f.write_str("its endpoint is left out"),
+            Self::Excluded => f.write_str("its endpoint is excluded"),
             Self::NotPreferred => f.write_str("its apiserver is not preferred"),
             Self::WasUnavailable(other) => {
                 write!(
                     f,
-                    "{other} is preferred too, and was unavailable when it was opened"
+                    "{other} is preferred too, and was unavailable when the connection was opened"
                 )
             }
         }

@@ -158,7 +158,7 @@ impl Engine {
 
     /// All known endpoints: first those that get new connections, by rank, and then the others.
     pub fn explain(&self) -> Vec<Explanation> {
-        let best = self
+        let preferred = self
             .monitors
             .values()
             .filter_map(|monitor| monitor.score)
@@ -166,7 +166,7 @@ impl Engine {
         let mut monitors: Vec<_> = self.monitors.values().collect();
         monitors.retain(|monitor| monitor.retired.is_none() || monitor.connections > 0);
         monitors.sort_by_key(|monitor| (monitor.score.is_none(), monitor.score));
-        let explain = |monitor| Explanation::of(monitor, best, self.now);
+        let explain = |monitor| Explanation::of(monitor, preferred, self.now);
         monitors.into_iter().map(explain).collect()
     }
 

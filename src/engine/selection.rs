@@ -3,7 +3,7 @@
 //! Endpoints with the same rank form a group, and each connection picks a member of the group at
 //! random. All endpoints whose round trip is close to the lowest share a rank (the *latency band*).
 //! The obvious alternative, a single nearest endpoint, would change with every millisecond of
-//! noise, and the connections of the whole cluster would move at once each time.
+//! noise, and the new connections of the whole cluster would follow it each time.
 
 use std::time::Duration;
 
@@ -200,13 +200,13 @@ pub struct Score {
 }
 
 impl Score {
-    fn is_only_farther_than(self, best: Score) -> bool {
+    fn is_only_farther_than(self, preferred: Score) -> bool {
         let if_as_near = Score {
-            locality: best.locality,
-            distance: best.distance,
+            locality: preferred.locality,
+            distance: preferred.distance,
             ..self
         };
-        self.distance != Distance::Unmeasured && if_as_near == best
+        self.distance != Distance::Unmeasured && if_as_near == preferred
     }
 }
 

@@ -387,7 +387,7 @@ fn a_close_after_the_handshake_counts_against_the_ceiling() {
 }
 
 #[test]
-fn a_blip_of_the_others_readyz_does_not_keep_clients_on_a_slow_one() {
+fn a_short_failure_of_the_others_readyz_does_not_keep_clients_on_a_slow_one() {
     let mut node = Harness::new(&[1, 2]);
     node.announce(2, ApiserverState::NotReady);
     node.announce(2, ApiserverState::Ready);
