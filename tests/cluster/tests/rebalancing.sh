@@ -80,6 +80,8 @@ total() {
 
 rebalanced() { total prismesh_upstream_resets_total rebalanced "$@"; }
 
+uses_only_preferred() { on "$1" prismesh status --json | jq -e 'all(.upstreams[]; .preferred or .connections == 0)'; }
+
 shares() { each "$workers" apiservers_of_leaders | sort | uniq --count; }
 
 # at_minute N TITLE: waits until this time after the rolling restart, and prints where the leaders are.
@@ -136,10 +138,15 @@ for node in $last worker-1; do on "$node" journalctl --quiet --unit prismesh --l
 # The apiserver ends a watch after 30 to 60 minutes.
 check_script watch 30
 echo "        $(($(lost_leases $workers) - lost)) leases lost, $(($(count_events listed $workers) - lists)) new lists"
+(($(shares | sort --numeric | awk 'END { print $1 }') <= leaders_per_node))
+prints "^$lost\$" lost_leases $workers
+
+# It watches all leases, so one of its connections is never idle while the leaders run.
+step "The leaders stop, and kube-controller-manager returns to its own apiserver too"
+each "$workers" on "systemctl stop 'leader-*'"
+within 300 uses_only_preferred "$last"
+sleep 20
 echo "        $last: $(rebalanced "$last") rebalanced, $(($(total prismesh_upstream_dials_total connected "$last") - dials)) new connections since minute 50"
 date --file renewals +%s.%N | awk 'NR > 1 && $1 - last > most { most = $1 - last } { last = $1 }
     END { printf "        kube-controller-manager: %d renewals, at most %.1f s apart\n", NR, most }'
-(($(shares | sort --numeric | awk 'END { print $1 }') <= leaders_per_node))
-prints "^$lost\$" lost_leases $workers
 prints "^$manager\$" manager_lease -o 'jsonpath={.spec.holderIdentity}'
-on "$last" prismesh status --json | jq -e 'all(.upstreams[]; .preferred or .connections == 0)' >/dev/null
