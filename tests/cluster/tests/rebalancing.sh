@@ -10,7 +10,8 @@ leaders_per_node=30
 
 # Unlike the leaders of pods.sh, these run on the node, and dial the load balancer's address.
 start_leaders_on_node() {
-    on "$1" "install -D -t /var/run/secrets/kubernetes.io/serviceaccount /shared/{token,ca.crt}
+    local account=/var/run/secrets/kubernetes.io/serviceaccount
+    on "$1" "install -D /shared/trial.token $account/token; cp /shared/ca.crt $account
         for name in leader-$1-{1..$leaders_per_node}; do
             systemd-run --quiet --unit \$name --property Restart=always --property StandardError=append:/shared/\$name.log \
                 --setenv KUBERNETES_SERVICE_HOST=10.88.0.10 --setenv KUBERNETES_SERVICE_PORT=6443 \
@@ -98,7 +99,7 @@ each "$protected" wait_for_apiservers
 on cp-1 cp /etc/kubernetes/admin.conf /shared/user.conf
 quietly kubectl create serviceaccount trial
 quietly kubectl create clusterrolebinding trial --clusterrole cluster-admin --serviceaccount default:trial
-kubectl create token trial --duration 3h >token
+kubectl create token trial --duration 3h >trial.token
 start_webhook
 each "$workers" start_leaders_on_node
 for number in {1..150}; do printf -- '---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: map-%d}}\n' "$number"; done >maps.yaml
@@ -118,7 +119,7 @@ start_script worker-2 apply 'apply --namespace slow --filename /shared/maps.yaml
 start_apiserver "$last"
 restarted=$SECONDS
 lost=$(lost_leases $workers)
-lists=$(count_events listed $workers)
+listed=$(count_events listed $workers)
 record_renewals &
 
 at_minute 1 "the last apiserver has hardly any leaders"
@@ -137,7 +138,7 @@ at_minute 80 "the connections have returned"
 for node in $last worker-1; do on "$node" journalctl --quiet --unit prismesh --lines 3; done
 # The apiserver ends a watch after 30 to 60 minutes.
 check_script watch 30
-echo "        $(($(lost_leases $workers) - lost)) leases lost, $(($(count_events listed $workers) - lists)) new lists"
+echo "        $(($(lost_leases $workers) - lost)) leases lost, $(($(count_events listed $workers) - listed)) new lists"
 (($(shares | sort --numeric | awk 'END { print $1 }') <= leaders_per_node))
 prints "^$lost\$" lost_leases $workers
 
