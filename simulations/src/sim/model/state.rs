@@ -109,8 +109,8 @@ pub(crate) enum Mode {
     Starved,
     /// Each answer takes this many ms longer.
     Slow(u32),
-    /// The server's capacity is this percentage of its load when the mode begins. Above capacity,
-    /// answers take up to 10 s longer.
+    /// The server can do this percentage of an even share of the clients' work. Further work builds
+    /// a backlog of up to 10 s, for which requests wait. Pings and handshakes wait less.
     Capacity(u32),
     /// etcd does not answer. `/readyz` fails after a while, requests that need etcd wait until it
     /// recovers, and watches stay open without events.

@@ -55,7 +55,7 @@ impl fmt::Display for Fault {
 fn verb(mode: Mode) -> String {
     let text = match mode {
         Mode::Slow(ms) => return format!("answers {ms} ms later"),
-        Mode::Capacity(percent) => return format!("has capacity for {percent}% of its load"),
+        Mode::Capacity(percent) => return format!("has capacity for {percent}% of an even share"),
         Mode::Ready => "is ready",
         Mode::NotReady => "reports that it is not ready",
         Mode::Overloaded => "answers /readyz with 429",

@@ -64,7 +64,16 @@ impl LiveCluster {
         // A small cluster starts within half a second, and 5,000 nodes within 5 s.
         let spacing = (nodes.len() as Ms).max(500) / START_MOMENTS;
         let mut rng = live.sim.core().rng(usize::MAX);
-        for (machine, kinds) in clients(cluster, &nodes).into_iter().enumerate() {
+        let clients = clients(cluster, &nodes);
+        let watchers = clients.iter().flatten().filter(|kind| kind.has_watch());
+        let request_rate = match cluster.request_every {
+            0 => 0.0,
+            interval => nodes.len() as f64 * 1e3 / interval as f64,
+        };
+        live.sim
+            .core()
+            .expect_clients(watchers.count(), request_rate);
+        for (machine, kinds) in clients.into_iter().enumerate() {
             let host = Host::new(&live.sim, machine);
             let clients = kinds
                 .into_iter()

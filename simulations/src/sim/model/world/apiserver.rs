@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use rand::RngExt;
 
 use super::etcd_checks::{EtcdChecks, Readyz};
-use super::load::{INFORMER_HANDSHAKES, Load};
+use super::load::{HANDSHAKE_WORK, Load, PING_DELAY_PERCENT, REQUEST_WORK};
 use super::tcp::Piece;
 use super::{Core, WorldEvent};
 use crate::sim::model::log::Checks;
@@ -30,6 +30,9 @@ pub(crate) struct Apiservers {
     postponed: Vec<Answer>,
     pub(super) etcd: EtcdChecks,
     loads: BTreeMap<SocketAddr, Load>,
+    /// One apiserver's even share of the work of all clients. It is the same with and without
+    /// prismesh, so that both runs have the same hardware.
+    even_share: f64,
 }
 
 #[derive(Debug)]
@@ -53,6 +56,13 @@ pub(crate) struct Answer {
 }
 
 impl Core {
+    /// Sets the load to which [`Mode::Capacity`] refers: the cluster's clients with a watch, and its
+    /// requests per second on new connections.
+    pub(crate) fn expect_clients(&mut self, watchers: usize, request_rate: f64) {
+        let apiservers = self.state.apiservers().count() as f64;
+        self.apiservers.even_share = Load::of_clients(watchers, request_rate) / apiservers;
+    }
+
     pub(crate) fn apiserver_accepts(&mut self, server: SocketAddr, conn: ConnId) {
         let served = ServedConnection {
             server,
@@ -73,7 +83,8 @@ impl Core {
         if let Some(served) = self.apiservers.served.remove(&conn)
             && served.has_watch
         {
-            self.load(served.server).watchers -= 1;
+            let now = self.now;
+            self.load(served.server).remove_watcher(now);
         }
     }
 
@@ -123,7 +134,7 @@ impl Core {
             Mode::Slow(ms) => ms.into(),
             Mode::Overloaded => 300,
             Mode::Starved => self.chance.random_range(500..=1_500),
-            Mode::Capacity(percent) => self.load(addr).delay(now, percent),
+            Mode::Capacity(_) => self.load(addr).delay(now) * PING_DELAY_PERCENT / 100,
             _ => 0,
         }
     }
@@ -151,7 +162,7 @@ impl Core {
             })
         };
         let delay = self.answer_delay(addr, server.mode);
-        self.load(addr).add_handshakes(now, 1);
+        self.load(addr).add_work(now, HANDSHAKE_WORK);
         self.prepare(conn, 1 + delay, answer);
     }
 
@@ -176,13 +187,17 @@ impl Core {
         let sender = served.sender;
         if frame.verb == Verb::Watch {
             served.has_watch = true;
-            self.load(addr).watchers += 1;
-            self.load(addr).add_handshakes(now, INFORMER_HANDSHAKES);
+            self.load(addr).add_watcher(now);
+        } else if frame.verb == Verb::Get {
+            self.load(addr).add_work(now, REQUEST_WORK);
         }
         if let (Some(Sender::Agent(node)), Verb::Ping) = (sender, frame.verb) {
             self.checks(node, conn, server).pings.push(now);
         }
-        let delay = self.answer_delay(addr, mode);
+        let delay = match mode {
+            Mode::Capacity(_) if frame.verb != Verb::Ping => self.load(addr).delay(now),
+            _ => self.answer_delay(addr, mode),
+        };
         let answer = |status| Frame { status, ..frame };
         match (frame.verb, mode) {
             (Verb::AnswerAndClose | Verb::AnswerAndReset, _) => {
@@ -267,9 +282,14 @@ impl Core {
             if was == *server {
                 continue;
             }
-            if was.mode != server.mode {
-                self.load(*addr).take_as_usual(now);
-            }
+            let capacity = match server.mode {
+                // A capacity of zero would make the delay undefined.
+                Mode::Capacity(percent) => {
+                    Some(self.apiservers.even_share * f64::from(percent.max(1)) / 100.0)
+                }
+                _ => None,
+            };
+            self.load(*addr).set_capacity(now, capacity);
             let is_mutated =
                 self.mutator == Some(Mutator::ResetsEarly) && server.mode == Mode::Hung;
             if was.incarnation != server.incarnation || is_mutated {

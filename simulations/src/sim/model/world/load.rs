@@ -1,55 +1,75 @@
-//! The load of an apiserver with a limited capacity, and the delay that follows from it.
+//! The backlog of an apiserver with a limited capacity, and the delay that follows from it.
 //!
-//! A connection with a watch is one unit of load, and so is each TLS handshake in the last second.
-//! A real client dials once for each of its informers, so a new connection with a watch counts several
-//! times at first.
-
-use std::collections::VecDeque;
+//! The unit of work is what a client with a watch causes in one second. Work beyond the capacity
+//! waits in one queue. The figures are fitted to `bench overload`, with kube-apiserver 1.34.
 
 use crate::sim::model::state::Ms;
 
-/// Additional time for an answer of an apiserver with twice the load that it can bear, in ms.
-const MAX_OVERLOAD_DELAY: Ms = 10_000;
-/// Time for which a handshake adds to the load, in ms.
-const HANDSHAKE_TIME: Ms = 1_000;
-/// Extra handshakes charged when a client reconnects, because a real client dials once per
-/// informer.
-pub(super) const INFORMER_HANDSHAKES: usize = 4;
+/// The longest backlog, in seconds. Clients cancel requests that wait longer.
+const MAX_BACKLOG: f64 = 10.0;
+/// The work of a TLS handshake, whether a client or a probe causes it.
+pub(super) const HANDSHAKE_WORK: f64 = 0.25;
+/// The work of a request on a new connection, or of opening a client's watches.
+pub(super) const REQUEST_WORK: f64 = 1.0;
+/// A ping or a handshake waits for this percentage of the backlog. It needs the CPU only once, and
+/// does not pass API Priority and Fairness.
+pub(super) const PING_DELAY_PERCENT: Ms = 40;
 
 #[derive(Debug, Default)]
 pub(super) struct Load {
-    pub(super) watchers: usize,
-    handshakes: VecDeque<Ms>,
-    /// The baseline load, measured when the capacity limit began.
-    usual: usize,
+    watchers: usize,
+    /// The work that the apiserver can do in a second; [`None`] if it is unlimited.
+    capacity: Option<f64>,
+    /// The time in seconds that the waiting work will take, as of `updated`.
+    backlog: f64,
+    updated: Ms,
 }
 
 impl Load {
-    pub(super) fn add_handshakes(&mut self, now: Ms, count: usize) {
-        self.forget_handshakes(now);
-        self.handshakes.extend(std::iter::repeat_n(now, count));
+    /// The work in each second of this many clients with a watch, and of this many requests a
+    /// second on new connections.
+    pub(super) fn of_clients(watchers: usize, request_rate: f64) -> f64 {
+        watchers as f64 + request_rate * (HANDSHAKE_WORK + REQUEST_WORK)
     }
 
-    pub(super) fn take_as_usual(&mut self, now: Ms) {
-        self.usual = self.current(now);
+    pub(super) fn set_capacity(&mut self, now: Ms, capacity: Option<f64>) {
+        self.advance(now);
+        self.capacity = capacity;
     }
 
-    /// The additional time for an answer in ms, if the capacity is this percentage of the usual load.
-    pub(super) fn delay(&mut self, now: Ms, percent: u32) -> Ms {
-        let capacity = (self.usual as Ms * Ms::from(percent) / 100).max(1);
-        let excess = (self.current(now) as Ms).saturating_sub(capacity);
-        MAX_OVERLOAD_DELAY.min(MAX_OVERLOAD_DELAY * excess / capacity)
+    pub(super) fn add_work(&mut self, now: Ms, work: f64) {
+        self.advance(now);
+        self.backlog += self.capacity.map_or(0.0, |capacity| work / capacity);
     }
 
-    fn current(&mut self, now: Ms) -> usize {
-        self.forget_handshakes(now);
-        self.watchers + self.handshakes.len()
+    pub(super) fn add_watcher(&mut self, now: Ms) {
+        self.add_work(now, REQUEST_WORK);
+        self.watchers += 1;
     }
 
-    fn forget_handshakes(&mut self, now: Ms) {
-        let old = self
-            .handshakes
-            .partition_point(|at| at + HANDSHAKE_TIME <= now);
-        self.handshakes.drain(..old);
+    /// The apiserver cancels the waiting requests of a client that has left.
+    pub(super) fn remove_watcher(&mut self, now: Ms) {
+        self.advance(now);
+        self.backlog -= self.backlog / self.watchers as f64;
+        self.watchers -= 1;
+    }
+
+    /// The time for which a new request waits, in ms.
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the backlog is clamped"
+    )]
+    pub(super) fn delay(&mut self, now: Ms) -> Ms {
+        self.advance(now);
+        (self.backlog * 1e3) as Ms
+    }
+
+    fn advance(&mut self, now: Ms) {
+        let seconds = (now - std::mem::replace(&mut self.updated, now)) as f64 / 1e3;
+        self.backlog = self.capacity.map_or(0.0, |capacity| {
+            let excess = self.watchers as f64 / capacity - 1.0;
+            (self.backlog + excess * seconds).clamp(0.0, MAX_BACKLOG)
+        });
     }
 }
