@@ -141,6 +141,13 @@ impl Upstream {
         is_load_balancer(&self.sources)
     }
 
+    /// Whether a ClientHello would probably be answered at once: this is a ready apiserver whose
+    /// pings are on time. A load balancer's pings show nothing about the apiserver that it will
+    /// choose next.
+    pub(crate) fn is_responsive(&self) -> bool {
+        self.state == HealthState::Ready && !self.has_late_pings && !self.is_load_balancer()
+    }
+
     /// How long the proxy waits for a dial to this upstream before it also dials a load balancer.
     /// Only a ready apiserver gets this wait. A direct connection is worth waiting for: behind a
     /// load balancer, the agent cannot tell which apiserver serves a connection, so failover is

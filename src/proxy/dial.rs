@@ -21,8 +21,9 @@ pub(super) struct DialTarget {
     pub(super) endpoint: Endpoint,
     /// The upstream's health state when it was queued for dialling.
     pub(super) state: HealthState,
-    pub(super) has_late_pings: bool,
-    pub(super) is_load_balancer: bool,
+    /// See [`Upstream::is_responsive`].
+    pub(super) is_responsive: bool,
+    is_load_balancer: bool,
     head_start: Option<Duration>,
     pub(super) attempt_delay: Duration,
     pub(super) dial_timeout: Duration,
@@ -37,7 +38,7 @@ impl From<&Upstream> for DialTarget {
         DialTarget {
             endpoint: upstream.endpoint,
             state: upstream.state,
-            has_late_pings: upstream.has_late_pings,
+            is_responsive: upstream.is_responsive(),
             is_load_balancer: upstream.is_load_balancer(),
             head_start: upstream.head_start(),
             attempt_delay: upstream.attempt_delay,

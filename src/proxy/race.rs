@@ -14,9 +14,8 @@
 //! | does not answer within `first_byte_timeout` | if the rate limit in `replay_budget` allows, because each extra TLS handshake loads the control plane |
 //!
 //! That limit does not apply if the silent upstream's pings are late too, and the next candidate is
-//! a ready apiserver whose pings are on time.
-//!
-//! An upstream with late pings is not tried while two others have the ClientHello.
+//! *responsive*: a ready apiserver whose pings are on time. While two upstreams have the
+//! ClientHello, only a responsive one is tried.
 //!
 //! A load balancer that refused or closed is dialled again after all others
 //! ([`DialTarget::max_redials`]), because its next connection may lead to another apiserver.
@@ -54,8 +53,8 @@ use crate::world::connection_error::ConnectionError;
 pub(super) const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How many times one connection's ClientHello may be replayed to another upstream.
 pub(super) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
-/// While this many upstreams have the ClientHello, one with late pings does not get it too. All are
-/// then probably overloaded. The replay budget does not protect them, because every node has its own burst.
+/// While this many upstreams have the ClientHello, only a responsive one gets it too. The others are
+/// probably overloaded. The replay budget does not protect them, because every node has its own burst.
 const MAX_ATTEMPTS_IN_OVERLOAD: usize = 2;
 
 pub(super) enum RaceOutcome {
@@ -208,7 +207,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let pending = self.attempts.iter().filter(|attempt| attempt.is_pending());
         let is_overload = pending.count() >= MAX_ATTEMPTS_IN_OVERLOAD;
         let mut candidates = self.candidates.iter();
-        candidates.position(|next| !(is_overload && next.has_late_pings))
+        candidates.position(|next| next.is_responsive || !is_overload)
     }
 
     /// Returns the final outcome once no dial or answer is awaited any more. If upstream
@@ -462,9 +461,8 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         }
     }
 
-    /// Whether all upstreams that owe an answer have late pings, while the next candidate is a
-    /// ready apiserver whose pings are on time. A load balancer's pings show nothing about the
-    /// apiserver that it will choose next.
+    /// Whether all upstreams that owe an answer have late pings, while the next candidate is
+    /// responsive.
     fn is_next_candidate_better(&self) -> bool {
         let Some(next) = self.next_candidate().map(|index| &self.candidates[index]) else {
             return false;
@@ -472,9 +470,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         let routing = self.routing.borrow();
         let mut pending = self.attempts.iter().filter(|attempt| attempt.is_pending());
         pending.all(|attempt| routing.has_late_pings(attempt.candidate.endpoint))
-            && next.state == HealthState::Ready
-            && !next.has_late_pings
-            && !next.is_load_balancer
+            && next.is_responsive
     }
 
     fn wants_replay(&self) -> bool {

@@ -81,6 +81,16 @@ async fn only_two_of_several_late_upstreams_get_a_client_hello() {
 }
 
 #[tokio::test(crate = "lab::virtual_time")]
+async fn a_load_balancer_is_not_the_third_to_get_a_client_hello() {
+    let fixture = Fixture::new(&[(1, AnswersAfter(ms(8_000))), (2, Silent), (3, Silent)]);
+    let mut routing = Arc::unwrap_or_clone(ready(&[1, 2, 3]));
+    routing.upstreams[2].sources = vec![Source::LoadBalancer];
+    fixture.routing.send_replace(Arc::new(routing));
+    assert_eq!(fixture.served_client().await.1, 1);
+    assert_eq!(fixture.net.dialled_ports(), [1, 2]);
+}
+
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_late_upstream_does_not_hide_a_prompt_one() {
     let fixture = Fixture::new(&[(1, Silent), (2, Silent), (3, Silent), (4, Answers)]);
     let mut routing = Arc::unwrap_or_clone(ready(&[1, 2, 3, 4]));
