@@ -29,7 +29,7 @@ const NODES: u8 = 12;
 const WORKLOAD: Size = Size {
     leaders: 12,
     listers: 60,
-    interval: secs(1),
+    interval: secs(3),
 };
 /// Together, these two periods give a balancer 30 s without a fault to compare the apiservers.
 const WARM_UP_SECONDS: u64 = 15;
