@@ -9,12 +9,17 @@
 //! |---|---|---|---|
 //! | dead | has left a ping unanswered for 5 s | 4 of the last 5 s | HTTP/2 that are silent too; after 30 s the others |
 //! | without etcd | has failed its etcd check for 4.5 s | 4 of the last 5 s, and had etcd meanwhile | HTTP/2 |
-//! | degraded | was late in 5 of the last 10 s, including the last | 29 of the last 30 s | HTTP/2 |
+//! | degraded | was late in 5 of the last 10 s, including the last, and delayed in fewer than 10 of the last 30 s | 29 of the last 30 s | HTTP/2 |
+//! | degraded | was late in 5 of the last 10 s, including the last, and it is this node's turn | 4 of the last 5 s; with packet loss, 29 of the last 30 s | HTTP/2 |
 //! | degraded | has given no answer to `/readyz` for 7.5 s | 29 of the last 30 s, and was ready meanwhile | HTTP/2 |
 //! | cut off | has not acknowledged a ping for 7 s | (none needed) | HTTP/2 that are silent too |
 //!
 //! The 4.5 s are the 2 s that the etcd check takes to fail, plus `ETCD_SKEW`. An eviction repeats
 //! every second while the fault lasts. New connections avoid the endpoint even earlier.
+//!
+//! All nodes leave together only an apiserver that has become slow suddenly. A delay that builds up
+//! or returns suggests overload, and all its clients would overload the next apiserver too. So the
+//! nodes then take turns, one in twenty each second, until the apiserver is on time again.
 //!
 //! HTTP/2 clients reconnect and resume their watches. Others, such as `kubectl exec`, lose their
 //! work, so they are evicted only from an endpoint that stays dead for longer than a snapshot of
@@ -36,9 +41,15 @@ use super::time::Moment;
 
 /// An endpoint counts as faulty after this many one-second ping intervals without a timely answer.
 const FAULT_INTERVALS: u32 = 5;
-/// Clients leave a slow apiserver only for one whose pings have been almost faultless for this many
-/// seconds. This keeps clients from bouncing between overloaded apiservers.
+/// All nodes leave a slow apiserver together only for one whose pings have been almost faultless
+/// for this many seconds.
 const FAULTLESS_INTERVALS: u32 = 30;
+/// An apiserver has become slow suddenly if its pings were delayed or late in fewer than this many
+/// of the last `FAULTLESS_INTERVALS`. After 10 s, a starved apiserver's leaders have lost their
+/// leases, so haste would gain nothing.
+const SUDDEN_INTERVALS: u32 = 10;
+/// A node's turn to leave a slow apiserver comes once in this many seconds, and lasts one.
+const TURN_PERIOD_SECONDS: u64 = 20;
 /// Connections are reset once their endpoint has been unreachable for this many seconds, even if no
 /// other apiserver works. By then, TCP retransmits so rarely that a leader would lose its lease
 /// even if the network recovered, whereas a new connection would work at once.
@@ -62,10 +73,12 @@ const QUIET_TIME: Duration = Duration::from_millis(4_500);
 pub(super) const ETCD_SKEW: Duration = Duration::from_millis(2_500);
 
 /// The outcome of pinging one endpoint for one second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Interval {
-    /// All pings in this second were answered in time.
+    /// All pings in this second were answered promptly.
     Good,
+    /// All pings were answered in time, but one took longer than an idle apiserver needs.
+    Delayed,
     /// An answer was late, or the kernel had to retransmit a ping.
     Late,
     /// The answer to a ping is overdue, although a TCP ACK shows that the ping has arrived. So the
@@ -79,13 +92,22 @@ pub(super) enum Interval {
     Unmeasured,
 }
 
+impl Interval {
+    fn is_on_time(self) -> bool {
+        matches!(self, Interval::Good | Interval::Delayed)
+    }
+}
+
 /// An endpoint's recent ping outcomes, one per one-second interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// Bit masks of the last 32 intervals, with the newest in bit 0. A bit is set in `good` if all
-    /// answers arrived in time, and in `late` if an answer was late or missing.
+    /// answers arrived in time, in `late` if an answer was late or missing, and in `delayed` if it
+    /// was late, missing or delayed.
     good: u32,
     late: u32,
+    #[serde(default)]
+    delayed: u32,
     /// For how many one-second intervals the current ping has been overdue.
     unanswered: u32,
     /// How many of the most recent intervals in a row were [`Interval::Unreachable`].
@@ -104,17 +126,18 @@ impl History {
             return;
         };
         self.unanswered = match interval {
-            Interval::Good | Interval::Late | Interval::Unmeasured => 0,
             Interval::Unanswered | Interval::Unreachable => self.unanswered.saturating_add(1),
+            _ => 0,
         };
         self.unreachable = match interval {
             Interval::Unreachable => self.unreachable.saturating_add(1),
             _ => 0,
         };
         if !offline {
-            let is_late = !matches!(interval, Interval::Good | Interval::Unmeasured);
-            self.good = self.good << 1 | u32::from(interval == Interval::Good);
+            let is_late = !interval.is_on_time() && interval != Interval::Unmeasured;
+            self.good = self.good << 1 | u32::from(interval.is_on_time());
             self.late = self.late << 1 | u32::from(is_late);
+            self.delayed = self.delayed << 1 | u32::from(is_late || interval == Interval::Delayed);
         }
     }
 
@@ -137,19 +160,28 @@ impl History {
         self.late_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
     }
 
+    fn is_sudden(&self) -> bool {
+        count_last(self.delayed, FAULTLESS_INTERVALS) < SUDDEN_INTERVALS
+    }
+
     fn late_of_last(&self, intervals: u32) -> u32 {
-        (self.late & ((1 << intervals) - 1)).count_ones()
+        count_last(self.late, intervals)
     }
 
     fn good_of_last(&self, intervals: u32) -> u32 {
-        (self.good & ((1 << intervals) - 1)).count_ones()
+        count_last(self.good, intervals)
     }
 
     /// Whether pings were answered in time in the newest second, and in at least `intervals - 1` of
     /// the last `intervals` seconds.
     fn is_good_for(&self, intervals: u32) -> bool {
-        self.newest == Some(Interval::Good) && self.good_of_last(intervals) + 1 >= intervals
+        self.newest.is_some_and(Interval::is_on_time)
+            && self.good_of_last(intervals) + 1 >= intervals
     }
+}
+
+fn count_last(mask: u32, intervals: u32) -> u32 {
+    (mask & ((1 << intervals) - 1)).count_ones()
 }
 
 /// What the detector knows about one endpoint.
@@ -159,6 +191,10 @@ pub(super) struct Evidence {
     /// For how many intervals the current ping has been without a TCP ACK, whether or not dials work.
     pub(super) unacknowledged: u32,
     pub(super) is_load_balancer: bool,
+    /// It is this node's turn to leave the endpoint if it is slow.
+    pub(super) has_turn: bool,
+    /// A ping to any endpoint was retransmitted recently.
+    pub(super) has_loss: bool,
     /// The endpoint is a possible failover target: a ready apiserver that may get new connections.
     pub(super) is_reference: bool,
     /// The endpoint's rank at a moment when it has answered its ping; [`None`] if it gets no new
@@ -217,6 +253,11 @@ impl ResetReason {
     }
 }
 
+/// Whether it is now the turn of the node with this seed to leave a slow apiserver.
+pub(super) fn is_turn(now: Moment, seed: u64) -> bool {
+    now.since(Moment::START).as_secs() % TURN_PERIOD_SECONDS == seed % TURN_PERIOD_SECONDS
+}
+
 /// Decides whether to reset the connections to `endpoint`, by comparing it with all `others`.
 pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Eviction> {
     let history = &endpoint.history;
@@ -254,14 +295,22 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
 
     // A degraded endpoint still answers now and then. If it ranked first at those times, its
     // clients would return after each eviction.
-    let mut faultless = references(FAULTLESS_INTERVALS)
-        .filter(|other| endpoint.rank.is_none() || other.rank < endpoint.rank);
+    let better = |intervals| {
+        references(intervals).filter(|other| endpoint.rank.is_none() || other.rank < endpoint.rank)
+    };
     let is_late = history.newest.is_some() && history.late_of_last(1) == 1 && history.is_slow();
-    let is_degraded = !endpoint.is_load_balancer
-        && faultless.any(|other| {
-            is_late
-                || endpoint.has_no_answer && other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL
-        });
+    let leave_together = better(FAULTLESS_INTERVALS).any(|other| {
+        is_late && history.is_sudden()
+            || endpoint.has_no_answer && other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL
+    });
+    // If this node's own link loses packets, an apiserver is on time for a few seconds by chance.
+    let on_time = if endpoint.has_loss {
+        FAULTLESS_INTERVALS
+    } else {
+        FAULT_INTERVALS
+    };
+    let leave_in_turn = is_late && endpoint.has_turn && better(on_time).next().is_some();
+    let is_degraded = !endpoint.is_load_balancer && (leave_together || leave_in_turn);
 
     let lost_flows = CUT_OFF_INTERVALS..CUT_OFF_INTERVALS + LOST_FLOW_INTERVALS;
     let is_cut_off =
@@ -297,12 +346,14 @@ mod tests {
 
     /// A ready apiserver with 40 intervals. `script` has the last ones, and the others are good.
     ///
-    /// The letters are `g` good, `l` late, `u` unanswered, `x` unreachable and `-` unmeasured.
+    /// The letters are `g` good, `d` delayed, `l` late, `u` unanswered, `x` unreachable and `-`
+    /// unmeasured.
     fn apiserver(script: &str) -> Evidence {
         let mut history = History::default();
         for letter in format!("{script:g>40}").chars() {
             let interval = match letter {
                 'g' => Interval::Good,
+                'd' => Interval::Delayed,
                 'l' => Interval::Late,
                 'u' => Interval::Unanswered,
                 'x' => Interval::Unreachable,
@@ -314,6 +365,8 @@ mod tests {
             history,
             unacknowledged: 0,
             is_load_balancer: false,
+            has_turn: false,
+            has_loss: false,
             is_reference: true,
             rank: None,
             ready_time: Duration::from_secs(40),
@@ -348,6 +401,40 @@ mod tests {
             let found = reason(&apiserver(endpoint), &apiserver(other));
             assert_eq!(found, expected, "{endpoint} beside {other}");
         }
+    }
+
+    #[test]
+    fn nodes_leave_together_only_after_a_sudden_fault() {
+        for (endpoint, other, together, in_turn) in [
+            ("lllll", "", true, true),
+            ("dldlldll", "dddddddddddd", true, true),
+            ("ddddddlllll", "", false, true),
+            ("llllllgggggggggglllll", "", false, true),
+            ("lllll", "llllllggggg", false, true),
+            ("lllll", "llg", false, false),
+            ("dddddddddddd", "", false, false),
+            ("llllllg", "", false, false),
+        ] {
+            for (has_turn, leaves) in [(false, together), (true, in_turn)] {
+                let slow = Evidence {
+                    has_turn,
+                    ..apiserver(endpoint)
+                };
+                let found = reason(&slow, &apiserver(other));
+                assert_eq!(found.is_some(), leaves, "{endpoint} beside {other}");
+            }
+        }
+    }
+
+    #[test]
+    fn with_packet_loss_a_few_timely_pings_make_no_reference() {
+        let lossy = Evidence {
+            has_turn: true,
+            has_loss: true,
+            ..apiserver("llllllgggglllll")
+        };
+        assert_eq!(reason(&lossy, &apiserver("llllllggggg")), None);
+        assert_eq!(reason(&lossy, &apiserver("")), Some(Degraded));
     }
 
     #[test]

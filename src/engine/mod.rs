@@ -522,10 +522,11 @@ impl Engine {
     /// detector's decision changes, and then every second while the failure lasts.
     fn evict(&mut self, has_closed_interval: bool) {
         let (now, has_loss) = (self.now, self.schedule.measures_loss());
+        let is_turn = detector::is_turn(now, self.settings.seed);
         let evidence: Vec<_> = self
             .monitors
             .values()
-            .map(|monitor| monitor.evidence(now, has_loss))
+            .map(|monitor| monitor.evidence(now, has_loss, is_turn))
             .collect();
         for (place, monitor) in self.monitors.values_mut().enumerate() {
             let others: Vec<_> = evidence[..place]

@@ -208,7 +208,7 @@ impl Monitor {
     }
 
     /// The input for the failure detector. `has_loss` means that a ping was retransmitted recently.
-    pub(super) fn evidence(&self, now: Moment, has_loss: bool) -> Evidence {
+    pub(super) fn evidence(&self, now: Moment, has_loss: bool, is_turn: bool) -> Evidence {
         let is_load_balancer = self.entry.is_load_balancer();
         // If this node's network link is faulty, remote apiservers look bad, while pings to the
         // local one still succeed. So the local apiserver counts as proof that failover would help
@@ -218,6 +218,9 @@ impl Monitor {
             history: self.pinger.history,
             unacknowledged: self.pinger.unacknowledged_intervals(),
             is_load_balancer,
+            // A node keeps its turn until its eviction ends.
+            has_turn: is_turn || self.eviction.is_some(),
+            has_loss,
             is_reference: self.state_while_answering() == HealthState::Ready
                 && !is_unproven
                 && self.score.is_some()

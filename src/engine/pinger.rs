@@ -26,6 +26,9 @@ use super::time::{Moment, Tick};
 
 /// A ping is late if its answer takes this much longer than the network round trip.
 const LATE_AFTER: Duration = Duration::from_millis(500);
+/// A ping is delayed if its answer takes this much longer than the network round trip. An apiserver
+/// with spare CPU needs about a millisecond.
+const DELAYED_AFTER: Duration = Duration::from_millis(100);
 /// The time between two steps.
 const STEP: Duration = Duration::from_millis(128);
 /// The number of wake-ups in each interval at which a ping can be sent. One more wake-up then
@@ -150,8 +153,7 @@ pub(super) struct Pinger {
     /// A new connection for pings is being opened.
     pub(super) is_connecting: bool,
     outstanding: Option<Ping>,
-    /// How pings were answered in the current interval: `Late` if any answer was late, otherwise
-    /// `Good`. `None` if no answer has been counted yet.
+    /// The worst answer to a ping in the current interval; `None` if none has been counted yet.
     answers: Option<Interval>,
     /// The network's RTT, which is added to the time allowed for a ping. It is taken from the last
     /// TCP handshake, and any faster ping lowers it. Pings never raise it, because a slow apiserver
@@ -413,7 +415,12 @@ impl Pinger {
             self.answers = Some(Interval::Late);
             return false;
         }
-        self.answers.get_or_insert(Interval::Good);
+        let answer = if took >= DELAYED_AFTER + self.path_rtt {
+            Interval::Delayed
+        } else {
+            Interval::Good
+        };
+        self.answers = self.answers.max(Some(answer));
         true
     }
 

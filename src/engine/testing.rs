@@ -26,6 +26,8 @@ pub(crate) enum Server {
     WithoutHttp2,
     /// Each ping is answered after a retransmission.
     Lossy,
+    /// Answers pings after this time.
+    Slow(Duration),
     /// The process hangs, but its kernel still accepts connections and sends ACKs.
     Hung,
     /// Loses all packets.
@@ -204,6 +206,13 @@ impl Harness {
                     },
                 );
             }
+            (PingOrder::Ping, Server::Slow(took)) => {
+                let answer = PingEvent::Answered {
+                    took,
+                    was_retransmitted: false,
+                };
+                report(took, answer);
+            }
             (PingOrder::Ping, _) => {
                 let (took, was_retransmitted) = (rtt, server == Server::Lossy);
                 self.answer(
@@ -244,7 +253,7 @@ impl Harness {
         };
         let (took, outcome) = match self.server(request.endpoint) {
             Server::Status(code) => status(code),
-            Server::WithoutHttp2 | Server::Lossy => status(200),
+            Server::WithoutHttp2 | Server::Lossy | Server::Slow(_) => status(200),
             Server::Stuck => (request.limits.answer, ProbeOutcome::AnswerTimedOut),
             Server::Expired => (
                 ROUND_TRIP,

@@ -8,7 +8,7 @@ use crate::sim::model::state::{MachineId, Mode, Ms, ProcessState, Server, State,
 /// Promise 2: a leader's connection to a failed apiserver ends within this time.
 const FAILOVER_TIME: Ms = 8_000;
 /// The longest time that a check looks back. Promise 2 requires failover from a starved apiserver
-/// only if another apiserver has been healthy for this long.
+/// only if it was healthy for this long before, and another still is.
 const MEMORY: Ms = 30_000;
 /// Promise 2: a failover target still counts as healthy if its faults total at most this many ms.
 const NEGLIGIBLE_FAULT: Ms = 500;
@@ -109,6 +109,9 @@ pub(super) fn leader_fails_over(
             let differs = |state: &State| Condition::of(state, node, other) != condition;
             history.time_with(from, to, differs) <= NEGLIGIBLE_FAULT
         };
+        if !stays(apiserver, Condition::Healthy, since, began) {
+            continue;
+        }
         let mut others = record
             .apiservers
             .iter()
