@@ -28,10 +28,6 @@ pub mod engine {
             ProbeRequest, ProbeResult, ResetOrder, ResetReason, ResetResult, Role,
         };
     }
-
-    pub mod policy {
-        pub use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, CLIENT_WAIT_TIMEOUT};
-    }
 }
 
 pub mod gossip {
@@ -47,6 +43,11 @@ pub mod names {
 
 pub mod probe {
     pub use crate::probe::{TlsProber, Trust, dial};
+}
+
+pub mod protection {
+    pub use crate::protection::redirect::CLIENT_WAIT_TIMEOUT;
+    pub use crate::protection::sweep::CLIENT_KEEPALIVE_IDLE;
 }
 
 pub mod proxy {

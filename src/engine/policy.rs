@@ -1,5 +1,4 @@
-//! The numbers that the engine shares with the proxy, gossip and the root service. A number that only
-//! one module uses is in that module.
+//! The engine's timeouts and limits. The proxy, gossip and the configuration share some of them.
 //!
 //! "Round trip" is the estimated network round trip to the endpoint concerned.
 
@@ -7,17 +6,6 @@ use std::time::Duration;
 
 /// How often each node pings each endpoint.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
-
-// New connections: replays, which resend a client's ClientHello to another upstream.
-
-/// How much client data is buffered until the upstream answers, so that it can be resent to another
-/// upstream. Even a post-quantum ClientHello is under 2 KiB.
-pub(crate) const MAX_REPLAY_BYTES: usize = 16 * 1024;
-/// The burst size of the token bucket that limits resending ClientHellos to another upstream.
-pub(crate) const MAX_REPLAY_TOKENS: u32 = 10;
-/// The proxy earns the right to resend one ClientHello per this many new connections. While no
-/// apiserver is better than another, that caps the extra handshakes at 10% in the long run.
-pub(crate) const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 
 // New connections: dials.
 
@@ -56,28 +44,6 @@ pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// [`MAX_FIRST_BYTE_TIMEOUT`].
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 
-/// The percentage of `max-connections` for passthrough connections, which the proxy forwards to
-/// their original destination instead of choosing an apiserver. The rest is reserved for this
-/// cluster's clients.
-pub(crate) const MAX_PASSTHROUGH_USAGE: usize = 25;
-
-// The wait queue, which holds clients while no upstream works.
-
-/// How long a client may wait for an upstream, from its first byte, before it is reset. This is
-/// just under client-go's 10 s handshake timeout, because client-go retries a read request after a
-/// reset but not after that timeout.
-pub const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_millis(9_500);
-/// Capacity of the wait queue. Further clients are reset.
-pub(crate) const MAX_WAITING_CLIENTS: usize = 1024;
-
-// Established connections.
-
-/// The idle time before a TCP keepalive is sent to a client. Keepalives reveal whether a client
-/// that sent a FIN is gone or still reading, and whether a firewall has cut an idle connection.
-/// `TCP_USER_TIMEOUT` is not set, because it would disconnect a client that has only paused
-/// reading.
-pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
-
 // Reports.
 
 /// An endpoint that is not ready for this long needs an operator. A restart, an upgrade and most
@@ -101,35 +67,5 @@ pub(crate) const MAX_ENDPOINTS: usize = 64;
 
 /// A node gossips its measurements of at most this many endpoints, so that they fit in a datagram.
 pub(crate) const MAX_OBSERVATIONS: usize = 16;
-
-// The redirect.
-
-/// How often the agent sends the heartbeat that keeps a redirect's firewall rule active.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// The kernel deactivates a redirect this long after the agent's last heartbeat. The time covers
-/// four heartbeats, so that a single late one does no harm.
-pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
-/// Caps the agent's backoff between failing heartbeats, so that the redirect is active again within
-/// this time after missing nftables rules are restored.
-pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
-/// How long the root service waits after an interruption of the redirect before it resets the
-/// connections that bypassed the agent. Most end by themselves meanwhile. Each interruption
-/// restarts the wait, so a flapping redirect causes no resets.
-pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
-/// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer is down: connections that bypassed the
-/// agent are then broken anyway, so they are reset sooner. The short wait gives the load balancer a
-/// chance to recover.
-pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
-/// Each socket scan resets at most this many connections that bypass the agent. The limit is low
-/// because these connections still work, and each reset may cause many new TLS handshakes.
-pub(crate) const MAX_BYPASS_RESETS: usize = 10;
-/// Each socket scan resets at most this many redirected connections that no longer reach the agent.
-/// Each reset needs a challenge ACK (RFC 5961) from the client's socket, and Linux 5.10 can limit
-/// those to 500 a second.
-pub(crate) const MAX_LOST_RESETS: usize = 240;
-/// How often the root service tests the redirect by connecting as a client. Each check may cost a
-/// DNS query. After three missed checks, the node no longer counts as protected.
-pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
 /// The maximum length of the gossiped text that explains why an apiserver is not ready.
 pub(crate) const MAX_REASON_BYTES: usize = 64;

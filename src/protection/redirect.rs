@@ -16,15 +16,34 @@
 //!
 //! `src/agent/process/heartbeat.rs` drives this state machine; [`Engine`](crate::engine::Engine) does not.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::engine::endpoint::Endpoint;
-use crate::engine::policy::{
-    CLIENT_WAIT_TIMEOUT, HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, MAX_HEARTBEAT_PAUSE,
-    MIN_REDIRECT_HOLD_DOWN, REDIRECT_HOLD_DOWN,
-};
 use crate::engine::selection::Routing;
 use crate::engine::time::Moment;
+
+/// How often the agent sends the heartbeat that keeps a redirect's firewall rule active.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The kernel deactivates a redirect this long after the agent's last heartbeat. The time covers
+/// four heartbeats, so that a single late one does no harm.
+pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
+/// Caps the agent's backoff between failing heartbeats, so that the redirect is active again within
+/// this time after missing nftables rules are restored.
+const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
+/// How long the root service waits after an interruption of the redirect before it resets the
+/// connections that bypassed the agent. Most end by themselves meanwhile. Each interruption
+/// restarts the wait, so a flapping redirect causes no resets.
+pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
+/// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer is down: connections that bypassed the
+/// agent are then broken anyway, so they are reset sooner. The short wait gives the load balancer a
+/// chance to recover.
+const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
+/// How long a client may wait for an upstream, from its first byte, before it is reset. This is
+/// just under client-go's 10 s handshake timeout, because client-go retries a read request after a
+/// reset but not after that timeout.
+pub const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_millis(9_500);
 
 /// Whether an address is redirected to the agent, or else why not. In all states but `Active`,
 /// clients connect as they would without prismesh.

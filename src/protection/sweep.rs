@@ -10,11 +10,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::engine::policy::{
-    CLIENT_KEEPALIVE_IDLE, MAX_BYPASS_RESETS, MAX_LOST_RESETS, REDIRECT_HOLD_DOWN,
-};
+use super::redirect::REDIRECT_HOLD_DOWN;
 use crate::engine::time::Moment;
 
+/// The idle time before a TCP keepalive is sent to a client. Keepalives reveal whether a client
+/// that sent a FIN is gone or still reading, and whether a firewall has cut an idle connection.
+/// `TCP_USER_TIMEOUT` is not set, because it would disconnect a client that has only paused
+/// reading.
+pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
+/// Each socket scan resets at most this many connections that bypass the agent. The limit is low
+/// because these connections still work, and each reset may cause many new TLS handshakes.
+const MAX_BYPASS_RESETS: usize = 10;
+/// Each socket scan resets at most this many redirected connections that no longer reach the agent.
+/// Each reset needs a challenge ACK (RFC 5961) from the client's socket, and Linux 5.10 can limit
+/// those to 500 a second.
+pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// After this many TCP resets have failed to end a connection, the root service asks the kernel to
 /// destroy the socket.
 ///

@@ -16,9 +16,12 @@ use serde::{Deserialize, Serialize};
 use crate::engine::endpoint::Source;
 use crate::engine::event::HealthState;
 use crate::engine::explain::Explanation;
-use crate::engine::policy::{LASTING_FAULT_TIME, PATH_CHECK_INTERVAL};
+use crate::engine::policy::LASTING_FAULT_TIME;
 use crate::engine::selection::is_load_balancer;
 
+/// How often the root service tests the redirect by connecting as a client. Each check may cost a
+/// DNS query. After three missed checks, the node no longer counts as protected.
+pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long `prismesh status` and `doctor` wait for a bad verdict to clear before they report it,
 /// so that a brief stall does not fail the command.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);

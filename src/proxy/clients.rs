@@ -11,9 +11,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::forward::ConnectionStats;
 use super::stats::RejectReason;
-use crate::engine::{Endpoint, policy};
+use crate::engine::Endpoint;
 use crate::support::mutex::Mutex;
 
+/// The percentage of `max-connections` for passthrough connections, which the proxy forwards to
+/// their original destination instead of choosing an apiserver. The rest is reserved for this
+/// cluster's clients.
+const MAX_PASSTHROUGH_USAGE: usize = 25;
 /// At shutdown, a connection is not reset before it reaches this age, so that a request that has
 /// just begun can finish.
 pub(super) const DRAIN_MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
@@ -229,7 +233,7 @@ impl ConnectionPermit {
         let limit = self
             .clients
             .max_connections
-            .saturating_mul(policy::MAX_PASSTHROUGH_USAGE)
+            .saturating_mul(MAX_PASSTHROUGH_USAGE)
             .div_ceil(100);
         let mut table = self.clients.table.lock();
         table.passthrough.insert(self.id);

@@ -8,9 +8,9 @@ use tokio::time::{sleep_until, timeout};
 use super::clients::ConnectionPermit;
 use super::state::ProxyState;
 use super::stats::RejectReason;
-use crate::engine::policy::{CLIENT_WAIT_TIMEOUT, HEARTBEAT_EXPIRY};
 use crate::engine::{Endpoint, Moment};
 use crate::protection::ownership::{Addressee, Owner};
+use crate::protection::redirect::{CLIENT_WAIT_TIMEOUT, HEARTBEAT_EXPIRY};
 use crate::world::Stream;
 
 /// The address that the client dialled before NAT; [`None`] if it is unknown or no redirect is

@@ -6,7 +6,11 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::engine::policy::{CONNECTIONS_PER_REPLAY_TOKEN, MAX_REPLAY_TOKENS};
+/// The burst size of the token bucket that limits resending ClientHellos to another upstream.
+const MAX_REPLAY_TOKENS: u32 = 10;
+/// The proxy earns the right to resend one ClientHello per this many new connections. While no
+/// apiserver is better than another, that caps the extra handshakes at 10% in the long run.
+const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 
 /// The bucket's level, in fractions of a token. Each new connection adds one fraction. A replay
 /// costs a whole token, which is `CONNECTIONS_PER_REPLAY_TOKEN` fractions.

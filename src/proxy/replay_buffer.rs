@@ -9,10 +9,12 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::client_hello::{HelloParser, HelloState};
-use crate::engine::policy::MAX_REPLAY_BYTES;
 use crate::protection::ownership::Addressee;
 use crate::world::Stream;
 
+/// How much client data is buffered until the upstream answers, so that it can be resent to another
+/// upstream. Even a post-quantum ClientHello is under 2 KiB.
+const MAX_REPLAY_BYTES: usize = 16 * 1024;
 /// Read size while an upstream is being chosen. Large enough for a typical ClientHello, or the
 /// start of the server's reply.
 pub(super) const READ_CHUNK: usize = 4 * 1024;

@@ -20,7 +20,8 @@ use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
 use super::{ProxyState, passthrough};
-use crate::engine::{Endpoint, policy};
+use crate::engine::Endpoint;
+use crate::protection::redirect::CLIENT_WAIT_TIMEOUT;
 use crate::world::Stream;
 
 /// Time for a client to send a complete ClientHello, counted from accept. A client that does not
@@ -228,7 +229,7 @@ async fn find_upstream(
     }
     shared.replay_budget.refill();
     let has_hello = buffer.has_complete_hello();
-    let wait_deadline = Instant::now() + policy::CLIENT_WAIT_TIMEOUT;
+    let wait_deadline = Instant::now() + CLIENT_WAIT_TIMEOUT;
     let race = race_and_wait(
         shared,
         ClientContext {

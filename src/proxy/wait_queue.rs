@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::engine::policy::MAX_WAITING_CLIENTS;
 use crate::support::mutex::Mutex;
 
+/// Capacity of the wait queue. Further clients are reset.
+pub(super) const MAX_WAITING_CLIENTS: usize = 1024;
 /// How many queued clients are woken at a time, so that they do not overwhelm a recovering
 /// apiserver.
 pub(super) const RELEASE_BATCH: usize = 32;

@@ -26,9 +26,10 @@ use crate::agent::reporting::backend::AdminBackend;
 use crate::agent::state::files;
 use crate::config::redirect::{HEARTBEAT_PORT, Redirect, STABLE_PORT};
 use crate::config::{Config, HostPort};
-use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
 use crate::names::Resolved;
-use crate::protection::redirect::{HeartbeatSchedule, RedirectState, Situation};
+use crate::protection::redirect::{
+    HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, HeartbeatSchedule, RedirectState, Situation,
+};
 use crate::support::mutex::Mutex;
 use crate::world::address::covers;
 use crate::world::real::{self, RealNet};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use crate::engine::Moment;
 use crate::engine::event::*;
 use crate::engine::testing::*;
-use crate::engine::{Moment, policy};
 
 mod redirect;
 mod verdict;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::engine::Routing;
+use crate::protection::redirect::{HEARTBEAT_INTERVAL, REDIRECT_HOLD_DOWN};
 use crate::protection::redirect::{HeartbeatSchedule, RedirectState, Situation};
 
 /// A worker with one apiserver and a load balancer, and one redirect.
@@ -36,14 +37,14 @@ impl Node {
     /// Sets the apiserver's behaviour, and runs until the redirect has this state.
     fn run_until(&mut self, server: Server, state: RedirectState) {
         self.harness.set(1, server);
-        assert!((0..120).any(|_| self.state_after(policy::HEARTBEAT_INTERVAL) == state));
+        assert!((0..120).any(|_| self.state_after(HEARTBEAT_INTERVAL) == state));
     }
 
     /// Returns the times of the heartbeats, counted from the call.
     fn run_for(&mut self, duration: Duration) -> Vec<Duration> {
         let (start, mut sent) = (self.harness.now, Vec::new());
         while self.harness.now < start + duration {
-            self.harness.run_for(policy::HEARTBEAT_INTERVAL);
+            self.harness.run_for(HEARTBEAT_INTERVAL);
             if self.tick(&self.harness.routing().clone()) {
                 sent.push(self.harness.now.since(start));
             }
@@ -117,7 +118,7 @@ fn a_redirect_without_capacity_is_held_down() {
     node.usage = 0;
     assert_eq!(node.state_after(secs(1)), RedirectState::NoCapacity);
     let first = node.run_for(secs(90))[0];
-    assert_eq!(secs(1) + first, policy::REDIRECT_HOLD_DOWN);
+    assert_eq!(secs(1) + first, REDIRECT_HOLD_DOWN);
 }
 
 #[test]
@@ -190,7 +191,7 @@ fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
         .upstreams
         .retain(|upstream| upstream.endpoint == apiserver(LOAD_BALANCER));
     for _ in 0..2 {
-        node.harness.run_for(policy::HEARTBEAT_INTERVAL);
+        node.harness.run_for(HEARTBEAT_INTERVAL);
         assert!(!node.tick(&only_load_balancer));
     }
     assert_eq!(node.run_for(secs(1)).len(), 2);
@@ -199,7 +200,7 @@ fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
 #[test]
 fn a_crash_holds_the_redirect_down() {
     let mut node = Node::new(HeartbeatSchedule::new(apiserver(LOAD_BALANCER), true));
-    assert_eq!(node.run_for(secs(40))[0], policy::REDIRECT_HOLD_DOWN);
+    assert_eq!(node.run_for(secs(40))[0], REDIRECT_HOLD_DOWN);
 }
 
 #[test]

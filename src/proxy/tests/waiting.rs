@@ -5,8 +5,10 @@ use tokio::time::{Instant, sleep};
 
 use super::Behaviour::{Answers, Closes, ClosesAfter, ConnectsAfter, LocalError, Refuses, Silent};
 use super::*;
-use crate::engine::{Moment, Routing, policy};
+use crate::engine::{Moment, Routing};
+use crate::protection::redirect::CLIENT_WAIT_TIMEOUT;
 use crate::proxy::stats::RejectReason;
+use crate::proxy::wait_queue::MAX_WAITING_CLIENTS;
 use crate::proxy::wait_queue::RELEASE_BATCH_INTERVAL;
 
 #[tokio::test(crate = "lab::virtual_time")]
@@ -52,7 +54,7 @@ async fn a_waiting_client_is_reset_8_s_after_its_client_hello() {
         fixture.proxy.release_clients();
     }
     assert_eq!(read_to_close(&mut client).await, (vec![], StreamEnd::Reset));
-    assert_eq!(begun.elapsed(), policy::CLIENT_WAIT_TIMEOUT);
+    assert_eq!(begun.elapsed(), CLIENT_WAIT_TIMEOUT);
     let counts = fixture.proxy.stats();
     assert_eq!(
         (fixture.net.dialled_ports().len(), counts.client_waits),
@@ -157,7 +159,7 @@ async fn a_release_does_not_apply_to_clients_that_arrive_later() {
 async fn at_most_1024_clients_wait_and_a_closed_one_frees_its_slot() {
     let fixture = Fixture::with_limits(&[(1, Refuses)], 10_000, 10_000);
     let mut clients = Vec::new();
-    for _ in 0..policy::MAX_WAITING_CLIENTS {
+    for _ in 0..MAX_WAITING_CLIENTS {
         clients.push(fixture.client_with_hello().await);
     }
     sleep(ms(1)).await;

@@ -21,7 +21,7 @@ use super::namespace::{self, inside};
 use super::network::{self, Obstacle};
 use super::plan::SteeringPlan;
 use super::rules;
-use crate::engine::policy::MAX_LOST_RESETS;
+use crate::protection::sweep::MAX_LOST_RESETS;
 use crate::protection::verdict::Finding;
 use crate::root::on_own_thread;
 use crate::root::redirect::reset::{reset, send_syn};

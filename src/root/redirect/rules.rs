@@ -14,7 +14,8 @@ use super::nftables::{
     ConntrackDirection, Field, HeaderSide, Hook, Rule, SetKey, SetOperation, Table,
 };
 use crate::config::redirect::Redirect;
-use crate::engine::policy::{CLIENT_KEEPALIVE_IDLE, HEARTBEAT_EXPIRY};
+use crate::protection::redirect::HEARTBEAT_EXPIRY;
+use crate::protection::sweep::CLIENT_KEEPALIVE_IDLE;
 use crate::world::real::netlink::octets;
 
 /// The nftables set of addresses that are redirected now. The agent renews an element with each

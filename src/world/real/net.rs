@@ -23,7 +23,7 @@ use super::datagram::{allow_nonlocal, has_route};
 use super::sock_diag;
 use super::socket_table::canonical;
 use super::tcp_info::{ack_state, silence};
-use crate::engine::policy::CLIENT_KEEPALIVE_IDLE;
+use crate::protection::sweep::CLIENT_KEEPALIVE_IDLE;
 use crate::world::address::wildcard_for;
 use crate::world::{AckState, BoxFuture, Listener, Net, Stream};
 

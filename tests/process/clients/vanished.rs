@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use lab::client::{Client, Connection};
 use lab::network::Blackhole;
-use prismesh::internal::engine::policy::CLIENT_KEEPALIVE_IDLE;
+use prismesh::internal::protection::CLIENT_KEEPALIVE_IDLE;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::*;

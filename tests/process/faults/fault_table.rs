@@ -6,7 +6,7 @@ use lab::cluster::ClusterConfig;
 use lab::fault::{Fault, Target};
 use lab::request_log::Request;
 use lab::time::{allowed, millis, secs};
-use prismesh::internal::engine::policy::CLIENT_WAIT_TIMEOUT;
+use prismesh::internal::protection::CLIENT_WAIT_TIMEOUT;
 
 use super::checks::{Checks, check_guarantee, check_guarantee_as_root, strict_or_ordinary};
 use super::loaded_cluster::{LoadedCluster, NOT_LATE};

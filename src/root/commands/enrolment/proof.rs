@@ -6,8 +6,8 @@ use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::Status;
-use crate::engine::policy::{PATH_CHECK_INTERVAL, REDIRECT_HOLD_DOWN};
-use crate::protection::verdict::{Level, Verdict};
+use crate::protection::redirect::REDIRECT_HOLD_DOWN;
+use crate::protection::verdict::{Level, PATH_CHECK_INTERVAL, Verdict};
 use crate::root::node::state::agent_status;
 
 /// How long `enable` waits for the node's verdict. An agent normally activates the redirect in

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::{fs, io};
 
 use lab::process::{command, output};
-use prismesh::internal::engine::policy::CLIENT_WAIT_TIMEOUT;
+use prismesh::internal::protection::CLIENT_WAIT_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use self::node::*;
