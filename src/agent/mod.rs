@@ -34,6 +34,7 @@ use crate::world::{DatagramSocket, Listener, World};
 pub(crate) mod driver;
 pub(crate) mod process;
 pub(crate) mod reporting;
+mod shared;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -41,8 +42,9 @@ mod tests;
 use self::driver::own_listeners::{BoundListener, OwnListeners};
 use self::driver::pings::Pings;
 use self::driver::policy_engine::PolicyEngine;
-use self::reporting::backend::{AdminBackend, BoundAddresses, Conditions, role};
+use self::reporting::backend::role;
 use self::reporting::counters::Counters;
+use self::shared::{BoundAddresses, Conditions, SharedState};
 use self::state::files;
 use self::state::learnt::{self, Learnt};
 use self::state::retrying_store::RetryingStore;
@@ -58,7 +60,7 @@ const QUEUE_CAPACITY: usize = 1024;
 /// ends the agent's tasks within seconds. Use [`Agent::stop`] to stop in an orderly way.
 pub struct Agent {
     resolved_hosts: watch::Sender<Vec<HostPort>>,
-    backend: Arc<AdminBackend>,
+    shared: Arc<SharedState>,
     /// Empty until the admin port is bound.
     admin_task: OnceLock<AbortOnDropHandle<()>>,
     /// Sends events to the policy engine.
@@ -158,7 +160,7 @@ impl Agent {
         let pod_orders = driver.pod_orders.subscribe();
         tasks.push(AbortOnDropHandle::new(tokio::spawn(driver.run())));
         log_start(&config, &addresses);
-        let backend = Arc::new(AdminBackend {
+        let shared = Arc::new(SharedState {
             addresses,
             world: world.clone(),
             config: ArcSwap::from(config),
@@ -177,7 +179,7 @@ impl Agent {
         });
         let agent = Agent {
             resolved_hosts,
-            backend,
+            shared,
             admin_task: OnceLock::new(),
             events: checks_in,
             pod_orders,
@@ -193,16 +195,16 @@ impl Agent {
     /// Serves the admin port, unless it is served already.
     fn start_admin(&self, listener: Box<dyn Listener>) {
         self.admin_task
-            .get_or_init(|| serve_admin(listener, &self.backend));
+            .get_or_init(|| serve_admin(listener, &self.shared));
     }
 
     /// Applies a new configuration that needs no restart. Established
     /// connections are not affected.
     pub async fn reload(&self, config: Config) {
-        self.backend.conditions.lock().reload_error = None;
+        self.shared.conditions.lock().reload_error = None;
         self.resolved_hosts.send_replace(hosts_to_resolve(&config));
         let config = Arc::new(config);
-        self.backend.config.store(config.clone());
+        self.shared.config.store(config.clone());
         self.command(Command::Configure(config)).await;
     }
 
@@ -221,13 +223,13 @@ impl Agent {
 
     async fn command(&self, command: Command) {
         // Ignore a failed send: the engine's task ends only when the process is exiting.
-        let _ = self.backend.commands.send(command).await;
+        let _ = self.shared.commands.send(command).await;
     }
 
     /// Counts and logs a failed reload. A repeat of the previous error is skipped, unless the
     /// operator requested this reload with SIGHUP (`is_requested`).
     fn reload_failed(&self, reason: String, is_requested: bool) {
-        let mut conditions = self.backend.conditions.lock();
+        let mut conditions = self.shared.conditions.lock();
         if is_requested || conditions.reload_error.as_ref() != Some(&reason) {
             conditions.reload_failures += 1;
             error!(
@@ -240,39 +242,39 @@ impl Agent {
 
     /// The configuration in force.
     pub fn config(&self) -> Arc<Config> {
-        self.backend.config.load_full()
+        self.shared.config.load_full()
     }
 
     /// Checks that the policy engine's task and the accept loops respond. The caller must apply a
     /// timeout.
     pub async fn healthy(&self) -> Result<(), admin::Unavailable> {
-        self.backend.healthy().await
+        self.shared.healthy().await
     }
 
     /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes.
     /// Cancelling `force` ends the drain at once.
     pub async fn stop(self, force: CancellationToken) {
         let leave = async {
-            if let Some(gossip) = self.backend.gossip.get() {
+            if let Some(gossip) = self.shared.gossip.get() {
                 tokio::select! {
                     () = gossip.leave() => {}
                     () = force.cancelled() => {}
                 }
             }
         };
-        tokio::join!(self.backend.proxy.stop(DRAIN_TIMEOUT, force.clone()), leave);
+        tokio::join!(self.shared.proxy.stop(DRAIN_TIMEOUT, force.clone()), leave);
     }
 
     /// Stops the agent, and returns its open connections for the next agent's [`Agent::take_over`].
     pub async fn hand_over(self) -> Handover {
         // Do the slow steps first, so that the connections are paused only briefly.
-        if let Some(gossip) = self.backend.gossip.get() {
+        if let Some(gossip) = self.shared.gossip.get() {
             gossip.leave().await;
         }
-        let histories = self.backend.ask_in_time(Command::ListHistories).await;
+        let histories = self.shared.ask_in_time(Command::ListHistories).await;
         Handover {
             histories: histories.unwrap_or_default(),
-            connections: self.backend.proxy.pause().await,
+            connections: self.shared.proxy.pause().await,
             lost: 0,
         }
     }
@@ -288,7 +290,7 @@ impl Agent {
             connections = connections.len(),
             "took over from the previous agent"
         );
-        self.backend.proxy.resume(connections, lost);
+        self.shared.proxy.resume(connections, lost);
         // Ignore a failed send: the engine's task ends only when the process is exiting.
         let _ = self.events.send(Event::Inherited(histories)).await;
     }
@@ -296,7 +298,7 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        self.backend.proxy.close_now();
+        self.shared.proxy.close_now();
     }
 }
 
@@ -346,12 +348,12 @@ fn log_start(config: &Config, addresses: &BoundAddresses) {
     );
 }
 
-fn serve_admin(listener: Box<dyn Listener>, backend: &Arc<AdminBackend>) -> AbortOnDropHandle<()> {
+fn serve_admin(listener: Box<dyn Listener>, shared: &Arc<SharedState>) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(admin::serve(
         listener,
-        backend.addresses.admin,
-        backend.clone(),
-        backend.rejections.clone(),
+        shared.addresses.admin,
+        shared.clone(),
+        shared.rejections.clone(),
     ))
 }
 

@@ -92,7 +92,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// Runs until the agent and its admin backend are dropped.
+    /// Runs until the agent and its shared state are dropped.
     pub(super) async fn run(mut self) {
         let mut address_check = Instant::now();
         self.inputs.resolved.mark_unchanged();

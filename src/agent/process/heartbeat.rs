@@ -22,7 +22,7 @@ use tracing::{info, warn};
 
 use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
-use crate::agent::reporting::backend::AdminBackend;
+use crate::agent::shared::SharedState;
 use crate::agent::state::files;
 use crate::config::redirect::{HEARTBEAT_PORT, Redirect, STABLE_PORT};
 use crate::config::{Config, HostPort};
@@ -80,25 +80,25 @@ impl Heartbeat {
     /// redirected address. `reloads` signals each reload of the configuration.
     pub(super) async fn run(
         &self,
-        backend: Arc<AdminBackend>,
+        shared: Arc<SharedState>,
         resolved: watch::Receiver<Resolved>,
         mut reloads: watch::Receiver<Vec<HostPort>>,
     ) -> Infallible {
-        let marker = backend.config.load().state_dir.join(RUNNING_FILE);
+        let marker = shared.config.load().state_dir.join(RUNNING_FILE);
         let read = async || timeout(DISK_TIMEOUT, files::read(&marker)).await;
         let has_crashed =
             self.is_used.load(Relaxed) && matches!(read().await, Ok(Ok(text)) if !text.is_empty());
         let mut marker = Some(marker);
         let mut all: BTreeMap<Redirect, HeartbeatSchedule> = BTreeMap::new();
         loop {
-            let config = backend.config.load_full();
+            let config = shared.config.load_full();
             self.is_used.fetch_or(config.redirect.is_some(), Relaxed);
             if let Some(file) = marker.take_if(|_| config.redirect.is_some()) {
                 // Write the file that tells the next agent process of a crash; a clean shutdown
                 // empties it. Write in the background: after a restart, a slow disk could otherwise
                 // delay the first heartbeat until the redirect expires.
-                let backend = backend.clone();
-                tokio::spawn(async move { backend.store.write(&file, b"yes\n").await });
+                let shared = shared.clone();
+                tokio::spawn(async move { shared.store.write(&file, b"yes\n").await });
             }
             let host = config.redirect.as_ref();
             let addresses = host.and_then(|host| resolved.borrow().get(host).cloned());
@@ -114,26 +114,26 @@ impl Heartbeat {
             }
             let ticks = all
                 .iter_mut()
-                .map(|(redirect, schedule)| self.tick(&backend, redirect, schedule));
+                .map(|(redirect, schedule)| self.tick(&shared, redirect, schedule));
             let statuses = join_all(ticks).await;
-            if backend.conditions.lock().redirects != statuses {
-                backend.conditions.lock().redirects = statuses;
-                backend.verdict_wanted.notify_one();
+            if shared.conditions.lock().redirects != statuses {
+                shared.conditions.lock().redirects = statuses;
+                shared.verdict_wanted.notify_one();
             }
             self.state.lock().expected.clear();
             if config.redirect.is_some() || reloads.changed().await.is_err() {
-                sleep_until(backend.world.clock.next_tick(HEARTBEAT_INTERVAL)).await;
+                sleep_until(shared.world.clock.next_tick(HEARTBEAT_INTERVAL)).await;
             }
         }
     }
 
     /// Clears the crash marker file, so that the next agent process knows that this one exited
     /// cleanly.
-    pub(super) async fn note_orderly_end(&self, backend: &AdminBackend) {
+    pub(super) async fn note_orderly_end(&self, shared: &SharedState) {
         if self.is_used.load(Relaxed) {
-            let file = backend.config.load().state_dir.join(RUNNING_FILE);
+            let file = shared.config.load().state_dir.join(RUNNING_FILE);
             // Ignore errors: `store` logs them itself.
-            let _ = timeout(DISK_TIMEOUT, backend.store.write(&file, &[])).await;
+            let _ = timeout(DISK_TIMEOUT, shared.store.write(&file, &[])).await;
         }
     }
 
@@ -151,19 +151,19 @@ impl Heartbeat {
 
     async fn tick(
         &self,
-        backend: &AdminBackend,
+        shared: &SharedState,
         redirect: &Redirect,
         schedule: &mut HeartbeatSchedule,
     ) -> RedirectStatus {
-        let (now, before) = (backend.world.clock.now(), schedule.state());
-        let routing = backend.routing.borrow().clone();
+        let (now, before) = (shared.world.clock.now(), schedule.state());
+        let routing = shared.routing.borrow().clone();
         let is_stopping = self.state.lock().is_stopping;
         let situation = Situation {
             is_stopping,
             has_listener: redirect.listener.is_some_and(|addr| self.listens_at(addr)),
-            is_local: backend.has_address(redirect.address.ip()),
+            is_local: shared.has_address(redirect.address.ip()),
             routing: &routing,
-            usage: backend.proxy.usage(),
+            usage: shared.proxy.usage(),
         };
         let had_expired = schedule.has_expired();
         let is_due = schedule.handle_tick(now, &situation);
@@ -172,7 +172,7 @@ impl Heartbeat {
             if situation.is_local {
                 info!("the redirect of {address} has ended, because this node has that address");
             } else {
-                backend.conditions.lock().redirect_expiries += 1;
+                shared.conditions.lock().redirect_expiries += 1;
                 warn!(
                     "the redirect of {address} has expired: no heartbeat arrived for {HEARTBEAT_EXPIRY:?}"
                 );

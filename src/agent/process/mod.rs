@@ -18,7 +18,7 @@ use tracing::{error, info, warn};
 use self::heartbeat::Heartbeat;
 use self::service_manager::Inherited;
 use self::sockets::SocketError;
-use super::reporting::backend::WaitingFor;
+use super::shared::WaitingFor;
 use super::state::files;
 use super::{Agent, Sockets};
 use crate::config::{Config, ConfigError, Host, Settings, Sources};
@@ -127,10 +127,10 @@ pub(super) async fn run(
         agent.names.resolved.clone(),
         agent.resolved_hosts.subscribe(),
     );
-    let mut heartbeats = pin!(heartbeat.run(agent.backend.clone(), resolved, reloads));
+    let mut heartbeats = pin!(heartbeat.run(agent.shared.clone(), resolved, reloads));
     let reloads = agent.resolved_hosts.subscribe();
     let stop = tokio::select! {
-        never = root_link::run(agent.backend.clone(), agent.pod_orders(), reloads) => match never {},
+        never = root_link::run(agent.shared.clone(), agent.pod_orders(), reloads) => match never {},
         stop = process.serve(&mut signals, files) => stop,
         never = &mut heartbeats => match never {},
     };
@@ -147,7 +147,7 @@ pub(super) async fn run(
 /// Shuts the agent down as `stop` specifies. If connections cannot be passed to the next agent
 /// process, they are drained instead. A second signal ends the drain at once.
 async fn end(agent: Agent, stop: Stop, mut signals: Signals, heartbeat: &Heartbeat) {
-    heartbeat.note_orderly_end(&agent.backend).await;
+    heartbeat.note_orderly_end(&agent.shared).await;
     if stop == Stop::Reset {
         return;
     }
@@ -213,7 +213,7 @@ impl Process<'_> {
             stop = self.follow_signals(signals) => stop,
             stop = self.follow_files(files) => stop,
             () = self.feed_watchdog() => Stop::Drain,
-            never = self.agent.backend.follow_verdict() => match never {},
+            never = self.agent.shared.follow_verdict() => match never {},
             never = crate::log::release_postponed() => match never {},
             () = service_manager::retry_notifications() => Stop::Drain,
         }
@@ -277,7 +277,7 @@ impl Process<'_> {
             }
             self.start_late(&mut state.late).await;
             self.report(&mut state);
-            self.agent.backend.store.repeat_writes().await;
+            self.agent.shared.store.repeat_writes().await;
         }
     }
 
@@ -318,7 +318,7 @@ impl Process<'_> {
             state.sources.refresh_hostname();
         }
         let settings = state.sources.read(&*self.world.store).await?;
-        let has_failed = self.agent.backend.conditions.lock().reload_error.is_some();
+        let has_failed = self.agent.shared.conditions.lock().reload_error.is_some();
         if settings == state.settings && !is_requested && !has_failed {
             return Ok(None);
         }
@@ -326,7 +326,7 @@ impl Process<'_> {
         let new = state.sources.parse(&settings)?;
         if let Some(setting) = old.needs_restart(&new) {
             if old.listen != new.listen {
-                sockets::check_new_ports(&new, &self.agent.backend.addresses.proxy)?;
+                sockets::check_new_ports(&new, &self.agent.shared.addresses.proxy)?;
             }
             // Exit for a restart only if the root service manages this agent. Otherwise there may
             // be no supervisor to start it again.
@@ -380,7 +380,7 @@ impl Process<'_> {
             );
             waiting.insert(WaitingFor::NodeName, note);
         }
-        let mut conditions = self.agent.backend.conditions.lock();
+        let mut conditions = self.agent.shared.conditions.lock();
         let before = std::mem::replace(&mut conditions.waiting, waiting.clone());
         for what in before.keys().filter(|what| !waiting.contains_key(what)) {
             info!(what = what.as_str(), "no longer waiting");
@@ -412,7 +412,7 @@ impl Process<'_> {
 /// next start. Completes only when the agent has ended.
 async fn follow_names(agent: &Agent) {
     let (store, path) = (
-        &*agent.backend.store,
+        &*agent.shared.store,
         agent.config().state_dir.join(files::NAMES),
     );
     let json = files::read(&path).await.unwrap_or_default();

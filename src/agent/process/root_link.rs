@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::warn;
 
 use crate::admin::Backend as _;
-use crate::agent::reporting::backend::AdminBackend;
 use crate::agent::reporting::root_problems::{RootReport, has_root_service};
+use crate::agent::shared::SharedState;
 use crate::config::HostPort;
 use crate::engine::event::PodOrders;
 use crate::world::ANSWER_TIMEOUT;
@@ -56,21 +56,21 @@ pub(crate) struct AgentReport {
 /// Listens on the Unix socket if the configuration needs the root service. While not listening,
 /// tries again periodically and after each configuration reload.
 pub(super) async fn run(
-    backend: Arc<AdminBackend>,
+    shared: Arc<SharedState>,
     orders: watch::Receiver<PodOrders>,
     mut reloads: watch::Receiver<Vec<HostPort>>,
 ) -> Infallible {
     let mut connections = JoinSet::new();
     loop {
-        let config = backend.config.load_full();
+        let config = shared.config.load_full();
         if has_root_service(&config) {
-            let Err(error) = listen(&backend, &orders, &mut connections).await;
+            let Err(error) = listen(&shared, &orders, &mut connections).await;
             let path = Link::path(&config.state_dir);
             let problem = format!(
                 "cannot listen for the root service at {}: {error}",
                 path.display()
             );
-            let before = backend
+            let before = shared
                 .conditions
                 .lock()
                 .socket_problem
@@ -79,26 +79,26 @@ pub(super) async fn run(
                 warn!("{problem}");
             }
         }
-        let retry = backend.world.clock.next_tick(LISTEN_RETRY_DELAY);
+        let retry = shared.world.clock.next_tick(LISTEN_RETRY_DELAY);
         let _ = timeout_at(retry, reloads.changed()).await;
     }
 }
 
 async fn listen(
-    backend: &Arc<AdminBackend>,
+    shared: &Arc<SharedState>,
     orders: &watch::Receiver<PodOrders>,
     connections: &mut JoinSet<io::Result<()>>,
 ) -> io::Result<Infallible> {
-    let state_dir = backend.config.load().state_dir.clone();
+    let state_dir = shared.config.load().state_dir.clone();
     let users = [0, rustix::process::geteuid().as_raw()];
     let mut listener = Link::listen(&state_dir).await?;
-    backend.conditions.lock().socket_problem = None;
+    shared.conditions.lock().socket_problem = None;
     loop {
         let renewal = Instant::now() + SOCKET_RENEWAL_INTERVAL;
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
                 if let Ok(link) = Link::new(accepted?.0, &users, MAX_REQUEST_BYTES) {
-                    connections.spawn(serve(link, backend.clone(), orders.clone()));
+                    connections.spawn(serve(link, shared.clone(), orders.clone()));
                 }
                 yield_now().await;
             }
@@ -113,30 +113,30 @@ async fn listen(
 
 async fn serve(
     mut link: Link,
-    backend: Arc<AdminBackend>,
+    shared: Arc<SharedState>,
     orders: watch::Receiver<PodOrders>,
 ) -> io::Result<()> {
     let Request::Report(report) = timeout(ANSWER_TIMEOUT, link.receive()).await?? else {
         return link
-            .send(&backend.status().await.map_err(io::Error::other)?)
+            .send(&shared.status().await.map_err(io::Error::other)?)
             .await;
     };
-    backend.conditions.lock().root_links += 1;
-    store(&backend, *report);
-    let Err(error) = exchange_reports(link, &backend, orders).await;
+    shared.conditions.lock().root_links += 1;
+    store(&shared, *report);
+    let Err(error) = exchange_reports(link, &shared, orders).await;
     // The root service has disconnected. Keep its last report, because the firewall rules that it
     // loaded stay in effect.
-    backend.conditions.lock().root_links -= 1;
-    backend.verdict_wanted.notify_one();
+    shared.conditions.lock().root_links -= 1;
+    shared.verdict_wanted.notify_one();
     Err(error)
 }
 
 async fn exchange_reports(
     mut link: Link,
-    backend: &AdminBackend,
+    shared: &SharedState,
     mut orders: watch::Receiver<PodOrders>,
 ) -> io::Result<Infallible> {
-    let mut refusals = backend.is_probe_refused.subscribe();
+    let mut refusals = shared.is_probe_refused.subscribe();
     loop {
         let own = AgentReport {
             sent: uptime(),
@@ -150,10 +150,10 @@ async fn exchange_reports(
             // service assumes that the agent has frozen, and stops diverting pods from that
             // apiserver.
             let has_orders =
-                !own.orders.avoided.is_empty() && backend.config.load().steer_pods.is_some();
+                !own.orders.avoided.is_empty() && shared.config.load().steer_pods.is_some();
             tokio::select! {
                 request = link.receive() => match request? {
-                    Request::Report(report) => store(backend, *report),
+                    Request::Report(report) => store(shared, *report),
                     Request::Status => return Err(io::ErrorKind::InvalidData.into()),
                 },
                 Ok(()) = orders.changed() => break,
@@ -164,7 +164,7 @@ async fn exchange_reports(
     }
 }
 
-fn store(backend: &AdminBackend, report: RootReport) {
-    backend.conditions.lock().root = report;
-    backend.verdict_wanted.notify_one();
+fn store(shared: &SharedState, report: RootReport) {
+    shared.conditions.lock().root = report;
+    shared.verdict_wanted.notify_one();
 }

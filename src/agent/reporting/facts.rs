@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::timeout_at;
 use tracing::info;
 
-use super::backend::{AdminBackend, Conditions, WaitingFor};
 use crate::agent::driver::EngineStatus;
+use crate::agent::shared::{Conditions, SharedState, WaitingFor};
 use crate::config::Config;
 use crate::gossip::Gossip;
 use crate::protection::verdict::{Facts, Finding, Level, Paths, Verdict, judge};
@@ -21,7 +21,7 @@ const PROTECTED_INTERVAL: Duration = Duration::from_secs(5);
 /// The same for any other node. Often, because `enable` and rollouts wait for its recovery.
 const TROUBLED_INTERVAL: Duration = Duration::from_secs(1);
 
-impl AdminBackend {
+impl SharedState {
     pub(crate) async fn follow_verdict(&self) -> Infallible {
         let mut level = Level::Unprotected;
         loop {

@@ -4,9 +4,9 @@
 //! A scrape never delays forwarding. An endpoint's series disappear when the engine forgets the
 //! endpoint. A test checks the metrics against `docs/reference/METRICS.md`.
 
-use super::backend::{AdminBackend, WaitingFor};
 use super::counters::Counters;
 use crate::agent::driver::EngineStatus;
+use crate::agent::shared::{SharedState, WaitingFor};
 use crate::engine::Explanation;
 use crate::engine::event::{HealthState, ResetReason};
 use crate::gossip;
@@ -26,7 +26,7 @@ const HEALTH_STATES: [HealthState; 5] = [
     HealthState::Down,
 ];
 
-impl AdminBackend {
+impl SharedState {
     /// Collects all metrics. Process-wide metrics are included only if `process` is given.
     pub(super) fn collect(&self, engine: &EngineStatus, process: Option<ProcessStats>) -> Metrics {
         let mut metrics = Metrics::default();
@@ -399,8 +399,8 @@ pub(crate) mod tests {
     }
 
     pub(in crate::agent) async fn scrape(agent: &Agent) -> Metrics {
-        agent.backend.collect(
-            &agent.backend.engine_status().await.unwrap(),
+        agent.shared.collect(
+            &agent.shared.engine_status().await.unwrap(),
             ProcessStats::read().await,
         )
     }
@@ -490,7 +490,7 @@ pub(crate) mod tests {
         agent.reload_failed("a test".to_owned(), true);
 
         agent
-            .backend
+            .shared
             .conditions
             .lock()
             .waiting
