@@ -1,4 +1,4 @@
-//! Limits the certificate chain that a server may present, and with it the time to verify it.
+//! Limits how much of a server's certificate chain is verified, and with it the time for that.
 //!
 //! rustls limits the whole chain to 64 KiB, which leaves room for about a thousand names.
 
@@ -7,22 +7,13 @@ use std::sync::Arc;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, Error, OtherError, SignatureScheme};
+use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// Clusters normally have at most one intermediate certificate.
+/// Clusters normally have at most one intermediate certificate. k3s sends four after a rotation of
+/// its CA.
 const MAX_INTERMEDIATES: usize = 4;
 /// For all intermediates together. One with an RSA key of 4,096 bits has about 1.5 KiB.
 const MAX_INTERMEDIATE_BYTES: usize = 16 << 10;
-
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the server sends {count} intermediate certificates in {bytes} bytes, and the limit is \
-     {MAX_INTERMEDIATES} in {MAX_INTERMEDIATE_BYTES} bytes"
-)]
-pub(super) struct ChainTooLarge {
-    count: usize,
-    bytes: usize,
-}
 
 /// rustls's verifier, which gets only chains within the limits.
 #[derive(Debug)]
@@ -37,7 +28,7 @@ impl ServerCertVerifier for LimitedVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        check(intermediates)?;
+        let intermediates = limited(intermediates);
         self.0
             .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
     }
@@ -65,16 +56,15 @@ impl ServerCertVerifier for LimitedVerifier {
     }
 }
 
-/// # Errors
-/// [`Error::Other`] with a [`ChainTooLarge`].
-pub(super) fn check(intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
-    let count = intermediates.len();
-    let bytes = intermediates
-        .iter()
-        .map(|certificate| certificate.len())
-        .sum();
-    if count > MAX_INTERMEDIATES || bytes > MAX_INTERMEDIATE_BYTES {
-        return Err(OtherError(Arc::new(ChainTooLarge { count, bytes })).into());
+/// The first intermediates, as many as fit within the limits. The others are ignored, because
+/// servers also send certificates that the chain does not need, such as the root.
+pub(super) fn limited<'c, 'd>(intermediates: &'c [CertificateDer<'d>]) -> &'c [CertificateDer<'d>] {
+    let mut bytes = 0;
+    for (index, certificate) in intermediates.iter().enumerate() {
+        bytes += certificate.len();
+        if index == MAX_INTERMEDIATES || bytes > MAX_INTERMEDIATE_BYTES {
+            return &intermediates[..index];
+        }
     }
-    Ok(())
+    intermediates
 }

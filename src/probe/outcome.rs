@@ -3,9 +3,8 @@
 use std::error::Error as _;
 use std::io;
 
-use rustls::{AlertDescription, CertificateError, OtherError};
+use rustls::{AlertDescription, CertificateError};
 
-use super::chain_limit::ChainTooLarge;
 use crate::engine::event::ProbeOutcome;
 use crate::world::connection_error::ConnectionError;
 
@@ -36,9 +35,6 @@ pub(super) fn of_tls(error: &rustls::Error) -> ProbeOutcome {
     match error {
         rustls::Error::InvalidMessage(_) => ProbeOutcome::NotTls,
         rustls::Error::InvalidCertificate(error) => of_certificate(error),
-        rustls::Error::Other(OtherError(cause)) if cause.is::<ChainTooLarge>() => {
-            ProbeOutcome::Untrusted(cause.to_string())
-        }
         // The server speaks TLS, but no HTTP.
         rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)
         | rustls::Error::NoApplicationProtocol => ProbeOutcome::NotHttp,

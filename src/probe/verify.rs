@@ -151,7 +151,7 @@ pub(super) fn verify_chain(
     let Some(bundle) = ca else {
         return Ok(is_outside_validity(end_entity, now));
     };
-    chain_limit::check(intermediates)?;
+    let intermediates = chain_limit::limited(intermediates);
     let verify_at = |time| match bundle.certificates.iter().any(|known| known == end_entity) {
         true => verify_bundled(end_entity, server_name, time),
         false => bundle
@@ -191,8 +191,9 @@ fn verify_bundled(
 /// not yet valid. Returns false if the chain is valid `now`, and true if it is valid only at
 /// another time.
 ///
-/// The other times tried are the certificates' `notAfter` dates. That is enough: if the validity
-/// periods overlap at all, the earliest `notAfter` lies in all of them.
+/// The other times tried are the certificates' `notAfter` dates. If the validity periods of a
+/// chain overlap at all, its earliest `notAfter` lies in all of them. Each date is tried, because the
+/// earliest may belong to a certificate that the chain does not use.
 ///
 /// # Errors
 /// The chain is invalid at every time that was tried.

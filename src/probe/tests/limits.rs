@@ -36,18 +36,21 @@ async fn four_intermediates_and_a_thousand_names_are_accepted() {
 }
 
 #[tokio::test]
-async fn more_than_four_intermediates_or_16_kib_of_them_are_untrusted() {
-    let ca = TestCa::new();
-    let large = with_names(&ca, 400).chain.remove(0);
-    for intermediates in [vec![ca.root(); 5], vec![large]] {
-        let mut identity = ca.server(&["kubernetes"], VALID);
+async fn only_the_first_four_intermediates_within_16_kib_are_used() {
+    let root = TestCa::new();
+    let issuer = root.intermediate(VALID);
+    let large = with_names(&root, 400).chain.remove(0);
+    for unused in [vec![root.root(); 4], vec![large]] {
+        let mut identity = issuer.server(&["kubernetes"], VALID);
         identity.chain.truncate(1);
-        identity.chain.extend(intermediates);
-        let outcome = outcome(&ca, &identity).await;
-        assert!(
-            matches!(&outcome, ProbeOutcome::Untrusted(why) if why.contains("the limit is 4")),
-            "{outcome:?}"
-        );
+        identity.chain.push(issuer.root());
+        identity.chain.extend(unused);
+        assert_eq!(outcome(&root, &identity).await, answered(200));
+
+        // Now the issuer is beyond the limit.
+        identity.chain[1..].rotate_left(1);
+        let outcome = outcome(&root, &identity).await;
+        assert!(matches!(outcome, ProbeOutcome::Untrusted(_)), "{outcome:?}");
     }
 }
 

@@ -275,6 +275,7 @@ mod tests {
     use futures_util::{StreamExt as _, stream};
     use http_body_util::StreamBody;
     use hyper::body::Frame;
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
     use tokio::time::timeout;
 
     use super::*;
@@ -320,16 +321,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn more_than_four_intermediates_are_refused_with_any_credentials() {
-        let server = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        let chain = vec![server.cert.der().clone(); 6];
+    async fn a_fifth_intermediate_is_ignored_with_any_credentials() {
+        let key = || KeyPair::generate().unwrap();
+        let authority = |name: &str| {
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, name);
+            params
+        };
+        let root = CertifiedIssuer::self_signed(authority("root"), key()).unwrap();
+        let issuer = CertifiedIssuer::signed_by(authority("issuer"), key(), &root).unwrap();
+        let server_key = key();
+        let server = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        let server = server.signed_by(&server_key, &issuer).unwrap();
+        let mut chain = vec![server.der().clone()];
+        chain.extend(vec![root.der().clone(); 4]);
+        chain.push(issuer.der().clone());
         let tls = rustls::ServerConfig::builder()
             .with_no_client_auth()
-            .with_single_cert(chain, server.signing_key.into());
+            .with_single_cert(chain, server_key.into());
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls.unwrap()));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = config(&listener.local_addr().unwrap().to_string());
-        config.root_cert = Some(vec![server.cert.der().to_vec()]);
+        config.root_cert = Some(vec![root.der().to_vec()]);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let _ = acceptor.accept(stream).await;
@@ -341,7 +355,7 @@ mod tests {
             config.auth_info.client_key = identity.map(str::to_owned);
             let client = Client::new(&Kubeconfig::new(config.clone()).unwrap(), &[]).unwrap();
             let error = explain(client.kube.apiserver_version().await.unwrap_err());
-            assert!(error.to_string().contains("the limit is 4"), "{error}");
+            assert!(error.to_string().contains("UnknownIssuer"), "{error}");
         }
     }
 
