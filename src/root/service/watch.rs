@@ -260,6 +260,7 @@ impl Watcher<'_> {
         let access = &self.node.access;
         let mut changes = pin!(reading.objects.watch(&reading.client, access).await?);
         let began = Instant::now();
+        let last_pause = backoff.0;
         loop {
             // If the cluster's API address cannot be redirected, recheck it less and less often:
             // the result rarely changes, and each check costs several TLS handshakes.
@@ -287,6 +288,9 @@ impl Watcher<'_> {
             let known = Cluster::last_known();
             if known.compare(&reading.objects.listed, &operator_settings()?) == ListChange::Foreign
             {
+                // Keep the backoff, or a writer of foreign lists could start a session on every
+                // node each second.
+                *backoff = Backoff(last_pause);
                 return Ok(());
             }
             self.store(kubeconfig, reading).await?;

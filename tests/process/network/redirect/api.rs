@@ -219,6 +219,25 @@ fn a_watch_cannot_deliver_the_list_of_an_abandoned_cluster() -> Result<()> {
 }
 
 #[test]
+fn foreign_lists_are_read_less_and_less_often() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = node_after_restore().await?;
+        let paths = serve_with_watches(&node, ABANDONED, slice(11..12, 6443), slice(13..14, 6443))?;
+        let _service = node.start_service("root", USER, LOADED).await?;
+        let watches = || {
+            let paths = paths.borrow();
+            let is_watch = |path: &&String| path.ends_with("/endpointslices");
+            paths.iter().filter(is_watch).count()
+        };
+        wait_until("the first watch", secs(60), async || watches() >= 1).await?;
+        let began = Instant::now();
+        wait_until("the fifth watch", secs(90), async || watches() >= 5).await?;
+        ensure!(began.elapsed() > secs(10), "{:?}", began.elapsed());
+        Ok(())
+    })
+}
+
+#[test]
 fn a_returning_load_balancer_corrects_a_list_that_changed_in_steps() -> Result<()> {
     in_namespace_as_root(async {
         let node = node_after_restore().await?;
