@@ -43,6 +43,9 @@ pub(crate) struct Objects {
     pub(crate) secret: Option<Secret>,
     pub(crate) is_openshift: bool,
     may_read_slice: bool,
+    /// Whether the EndpointSlice `kubernetes` exists. k0s may write only the Endpoints object, which
+    /// Kubernetes mirrors to a slice with a random name.
+    has_slice: bool,
     probe_token: Option<Secret>,
     kube_proxy: Option<ConfigMap>,
     cluster_info: Option<ConfigMap>,
@@ -64,14 +67,10 @@ impl Objects {
 
     async fn get_each(client: &Client, access: &ApiAccess) -> Result<Objects> {
         let slice: Option<EndpointSlice> = get(&client.api("default"), "kubernetes").await?;
+        let has_slice = slice.as_ref().is_some_and(exists);
         let listed = match &slice {
-            // The EndpointSlice `kubernetes` does not exist, so read the Endpoints object. k0s may
-            // write only that object, which Kubernetes mirrors to a slice with a random name.
-            Some(slice) if slice.metadata.name.is_none() => {
-                let endpoints = get(&client.api("default"), "kubernetes").await?;
-                addresses_in_endpoints(&endpoints.unwrap_or_default())
-            }
-            Some(slice) => addresses_in_slice(slice),
+            Some(slice) if has_slice => addresses_in_slice(slice),
+            Some(_) => get_endpoints(client).await?,
             // RBAC forbids reading the slice. Fall back to the deprecated Endpoints, which every
             // kubelet may get but not watch.
             None => {
@@ -91,6 +90,7 @@ impl Objects {
         Ok(Objects {
             listed,
             may_read_slice: slice.is_some(),
+            has_slice,
             cluster_ip: get(&client.api("default"), "kubernetes")
                 .await?
                 .and_then(cluster_ip),
@@ -135,9 +135,21 @@ impl Objects {
         Ok(stream::select_all(watches))
     }
 
+    /// Reads the list again if it comes from the Endpoints object, which a node may not watch.
+    pub(crate) async fn poll_endpoints(&mut self, client: &Client) -> Result<()> {
+        if !self.has_slice {
+            let listed = timeout(FETCH_TIMEOUT, get_endpoints(client)).await;
+            self.listed = listed.ok().context("the API answers too slowly")??;
+        }
+        Ok(())
+    }
+
     pub(crate) fn apply(&mut self, change: ObjectUpdate) {
         match change {
-            ObjectUpdate::Slice(slice) => self.listed = addresses_in_slice(&slice),
+            ObjectUpdate::Slice(slice) => {
+                self.has_slice = exists(&slice);
+                self.listed = addresses_in_slice(&slice);
+            }
             ObjectUpdate::Secret(secret) => self.secret = Some(secret),
             ObjectUpdate::ProbeToken(secret) => self.probe_token = Some(secret),
             ObjectUpdate::KubeProxy(config_map) => self.kube_proxy = Some(config_map),
@@ -186,6 +198,15 @@ where
         Err(error) if is_refused(&error, StatusCode::FORBIDDEN) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+async fn get_endpoints(client: &Client) -> Result<BTreeSet<SocketAddr>> {
+    let endpoints = get(&client.api("default"), "kubernetes").await?;
+    Ok(addresses_in_endpoints(&endpoints.unwrap_or_default()))
+}
+
+fn exists(slice: &EndpointSlice) -> bool {
+    slice.metadata.name.is_some()
 }
 
 async fn watch<K>(

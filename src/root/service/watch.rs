@@ -279,9 +279,13 @@ impl Watcher<'_> {
                     }
                     None => return Ok(()),
                 },
-                // Repair the Secret only on the timer, not after a watch event. Each repair causes
-                // an event, so two pods that disagree would overwrite the Secret in a tight loop.
-                Err(_) => self.repair_secret(&reading.client, &reading.objects).await,
+                Err(_) => {
+                    // Repair the Secret only on the timer, not after a watch event. Each repair
+                    // causes an event, so two pods that disagree would overwrite the Secret in a
+                    // tight loop.
+                    self.repair_secret(&reading.client, &reading.objects).await;
+                    reading.objects.poll_endpoints(&reading.client).await?;
+                }
             }
             // Leave a foreign list to the next session, which asks the load balancer. Do not ask
             // about a partial change, or all nodes would do so whenever an apiserver restarts.

@@ -399,6 +399,40 @@ fn k0s_with_an_external_address_is_refused_with_its_remedy() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: a minute"]
+fn without_a_slice_a_new_apiserver_is_listed_within_minutes() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = node_after_restore().await?;
+        let (list, listed) = watch::channel(vec![json!({"ip": "192.0.2.11"})]);
+        let (record, is_watching) = watch::channel(false);
+        let api = move |path: &str| {
+            let subset = json!({"addresses": *listed.borrow(), "ports": [{"port": 6443}]});
+            Some(match path.rsplit('/').next()? {
+                "kubernetes" if path.contains("/endpoints/") => (200, json!({"subsets": [subset]})),
+                "endpointslices" | "secrets" => {
+                    record.send_replace(true);
+                    let object = json!({"apiVersion": "v1", "kind": "Any", "metadata": {"resourceVersion": "1"}});
+                    (200, json!({"type": "BOOKMARK", "object": object}))
+                }
+                "kubernetes" | "prismesh" => failure(404, "NotFound"),
+                _ => failure(403, "Forbidden"),
+            })
+        };
+        for address in [LOAD_BALANCER, APISERVER] {
+            serve(&node, address, api.clone())?;
+        }
+        let service = node.start_service("root", USER, LOADED).await?;
+        let has_begun = async || *is_watching.borrow();
+        wait_until("the watches begin", secs(60), has_begun).await?;
+
+        list.send_modify(|list| list.push(json!({"ip": "192.0.2.12"})));
+        let is_listed = async || saved_list() == json!([APISERVER, HARDENED]);
+        let waited = wait_until("the apiserver is listed", secs(120), is_listed).await;
+        waited.map(drop).with_context(|| service.output())
+    })
+}
+
+#[test]
 fn the_output_of_a_credential_program_is_never_published() -> Result<()> {
     in_namespace_as_root(async {
         let exec = json!({"command": "/bin/sh", "args": ["/etc/credentials"]});
