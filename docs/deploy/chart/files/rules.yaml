@@ -6,7 +6,8 @@ groups:
       - alert: PrismeshAgentDown
         expr: up{job=~"prismesh.*"} == 0
         for: 2m
-        labels: {severity: critical}
+        # The redirect fails open, so the node's clients still have the load balancer.
+        labels: {severity: warning}
         annotations:
           summary: The agent cannot be scraped
           description: "Check the machine, and then run `prismesh status` there."
