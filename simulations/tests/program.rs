@@ -168,6 +168,8 @@ lasts: 14s";
         first.contains("the apiserver on a&lt;b&gt;&amp;-1 hangs"),
         "{first}"
     );
+    let (top, _) = first.split_once("<section>").expect("charts");
+    assert!(top.contains("No promise is broken."), "{top}");
     for forbidden in ["<b>", "://", "<script"] {
         assert!(!first.contains(forbidden), "the page has {forbidden}");
     }

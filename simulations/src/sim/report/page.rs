@@ -9,6 +9,7 @@ use lab::span::Span;
 
 use super::Report;
 use super::timeline::{COLUMNS, Series, Timeline};
+use crate::sim::judge::PROMISES;
 use crate::sim::model::state::Ms;
 use crate::sim::plan::Plan;
 
@@ -29,6 +30,7 @@ pub(crate) fn render(title: &str, plan: &Plan, report: &Report) -> String {
         include_str!("page.html"),
         style = include_str!("page.css"),
         title = escape(title),
+        verdict = verdict(report),
         axis = axis(plan.lasts),
         faults = faults(plan, &runs[0]),
         connections = connections(runs),
@@ -43,6 +45,27 @@ pub(crate) fn render(title: &str, plan: &Plan, report: &Report) -> String {
         gossip = gossip(plan, &runs[0]),
         table = table,
         promises = escape(&promises),
+    )
+}
+
+fn verdict(report: &Report) -> String {
+    let (mut class, mut text) = ("verdict", String::new());
+    for (number, example) in report.verdict.broken() {
+        class = "verdict broken";
+        let (promise, example) = (PROMISES[number - 1], escape(example));
+        let _ = writeln!(
+            text,
+            "<p><strong>Promise {number} is BROKEN: {promise}.</strong> For example, {example}."
+        );
+    }
+    if text.is_empty() {
+        text += "<p><strong>No promise is broken.</strong>";
+    }
+    let (with, without) = (&report.with, &report.without);
+    format!(
+        "<div class='{class}'>{text}<p>Lost leases: {} with prismesh, and {} without. \
+         Failed connections: {} and {}. <a href=#promises>All promises</a></div>",
+        with.lost_leases, without.lost_leases, with.failed, without.failed
     )
 }
 
