@@ -35,13 +35,16 @@ const WORKLOAD: Size = Size {
 const WARM_UP_SECONDS: u64 = 15;
 const CALIBRATION_SECONDS: u64 = 20;
 const FAULT_SECONDS: u64 = 120;
+/// A saturated apiserver needs only this part of the measured CPU for the same work, because it no
+/// longer sleeps between requests. Without this factor, the backlog at "130%" grew as at 108%.
+const COST_WHEN_SATURATED: f64 = 0.8;
 
 struct Trial {
     name: &'static str,
     /// Each apiserver's quota, as a multiple of the CPU that an even share of the workload needs.
     /// [`None`] kills the apiserver.
     quotas: [Option<f64>; 3],
-    /// The load of one more client, which begins with the fault, in the same unit.
+    /// The lists of one more client, which begins with the fault, as a multiple of an even share.
     heavy_client: Option<f64>,
 }
 
@@ -59,7 +62,7 @@ const TRIALS: [Trial; 4] = [
     Trial {
         name: "all at 70%, and one client that alone overloads an apiserver",
         quotas: [Some(1.0 / 0.7); 3],
-        heavy_client: Some(1.1 / 0.7),
+        heavy_client: Some(2.0),
     },
     Trial {
         name: "a crash leaves two apiservers at 100%",
@@ -125,7 +128,8 @@ async fn measure(
         .wait(options.full_or_smoke(CALIBRATION_SECONDS, 1))
         .await;
     let used = apiserver_cpu(cluster)?.saturating_sub(cpu);
-    let share = used.div_duration_f64(began.elapsed()) / APISERVERS.len() as f64;
+    let cores = used.div_duration_f64(began.elapsed());
+    let share = COST_WHEN_SATURATED * cores / APISERVERS.len() as f64;
     let before = workload.take_events()?;
     ensure!(
         before.lost_leases == 0,
