@@ -19,7 +19,8 @@
 //!
 //! All nodes leave together only an apiserver that has become slow suddenly. A delay that builds up
 //! or returns suggests overload, and all its clients would overload the next apiserver too. So the
-//! nodes then take turns, one in twenty each second, until the apiserver is on time again.
+//! nodes then take turns, one in twenty each second, until the apiserver is on time again. That also
+//! applies if its `/readyz` fails, but not if it is dead.
 //!
 //! HTTP/2 clients reconnect and resume their watches. Others, such as `kubectl exec`, lose their
 //! work, so they are evicted only from an endpoint that stays dead for longer than a snapshot of
@@ -282,9 +283,14 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         && !is_excused
         && references(FAULT_INTERVALS).next().is_some();
 
+    // An overloaded apiserver also fails its etcd check, or leaves `/readyz` unanswered. That must
+    // not make all nodes leave together.
+    let waits_for_turn = history.is_slow() && !history.is_sudden() && !endpoint.has_turn;
+
     // Reset connections for lost etcd only if another apiserver could reach etcd at the same time.
     // If etcd stalls for all apiservers, failing over would not help.
     let is_without_etcd = !endpoint.is_load_balancer
+        && !waits_for_turn
         && endpoint.without_etcd.as_ref().is_some_and(|lost| {
             let mut periods = references(FAULT_INTERVALS).flat_map(|other| &other.with_etcd);
             periods.any(|had| {
@@ -299,10 +305,11 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         references(intervals).filter(|other| endpoint.rank.is_none() || other.rank < endpoint.rank)
     };
     let is_late = history.newest.is_some() && history.late_of_last(1) == 1 && history.is_slow();
-    let leave_together = better(FAULTLESS_INTERVALS).any(|other| {
-        is_late && history.is_sudden()
-            || endpoint.has_no_answer && other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL
-    });
+    let leave_together = !waits_for_turn
+        && better(FAULTLESS_INTERVALS).any(|other| {
+            is_late
+                || endpoint.has_no_answer && other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL
+        });
     // If this node's own link loses packets, an apiserver is on time for a few seconds by chance.
     let on_time = if endpoint.has_loss {
         FAULTLESS_INTERVALS
@@ -422,6 +429,31 @@ mod tests {
                 };
                 let found = reason(&slow, &apiserver(other));
                 assert_eq!(found.is_some(), leaves, "{endpoint} beside {other}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_failing_readyz_of_an_overloaded_apiserver_waits_for_the_turn() {
+        let period = Some(Moment::START..=Moment::START + Duration::from_secs(10));
+        let other = Evidence {
+            with_etcd: period.clone(),
+            ..apiserver("")
+        };
+        for (script, has_turn, leaves) in [
+            ("ddddddddddddd", false, true),
+            ("lllllg", false, true),
+            ("ddddddlllllg", false, false),
+            ("ddddddlllllg", true, true),
+        ] {
+            for has_no_answer in [false, true] {
+                let endpoint = Evidence {
+                    has_turn,
+                    has_no_answer,
+                    without_etcd: period.clone().filter(|_| !has_no_answer),
+                    ..apiserver(script)
+                };
+                assert_eq!(reason(&endpoint, &other).is_some(), leaves, "{script}");
             }
         }
     }

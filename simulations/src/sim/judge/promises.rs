@@ -109,7 +109,14 @@ pub(super) fn leader_fails_over(
             let differs = |state: &State| Condition::of(state, node, other) != condition;
             history.time_with(from, to, differs) <= NEGLIGIBLE_FAULT
         };
-        if !stays(apiserver, Condition::Healthy, since, began) {
+        // Nodes leave in turn an apiserver that was already slow.
+        let is_slow = |state: &State| {
+            let condition = Condition::of(state, node, apiserver);
+            matches!(condition, Condition::Starved | Condition::Impaired)
+        };
+        let was_slow = Condition::of(state, node, apiserver) == Condition::WithoutEtcd
+            && history.time_with(began.saturating_sub(FAILOVER_TIME), began, is_slow) > SHORT_FAULT;
+        if was_slow || !stays(apiserver, Condition::Healthy, since, began) {
             continue;
         }
         let mut others = record
