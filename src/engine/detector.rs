@@ -9,8 +9,8 @@
 //! |---|---|---|---|
 //! | dead | has left a ping unanswered for 5 s | 4 of the last 5 s | HTTP/2 that are silent too; after 30 s the others |
 //! | without etcd | has failed its etcd check for 4.5 s | 4 of the last 5 s, and had etcd meanwhile | HTTP/2 |
-//! | degraded | was late in 5 of the last 10 s, including the last, and delayed in fewer than 10 of the last 30 s | 29 of the last 30 s | HTTP/2 |
-//! | degraded | was late in 5 of the last 10 s, including the last, and it is this node's turn | 4 of the last 5 s; with packet loss, 29 of the last 30 s | HTTP/2 |
+//! | degraded | was late in 5 of the last 10 s, including the last, suddenly or with packet loss | 29 of the last 30 s | HTTP/2 |
+//! | degraded | was late in 5 of the last 10 s, including the last, without packet loss, and it is this node's turn | 4 of the last 5 s | HTTP/2 |
 //! | degraded | has given no answer to `/readyz` for 7.5 s | 29 of the last 30 s, and was ready meanwhile | HTTP/2 |
 //! | cut off | has not acknowledged a ping for 7 s | (none needed) | HTTP/2 that are silent too |
 //!
@@ -284,8 +284,10 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         && references(FAULT_INTERVALS).next().is_some();
 
     // An overloaded apiserver also fails its etcd check, or leaves `/readyz` unanswered. That must
-    // not make all nodes leave together.
-    let waits_for_turn = history.is_slow() && !history.is_sudden() && !endpoint.has_turn;
+    // not make all nodes leave together. Packet loss is no overload, and needs a faultless
+    // reference: on a lossy link of this node, one is on time for a few seconds by chance.
+    let takes_turns = history.is_slow() && !endpoint.has_loss;
+    let waits_for_turn = takes_turns && !history.is_sudden() && !endpoint.has_turn;
 
     // Reset connections for lost etcd only if another apiserver could reach etcd at the same time.
     // If etcd stalls for all apiservers, failing over would not help.
@@ -310,13 +312,8 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
             is_late
                 || endpoint.has_no_answer && other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL
         });
-    // If this node's own link loses packets, an apiserver is on time for a few seconds by chance.
-    let on_time = if endpoint.has_loss {
-        FAULTLESS_INTERVALS
-    } else {
-        FAULT_INTERVALS
-    };
-    let leave_in_turn = is_late && endpoint.has_turn && better(on_time).next().is_some();
+    let leave_in_turn =
+        is_late && takes_turns && endpoint.has_turn && better(FAULT_INTERVALS).next().is_some();
     let is_degraded = !endpoint.is_load_balancer && (leave_together || leave_in_turn);
 
     let lost_flows = CUT_OFF_INTERVALS..CUT_OFF_INTERVALS + LOST_FLOW_INTERVALS;
@@ -459,14 +456,17 @@ mod tests {
     }
 
     #[test]
-    fn with_packet_loss_a_few_timely_pings_make_no_reference() {
+    fn with_packet_loss_nodes_take_no_turns() {
         let lossy = Evidence {
-            has_turn: true,
             has_loss: true,
             ..apiserver("llllllgggglllll")
         };
-        assert_eq!(reason(&lossy, &apiserver("llllllggggg")), None);
         assert_eq!(reason(&lossy, &apiserver("")), Some(Degraded));
+        let in_turn = Evidence {
+            has_turn: true,
+            ..lossy
+        };
+        assert_eq!(reason(&in_turn, &apiserver("llllllggggg")), None);
     }
 
     #[test]
