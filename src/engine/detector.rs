@@ -254,6 +254,33 @@ impl ResetReason {
     }
 }
 
+/// How the nodes leave an apiserver that is faulty, but not dead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    /// Nothing suggests overload, so all nodes may leave now.
+    Together,
+    /// The apiserver may be overloaded, and this node is one of the few that may leave now.
+    InTurn,
+    /// The apiserver may be overloaded, and it is the turn of other nodes.
+    AwaitingTurn,
+}
+
+impl Pace {
+    fn of(endpoint: &Evidence) -> Pace {
+        // Packet loss is no overload, and needs a faultless reference: on a lossy link of this
+        // node, some apiserver is on time for a few seconds by chance.
+        if !endpoint.history.is_slow() || endpoint.has_loss {
+            Pace::Together
+        } else if endpoint.has_turn {
+            Pace::InTurn
+        } else if endpoint.history.is_sudden() {
+            Pace::Together
+        } else {
+            Pace::AwaitingTurn
+        }
+    }
+}
+
 /// Whether it is now the turn of the node with this seed to leave a slow apiserver.
 pub(super) fn is_turn(now: Moment, seed: u64) -> bool {
     now.since(Moment::START).as_secs() % TURN_PERIOD_SECONDS == seed % TURN_PERIOD_SECONDS
@@ -284,15 +311,13 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         && references(FAULT_INTERVALS).next().is_some();
 
     // An overloaded apiserver also fails its etcd check, or leaves `/readyz` unanswered. That must
-    // not make all nodes leave together. Packet loss is no overload, and needs a faultless
-    // reference: on a lossy link of this node, one is on time for a few seconds by chance.
-    let takes_turns = history.is_slow() && !endpoint.has_loss;
-    let waits_for_turn = takes_turns && !history.is_sudden() && !endpoint.has_turn;
+    // not make all nodes leave together, so the pace applies to those faults too.
+    let pace = Pace::of(endpoint);
+    let may_leave = !endpoint.is_load_balancer && pace != Pace::AwaitingTurn;
 
     // Reset connections for lost etcd only if another apiserver could reach etcd at the same time.
     // If etcd stalls for all apiservers, failing over would not help.
-    let is_without_etcd = !endpoint.is_load_balancer
-        && !waits_for_turn
+    let is_without_etcd = may_leave
         && endpoint.without_etcd.as_ref().is_some_and(|lost| {
             let mut periods = references(FAULT_INTERVALS).flat_map(|other| &other.with_etcd);
             periods.any(|had| {
@@ -307,14 +332,15 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         references(intervals).filter(|other| endpoint.rank.is_none() || other.rank < endpoint.rank)
     };
     let is_late = history.newest.is_some() && history.late_of_last(1) == 1 && history.is_slow();
-    let leave_together = !waits_for_turn
-        && better(FAULTLESS_INTERVALS).any(|other| {
-            is_late
-                || endpoint.has_no_answer && other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL
-        });
-    let leave_in_turn =
-        is_late && takes_turns && endpoint.has_turn && better(FAULT_INTERVALS).next().is_some();
-    let is_degraded = !endpoint.is_load_balancer && (leave_together || leave_in_turn);
+    let good_intervals = match pace {
+        Pace::InTurn => FAULT_INTERVALS,
+        Pace::Together | Pace::AwaitingTurn => FAULTLESS_INTERVALS,
+    };
+    let is_slower = is_late && better(good_intervals).next().is_some();
+    let is_hung = endpoint.has_no_answer
+        && better(FAULTLESS_INTERVALS)
+            .any(|other| other.ready_time >= FAULTLESS_INTERVALS * PING_INTERVAL);
+    let is_degraded = may_leave && (is_slower || is_hung);
 
     let lost_flows = CUT_OFF_INTERVALS..CUT_OFF_INTERVALS + LOST_FLOW_INTERVALS;
     let is_cut_off =
