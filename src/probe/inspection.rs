@@ -75,7 +75,7 @@ impl Trust {
         let server_name = self
             .server_name_for(name)
             .context("the server name is invalid")?;
-        let (connector, observed) = self.inspection_connector(protocols);
+        let (connector, chain) = self.unverified_connector(protocols);
         let stream = timeout(ANSWER_TIMEOUT, net.connect(addr))
             .await
             .ok()
@@ -100,7 +100,7 @@ impl Trust {
             .headers()
             .get(DATE)
             .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-        let chain = observed.lock().chain.clone();
+        let chain = chain.lock().clone();
         let (rejection, validity_problem) = match self.verify(&chain, name) {
             Ok(expired) => (None, self.validity_problem(&chain).filter(|_| expired)),
             Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => {

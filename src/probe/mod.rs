@@ -4,6 +4,7 @@
 //!   agent is starved of CPU. The outcome tells which phase timed out.
 //! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed
 //!   TLS handshake suffices.
+//! - A hostile chain is costly to verify, so unknown chains take turns within a [`Budget`].
 //! - The token goes only to a verified server that has refused an anonymous probe ([`refusals`]).
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
 //!   which says nothing about the endpoint.
@@ -20,11 +21,12 @@ use tokio_rustls::client::TlsStream;
 
 use crate::engine::Endpoint;
 use crate::engine::event::{Certificate, ProbeOutcome, ProbeRequest, ProbeResult};
+use crate::support::budget::Budget;
 use crate::support::mutex::Mutex;
 use crate::world::{BoxFuture, Clock, Net, PingHandshake, Prober, Stream};
 
 mod chain_limit;
-mod connection;
+mod dial;
 mod http;
 mod inspection;
 mod outcome;
@@ -37,14 +39,15 @@ mod trust;
 mod verify;
 
 pub(crate) use chain_limit::LimitedVerifier;
-pub use connection::dial;
+pub use dial::dial;
 use http::{HTTP1, HTTP2, Http2Pings};
 pub(crate) use inspection::Inspection;
 use read_limit::LimitedStream;
 use refusals::Refusals;
+use timeout::within;
 pub use trust::Trust;
 pub(crate) use trust::with_identity;
-use verify::{Chain, ObservedCertificate};
+use verify::Chain;
 
 /// How long to remember that an endpoint rejects anonymous probes. The prober then tries without
 /// the bearer token again, in case it is no longer needed.
@@ -54,12 +57,14 @@ pub struct TlsProber {
     net: Arc<dyn Net>,
     clock: Clock,
     state: Mutex<State>,
+    /// For the verification of unknown chains. tokio's mutex is fair, so it is also their queue.
+    budget: tokio::sync::Mutex<Budget>,
 }
 
 struct State {
     trust: Arc<Trust>,
-    /// Each endpoint's most recent certificate chain. Memory is bounded, because rustls limits a
-    /// chain to 64 KiB.
+    /// Each endpoint's most recent chain that passed verification. Memory is bounded, because
+    /// rustls limits a chain to 64 KiB.
     certificates: BTreeMap<Endpoint, Chain>,
     refusals: Refusals,
 }
@@ -82,6 +87,7 @@ impl TlsProber {
             net,
             clock,
             state: Mutex::new(state),
+            budget: tokio::sync::Mutex::default(),
         }
     }
 
@@ -96,27 +102,74 @@ impl TlsProber {
         state.refusals = Refusals::default();
     }
 
+    /// Performs the TLS handshake, offering `protocols` by ALPN, and verifies the server.
     async fn handshake(
         &self,
         stream: Box<dyn Stream>,
         request: &ProbeRequest,
         trust: &Trust,
         protocols: &[&[u8]],
-    ) -> Result<(TlsStream<LimitedStream>, ObservedCertificate), ProbeOutcome> {
-        let (stream, observed) = connection::handshake(stream, request, trust, protocols).await?;
-        let chain = observed.chain.clone();
+    ) -> Result<(TlsStream<LimitedStream>, Certificate), ProbeOutcome> {
+        let name = trust
+            .server_name_for(request.server_name.as_deref())
+            .ok_or_else(|| ProbeOutcome::LocalError("the server name is invalid".to_owned()))?;
+        let (connector, chain) = trust.unverified_connector(protocols);
+        let handshake = connector.connect(name, LimitedStream::new(stream));
+        let stream = match within(request.limits.handshake, handshake).await {
+            Some(result) => result.map_err(|error| outcome::of_stream(&error)),
+            None => Err(ProbeOutcome::HandshakeTimedOut),
+        };
+        let chain = chain.lock().clone();
+        if chain.is_empty()
+            && let Err(outcome) = stream
+        {
+            return Err(outcome);
+        }
+
+        // A foreign chain rejects the endpoint even if the handshake has failed after it.
+        let certificate = self.verify(&chain, request, trust).await?;
+        let stream = stream?;
         self.state
             .lock()
             .certificates
             .insert(request.endpoint, chain);
-        Ok((stream, observed))
+        Ok((stream, certificate))
+    }
+
+    /// A chain that has passed before does not wait, so hostile servers cannot hold up the probes
+    /// and pings of known apiservers.
+    async fn verify(
+        &self,
+        chain: &Chain,
+        request: &ProbeRequest,
+        trust: &Trust,
+    ) -> Result<Certificate, ProbeOutcome> {
+        let name = request.server_name.as_deref();
+        let is_known = self
+            .state
+            .lock()
+            .certificates
+            .values()
+            .any(|known| known == chain);
+        let is_expired = if is_known {
+            trust.verify(chain, name)?
+        } else {
+            let budget = self.budget.lock().await;
+            budget.pause().await;
+            budget.measure(async { trust.verify(chain, name) }).await?
+        };
+        Ok(if is_expired {
+            Certificate::Expired
+        } else {
+            Certificate::Valid
+        })
     }
 
     async fn get_readyz(&self, request: &ProbeRequest) -> Result<Exchange, ProbeOutcome> {
         let (stream, _) = dial(&*self.net, request).await?;
         let (trust, endpoint) = (self.trust(), request.endpoint);
-        let (stream, observed) = self.handshake(stream, request, &trust, &[HTTP1]).await?;
-        let token = trust.token_for(&observed);
+        let (stream, certificate) = self.handshake(stream, request, &trust, &[HTTP1]).await?;
+        let token = trust.token_for(&certificate);
         let wants_token = self.state.lock().refusals.wants_token(endpoint);
         let authorization = match token {
             Some(token) if wants_token => Some(token.clone()),
@@ -132,7 +185,8 @@ impl TlsProber {
             Some(_) => needs_token = refusals.record_anonymous(endpoint, answer.status),
             None => refusals.forget(endpoint),
         }
-        let (code, expired) = (answer.status.as_u16(), observed.is_expired);
+        let code = answer.status.as_u16();
+        let expired = certificate == Certificate::Expired;
         Ok(Exchange {
             outcome: ProbeOutcome::Status { code, expired },
             failed_check: answer.failed_check,
@@ -149,12 +203,8 @@ impl Prober for TlsProber {
     ) -> BoxFuture<'_, PingHandshake> {
         Box::pin(async move {
             let (trust, protocols) = (self.trust(), [HTTP2, HTTP1]);
-            let (stream, observed) = self.handshake(stream, &request, &trust, &protocols).await?;
-            let certificate = if observed.is_expired {
-                Certificate::Expired
-            } else {
-                Certificate::Valid
-            };
+            let (stream, certificate) =
+                self.handshake(stream, &request, &trust, &protocols).await?;
             if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
                 return Ok((certificate, None));
             }

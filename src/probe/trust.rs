@@ -18,11 +18,9 @@ use sha2::{Digest as _, Sha256};
 use tokio_rustls::TlsConnector;
 
 use super::outcome;
-use super::verify::{
-    CaBundle, Chain, ObservedCertificate, Verifier, describe_invalidity, not_after, verify_chain,
-};
+use super::verify::{CaBundle, Chain, ChainRecorder, describe_invalidity, not_after, verify_chain};
 use crate::config::{Config, ca};
-use crate::engine::event::ProbeOutcome;
+use crate::engine::event::{Certificate, ProbeOutcome};
 use crate::support::mutex::Mutex;
 use crate::world::WallClock;
 
@@ -61,7 +59,7 @@ impl Trust {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let ca = ca.map(|pem| parse_ca(pem, &provider)).transpose()?;
         let server_name = server_name(name)?;
-        let builder = config_builder(ca.clone(), &provider, &wall)?;
+        let builder = config_builder(&provider, &wall)?;
         let mut client_config = match identity {
             Some((certificates, key)) => {
                 let key = PrivateKeyDer::from_pem_slice(key)
@@ -96,7 +94,7 @@ impl Trust {
         wall: &Arc<dyn WallClock>,
     ) -> Result<ClientConfig, rustls::Error> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        Ok(config_builder(None, &provider, wall)?.with_no_client_auth())
+        Ok(config_builder(&provider, wall)?.with_no_client_auth())
     }
 
     pub(crate) fn has_ca(&self) -> bool {
@@ -136,35 +134,22 @@ impl Trust {
     }
 
     /// Builds a TLS connector for one connection, offering `protocols` by ALPN. The handshake
-    /// stores the server's certificate chain in the returned mutex.
-    pub(super) fn connector(
+    /// accepts any certificate chain, and stores it in the returned mutex for [`Trust::verify`].
+    pub(super) fn unverified_connector(
         &self,
         protocols: &[&[u8]],
-    ) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
-        let observed = Arc::new(Mutex::default());
-        let verifier = Verifier {
-            ca: self.ca.clone(),
+    ) -> (TlsConnector, Arc<Mutex<Chain>>) {
+        let chain = Arc::new(Mutex::default());
+        let verifier = ChainRecorder {
             provider: self.provider.clone(),
-            observed: observed.clone(),
+            chain: chain.clone(),
         };
         let mut config = self.client_config.clone();
         config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         config
             .dangerous()
             .set_certificate_verifier(Arc::new(verifier));
-        (Arc::new(config).into(), observed)
-    }
-
-    /// As [`Trust::connector`], but accepts any certificate.
-    pub(super) fn inspection_connector(
-        &self,
-        protocols: &[&[u8]],
-    ) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
-        let lenient = Trust {
-            ca: None,
-            ..self.clone()
-        };
-        lenient.connector(protocols)
+        (Arc::new(config).into(), chain)
     }
 
     /// Describes the first expired or not yet valid certificate in `chain`, or else in the CA file.
@@ -210,8 +195,8 @@ impl Trust {
 
     /// The bearer token, but only if the server presented a valid certificate from the configured
     /// CA.
-    pub(super) fn token_for(&self, observed: &ObservedCertificate) -> Option<&HeaderValue> {
-        if self.ca.is_none() || observed.is_expired {
+    pub(super) fn token_for(&self, certificate: &Certificate) -> Option<&HeaderValue> {
+        if self.ca.is_none() || *certificate != Certificate::Valid {
             return None;
         }
         self.token.as_ref()
@@ -219,14 +204,12 @@ impl Trust {
 }
 
 fn config_builder(
-    ca: Option<Arc<CaBundle>>,
     provider: &Arc<CryptoProvider>,
     wall: &Arc<dyn WallClock>,
 ) -> Result<rustls::ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
-    let verifier = Verifier {
-        ca,
+    let verifier = ChainRecorder {
         provider: provider.clone(),
-        observed: Arc::default(),
+        chain: Arc::default(),
     };
     let builder =
         ClientConfig::builder_with_details(provider.clone(), Arc::new(WallTime(wall.clone())));

@@ -63,50 +63,32 @@ impl CaBundle {
 /// The certificates that a server presented, the leaf first.
 pub(super) type Chain = Vec<CertificateDer<'static>>;
 
-/// The certificate chain that a server presented in one TLS handshake.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ObservedCertificate {
-    pub(super) chain: Chain,
-    /// The chain is outside its validity period.
-    pub(super) is_expired: bool,
-}
-
 /// When the server's own certificate expires, in seconds since 1970.
 pub(super) fn not_after(chain: &Chain) -> Option<i64> {
     Some(validity(chain.first()?)?.not_after)
 }
 
-/// Verifies the server certificate of one connection, and records it in `observed`.
+/// Records a server's chain, and checks only that the server has the private key. The caller must
+/// verify the chain before it trusts the connection. Unlike this callback, it can wait for its turn.
 #[derive(Debug)]
-pub(super) struct Verifier {
-    pub(super) ca: Option<Arc<CaBundle>>,
+pub(super) struct ChainRecorder {
     pub(super) provider: Arc<CryptoProvider>,
-    /// The certificate chain that the server presented. Set during the TLS handshake, once the
-    /// chain has passed verification.
-    pub(super) observed: Arc<Mutex<ObservedCertificate>>,
+    pub(super) chain: Arc<Mutex<Chain>>,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for ChainRecorder {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
+        _: &ServerName<'_>,
         _: &[u8],
-        now: UnixTime,
+        _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let is_expired = verify_chain(
-            self.ca.as_deref(),
-            end_entity,
-            intermediates,
-            server_name,
-            now,
-        )?;
-        let chain = std::iter::once(end_entity)
+        *self.chain.lock() = std::iter::once(end_entity)
             .chain(intermediates)
             .map(|presented| presented.clone().into_owned())
             .collect();
-        *self.observed.lock() = ObservedCertificate { chain, is_expired };
         Ok(ServerCertVerified::assertion())
     }
 
@@ -192,8 +174,8 @@ fn verify_bundled(
 /// another time.
 ///
 /// The other times tried are the certificates' `notAfter` dates. If the validity periods of a
-/// chain overlap at all, its earliest `notAfter` lies in all of them. Each date is tried, because the
-/// earliest may belong to a certificate that the chain does not use.
+/// chain overlap at all, its earliest `notAfter` lies in all of them. The earliest of all may belong
+/// to a certificate that the chain does not use, so they are tried in turn while dates are at fault.
 ///
 /// # Errors
 /// The chain is invalid at every time that was tried.
@@ -203,7 +185,7 @@ fn verify_ignoring_validity(
     end_entity: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
 ) -> Result<bool, Error> {
-    let mut wrong = match verify_at(now) {
+    let wrong_date = match verify_at(now) {
         Err(error) if is_about_validity(&error) => error,
         verified => return verified.map(|()| false),
     };
@@ -213,14 +195,13 @@ fn verify_ignoring_validity(
             continue;
         };
         match verify_at(UnixTime::since_unix_epoch(Duration::from_secs(end))) {
-            Ok(()) => return Ok(true),
-            // Report the first error that is not about dates, such as a wrong name, because that is
-            // why the chain is rejected.
-            Err(error) if is_about_validity(&wrong) => wrong = error,
-            Err(_) => {}
+            Err(error) if is_about_validity(&error) => {}
+            // webpki prefers an error about dates to any other (`Error::rank`). So no path has
+            // failed on its dates, and another date would not help.
+            verified => return verified.map(|()| true),
         }
     }
-    Err(wrong)
+    Err(wrong_date)
 }
 
 fn is_about_validity(error: &Error) -> bool {

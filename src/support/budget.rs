@@ -1,4 +1,5 @@
-//! Limits the CPU time spent on work that remote parties can trigger: gossip and admin requests.
+//! Limits the CPU time spent on work that remote parties can trigger: gossip, admin requests,
+//! and the verification of certificates.
 //!
 //! A limit on requests would not do, because one request can cost a thousand times as much as
 //! another. The budget measures time instead, with tokio's clock. That clock stands still while a

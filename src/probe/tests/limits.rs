@@ -2,6 +2,9 @@
 
 use std::future::poll_fn;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
 use super::fixture::*;
 use crate::engine::event::ProbeOutcome;
 use crate::world::{Net as _, Prober as _};
@@ -50,6 +53,50 @@ async fn only_the_first_four_intermediates_within_16_kib_are_used() {
         // Now the issuer is beyond the limit.
         identity.chain[1..].rotate_left(1);
         let outcome = outcome(&root, &identity).await;
+        assert!(matches!(outcome, ProbeOutcome::Untrusted(_)), "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_unused_expired_certificate_does_not_affect_the_chain() {
+    let root = TestCa::new();
+    let unused = root.intermediate(Years(2020, 2021)).root();
+    for (years, expected) in [(VALID, answered(200)), (Years(2023, 2025), expired(200))] {
+        let issuer = root.intermediate(years);
+        let mut identity = issuer.server(&["kubernetes"], Years(2024, 2036));
+        identity.chain.insert(1, unused.clone());
+        assert_eq!(outcome(&root, &identity).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_known_apiserver_does_not_wait_for_costly_chains() {
+    const HOSTILE_PROBES: usize = 48;
+    let ca = TestCa::new();
+    let answer = Behaviour::Answers(status(200));
+    let apiserver = Server::tls(ca.server(&["kubernetes"], VALID).tls(), answer.clone()).await;
+    // All issuers have the CA's name, so each order of them is a path that must be checked.
+    let mut identity = TestCa::new().server(&["kubernetes"], EXPIRED);
+    identity.chain.extend((0..3).map(|_| TestCa::new().root()));
+    let hostile = Server::tls(identity.tls(), answer).await;
+    let prober = Fixture::with_ca(&ca).prober().await;
+    prober.probe(request(apiserver.endpoint)).await;
+
+    let mut endpoints = vec![hostile.endpoint; HOSTILE_PROBES];
+    endpoints.push(apiserver.endpoint);
+    let probes: FuturesUnordered<_> = endpoints
+        .into_iter()
+        .map(|endpoint| prober.probe(request(endpoint)))
+        .collect();
+    let mut outcomes: Vec<_> = probes.map(|result| result.outcome).collect().await;
+
+    let place = outcomes
+        .iter()
+        .position(|outcome| *outcome == answered(200))
+        .unwrap();
+    assert!(place < HOSTILE_PROBES / 2, "{place} probes were earlier");
+    outcomes.remove(place);
+    for outcome in outcomes {
         assert!(matches!(outcome, ProbeOutcome::Untrusted(_)), "{outcome:?}");
     }
 }

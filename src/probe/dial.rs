@@ -1,4 +1,4 @@
-//! The dial and the TLS handshake of a new connection, for a probe or for pings.
+//! The dial of a new connection, for a probe or for pings.
 
 use std::io;
 use std::time::Duration;
@@ -6,13 +6,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, interval_at};
-use tokio_rustls::client::TlsStream;
 
 use super::outcome;
-use super::read_limit::LimitedStream;
 use super::timeout::within;
-use super::trust::Trust;
-use super::verify::ObservedCertificate;
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeOutcome, ProbeRequest};
 use crate::world::{Net, Stream};
@@ -63,24 +59,4 @@ async fn timed_connect(net: &dyn Net, to: Endpoint) -> io::Result<Dialled> {
     let stream = net.connect(to.addr()).await?;
     let rtt = stream.round_trip().unwrap_or_else(|| begun.elapsed());
     Ok((stream, rtt))
-}
-
-/// Performs the TLS handshake within the request's handshake timeout, offering `protocols` by ALPN.
-pub(super) async fn handshake(
-    stream: Box<dyn Stream>,
-    request: &ProbeRequest,
-    trust: &Trust,
-    protocols: &[&[u8]],
-) -> Result<(TlsStream<LimitedStream>, ObservedCertificate), ProbeOutcome> {
-    let name = trust
-        .server_name_for(request.server_name.as_deref())
-        .ok_or_else(|| ProbeOutcome::LocalError("the server name is invalid".to_owned()))?;
-    let (connector, observed) = trust.connector(protocols);
-    let stream = LimitedStream::new(stream);
-    let stream = within(request.limits.handshake, connector.connect(name, stream))
-        .await
-        .ok_or(ProbeOutcome::HandshakeTimedOut)?
-        .map_err(|error| outcome::of_stream(&error))?;
-    let certificate = observed.lock().clone();
-    Ok((stream, certificate))
 }
