@@ -31,6 +31,7 @@ mod plan;
 mod planner;
 mod pod;
 mod rules;
+mod steering_log;
 mod tasks;
 
 /// Limits the wait for all pods, so that a call that blocks in one's namespace cannot hold up a

@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tracing::info;
 
 use super::plan::SteeringPlan;
 use super::pod::{POD_SEARCH_INTERVAL, POD_VISIT_INTERVAL};
+use super::steering_log::SteeringLog;
 use crate::config::Config;
 use crate::engine::Endpoint;
 use crate::engine::event::PodOrders;
-use crate::support::text::list;
 use crate::support::token_bucket::TokenBucket;
 use crate::world::real::is_own_address;
 
@@ -34,6 +33,7 @@ pub(super) struct Planner {
     pub(super) expiry: watch::Sender<Instant>,
     orders: PodOrders,
     changes: TokenBucket,
+    log: SteeringLog,
 }
 
 impl Planner {
@@ -43,6 +43,7 @@ impl Planner {
             expiry: watch::Sender::new(Instant::now()),
             orders: PodOrders::default(),
             changes: TokenBucket::new(MAX_PLAN_CHANGES, PLAN_CHANGE_INTERVAL),
+            log: SteeringLog::default(),
         };
         planner.configure(config);
         planner
@@ -79,10 +80,11 @@ impl Planner {
         if plan != **self.plan.borrow() && self.changes.take() {
             self.publish(plan);
         }
+        self.log.update(&self.plan.borrow());
     }
 
     pub(super) fn time_to_next_update(&self) -> Duration {
-        if self.is_idle() {
+        if self.is_idle() && !self.log.is_pending() {
             IDLE_UPDATE_INTERVAL
         } else if self.plan.borrow().is_urgent() {
             POD_SEARCH_INTERVAL
@@ -115,19 +117,9 @@ impl Planner {
     }
 
     fn publish(&self, plan: SteeringPlan) {
-        let before = self.plan.borrow().clone();
-        if *before == plan {
-            return;
+        if plan != **self.plan.borrow() {
+            self.plan.send_replace(Arc::new(plan));
         }
-        let (from, to) = (&plan.avoided, &plan.targets);
-        if before.steers_all_pods() && !plan.steers_all_pods() {
-            info!("no longer steering all pods");
-        } else if plan.steers_all_pods()
-            && (!before.steers_all_pods() || (from, to) != (&before.avoided, &before.targets))
-        {
-            info!(from = %list(from), to = %list(to), "steering pods");
-        }
-        self.plan.send_replace(Arc::new(plan));
     }
 }
 
@@ -150,6 +142,7 @@ mod tests {
             expiry: watch::Sender::new(Instant::now()),
             orders: PodOrders::default(),
             changes: TokenBucket::new(MAX_PLAN_CHANGES, PLAN_CHANGE_INTERVAL),
+            log: SteeringLog::default(),
         };
         let (mut plans, mut changes) = (planner.plan.subscribe(), 0);
         for round in 0..100 {

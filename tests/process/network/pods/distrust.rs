@@ -72,7 +72,7 @@ fn the_agent_can_steer_only_to_listed_apiservers_and_reset_rarely() -> Result<()
             sleep(millis(2)).await;
         }
         let count = changes() - before;
-        let limit = 13.0 + 4.0 * began.elapsed().as_secs_f64();
+        let limit = 2.0 + began.elapsed().as_secs_f64();
         ensure!(count as f64 <= limit, "{count} changes");
 
         // A flood of messages leaves the service time for its other work.

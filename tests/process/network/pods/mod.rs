@@ -51,7 +51,8 @@ async fn check_fault<T>(
     wait_until_steered(&node.client(Some("cni-new"))?, true).await?;
     let is_counted = async || agent.metric("prismesh_pod_resets_total").await.ok() >= Some(2.0);
     wait_until("the resets are counted", START_TIMEOUT, is_counted).await?;
-    ensure!(service.output().contains("steering pods"));
+    let is_logged = async || service.output().contains("steering pods");
+    wait_until("the steering is logged", TIMEOUT, is_logged).await?;
     Ok(())
 }
 
@@ -436,7 +437,14 @@ fn of_250_pods_all_are_steered_at_once_and_none_is_kept_alive() -> Result<()> {
         let mut unsteered = namespaces.collect::<Result<Vec<_>, _>>()?;
         let began = Instant::now();
         node.apiservers[0].suspend()?;
-        let is_ordered = async || service.output().contains("steering pods");
+        // The agent sends its order as soon as the apiserver is no longer ready.
+        let first = [node.network.apiserver(0)];
+        let is_ordered = async || {
+            agent
+                .status()
+                .await
+                .is_ok_and(|status| !status.are_ready(&first))
+        };
         wait_until("the order", TIMEOUT, is_ordered).await?;
         // conntrack starts in a pod's namespace only when the root service loads its rules there.
         // So a pod that tracks this datagram has the rules.
