@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use ipnet::IpNet;
+use jiff::fmt::friendly::SpanParser;
 use rustls_pki_types::{DnsName, ServerName};
 use tracing_subscriber::EnvFilter;
 
@@ -294,7 +295,7 @@ pub(super) fn max_connections(text: &str) -> Result<usize, InvalidValue> {
 
 /// Zero is rejected, because it often means "off" elsewhere, and would mean "at once" here.
 pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, InvalidValue> {
-    match humantime::parse_duration(text) {
+    match SpanParser::new().parse_unsigned_duration(text) {
         Ok(duration) if !duration.is_zero() => Ok(Some(duration)),
         _ if text == "never" => Ok(None),
         _ => Err(InvalidValue::new(

@@ -1,5 +1,7 @@
 //! Aligned columns that fit the width of a terminal, and the formats of their cells.
 
+use jiff::fmt::friendly::SpanParser;
+
 use crate::engine::event::HealthState;
 use crate::report::output::{Span, Text, Tone, WIDTH};
 
@@ -97,7 +99,7 @@ pub(crate) fn duration(seconds: f64) -> String {
 
 /// Parses a duration of whole seconds, such as `90s` or `1h30m`.
 pub(crate) fn seconds(text: &str) -> Result<u32, &'static str> {
-    match humantime::parse_duration(text) {
+    match SpanParser::new().parse_unsigned_duration(text) {
         Ok(duration) if duration.subsec_nanos() > 0 => Err("write whole seconds"),
         Ok(duration) => u32::try_from(duration.as_secs()).or(Err("the duration is too long")),
         Err(_) => Err("write numbers with the units h, m and s, such as 1h30m"),

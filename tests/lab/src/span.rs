@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use jiff::fmt::friendly::SpanParser;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -27,7 +28,7 @@ pub fn parse(text: &str) -> Result<Ms, String> {
     if let Ok(ms) = text.parse() {
         return Ok(ms);
     }
-    if let Ok(span) = humantime::parse_duration(text)
+    if let Ok(span) = SpanParser::new().parse_unsigned_duration(text)
         && let Ok(ms) = Ms::try_from(span.as_millis())
     {
         return Ok(ms);
