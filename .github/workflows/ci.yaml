@@ -14,7 +14,7 @@ concurrency:
   group: ci-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
-  # A change gets the default tier. A tag also gets the step `release`, and a night or a run by hand gets all steps.
+  # A change gets the default tier. A tag gets the step `tag`, and a night or a run by hand gets all steps.
   list:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
@@ -25,11 +25,11 @@ jobs:
       - id: list
         run: |
           case $GITHUB_EVENT_NAME:$GITHUB_REF_TYPE in
-            push:tag) steps=release ;;
-            schedule:* | workflow_dispatch:*) steps=$(.ci/run list nightly) ;;
-            *) steps=workflows ;;
+            push:tag) steps=tag ;;
+            schedule:* | workflow_dispatch:*) steps="default $(.ci/run list nightly)" ;;
+            *) steps="default workflows" ;;
           esac
-          echo "steps=$(jq -Rnc '["default", inputs]' <<<"$steps")" >>"$GITHUB_OUTPUT"
+          echo "steps=$(jq -Rnc '[inputs | splits(" ")]' <<<"$steps")" >>"$GITHUB_OUTPUT"
   test:
     needs: list
     name: ${{ matrix.step }}
@@ -49,7 +49,7 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           # The slow steps share one optimised build, which the step `lab` saves.
-          cache: ${{ matrix.step != 'workflows' && (matrix.step == 'default' && 'default' || 'slow') || '' }}
+          cache: ${{ matrix.step != 'workflows' && ((matrix.step == 'default' || matrix.step == 'tag') && 'default' || 'slow') || '' }}
           save: ${{ matrix.step == 'default' || matrix.step == 'lab' }}
       - run: .ci/run "$STEP"
         env:

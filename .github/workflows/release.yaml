@@ -1,4 +1,4 @@
-# A tag makes a release, after the default tier and the step `release` have passed. All names come from the repository in which this runs.
+# A tag makes a release, after `.ci/run tag` has passed. A version with a hyphen, such as 0.1.0-rc.1, becomes a pre-release.
 name: release
 on:
   push:
@@ -16,6 +16,8 @@ jobs:
           version=$(awk -F '"' '/^version = / { print $2; exit }' Cargo.toml)
           test "$GITHUB_REF_NAME" = "v$version"
           grep "^## $version ([0-9]" CHANGELOG.md
+      - name: Cargo.toml names this repository
+        run: grep -Fx "repository = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" Cargo.toml
   tests:
     needs: version
     uses: ./.github/workflows/ci.yaml
@@ -72,7 +74,6 @@ jobs:
           path: target/packages
       - env:
           TOKEN: ${{ github.token }}
-          SOURCE: ${{ github.server_url }}/${{ github.repository }}
           BUILDER: ${{ github.server_url }}/${{ github.workflow_ref }}
         run: |
           cosign login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"

@@ -6,6 +6,7 @@ arch: ${ARCH}
 section: net
 priority: optional
 maintainer: ${MAINTAINER}
+homepage: ${SOURCE}
 license: Apache-2.0
 description: |-
   Node-local proxy for the Kubernetes API

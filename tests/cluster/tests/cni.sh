@@ -61,7 +61,7 @@ chart() {
     step "helm install, with pods=true"
     prepare_for_containers "$protected"
     quietly kubectl label nodes $protected protected=by-prismesh
-    quietly on cp-1 helm install prismesh oci://registry.example.com/charts/prismesh --namespace kube-system --wait --set pods=true,nodeSelector.protected=by-prismesh
+    quietly on cp-1 helm install prismesh oci://registry.example.com/charts/prismesh --devel --namespace kube-system --wait --set pods=true,nodeSelector.protected=by-prismesh
 }
 
 is_protected() {
