@@ -1,7 +1,8 @@
 //! Reads and writes CA bundles.
 //!
-//! Like client-go, the parser skips everything except usable certificates, because scripts often
-//! concatenate bundles, and some installers keep the CA's private key in the same file.
+//! Like client-go (`rootCertPool` in transport/transport.go), the parser skips everything except
+//! usable certificates, because scripts often concatenate bundles, and some installers keep the
+//! CA's private key in the same file.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustls::RootCertStore;

@@ -26,8 +26,9 @@
 //! work, so they are evicted only from an endpoint that stays dead for longer than a snapshot of
 //! its machine takes. Watches over HTTP/1.1 would otherwise never notice.
 //!
-//! The 5 s are short enough to save a leader's lease, which client-go gives up after about 10 s.
-//! They are long enough to ignore a pause of 3 s, as in a live migration.
+//! The 5 s are short enough to save a leader's lease, which client-go gives up after about 10 s
+//! (`RenewDeadline` in client-go's tools/leaderelection/leaderelection.go). They are long enough to
+//! ignore a pause of 3 s, as in a live migration.
 //!
 //! docs/design/decisions/0022-one-failure-detector.md has the alternatives and the measurements.
 

@@ -258,7 +258,8 @@ impl ProbeLimits {
         handshake: Duration::from_secs(3),
         answer: Duration::from_secs(5),
     };
-    /// The timeouts for opening a ping connection. The handshake gets 10 s, as in client-go.
+    /// The timeouts for opening a ping connection. The handshake gets 10 s, as in client-go
+    /// (`TLSHandshakeTimeout` in transport/cache.go).
     pub(super) const OF_PINGS: ProbeLimits = ProbeLimits {
         handshake: Duration::from_secs(10),
         ..ProbeLimits::OF_PROBES

@@ -37,7 +37,8 @@ const PING_STEPS: u32 = 4;
 /// After a retransmission, the ping rate is raised for this many seconds to measure packet loss.
 const FAST_INTERVALS: u32 = 5;
 /// A ping connection is replaced within this time, because an apiserver closes a connection without
-/// requests after 90 s. The new connection is opened first, so that pings never pause.
+/// requests after 90 s (`IdleTimeout` in k8s.io/apiserver's pkg/server/secure_serving.go). The new
+/// connection is opened first, so that pings never pause.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(85);
 /// An endpoint without HTTP/2 cannot be pinged, so it is checked by reconnecting this often.
 const HTTP1_CONNECTION_LIFETIME: Duration = Duration::from_secs(20);

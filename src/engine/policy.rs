@@ -10,8 +10,9 @@ pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 // New connections: dials.
 
 /// A dial that has not connected after this time counts as failed, although the proxy keeps it open
-/// while the client waits. The kernel resends a lost SYN after 1 s, so one lost packet does not
-/// fail a dial. `DIAL_TIMEOUT_ROUND_TRIPS` extends the time for distant endpoints.
+/// while the client waits. The kernel resends a lost SYN after 1 s (`TCP_TIMEOUT_INIT` in Linux's
+/// include/net/tcp.h), so one lost packet does not fail a dial. `DIAL_TIMEOUT_ROUND_TRIPS` extends
+/// the time for distant endpoints.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The dial timeout for a distant endpoint, in round trips. The proxy uses this or
 /// [`DIAL_TIMEOUT`], whichever is longer.

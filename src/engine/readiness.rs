@@ -16,7 +16,8 @@ use super::event::ApiserverState;
 use super::time::Moment;
 
 /// How long an apiserver can still look ready after it has lost etcd: `/readyz` returns a cached
-/// success while its etcd check waits for a timeout. So if all apiservers lose etcd at once, some
+/// success while its etcd check waits for a timeout (`newETCD3Check` in k8s.io/apiserver's
+/// pkg/storage/storagebackend/factory/etcd3.go). So if all apiservers lose etcd at once, some
 /// report it later than others.
 const STALE_ANSWER_TIME: Duration = Duration::from_millis(1_500);
 

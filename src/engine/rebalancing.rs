@@ -11,7 +11,7 @@
 //! | any other apiserver | after the [`STABILIZATION_WINDOW`], for connections that are older than the setting `rebalance-after` | stays |
 //!
 //! The proxy cannot see requests inside TLS, so it cannot tell a controller from a script. The age
-//! stands in for that. An apiserver ends each watch after 30 to 60 minutes (kube-apiserver's
+//! stands in for that. By default, an apiserver ends a watch after 30 to 60 minutes (kube-apiserver's
 //! `--min-request-timeout`), so a client that keeps its connection for an hour can resume.
 //!
 //! The proxy guesses that a connection is idle if the upstream sent last and both sides have
@@ -46,7 +46,8 @@ const ORDER_INTERVAL: Duration = Duration::from_millis(50);
 /// sent nothing for this long.
 ///
 /// Keep this below 2 s, or a leader that renews its lease every 2 s would never be idle. Keep it at
-/// 1 s or more, because client-go lists all objects again if a watch ends within its first second.
+/// 1 s or more, because client-go lists all objects again if a watch ends within its first second
+/// without an event (`handleAnyWatch` in client-go's tools/cache/reflector.go).
 const CLIENT_PAUSE: Duration = Duration::from_secs(1);
 /// How long the proxy waits for an idle moment of a connection on a detour. After that, it resets
 /// the connection even in the middle of a request.

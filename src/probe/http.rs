@@ -111,7 +111,7 @@ fn main_failed_check(body: &[u8]) -> Option<String> {
 }
 
 /// An HTTP/2 connection for PING frames only. It sends no request, because an apiserver closes the
-/// connection after an anonymous request.
+/// connection after an anonymous request (its feature gate `UnauthenticatedHTTP2DOSMitigation`).
 pub(super) struct Http2Pings<S> {
     connection: h2::client::Connection<S>,
     pings: h2::PingPong,

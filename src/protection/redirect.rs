@@ -41,8 +41,8 @@ pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
 /// chance to recover.
 const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
 /// How long a client may wait for an upstream, from its first byte, before it is reset. This is
-/// just under client-go's 10 s handshake timeout, because client-go retries a read request after a
-/// reset but not after that timeout.
+/// just under client-go's 10 s handshake timeout, because client-go retries a get or a list after a
+/// reset but not after that timeout (`Request.request` in client-go's rest/request.go).
 pub const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_millis(9_500);
 
 /// Whether an address is redirected to the agent, or else why not. In all states but `Active`,

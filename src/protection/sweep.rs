@@ -23,7 +23,7 @@ pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 const MAX_BYPASS_RESETS: usize = 10;
 /// Each socket scan resets at most this many redirected connections that no longer reach the agent.
 /// Each reset needs a challenge ACK (RFC 5961) from the client's socket, and Linux 5.10 can limit
-/// those to 500 a second.
+/// those to 500 a second (`tcp_send_challenge_ack` in net/ipv4/tcp_input.c).
 pub(crate) const MAX_LOST_RESETS: usize = 240;
 /// After this many TCP resets have failed to end a connection, the root service asks the kernel to
 /// destroy the socket.

@@ -82,8 +82,9 @@ impl Attempt {
         Poll::Ready(
             match ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)) {
                 Err(_) => AttemptEvent::Reset,
-                // Treat EOF after a failed write as a reset. The kernel reports a reset only once,
-                // and the write has consumed that error.
+                // Treat EOF after a failed write as a reset. The kernel reports a reset only once
+                // (`sock_error` in Linux's include/net/sock.h), and the write has consumed that
+                // error.
                 Ok(()) if chunk.filled().is_empty() && self.write_failed => AttemptEvent::Reset,
                 Ok(()) if chunk.filled().is_empty() => AttemptEvent::Closed,
                 Ok(()) => AttemptEvent::FirstBytes(chunk.filled().to_vec()),

@@ -182,7 +182,7 @@ pub trait Net: Send + Sync {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 
     /// Opens a connection with `TCP_NODELAY` and TCP keepalive. The caller must apply a timeout;
-    /// the kernel's own is about two minutes.
+    /// the kernel's own is about two minutes (`TCP_SYN_RETRIES` in Linux's include/net/tcp.h).
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 }
 

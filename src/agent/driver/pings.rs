@@ -25,7 +25,8 @@ use crate::world::connection_error::ConnectionError;
 use crate::world::{AckState, BoxFuture, PingConnection, PingHandshake, Stream, World};
 
 /// A ping that is answered within this time was not retransmitted, because Linux retransmits after
-/// 200 ms at the earliest. For such a ping, the TCP retransmission counter need not be read.
+/// 200 ms at the earliest (`TCP_RTO_MIN` in Linux's include/net/tcp.h). For such a ping, the TCP
+/// retransmission counter need not be read.
 const MIN_RETRANSMISSION_TIME: Duration = Duration::from_millis(100);
 
 pub(crate) struct Pings {

@@ -80,8 +80,8 @@ impl Sender {
         let (socket, carrier) = UnixDatagram::pair()?;
         socket.set_nonblocking(true)?;
         // Request a large buffer, because the descriptors of all connections wait in it until the
-        // next agent starts. The kernel caps the size at twice `net.core.wmem_max`, which by
-        // default is enough for 70,000 connections.
+        // next agent starts. The kernel caps the size at twice `net.core.wmem_max` (`SO_SNDBUF` in
+        // socket(7)), which by default is enough for 70,000 connections.
         set_socket_send_buffer_size(&socket, 1 << 24)?;
         service_manager::store(carrier).await?;
         // If systemd refuses to store `carrier`, it closes it, and since version 254 it does so

@@ -245,7 +245,8 @@ impl Heartbeat {
 ///
 /// The agent's own connections are not redirected, and leave a conntrack entry without NAT. A
 /// client that reused the source port would match that entry, and bypass the agent. So the agent
-/// gets its port from `bind`: Linux prefers different ports for `bind` than for a plain `connect`.
+/// gets its port from `bind`: Linux prefers different ports for `bind` than for a plain `connect`
+/// (`inet_csk_find_open_port` in net/ipv4/inet_connection_sock.c).
 impl Net for Heartbeat {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         RealNet.listen(addr)

@@ -275,8 +275,9 @@ impl Inherited {
         if let Ok(Some(socket)) = passed.take_unix_datagram(index) {
             socket.set_nonblocking(true)?;
             // Grow the kernel's descriptor table now, by briefly opening a high descriptor. Once
-            // the process has several threads, each doubling of the table blocks for about 15 ms,
-            // which would delay resuming the inherited connections.
+            // the process has several threads, each doubling of the table blocks for about 15 ms
+            // (`expand_fdtable` in Linux's fs/file.c waits for RCU), which would delay resuming the
+            // inherited connections.
             let _ = rustix::io::fcntl_dupfd_cloexec(&socket, 4095);
             self.stored = Some(StoredSocket(socket));
             return Ok(());

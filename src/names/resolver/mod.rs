@@ -34,7 +34,8 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(300);
 const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout per name server when a query is retried. This is Go's default DNS timeout.
 const SECOND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for a whole look-up. It matches client-go's dial timeout, which includes DNS.
+/// The timeout for a whole look-up. It matches client-go's dial timeout (`tlsTransportCache.get` in
+/// transport/cache.go), which includes DNS.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits how many addresses a DNS answer can make the agent ping and the root service redirect.
 const MAX_ADDRESSES_PER_FAMILY: usize = 16;

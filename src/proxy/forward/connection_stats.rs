@@ -15,8 +15,8 @@ use crate::world::Clock;
 #[derive(Debug)]
 pub struct ConnectionStats {
     clock: Clock,
-    /// The client offered `h2` by ALPN. That implies HTTP/2, because every kube-apiserver accepts
-    /// it. False for `kubectl exec` and `port-forward`.
+    /// The client offered `h2` by ALPN. That is taken for HTTP/2, which kube-apiserver accepts
+    /// unless it has `--disable-http2-serving`. False for `kubectl exec` and `port-forward`.
     pub is_http2: bool,
     /// The upstreams that were available when the connection was opened; [`None`] if unknown.
     pub available: Option<Vec<Endpoint>>,

@@ -158,7 +158,7 @@ impl Direction {
                 // If a write to this same socket has failed, the EOF is really a reset: the kernel
                 // reported the reset to that write, and later reads only return EOF. The exception
                 // is a write that failed with `EPIPE`, which means that the peer did send a FIN
-                // first.
+                // first (`tcp_reset` in Linux's net/ipv4/tcp_input.c).
                 Some(DirectionEnd::WriteFailed {
                     is_broken_pipe: false,
                 }) => DirectionEnd::ReadFailed,

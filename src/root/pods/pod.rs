@@ -332,8 +332,9 @@ impl Pod {
             return Ok(());
         }
         // Keep a pod's table while any connection still depends on its DNAT. The kernel stops
-        // translating even established connections once a namespace has no NAT rules. The host's
-        // table (`name` is `None`) can go at once, because kube-proxy's NAT rules remain there.
+        // translating even established connections once a namespace has no NAT rules
+        // (`nf_nat_unregister_fn` in Linux's net/netfilter/nf_nat_core.c). The host's table (`name`
+        // is `None`) can go at once, because kube-proxy's NAT rules remain there.
         if self.name.is_some() {
             if !was_steered && plan.is_urgent() {
                 return Ok(());

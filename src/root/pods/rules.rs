@@ -48,7 +48,7 @@ pub(super) fn table(
     table.chain("nat-output", ("nat", Hook::Output, priority));
 
     // Match only SYNs. If loading this table turns conntrack on, established connections also look
-    // new to the kernel, and DNAT would break them.
+    // new to the kernel (`net.netfilter.nf_conntrack_tcp_loose`), and DNAT would break them.
     let syn = tcp(&table).has_bit(Field::TcpFlags, &SYN, true);
     let rule = syn
         .found_in(Field::Socket(Destination), STEERED)

@@ -1,7 +1,8 @@
 //! Resets the connections of other programs.
 //!
-//! A TCP reset (RST) is preferred, because client-go then resumes its watches. Closing the socket
-//! with `SOCK_DESTROY` is the last resort, because it makes every informer relist.
+//! A TCP reset (RST) is preferred, because client-go then resumes its watches (`IsProbableEOF` in
+//! k8s.io/apimachinery's pkg/util/net/http.go). Closing the socket with `SOCK_DESTROY` is the last
+//! resort, because it makes every informer relist.
 //!
 //! A socket accepts a RST only with the right sequence number, which must be taken from one of its
 //! packets. So this module sends the socket a SYN, spoofed from the server. The socket replies with

@@ -31,7 +31,8 @@ use crate::world::{AckState, BoxFuture, Listener, Net, Stream};
 /// agent must send keepalives because those of clients do not pass through a proxy.
 const UPSTREAM_KEEPALIVE: Duration = Duration::from_secs(15);
 /// The number of unanswered keepalive probes after which the kernel drops a client connection.
-/// Chosen to detect a dead client in one minute, instead of 12 minutes with the kernel's defaults.
+/// Chosen to detect a dead client in one minute, instead of 12 minutes with the kernel's defaults
+/// (`TCP_KEEPALIVE_PROBES` and `TCP_KEEPALIVE_INTVL` in Linux's include/net/tcp.h).
 const CLIENT_KEEPALIVE_PROBES: u32 = 14;
 
 /// Connections that the kernel queues before they are accepted. The kernel limits this to
@@ -57,7 +58,7 @@ impl Net for RealNet {
 /// Connects from a source port that the node's clients are unlikely to use next. A client that
 /// reused the port would match this connection's old conntrack entry, and so bypass the redirect.
 /// This function calls `bind` first, because Linux picks different ports for `bind` than for a
-/// plain `connect`.
+/// plain `connect` (`inet_csk_find_open_port` in net/ipv4/inet_connection_sock.c).
 pub(crate) async fn dial_from_own_port(to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     let socket = upstream_socket(to)?;
     // If `bind` finds no unused port, go on without it. `connect` may still succeed, because it can
@@ -272,7 +273,8 @@ impl RealStream {
         // stores.
         let dialled = self.original_destination().unwrap_or(own);
         let socket = sock_diag::Socket::find(canonical(client), canonical(dialled)).ok()?;
-        // Ignore a closed socket, because the kernel reports root as its owner.
+        // Ignore a closed socket, because the kernel reports root as its owner (Linux's
+        // `inet_twsk_diag_fill`).
         socket.is_open().then_some(socket.user)
     }
 }

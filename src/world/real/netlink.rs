@@ -26,7 +26,8 @@ const NLA_ALIGNTO: usize = 4;
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 
-/// Large enough for any reply: the kernel splits a dump into datagrams of at most 32 KiB.
+/// Large enough for any reply: the kernel splits a dump into datagrams of at most 32 KiB
+/// (`netlink_recvmsg` in Linux's net/netlink/af_netlink.c).
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 const MAX_DUMP_ATTEMPTS: usize = 10;
 
@@ -125,7 +126,8 @@ pub(crate) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attribu
 }
 
 /// Sends netlink messages, and returns the payload of each reply, or the first error. Never waits
-/// for replies, because the kernel handles the messages synchronously in `send`.
+/// for replies, because the kernel handles the messages synchronously in `send`
+/// (`netlink_unicast_kernel` in Linux's net/netlink/af_netlink.c).
 pub(crate) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     exchange_at_most(protocol, messages, usize::MAX)
 }
@@ -150,7 +152,7 @@ pub(crate) fn exchange_at_most(
 fn exchange_once(protocol: i32, messages: &[u8], limit: usize) -> io::Result<Vec<Vec<u8>>> {
     let mut socket = connect_to_kernel(protocol)?;
     // Enlarge the send buffer for a large batch, such as the nftables rules for a load balancer
-    // with many addresses. Linux allows up to twice the default size.
+    // with many addresses. Linux allows up to twice `wmem_max` (`SO_SNDBUF` in socket(7)).
     if messages.len() > RECEIVE_BUFFER_BYTES {
         socket.set_send_buffer_size(messages.len())?;
     }
@@ -169,7 +171,8 @@ fn exchange_once(protocol: i32, messages: &[u8], limit: usize) -> io::Result<Vec
 }
 
 /// Opens a netlink socket that receives only from the kernel. On an unconnected socket, any process
-/// with `CAP_NET_ADMIN` in the network namespace, such as a pod, could forge replies.
+/// with `CAP_NET_ADMIN` in the network namespace, such as a pod, could forge replies
+/// (`netlink_getsockbyportid` in Linux's net/netlink/af_netlink.c).
 fn connect_to_kernel(protocol: i32) -> io::Result<Socket> {
     let kind = Type::DGRAM.nonblocking();
     let socket = Socket::new(libc::AF_NETLINK.into(), kind, Some(protocol.into()))?;

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{self, AtFlags, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
-/// Maximum number of symbolic links in one path, as in the kernel.
+/// Maximum number of symbolic links in one path, as in the kernel (`MAXSYMLINKS`).
 const MAX_LINKS: usize = 40;
-/// The kernel's limit for the value of an extended attribute.
+/// The kernel's limit for the value of an extended attribute (`XATTR_SIZE_MAX`).
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 /// The extended attributes that say who may use a file.
 const ACCESS_ATTRIBUTES: [&str; 4] = [

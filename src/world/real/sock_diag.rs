@@ -127,8 +127,8 @@ impl Socket {
         };
         let (user, inode) = (number(&mut answer)?, number(&mut answer)?);
 
-        // Parse `struct tcp_info` if present. The kernel omits it for a socket still in its
-        // handshake.
+        // Parse `struct tcp_info` if present. The kernel omits it in TIME_WAIT, and during a
+        // server's handshake (Linux's `inet_req_diag_fill`).
         let mut info = ParsedAttributes::parse(answer)?.bytes(INET_DIAG_INFO);
         let (mut since_sent, mut since_received) = (Duration::ZERO, Duration::ZERO);
         if let Ok([_, _, _, probes, ..]) = take::<44>(&mut info) {

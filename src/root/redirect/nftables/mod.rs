@@ -74,7 +74,8 @@ impl Table {
     }
 
     /// Declares a set whose elements expire after `timeout`. No size is given, because that would
-    /// preallocate memory; the kernel's default limit is 65,535 elements.
+    /// preallocate memory; the kernel's default limit is 65,535 elements (`nft_dynset_init` in
+    /// Linux's net/netfilter/nft_dynset.c).
     pub(crate) fn set(&mut self, name: &str, key: SetKey, timeout: Duration) {
         let (ip_type, ip_bytes) = if self.family.is_ipv4() {
             (TYPE_IPADDR, 4)
