@@ -337,7 +337,10 @@ mod tests {
         let mut chain = vec![server.der().clone()];
         chain.extend(vec![root.der().clone(); 4]);
         chain.push(issuer.der().clone());
-        let tls = rustls::ServerConfig::builder()
+        let provider = rustls::crypto::aws_lc_rs::default_provider().into();
+        let tls = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_no_client_auth()
             .with_single_cert(chain, server_key.into());
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls.unwrap()));

@@ -38,7 +38,9 @@ impl CertificateFiles {
     /// The configuration of a TLS server that presents this certificate and asks clients for none.
     pub fn server_config(&self) -> Result<rustls::ServerConfig> {
         let (chain, key) = self.load()?;
-        Ok(rustls::ServerConfig::builder()
+        let provider = rustls::crypto::aws_lc_rs::default_provider().into();
+        Ok(rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(chain, key)?)
     }

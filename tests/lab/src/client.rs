@@ -90,7 +90,10 @@ impl Client {
         for authority in CertificateDer::pem_file_iter(ca)? {
             roots.add(authority?)?;
         }
-        let config = ClientConfig::builder().with_root_certificates(roots);
+        let provider = rustls::crypto::aws_lc_rs::default_provider().into();
+        let config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots);
         let mut config = match certificate {
             None => config.with_no_client_auth(),
             Some(files) => {

@@ -158,7 +158,9 @@ pub(crate) fn client_hello() -> Result<Vec<u8>> {
 }
 
 pub(crate) fn client_hello_for(server_name: &'static str) -> Result<Vec<u8>> {
-    let config = ClientConfig::builder()
+    let provider = rustls::crypto::aws_lc_rs::default_provider().into();
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth();
     let mut hello = Vec::new();
