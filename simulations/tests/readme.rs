@@ -26,19 +26,24 @@ fn a_worker_with_one_seed_outlasts_the_seeds_apiserver() -> Result<()> {
             programs.join("simulations"),
         )?;
 
-        let script = format!("set -e; trap 'kill $(jobs -pr); wait; tail ./*.log >&2' EXIT{block}");
+        let script = format!("set -e; trap 'kill $(jobs -pr); wait; cat ./*.log >&2' EXIT{block}");
         let output = Command::new("bash")
             .args(["-c", &script])
             .current_dir(&clone)
             .env("TMPDIR", clone.path())
             .output()?;
         let printed = String::from_utf8_lossy(&output.stdout);
-        let answers: Vec<&str> = printed.lines().collect();
+        let answers: Vec<&str> = printed
+            .lines()
+            .filter(|line| line.starts_with('{'))
+            .collect();
         ensure!(output.status.success(), "{output:?}");
         ensure!(
             answers.len() == 2 && answers[1].contains("cp-2"),
             "{output:?}"
         );
+        let logs = String::from_utf8_lossy(&output.stderr);
+        ensure!(!logs.contains("WARN") && !logs.contains("ERROR"), "{logs}");
         Ok(())
     })
 }
