@@ -204,7 +204,7 @@ impl Display for ResetReason {
         f.write_str(match self {
             Self::Dead => "the endpoint answers no pings, and another apiserver does",
             Self::WithoutEtcd => "the apiserver's check of etcd fails, and another's passes",
-            Self::Degraded => "pings are often late or /readyz gives no answer, and another apiserver is faultless",
+            Self::Degraded => "pings are often late or /readyz gives no answer, and another apiserver answers in time",
             Self::CutOff => "the endpoint has not acknowledged a ping for 7 s",
             Self::Rebalanced => "the client can reconnect to a preferred apiserver",
         })
