@@ -4,7 +4,7 @@
 //!   agent is starved of CPU. The outcome tells which phase timed out.
 //! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed
 //!   TLS handshake suffices.
-//! - A hostile chain is costly to verify, so unknown chains take turns within a [`Budget`].
+//! - A hostile chain is costly to verify, so long, unknown chains take turns within a [`Budget`].
 //! - The token goes only to a verified server that has refused an anonymous probe ([`refusals`]).
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
 //!   which says nothing about the endpoint.
@@ -52,6 +52,8 @@ use verify::Chain;
 /// How long to remember that an endpoint rejects anonymous probes. The prober then tries without
 /// the bearer token again, in case it is no longer needed.
 const REFUSAL_LIFETIME: Duration = Duration::from_hours(1);
+/// With so few certificates, a chain has at most two paths to check. With five, it has up to 65.
+const MAX_SHORT_CHAIN: usize = 2;
 
 pub struct TlsProber {
     net: Arc<dyn Net>,
@@ -136,8 +138,8 @@ impl TlsProber {
         Ok((stream, certificate))
     }
 
-    /// A chain that has passed before does not wait, so hostile servers cannot hold up the probes
-    /// and pings of known apiservers.
+    /// A short chain is cheap, and so is one that has passed before. They do not wait, so hostile
+    /// servers cannot hold up the probes and pings of apiservers.
     async fn verify(
         &self,
         chain: &Chain,
@@ -151,7 +153,7 @@ impl TlsProber {
             .certificates
             .values()
             .any(|known| known == chain);
-        let is_expired = if is_known {
+        let is_expired = if chain.len() <= MAX_SHORT_CHAIN || is_known {
             trust.verify(chain, name)?
         } else {
             let budget = self.budget.lock().await;

@@ -70,20 +70,23 @@ async fn an_unused_expired_certificate_does_not_affect_the_chain() {
 }
 
 #[tokio::test]
-async fn a_known_apiserver_does_not_wait_for_costly_chains() {
+async fn short_and_known_chains_do_not_wait_for_costly_ones() {
     const HOSTILE_PROBES: usize = 48;
     let ca = TestCa::new();
     let answer = Behaviour::Answers(status(200));
-    let apiserver = Server::tls(ca.server(&["kubernetes"], VALID).tls(), answer.clone()).await;
+    let mut identity = ca.server(&["kubernetes"], VALID);
+    let short = Server::tls(identity.tls(), answer.clone()).await;
+    identity.chain.extend(vec![ca.root(); 3]);
+    let known = Server::tls(identity.tls(), answer.clone()).await;
     // All issuers have the CA's name, so each order of them is a path that must be checked.
     let mut identity = TestCa::new().server(&["kubernetes"], EXPIRED);
     identity.chain.extend((0..3).map(|_| TestCa::new().root()));
     let hostile = Server::tls(identity.tls(), answer).await;
     let prober = Fixture::with_ca(&ca).prober().await;
-    prober.probe(request(apiserver.endpoint)).await;
+    prober.probe(request(known.endpoint)).await;
 
     let mut endpoints = vec![hostile.endpoint; HOSTILE_PROBES];
-    endpoints.push(apiserver.endpoint);
+    endpoints.extend([short.endpoint, known.endpoint]);
     let probes: FuturesUnordered<_> = endpoints
         .into_iter()
         .map(|endpoint| prober.probe(request(endpoint)))
@@ -92,10 +95,11 @@ async fn a_known_apiserver_does_not_wait_for_costly_chains() {
 
     let place = outcomes
         .iter()
-        .position(|outcome| *outcome == answered(200))
+        .rposition(|outcome| *outcome == answered(200))
         .unwrap();
     assert!(place < HOSTILE_PROBES / 2, "{place} probes were earlier");
-    outcomes.remove(place);
+    outcomes.retain(|outcome| *outcome != answered(200));
+    assert_eq!(outcomes.len(), HOSTILE_PROBES);
     for outcome in outcomes {
         assert!(matches!(outcome, ProbeOutcome::Untrusted(_)), "{outcome:?}");
     }
