@@ -50,7 +50,8 @@ const FAULTLESS_INTERVALS: u32 = 30;
 /// of the last `FAULTLESS_INTERVALS`. After 10 s, a starved apiserver's leaders have lost their
 /// leases, so haste would gain nothing.
 const SUDDEN_INTERVALS: u32 = 10;
-/// A node's turn to leave a slow apiserver comes once in this many seconds, and lasts one.
+/// A node's turn to leave a slow apiserver comes once in this many seconds. It lasts one second,
+/// or until the eviction that it has begun ends.
 const TURN_PERIOD_SECONDS: u64 = 20;
 /// Connections are reset once their endpoint has been unreachable for this many seconds, even if no
 /// other apiserver works. By then, TCP retransmits so rarely that a leader would lose its lease
