@@ -440,10 +440,8 @@ fn of_250_pods_all_are_steered_at_once_and_none_is_kept_alive() -> Result<()> {
         // The agent sends its order as soon as the apiserver is no longer ready.
         let first = [node.network.apiserver(0)];
         let is_ordered = async || {
-            agent
-                .status()
-                .await
-                .is_ok_and(|status| !status.are_ready(&first))
+            let status = lab::status::Status::fetch(agent.admin).await;
+            status.is_ok_and(|status| !status.are_ready(&first))
         };
         wait_until("the order", TIMEOUT, is_ordered).await?;
         // conntrack starts in a pod's namespace only when the root service loads its rules there.
