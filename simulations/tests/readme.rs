@@ -33,10 +33,7 @@ fn a_worker_with_one_seed_outlasts_the_seeds_apiserver() -> Result<()> {
             .env("TMPDIR", clone.path())
             .output()?;
         let printed = String::from_utf8_lossy(&output.stdout);
-        let answers: Vec<&str> = printed
-            .lines()
-            .filter(|line| line.starts_with('{'))
-            .collect();
+        let answers: Vec<&str> = printed.lines().collect();
         ensure!(output.status.success(), "{output:?}");
         ensure!(
             answers.len() == 2 && answers[1].contains("cp-2"),
