@@ -150,7 +150,22 @@ restart-in-hang() {
         'on $victim pkill -STOP -x kube-apiserver; sleep 2; each "$workers" on systemctl restart prismesh' 'on $victim pkill -CONT -x kube-apiserver'
 }
 
-network-gap() { control_plane_fault "The workers have no network for 8 s" 'set_worker_links down; sleep 8; set_worker_links' true; }
+network-gap() { control_plane_fault "The workers have no network for 8 s" repeat_gap_until_harmful true; }
+
+# TCP retransmits a renewal after about 6.5 s, and next after 13 s. So a leader whose renewal begins 1.5 to 2 s into the gap keeps
+# its lease even without prismesh. The protected leaders must outlast every gap.
+repeat_gap_until_harmful() {
+    local before
+    before=$(lost_leases "$unprotected")
+    for _ in {1..5}; do
+        set_worker_links down
+        sleep 8
+        set_worker_links
+        # Renewals are 2 s apart, so an odd pause changes their phase.
+        sleep 31
+        if has_logged lost "$unprotected" $((before + 1)); then return; fi
+    done
+}
 
 set_worker_links() { for node in $workers ${unprotected-}; do links "$node" all "$@"; done; }
 
