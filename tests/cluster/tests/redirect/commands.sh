@@ -33,8 +33,15 @@ ends_with() {
 # refuses MACHINE PATTERN: `enable` fails with this reason, and leaves the machine as it was.
 refuses() { changes_nothing "$1" fails_with "$2" on "$1" prismesh enable --pods; }
 
-# The guides leave this flag out.
-with_pods() { sed 's/prismesh enable/& --pods/'; }
+# recipe ANCHOR FILE: prints a recipe of the guide, with the address and the checksum of this file in /shared.
+recipe() { block "automation#$1" yaml | sed "s|https://packages.example.com\S*|file:///shared/$2|; s|CHECKSUM|$(sha256sum <"$2" | cut -d' ' -f1)|"; }
+
+# The node is protected, has the recipes' allow-cidrs, and can be scraped from another machine.
+follows_recipe() {
+    is_protected "$1"
+    prints 10.88.0.0/24 on "$1" prismesh config check
+    prints '^prismesh_' on lb curl --silent "http://$(address "$1"):7446/metrics"
+}
 
 enable_node() { ends_with changed: on "$1" prismesh enable --pods; }
 
@@ -260,8 +267,7 @@ disable() {
 # After `disable`, this part begins with a cluster that has nothing of prismesh.
 ansible() {
     step "The playbook enables prismesh on all nodes, and a second run changes nothing"
-    cp packages/*_amd64.deb prismesh.deb
-    block automation#ansible yaml | with_pods >playbook.yaml
+    recipe ansible packages/*_amd64.deb >playbook.yaml
     printf '%s\n' '[control_plane]' $control_planes '[workers]' $workers >inventory
     # The last two arguments of ssh are the machine and the command.
     printf '#!/bin/bash\nexec on "${@: -2}"\n' | install /dev/stdin ssh
@@ -280,7 +286,7 @@ ansible() {
     each "$protected" on 'rm -rf /var/lib/apt/lists/*'
     play() { HOME=/run LC_ALL=C.UTF-8 ansible-playbook playbook.yaml; }
     quietly play
-    each "$protected" is_protected
+    each "$protected" follows_recipe
     within 90 has_seeds worker-1 11 12 13
-    [[ $(play 2>&1 | grep -c 'ok=3 *changed=0') == 5 ]]
+    [[ $(play 2>&1 | grep -c 'ok=[45] *changed=0 .*failed=0') == 5 ]]
 }

@@ -13,25 +13,35 @@ remove_worker() {
 }
 
 late-join() {
-    local join missing='s|https://packages.example.com|file:///missing|'
+    local join damage
     join=$(on cp-1 kubeadm token create --print-join-command)
     each "worker-4 worker-5" start_new_node
 
-    step "A failed download fails neither cloud-init nor the commands for Cluster API, which run under set -e"
-    block automation#cloud-init yaml | sed "$missing; s|kubeadm join .*|touch /run/joined|" >user-data
-    run_cloud_init worker-5
-    on worker-5 rm /run/joined
-    prints '^continued$' on worker-5 "$(block automation#cluster-api yaml | sed "1,2d; $missing"); echo continued"
+    step "A missing or changed download installs nothing, and fails neither cloud-init nor the commands for Cluster API"
+    for damage in 's|file:///shared|file:///missing|' "s|[0-9a-f]\{64\}|$(printf %064d 0)|"; do
+        recipe cloud-init packages/*_amd64.deb | sed "$damage; s|kubeadm join .*|touch /run/joined|" >user-data
+        run_cloud_init worker-5
+        on worker-5 rm /run/joined
+        recipe cluster-api packages/prismesh-*-linux-amd64 | sed "$damage" >kubeadm-config
+        quietly run_cluster_api worker-5
+        on worker-5 'test ! -e /usr/bin/prismesh; test ! -e /opt/bin/prismesh'
+    done
 
     step "cloud-init joins a worker, and enables prismesh"
-    cp packages/*_amd64.deb prismesh.deb
-    block automation#cloud-init yaml | with_pods | sed "s|https://packages.example.com|file:///shared|; s|kubeadm join .*|$join|" >user-data
+    recipe cloud-init packages/*_amd64.deb | sed "s|kubeadm join .*|$join|" >user-data
     run_cloud_init worker-4
-    is_protected worker-4
+    follows_recipe worker-4
+
+    step "So do the commands for Cluster API, without the package"
+    quietly on worker-4 'prismesh disable; dpkg --purge prismesh; rm -r /etc/prismesh'
+    recipe cluster-api packages/prismesh-*-linux-amd64 >kubeadm-config
+    quietly run_cluster_api worker-4
+    on worker-4 'command -v prismesh >/dev/null || ln -s /opt/bin/prismesh /usr/local/bin'
+    follows_recipe worker-4
 
     step "A worker enables prismesh with a bootstrap token, and joins while the load balancer is dead"
     install_package worker-5
-    ends_with changed: output_of worker-5 automation#enable-a-node-before-it-joins "JOIN='--pods ${join#kubeadm join }'"
+    ends_with changed: output_of worker-5 automation#enable-a-node-before-it-joins "JOIN='${join#kubeadm join }'"
     kill_load_balancer
     quietly on worker-5 "$join"
     is_protected worker-5
@@ -44,7 +54,7 @@ late-join() {
     recover
 }
 
-# run_cloud_init MACHINE: runs the stages of a first boot with the file `user-data`, and with only the modules for commands.
+# run_cloud_init MACHINE: runs the stages of a first boot with the file `user-data`, and with only the modules for files and commands.
 run_cloud_init() {
     cp -r "$repository/target/tools/cloud-init" .
     quietly on "$1" 'export PYTHONPATH=/shared/cloud-init/usr/lib/python3/dist-packages PATH=$PATH:/shared/cloud-init/usr/bin
@@ -59,9 +69,18 @@ run_cloud_init() {
         cloud-init modules --mode final' <<-EOF
 		datasource_list: [NoCloud]
 		network: {config: disabled}
+		cloud_init_modules: [write-files]
 		cloud_config_modules: [runcmd]
 		cloud_final_modules: [scripts-user]
 	EOF
+}
+
+# run_cluster_api MACHINE: writes the files of `kubeadm-config`, and runs its commands under `set -e`, as with Ignition.
+run_cluster_api() {
+    local script
+    script=$(/usr/bin/python3 -c 'import json, sys, yaml; json.dump(yaml.safe_load(sys.stdin), sys.stdout)' <kubeadm-config |
+        jq -r '(.files[] | @sh "printf %s \(.content) | install -D -m \(.permissions) /dev/stdin \(.path)"), .postKubeadmCommands[]')
+    on "$1" "$script"
 }
 
 new-control-plane() {
