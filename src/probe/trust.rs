@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, anyhow};
+use data_encoding::HEXLOWER;
 use hyper::header::HeaderValue;
 use rustls::RootCertStore;
 use rustls::client::{ClientConfig, Resumption, WantsClientCert, WebPkiServerVerifier};
@@ -105,7 +106,7 @@ impl Trust {
         let Some(ca) = &self.ca else {
             return BTreeSet::new();
         };
-        let fingerprint = |certificate| format!("{:x}", Sha256::digest(certificate));
+        let fingerprint = |certificate| HEXLOWER.encode(&Sha256::digest(certificate));
         ca.certificates.iter().map(fingerprint).collect()
     }
 

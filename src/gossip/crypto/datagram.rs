@@ -15,7 +15,7 @@
 use chacha20poly1305::aead::{Aead as _, Payload};
 use chacha20poly1305::{KeyInit as _, XChaCha20Poly1305, XNonce};
 use ed25519_dalek::{SIGNATURE_LENGTH, Signature, Signer as _};
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, Mac as _};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
@@ -120,7 +120,10 @@ impl Cipher {
         let mut signature = Vec::new();
         if kind == Kind::Update {
             let signing = key.key.signing().ok_or(DropReason::UnknownKey)?;
-            signature = signing.sign(&[&self.context, message].concat()).to_vec();
+            signature = signing
+                .sign(&[&self.context, message].concat())
+                .to_bytes()
+                .to_vec();
         }
         self.encrypt(Some(key.key.id()), kind, &[message, &signature].concat())
     }
@@ -134,21 +137,21 @@ impl Cipher {
     ) -> Result<Vec<u8>, DropReason> {
         let key = self.find(key)?;
         let header = [&[FORMAT, kind as u8][..], &key.key.id().0].concat();
-        let hash = <Hmac<Sha256> as Mac>::new_from_slice(&*key.for_nonces)
+        let hash = Hmac::<Sha256>::new_from_slice(&*key.for_nonces)
             .expect("HMAC takes a key of any length")
             .chain_update(rand::random::<[u8; 32]>())
             .chain_update(&header)
             .chain_update(plaintext)
             .finalize()
             .into_bytes();
-        let nonce = XNonce::from_slice(&hash[..NONCE_BYTES]);
+        let nonce = XNonce::from_fn(|index| hash[index]);
         let payload = Payload {
             msg: plaintext,
             aad: &header,
         };
         let cipher = key.cipher(kind).ok_or(DropReason::UnknownKey)?;
-        let encrypted = cipher.encrypt(nonce, payload).expect("less than 256 GiB");
-        let datagram = [&header[..], nonce, &encrypted].concat();
+        let encrypted = cipher.encrypt(&nonce, payload).expect("less than 256 GiB");
+        let datagram = [&header[..], &nonce, &encrypted].concat();
         if datagram.len() > MAX_DATAGRAM {
             return Err(DropReason::Oversized);
         }
@@ -162,7 +165,7 @@ impl Cipher {
         }
         let malformed = error(DropReason::Malformed, None);
         let (header, rest) = (datagram.split_first_chunk::<HEADER_BYTES>()).ok_or(malformed)?;
-        let (nonce, encrypted) = rest.split_at_checked(NONCE_BYTES).ok_or(malformed)?;
+        let (nonce, encrypted) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(malformed)?;
         let [format, code, key @ ..] = *header;
         let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == code);
         let (FORMAT, Some(kind)) = (format, kind) else {
@@ -183,7 +186,7 @@ impl Cipher {
             aad: header,
         };
         let mut plaintext = cipher
-            .decrypt(XNonce::from_slice(nonce), payload)
+            .decrypt(nonce.into(), payload)
             .map_err(|_| error(DropReason::Unauthentic, Some(key)))?;
         let mut signature = Vec::new();
         if kind == Kind::Update {

@@ -4,8 +4,8 @@
 //! key* that only control-plane nodes have and that is not in the Secret.
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
-use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use hkdf::Hkdf;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -189,11 +189,8 @@ impl SealingKey {
 
     fn open(&self, sealed: &[u8], cluster: &str) -> Result<Keyring> {
         let aad = cluster.as_bytes();
-        let text = match sealed.split_at_checked(NONCE_BYTES) {
-            Some((nonce, msg)) => self
-                .0
-                .decrypt(XNonce::from_slice(nonce), Payload { msg, aad })
-                .ok(),
+        let text = match sealed.split_first_chunk::<NONCE_BYTES>() {
+            Some((nonce, msg)) => self.0.decrypt(nonce.into(), Payload { msg, aad }).ok(),
             None => None,
         };
         let text = text.context(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use data_encoding::HEXLOWER;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Config;
 use kube::config::Cluster;
@@ -59,7 +60,8 @@ fn pinned(pem: &[u8], pins: &[String]) -> Result<Vec<Vec<u8>>> {
         let Ok((_, certificate)) = x509_parser::parse_x509_certificate(&der) else {
             continue;
         };
-        let hash = format!("sha256:{:x}", Sha256::digest(certificate.public_key().raw));
+        let digest = Sha256::digest(certificate.public_key().raw);
+        let hash = format!("sha256:{}", HEXLOWER.encode(&digest));
         if pins.iter().any(|pin| pin.eq_ignore_ascii_case(&hash)) {
             trusted.push(der.to_vec());
         }
@@ -82,7 +84,8 @@ mod tests {
         let [real, forged] =
             [(); 2].map(|()| rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap());
         let key = real.signing_key.subject_public_key_info();
-        let pins = [format!("sha256:{:X}", Sha256::digest(key))];
+        let digest = data_encoding::HEXUPPER.encode(&Sha256::digest(key));
+        let pins = [format!("sha256:{digest}")];
         let both = forged.cert.pem() + &real.cert.pem();
         assert_eq!(
             pinned(both.as_bytes(), &pins).unwrap(),
