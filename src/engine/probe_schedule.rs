@@ -15,7 +15,8 @@ const TIME_PER_HANDSHAKE: Duration = Duration::from_secs(12);
 /// of a shutdown or of lost etcd.
 const OWN_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent probes of the node's own apiserver. Probes overlap because a
-/// failing etcd check can block `/readyz` for 4 s.
+/// failing etcd check can block `/readyz` for 4 s: it runs two of 2 s each
+/// (kube-apiserver's `--etcd-healthcheck-timeout` and `--etcd-readycheck-timeout`).
 const MAX_OWN_PROBES: u32 = 10;
 /// The shortest time between a probe and one that confirms it or that an event triggers. Without
 /// it, a series of triggers would spend all tokens at once, on the same answer.

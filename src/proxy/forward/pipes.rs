@@ -19,7 +19,7 @@ use crate::support::mutex::Mutex;
 const PIPE_SIZE: usize = 256 * 1024;
 /// Maximum number of bytes for one `splice` into a pipe. A pipe can hold more than [`PIPE_SIZE`]
 /// bytes: the kernel allows it one buffer for each page of that size, but a buffer spliced from a
-/// socket can be longer than a page.
+/// socket can be longer than a page (`skb_splice_bits` in Linux's net/core/skbuff.c).
 const MAX_PIPE_BYTES: usize = 1024 * 1024;
 /// Maximum number of empty pipes kept open for reuse.
 const MAX_IDLE: usize = 4;

@@ -32,7 +32,8 @@ use crate::world::real::runtime;
 use crate::world::{WallClock as _, real};
 
 /// How long the load balancer is blocked: longer than kubelet's lease renewal interval (10 s), and
-/// shorter than the time until the node is marked as not ready (40 s or more).
+/// shorter than the time until the node is marked as not ready (40 s or more:
+/// kube-controller-manager's `--node-monitor-grace-period`).
 const DURATION: Duration = Duration::from_secs(20);
 /// The timeout of one API request. No request starts within this time of the drill's end, so none
 /// can succeed merely because the load balancer is reachable again.

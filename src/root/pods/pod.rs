@@ -213,7 +213,8 @@ impl Pod {
     }
 
     /// Whether to list the pod's sockets again. That is expensive, because the kernel walks the
-    /// sockets of all namespaces.
+    /// sockets of all namespaces, which share a table (`tcp_child_ehash_entries` in Linux's
+    /// Documentation/networking/ip-sysctl.rst).
     fn needs_scan(&self, plan: &Arc<SteeringPlan>) -> bool {
         let is_current = self
             .scanned

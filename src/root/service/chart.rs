@@ -61,7 +61,8 @@ impl PodOptions {
             return Ok(());
         }
         check_no_other_agent(&state::read_settings(OPERATOR_FILE)?, &[agent.user])?;
-        // kubelet ignores `fsGroup` for hostPath volumes, so give the agent's group write access.
+        // kubelet ignores `fsGroup` for hostPath volumes (`SetUp` in pkg/volume/hostpath), so give
+        // the agent's group write access.
         chown(STATE_VOLUME, None, Some(agent.group))
             .and_then(|()| fs::set_permissions(STATE_VOLUME, Permissions::from_mode(0o770)))
             .with_context(|| format!("cannot let the agent write in {STATE_VOLUME}"))?;

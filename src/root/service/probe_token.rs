@@ -28,7 +28,8 @@ use crate::world::{Clock, Prober as _};
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest time between two checks while a token is in use.
 const MAX_RECHECK_INTERVAL: Duration = Duration::from_mins(50);
-/// The time in which a starting apiserver loads its RBAC roles.
+/// The time in which a starting apiserver loads its RBAC roles. Its authorizer reads them from
+/// informers, which are empty at first (Kubernetes' pkg/kubeapiserver/authorizer/config.go).
 const APISERVER_START_TIME: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(agent: Account, mut reports: watch::Receiver<AgentReport>) -> Infallible {

@@ -29,7 +29,8 @@ use crate::world::address::{covers, dialable, wildcard_for};
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
 /// The UDP receive buffer size, large enough for the burst of gossip when 5,000 workers start at
-/// once. The kernel's default of 208 KiB holds only about 100 full datagrams.
+/// once. The kernel's default of 208 KiB (`rmem_default` in socket(7)) holds only about 100
+/// full datagrams.
 const RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, Default)]

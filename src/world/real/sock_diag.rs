@@ -49,7 +49,7 @@ pub(crate) struct Socket {
 
 impl Socket {
     /// Looks up a TCP socket by its addresses. If no connection matches, the kernel returns the
-    /// socket that listens on `local`, if any.
+    /// socket that listens on `local`, if any (`inet_lookup` in include/net/inet_hashtables.h).
     pub(crate) fn find(local: SocketAddr, remote: SocketAddr) -> io::Result<Socket> {
         let mut id = [local.port(), remote.port()].map(u16::to_be_bytes).concat();
         for ip in [local.ip(), remote.ip()] {

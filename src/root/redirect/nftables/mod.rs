@@ -93,7 +93,8 @@ impl Table {
             .number(NFTA_SET_FLAGS, NFT_SET_EVAL | NFT_SET_TIMEOUT)
             .number(NFTA_SET_KEY_TYPE, key_type)
             .number(NFTA_SET_KEY_LEN, key_bytes)
-            // The kernel requires an ID, although the rules refer to the set by its name.
+            // The kernel requires an ID, although the rules refer to the set by its name
+            // (`nf_tables_newset` in net/netfilter/nf_tables_api.c).
             .number(NFTA_SET_ID, 0)
             .bytes(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes());
         let message = self.message(NFT_MSG_NEWSET, NLM_F_CREATE, &set);
