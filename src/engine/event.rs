@@ -236,6 +236,7 @@ pub struct ProbeRequest {
     pub endpoint: Endpoint,
     /// The name that the certificate must cover; [`None`] for the cluster-wide TLS server name.
     pub server_name: Option<String>,
+    pub is_load_balancer: bool,
     pub limits: ProbeLimits,
 }
 

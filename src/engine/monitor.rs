@@ -376,6 +376,7 @@ impl Monitor {
         ProbeRequest {
             endpoint: self.endpoint,
             server_name: self.entry.server_name.clone(),
+            is_load_balancer: self.entry.is_load_balancer(),
             limits,
         }
     }

@@ -60,7 +60,9 @@ pub struct TlsProber {
     clock: Clock,
     state: Mutex<State>,
     /// For the verification of unknown chains. tokio's mutex is fair, so it is also their queue.
-    budget: tokio::sync::Mutex<Budget>,
+    apiserver_budget: tokio::sync::Mutex<Budget>,
+    /// A queue of their own, so that the owner of a load balancer's name cannot delay apiservers.
+    load_balancer_budget: tokio::sync::Mutex<Budget>,
 }
 
 struct State {
@@ -89,7 +91,8 @@ impl TlsProber {
             net,
             clock,
             state: Mutex::new(state),
-            budget: tokio::sync::Mutex::default(),
+            apiserver_budget: tokio::sync::Mutex::default(),
+            load_balancer_budget: tokio::sync::Mutex::default(),
         }
     }
 
@@ -138,8 +141,8 @@ impl TlsProber {
         Ok((stream, certificate))
     }
 
-    /// A short chain is cheap, and so is one that has passed before. They do not wait, so hostile
-    /// servers cannot hold up the probes and pings of apiservers.
+    /// A short chain has few paths to check, and one that has passed before is not hostile. Neither
+    /// waits, so that hostile servers cannot hold up healthy ones.
     async fn verify(
         &self,
         chain: &Chain,
@@ -156,7 +159,11 @@ impl TlsProber {
         let is_expired = if chain.len() <= MAX_SHORT_CHAIN || is_known {
             trust.verify(chain, name)?
         } else {
-            let budget = self.budget.lock().await;
+            let budget = if request.is_load_balancer {
+                self.load_balancer_budget.lock().await
+            } else {
+                self.apiserver_budget.lock().await
+            };
             budget.pause().await;
             budget.measure(async { trust.verify(chain, name) }).await?
         };

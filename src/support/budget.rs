@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::support::mutex::Mutex;
 
 /// Each millisecond of work must be paid for with this many milliseconds of elapsed time. The work
-/// therefore gets at most a fifth of the thread in the long run.
+/// therefore gets at most a fifth of the thread in the long run, unless [`MAX_PAUSE`] applies.
 const PRICE: u32 = 5;
 /// After an idle period, work may run for `CREDIT / PRICE` (200 ms) or a little more before it is
 /// throttled. That is enough for a control-plane node to send a gossip update to 5,000 workers.

@@ -423,6 +423,7 @@ pub(super) fn request(endpoint: Endpoint) -> ProbeRequest {
     ProbeRequest {
         endpoint,
         server_name: None,
+        is_load_balancer: false,
         limits: ProbeLimits::of(lab::time::allowed(Duration::from_secs(5))),
     }
 }

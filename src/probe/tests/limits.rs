@@ -6,7 +6,8 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::fixture::*;
-use crate::engine::event::ProbeOutcome;
+use crate::engine::event::{ProbeOutcome, ProbeRequest};
+use crate::probe::TlsProber;
 use crate::world::{Net as _, Prober as _};
 
 async fn outcome(ca: &TestCa, identity: &TestIdentity) -> ProbeOutcome {
@@ -71,25 +72,49 @@ async fn an_unused_expired_certificate_does_not_affect_the_chain() {
 
 #[tokio::test]
 async fn short_and_known_chains_do_not_wait_for_costly_ones() {
-    const HOSTILE_PROBES: usize = 48;
     let ca = TestCa::new();
-    let answer = Behaviour::Answers(status(200));
-    let mut identity = ca.server(&["kubernetes"], VALID);
-    let short = Server::tls(identity.tls(), answer.clone()).await;
-    identity.chain.extend(vec![ca.root(); 3]);
-    let known = Server::tls(identity.tls(), answer.clone()).await;
-    // All issuers have the CA's name, so each order of them is a path that must be checked.
-    let mut identity = TestCa::new().server(&["kubernetes"], EXPIRED);
-    identity.chain.extend((0..3).map(|_| TestCa::new().root()));
-    let hostile = Server::tls(identity.tls(), answer).await;
+    let short = serve_chain(&ca, 0).await;
+    let known = serve_chain(&ca, 3).await;
+    let hostile = serve_costly_chain().await;
     let prober = Fixture::with_ca(&ca).prober().await;
     prober.probe(request(known.endpoint)).await;
+    assert_overtake(&prober, &[short, known], request(hostile.endpoint)).await;
+}
 
-    let mut endpoints = vec![hostile.endpoint; HOSTILE_PROBES];
-    endpoints.extend([short.endpoint, known.endpoint]);
-    let probes: FuturesUnordered<_> = endpoints
+#[tokio::test]
+async fn a_new_long_chain_does_not_wait_for_hostile_load_balancers() {
+    let ca = TestCa::new();
+    let apiserver = serve_chain(&ca, 3).await;
+    let hostile = serve_costly_chain().await;
+    let load_balancer = ProbeRequest {
+        is_load_balancer: true,
+        ..request(hostile.endpoint)
+    };
+    let prober = Fixture::with_ca(&ca).prober().await;
+    assert_overtake(&prober, &[apiserver], load_balancer).await;
+}
+
+async fn serve_chain(ca: &TestCa, extra_certificates: usize) -> Server {
+    let mut identity = ca.server(&["kubernetes"], VALID);
+    identity.chain.extend(vec![ca.root(); extra_certificates]);
+    Server::tls(identity.tls(), Behaviour::Answers(status(200))).await
+}
+
+/// All issuers have the CA's name, so each order of them is a path that must be checked.
+async fn serve_costly_chain() -> Server {
+    let mut identity = TestCa::new().server(&["kubernetes"], EXPIRED);
+    identity.chain.extend((0..3).map(|_| TestCa::new().root()));
+    Server::tls(identity.tls(), Behaviour::Answers(status(200))).await
+}
+
+/// Probes of the healthy servers begin after many hostile ones, and must end before most of them.
+async fn assert_overtake(prober: &TlsProber, healthy: &[Server], hostile: ProbeRequest) {
+    const HOSTILE_PROBES: usize = 48;
+    let mut requests = vec![hostile; HOSTILE_PROBES];
+    requests.extend(healthy.iter().map(|server| request(server.endpoint)));
+    let probes: FuturesUnordered<_> = requests
         .into_iter()
-        .map(|endpoint| prober.probe(request(endpoint)))
+        .map(|request| prober.probe(request))
         .collect();
     let mut outcomes: Vec<_> = probes.map(|result| result.outcome).collect().await;
 

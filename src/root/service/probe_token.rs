@@ -76,6 +76,7 @@ async fn refuses(prober: &TlsProber, address: SocketAddr) -> Option<bool> {
     let request = ProbeRequest {
         endpoint: address.into(),
         server_name: None,
+        is_load_balancer: false,
         limits: ProbeLimits::OF_PROBES,
     };
     let mut outcome = prober.probe(request.clone()).await.outcome;

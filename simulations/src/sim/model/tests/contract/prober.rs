@@ -52,6 +52,7 @@ impl Bench {
         ProbeRequest {
             endpoint: self.endpoint(),
             server_name: None,
+            is_load_balancer: false,
             limits: ProbeLimits::of(PATIENT),
         }
     }
