@@ -36,6 +36,7 @@ privileges() {
     prints prismesh-verify-only-1 on worker-1 cat "$agent/root/var/lib/prismesh-root/agent.yaml"
     lacks 'prismesh-signing-1|token' on worker-1 cat "$agent/root/var/lib/prismesh-root/agent.yaml"
     quietly may worker get secret/prismesh-chart
+    quietly may worker get endpoints/kubernetes --namespace default
     fails_with '^no\b' may worker update secret/prismesh-chart
     fails_with '^no\b' may worker get secret/prismesh-chart-sealing-key
     prints '"system:serviceaccount:kube-system:prismesh-chart-probe"' kubectl --kubeconfig /dev/null --server https://10.88.0.11:6443 \

@@ -61,7 +61,7 @@ metadata:
 rules:
   {{- if eq $namespace "default" }}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], resourceNames: [kubernetes], verbs: [get, watch]}
-  - {apiGroups: [""], resources: [services], resourceNames: [kubernetes], verbs: [get]}
+  - {apiGroups: [""], resources: [services, endpoints], resourceNames: [kubernetes], verbs: [get]}
   {{- else if eq $namespace "kube-system" }}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [kube-proxy], verbs: [get, watch]}
   {{- else if eq $namespace "kube-public" }}
