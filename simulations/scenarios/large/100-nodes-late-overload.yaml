@@ -6,4 +6,5 @@ cluster:
   request-every: 30s
 steps:
   - {at: 60s, apiserver: {of: cp-*, mode: {capacity: 67}}}
-lasts: 115s
+# Long enough for the leases of kubelets to expire in both runs.
+lasts: 180s
