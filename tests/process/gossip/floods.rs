@@ -24,7 +24,6 @@ const WARM_UP: Duration = millis(400);
 /// How long the agent is measured under a flood. That is enough for 100 liveness checks, and for
 /// the kernel's queue to fill even if the flood is only slightly faster than the agent.
 const MEASUREMENT: Duration = secs(5);
-const QUIET_MEASUREMENT: Duration = millis(1_200);
 
 type Step = Box<dyn FnMut() + Send>;
 
@@ -105,22 +104,45 @@ fn held_connections(to: SocketAddr, bytes: Vec<u8>) -> Step {
 }
 
 struct Figures {
-    /// From the dial of a client to the first byte of the apiserver.
+    /// The median of [`connection_time`].
     median: Duration,
+    /// The same for the agent that is not flooded.
+    control: Duration,
     slowest: Duration,
     slowest_check: Option<Duration>,
     /// The agent's share of one core.
     cpu: f64,
 }
 
-/// Measures the median time of new connections, the slowest liveness check and the agent's CPU use
-/// during `span`. `slowest_check` is [`None`] if a liveness check failed.
-fn measure(agent: &Agent, span: Duration) -> Result<Figures> {
+/// The time from the dial of a client to the first byte of the apiserver.
+fn connection_time(agent: &Agent, hello: &[u8]) -> Result<Duration> {
+    // The agent handles a flood in bursts, with pauses between them. Sleep for a random time, so
+    // that the connections do not keep arriving at the same point of that cycle.
+    std::thread::sleep(Duration::from_micros(rand::random_range(0..10_000)));
+    let dialled = Instant::now();
+    let mut stream = TcpStream::connect(agent.proxy)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(hello)?;
+    stream.read_exact(&mut [0])?;
+    Ok(dialled.elapsed())
+}
+
+/// Measures new connections, the slowest liveness check and the CPU use of a flooded agent.
+/// `slowest_check` is [`None`] if a liveness check failed.
+///
+/// Even without a flood, connections take twice as long at one moment as at another. So every
+/// second connection goes through the cluster's other agent, as a control.
+fn measure(cluster: &GossipCluster, agent: &Agent) -> Result<Figures> {
+    let other = if agent.proxy == cluster.worker.proxy {
+        &cluster.control_plane
+    } else {
+        &cluster.worker
+    };
     let (hello, pid, admin) = (client_hello()?, agent.process.pid(), agent.admin);
     let (begun, cpu) = (Instant::now(), procfs::cpu(pid)?);
     let checks = std::thread::spawn(move || {
         let mut slowest = Duration::ZERO;
-        while begun.elapsed() < span {
+        while begun.elapsed() < MEASUREMENT {
             let asked = Instant::now();
             let answer = check_liveness(admin).ok();
             answer.filter(|answer| answer.starts_with("HTTP/1.0 200"))?;
@@ -129,22 +151,16 @@ fn measure(agent: &Agent, span: Duration) -> Result<Figures> {
         }
         Some(slowest)
     });
-    let mut times = Vec::new();
-    while begun.elapsed() < span {
-        let dialled = Instant::now();
-        let mut stream = TcpStream::connect(agent.proxy)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(&hello)?;
-        stream.read_exact(&mut [0])?;
-        times.push(dialled.elapsed());
-        drop(stream);
-        // The agent handles a flood in bursts, with pauses between them. Sleep for a random time,
-        // so that the connections do not keep arriving at the same point of that cycle.
-        std::thread::sleep(Duration::from_micros(rand::random_range(0..10_000)));
+    let (mut times, mut controls) = (Vec::new(), Vec::new());
+    while begun.elapsed() < MEASUREMENT {
+        times.push(connection_time(agent, &hello)?);
+        controls.push(connection_time(other, &hello)?);
     }
     times.sort();
+    controls.sort();
     Ok(Figures {
         median: quantile(&times, 0.5).context("no connection")?,
+        control: quantile(&controls, 0.5).context("no connection")?,
         slowest: *times.last().context("no connection")?,
         cpu: (procfs::cpu(pid)? - cpu).div_duration_f64(begun.elapsed()),
         slowest_check: checks.join().ok().flatten(),
@@ -238,38 +254,34 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Result<()> {
-    let (mut quiet, mut flooded) = (Vec::new(), Vec::new());
+    let mut flooded = Vec::new();
     for index in 0.. {
         // New agents, because the last flood still fills the receive buffers.
         let cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
         let Some((name, agent, step)) = floods(&cluster).await?.into_iter().nth(index) else {
             break;
         };
-        quiet.push(measure(agent, QUIET_MEASUREMENT)?.median);
         let flood = Flood::start(step);
         sleep(WARM_UP).await;
-        flooded.push((name, measure(agent, MEASUREMENT)?));
+        flooded.push((name, measure(&cluster, agent)?));
         drop(flood);
         let is_over = async || agent.status().await.is_ok();
         wait_until("the admin port serves again", TIMEOUT, is_over).await?;
         cluster.worker.check_all_stayed_ready().await?;
         cluster.control_plane.check_all_stayed_ready().await?;
     }
-    // Single measurements without a flood vary by a factor of two, so compare each flood with the
-    // median of them all.
-    quiet.sort();
-    let quiet = quantile(&quiet, 0.5).context("there are floods")?;
     let mut missed = Vec::new();
     for (name, figures) in flooded {
         let Figures {
             median,
+            control,
             slowest_check,
             cpu,
             ..
         } = figures;
-        let ratio = median.div_duration_f64(quiet);
+        let ratio = median.div_duration_f64(control);
         print_measurement(&format!(
-            "{name}: {ratio:.2} times {quiet:.2?}; slowest check {slowest_check:.1?}; {cpu:.2} cores"
+            "{name}: {ratio:.2} times {control:.2?}; slowest check {slowest_check:.1?}; {cpu:.2} cores"
         ));
         if ratio > 2.0 || slowest_check.is_none_or(|took| took > secs(1)) {
             missed.push(name);
@@ -324,13 +336,23 @@ async fn all_reports_work_with_16_000_of_the_largest_records() -> Result<()> {
     for path in ["/metrics", "/cluster.json", "/status"] {
         let request = format!("GET {path} HTTP/1.0\r\n\r\n").into_bytes();
         let _flood = Flood::start(requests(agent.admin, request, true));
-        let slowest = measure(agent, MEASUREMENT)?.slowest;
+        let slowest = measure(&cluster, agent)?.slowest;
         let memory = procfs::memory(agent.process.pid())?.resident >> 20;
         print_measurement(&format!(
             "{path}: slowest client {slowest:.1?}; {memory} MiB"
         ));
     }
-    let is_over = async || agent.check_no_panic().await.is_ok();
-    wait_until("the admin port serves again", TIMEOUT, is_over).await?;
+
+    // The flood's requests are still queued. A scrape waits for a few of them, and must be answered
+    // within Prometheus' default timeout. If it gave up earlier, it would lose its place.
+    let is_admitted = async || lab::status::admin_page(agent.admin, "/").await.is_ok();
+    wait_until("the rate limit ends", TIMEOUT, is_admitted).await?;
+    let asked = Instant::now();
+    let mut scrape = TcpStream::connect(agent.admin)?;
+    scrape.set_read_timeout(Some(secs(10)))?;
+    scrape.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+    let metrics = std::io::read_to_string(scrape)?;
+    print_measurement(&format!("the next scrape: {:.1?}", asked.elapsed()));
+    ensure!(metrics.contains("\nprismesh_panics_total 0"), "{metrics}");
     Ok(())
 }
