@@ -53,7 +53,7 @@ kill_load_balancer
 began=$SECONDS
 for second in 10 20 30 40 50 60 70; do
     sleep $((began + second > SECONDS ? began + second - SECONDS : 0))
-    row "$second s"
+    row "$((SECONDS - began)) s"
     cat right >>outage
 done
 lacks 'NO|\b0 of' cat outage
