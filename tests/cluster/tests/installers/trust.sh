@@ -104,8 +104,9 @@ rbac() {
 secret() {
     kubeadm_layout
     enable_nodes_with
-    is_repaired_after delete
     is_repaired_after patch --patch "$(secret_data | jq -c '{data: map_values("AAAA")}')"
+    # Not first: a new redirect restarts the watches, and a watch misses a deletion just before its start.
+    is_repaired_after delete
     follow cp-1 maintenance#rotate-the-gossip-keys
 }
 
