@@ -36,6 +36,8 @@ within 120 prints '^cp-2 +control-plane ' on cp-1 prismesh peers
 within 120 ready_apiservers worker-1 2
 gets_verdict cp-2 protected
 prints ^unchanged: on cp-2 prismesh enable
+# From now on there is only one apiserver, so with `--pods` the node would be degraded.
+quietly on cp-2 prismesh enable --no-pods
 
 step "The node is reset, and joins as a worker"
 reset cp-2
