@@ -354,5 +354,6 @@ async fn all_reports_work_with_16_000_of_the_largest_records() -> Result<()> {
     let metrics = std::io::read_to_string(scrape)?;
     print_measurement(&format!("the next scrape: {:.1?}", asked.elapsed()));
     ensure!(metrics.contains("\nprismesh_panics_total 0"), "{metrics}");
+    agent.check_logged(0, &["panicked"])?;
     Ok(())
 }
