@@ -110,7 +110,7 @@ impl Balancer {
             _ => output(&program, "-v")?,
         };
         let version = text
-            .split([' ', '/', '-', '\n'])
+            .split([' ', '/', '\n'])
             .find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
         Ok(Balancer {
             name: name.to_owned(),
