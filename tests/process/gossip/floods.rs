@@ -13,7 +13,7 @@ use prismesh::internal::engine::event::{HealthState, Observation};
 use prismesh::internal::gossip::{Cipher, Keyring, Kind, Record, encode};
 use socket2::{Domain, Socket, Type};
 
-use crate::lifecycle::admin_port::check_liveness;
+use crate::lifecycle::admin_port::blocking_get;
 use crate::support::attacker::{CLUSTER, Impostor, read_keyring};
 use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER};
 use crate::support::*;
@@ -144,7 +144,7 @@ fn measure(cluster: &GossipCluster, agent: &Agent) -> Result<Figures> {
         let mut slowest = Duration::ZERO;
         while begun.elapsed() < MEASUREMENT {
             let asked = Instant::now();
-            let answer = check_liveness(admin).ok();
+            let answer = blocking_get(admin, "/healthz").ok();
             answer.filter(|answer| answer.starts_with("HTTP/1.0 200"))?;
             slowest = slowest.max(asked.elapsed());
             std::thread::sleep(millis(40));
@@ -348,10 +348,7 @@ async fn all_reports_work_with_16_000_of_the_largest_records() -> Result<()> {
     let is_admitted = async || lab::status::admin_page(agent.admin, "/").await.is_ok();
     wait_until("the rate limit ends", TIMEOUT, is_admitted).await?;
     let asked = Instant::now();
-    let mut scrape = TcpStream::connect(agent.admin)?;
-    scrape.set_read_timeout(Some(secs(10)))?;
-    scrape.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-    let metrics = std::io::read_to_string(scrape)?;
+    let metrics = blocking_get(agent.admin, "/metrics")?;
     print_measurement(&format!("the next scrape: {:.1?}", asked.elapsed()));
     ensure!(metrics.contains("\nprismesh_panics_total 0"), "{metrics}");
     agent.check_logged(0, &["panicked"])?;

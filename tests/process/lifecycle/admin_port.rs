@@ -106,13 +106,14 @@ async fn liveness_checks_succeed_while_others_open_many_connections() -> Result<
     agent.check_no_panic().await
 }
 
-/// Requests `/healthz`, as kubelet's liveness probe does. It uses blocking calls: as a task in the
-/// same runtime as a flood, it would have to wait for all of the flood's tasks, which kubelet does
-/// not.
-pub(crate) fn check_liveness(admin: SocketAddr) -> std::io::Result<String> {
+/// Requests `path` on a new connection, and returns the response with its head. As a task in the
+/// same runtime as a flood, it would have to wait for all of the flood's tasks, which kubelet and
+/// Prometheus do not.
+pub(crate) fn blocking_get(admin: SocketAddr, path: &str) -> std::io::Result<String> {
     let mut stream = std::net::TcpStream::connect(admin)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    std::io::Write::write_all(&mut stream, b"GET /healthz HTTP/1.0\r\n\r\n")?;
+    let request = format!("GET {path} HTTP/1.0\r\n\r\n");
+    std::io::Write::write_all(&mut stream, request.as_bytes())?;
     std::io::read_to_string(stream)
 }
 
@@ -146,7 +147,7 @@ async fn liveness_checks_succeed_while_others_send_requests_without_end() -> Res
     let mut failed = Vec::new();
     for number in 0..LIVENESS_CHECKS {
         let begin = Instant::now();
-        match (check_liveness(admin), begin.elapsed()) {
+        match (blocking_get(admin, "/healthz"), begin.elapsed()) {
             (Ok(response), took) if response.starts_with("HTTP/1.0 200") && took <= secs(1) => {}
             other => failed.push((number, other)),
         }
