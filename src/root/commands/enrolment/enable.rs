@@ -101,9 +101,14 @@ async fn carry_out(plan: &Plan, installation: &Installation, needs_restart: bool
     {
         verdict = proof::wait().await?;
     }
-    ensure!(verdict.level != Level::Unprotected, "{verdict}");
+    let text = verdict.to_string();
+    // An error is printed as one line.
+    ensure!(
+        verdict.level != Level::Unprotected,
+        text.replace('\n', "; ")
+    );
     // Ignore print errors: a closed stdout must not roll back a successful `enable`.
-    let _ = Text::from(verdict.to_string()).print();
+    let _ = Text::from(text).print();
     Ok(())
 }
 

@@ -110,7 +110,7 @@ refusals() {
     # Root still reaches the apiservers, so the checks before the changes pass.
     local rule="OUTPUT -m owner --uid-owner prismesh -m iprange --dst-range 10.88.0.11-10.88.0.13 -j DROP"
     on worker-3 iptables -I "$rule"
-    refuses worker-3 'as it was before'
+    refuses worker-3 'unprotected: .* problem: .*as it was before'
     on worker-3 iptables -D "$rule"
     within 40 has_renewed_lease worker-3 "$EPOCHSECONDS"
     follow worker-3 uninstall#remove-the-package
