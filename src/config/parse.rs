@@ -266,7 +266,7 @@ pub(super) fn server_name(text: &str) -> Result<String, InvalidValue> {
 
 pub(super) fn network(text: &str) -> Result<AllowedNetwork, InvalidValue> {
     const FIX: &str =
-        "write ADDRESS/PREFIX[:PORT], such as 10.0.0.0/8, fd00::/8 or 10.0.0.0/8:8443";
+        "write ADDRESS/PREFIX[:PORT], such as 10.0.0.11/32, fd00::/64 or 10.0.0.0/24:8443";
     check_single(text)?;
     let (network, port) = match text.rsplit_once(':') {
         Some((network, port)) if network.contains('/') => (network, port),
