@@ -187,29 +187,27 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_40_ms() -> Result<()>
         setup.network.set_round_trip(SECOND, millis(20));
         let agent = setup.start_ready_agent().await?;
         let client = setup.env.client(&agent, "/")?;
-        let prefers = async |host| {
-            RequestStats::measure(&client, millis(50), secs(1))
-                .await
-                .share(host)
-                == 1.0
+        let (first, second) = (setup.endpoint(FIRST)?, setup.endpoint(SECOND)?);
+        // Requests do not show the ranking: a parallel dial can overtake the preferred apiserver.
+        let prefers = async |endpoint| {
+            let upstream = agent.upstream(endpoint).await.ok().flatten();
+            upstream.is_some_and(|upstream| upstream["preferred"] == true)
         };
-        wait_until(
-            "the nearer apiserver is preferred",
-            START_TIMEOUT,
-            async || prefers(FIRST).await,
-        )
-        .await?;
+        agent
+            .wait_until("the one at 1 ms is preferred", START_TIMEOUT, async || {
+                prefers(first).await && !prefers(second).await
+            })
+            .await?;
         setup.network.set_round_trip(FIRST, millis(40));
         // The agent raises its estimate of a round trip only after several slow pings in a row.
-        let replaced = wait_until("the one at 20 ms is preferred", secs(15), async || {
-            prefers(SECOND).await
-        })
-        .await;
-        let replaced =
-            replaced.with_context(|| agent.run_subcommand("status").unwrap_or_default())?;
+        let replaced = agent
+            .wait_until("the one at 20 ms is preferred", secs(15), async || {
+                prefers(second).await && !prefers(first).await
+            })
+            .await?;
         let later = RequestStats::measure(&client, millis(50), secs(5)).await;
         print_measurement(&format!(
-            "from 1 to 30 ms, the other at 20 ms: {replaced:.1?}, then {}",
+            "from 1 to 40 ms, the other at 20 ms: {replaced:.1?}, then {}",
             later.summary()
         ));
         later.check_none_failed(&agent)?;
