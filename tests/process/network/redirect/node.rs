@@ -94,13 +94,18 @@ pub(super) async fn dial_as_nobody(to: SocketAddr) -> Result<TcpStream> {
     Ok(socket.connect(to).await?)
 }
 
+/// Waits until two connections in a row take `path`.
+///
+/// One is not enough. It may reuse the source port of a connection that was reset, and then follows
+/// that connection's conntrack entry instead of the rules.
 pub(super) async fn wait_for_path(address: &str, path: Path) -> Result<Duration> {
     // Limit each attempt: a connection that is redirected to a frozen agent gets no answer.
     let takes_path = async || {
         let connected = timeout(allowed(millis(300)).min(secs(2)), connect(address)).await;
         matches!(connected, Ok(Ok((taken, _))) if taken == path)
     };
-    wait_until(&format!("{address}: {path:?}"), TIMEOUT, takes_path)
+    let takes_path_twice = async || takes_path().await && takes_path().await;
+    wait_until(&format!("{address}: {path:?}"), TIMEOUT, takes_path_twice)
         .await
         .with_context(|| shell("nft list sets").unwrap_or_default())
 }
