@@ -281,8 +281,8 @@ pub struct ProbeResult {
     pub endpoint: Endpoint,
     pub sent: Moment,
     pub outcome: ProbeOutcome,
-    /// One of the failed checks that `/readyz` lists. `shutdown` takes priority, then the etcd
-    /// checks.
+    /// One of the failed checks that `/readyz` lists. The etcd checks take priority, then
+    /// `shutdown`.
     pub failed_check: Option<String>,
 }
 

@@ -90,16 +90,19 @@ pub(super) async fn get_readyz(
     answer.await.map_err(|error| precise.unwrap_or(error))
 }
 
-/// The most relevant failed check in the body of `/readyz`. A shutdown takes priority over etcd,
-/// because an apiserver that shuts down also fails its etcd checks.
+/// The most relevant failed check in the body of `/readyz`. etcd takes priority over a shutdown,
+/// because a stopping apiserver that has lost etcd keeps its clients waiting for about 20 s.
+///
+/// In a healthy shutdown, the etcd checks fail only once the requests have drained (`DrainedNotify`
+/// in k8s.io/apiserver). The port is then closed, or closes too soon for an eviction.
 fn main_failed_check(body: &[u8]) -> Option<String> {
     let body = String::from_utf8_lossy(body);
     let failed = body
         .lines()
         .filter_map(|line| line.strip_prefix("[-]")?.split_once(" failed"));
     let (name, _) = failed.min_by_key(|(name, _)| match *name {
-        "shutdown" => 0,
-        "etcd" | "etcd-readiness" => 1,
+        "etcd" | "etcd-readiness" => 0,
+        "shutdown" => 1,
         _ => 2,
     })?;
     Some(

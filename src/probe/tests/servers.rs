@@ -596,14 +596,15 @@ async fn a_lack_of_file_descriptors_is_a_local_error() {
 }
 
 #[tokio::test]
-async fn lost_etcd_is_read_from_the_body_unless_the_apiserver_shuts_down() {
+async fn lost_etcd_is_read_from_the_body_also_during_a_shutdown() {
     const ETCD: &str = "[+]ping ok\n[-]etcd failed: reason withheld\n";
     let ca = TestCa::new();
     let fixture = Fixture::with_ca(&ca);
     for (code, body, has_lost_etcd) in [
         (500, format!("{ETCD}[+]shutdown ok\n"), true),
         (500, "[+]etcd ok\n[-]etcd-readiness failed\n".into(), true),
-        (500, format!("{ETCD}[-]shutdown failed\n"), false),
+        (500, format!("{ETCD}[-]shutdown failed\n"), true),
+        (500, "[+]etcd ok\n[-]shutdown failed\n".into(), false),
         (500, "[+]etcd ok\n[-]informer-sync failed\n".into(), false),
         (500, "[-]etcd-override-0 failed\n".into(), false),
         (429, ETCD.into(), false),
