@@ -8,6 +8,7 @@
 //! | fault | the endpoint | the reference was on time in | connections that are reset |
 //! |---|---|---|---|
 //! | dead | has left a ping unanswered for 5 s | 4 of the last 5 s | HTTP/2 that are silent too; after 30 s the others |
+//! | dead | has no ping connection, and has left its dials unanswered for 5 s | 4 of the last 5 s | the same |
 //! | without etcd | has failed its etcd check for 4.5 s | 4 of the last 5 s, and had etcd meanwhile | HTTP/2 |
 //! | degraded | was late in 5 of the last 10 s, including the last, suddenly or with packet loss | 29 of the last 30 s | HTTP/2 |
 //! | degraded | was late in 5 of the last 10 s, including the last, without packet loss, and it is this node's turn | 4 of the last 5 s | HTTP/2 |
@@ -115,6 +116,10 @@ pub struct History {
     unanswered: u32,
     /// How many of the most recent intervals in a row were [`Interval::Unreachable`].
     unreachable: u32,
+    /// How many test connections in a row were neither accepted nor refused while there was no ping
+    /// connection. They make no interval late, because established connections may still work.
+    #[serde(default)]
+    pub(super) unanswered_dials: u32,
     /// The newest outcome; [`None`] if that interval was inconclusive.
     newest: Option<Interval>,
 }
@@ -307,10 +312,16 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
     };
     let is_excused =
         endpoint.is_load_balancer && !history.is_unreachable() && others.iter().any(may_be_backend);
-    let is_dead = history.unanswered >= FAULT_INTERVALS
+    let ignores_pings = history.unanswered >= FAULT_INTERVALS
         && history.late_of_last(FAULT_INTERVALS) == FAULT_INTERVALS
-        && !is_excused
+        && !is_excused;
+    let is_dead = (ignores_pings || history.unanswered_dials >= FAULT_INTERVALS)
         && references(FAULT_INTERVALS).next().is_some();
+    let stays_dead = if ignores_pings {
+        history.good_of_last(SESSION_INTERVALS) == 0
+    } else {
+        history.unanswered_dials >= SESSION_INTERVALS
+    };
 
     // An overloaded apiserver also fails its etcd check, or leaves `/readyz` unanswered. That must
     // not make all nodes leave together, so the pace applies to those faults too.
@@ -366,8 +377,7 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
         } else {
             QUIET_TIME
         },
-        quiet_time_of_others: (is_dead && history.good_of_last(SESSION_INTERVALS) == 0)
-            .then_some(SESSION_INTERVALS * PING_INTERVAL),
+        quiet_time_of_others: (is_dead && stays_dead).then_some(SESSION_INTERVALS * PING_INTERVAL),
     })
 }
 

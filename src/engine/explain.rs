@@ -202,7 +202,7 @@ impl Display for ProbeOutcome {
 impl Display for ResetReason {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         f.write_str(match self {
-            Self::Dead => "the endpoint answers no pings, and another apiserver does",
+            Self::Dead => "the endpoint answers no pings or no dials, and another apiserver does",
             Self::WithoutEtcd => "the apiserver's check of etcd fails, and another's passes",
             Self::Degraded => "pings are often late or /readyz gives no answer, and another apiserver answers in time",
             Self::CutOff => "the endpoint has not acknowledged a ping for 7 s",

@@ -408,7 +408,7 @@ impl Monitor {
                 if outcome == ProbeOutcome::Refused && !self.pinger.is_connected() {
                     self.pinger.history.end_silence();
                 }
-                self.pinger.handle_connect_failed();
+                self.pinger.handle_connect_failed(&outcome);
                 self.record_failure(now, now, outcome);
             }
             PingEvent::Answered {

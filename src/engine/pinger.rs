@@ -10,6 +10,9 @@
 //! - The ClientHello of a new connection counts as that connection's first ping.
 //! - While TCP has not acknowledged a ping, the agent opens a *test connection* every second. That
 //!   detects the end of a network outage sooner than TCP's retransmissions, which back off.
+//! - A stopping apiserver ends the ping connection and closes its port, but serves its old watches
+//!   for up to a minute. So while dials fail, a test connection every second stands in for the ping.
+//!   A refusal counts as its answer, because it shows that the machine is still there.
 //! - One ping a second measures packet loss too slowly. After a retransmitted ping was answered, all
 //!   apiservers get four pings in each of the next five intervals.
 //!
@@ -20,7 +23,7 @@
 use std::time::Duration;
 
 use super::detector::{History, Interval};
-use super::event::PingOrder;
+use super::event::{PingOrder, ProbeOutcome};
 use super::policy::PING_INTERVAL;
 use super::time::{Moment, Tick};
 
@@ -154,6 +157,7 @@ pub(super) struct Pinger {
     /// A new connection for pings is being opened.
     pub(super) is_connecting: bool,
     outstanding: Option<Ping>,
+    last_dial: Dial,
     /// The worst answer to a ping in the current interval; `None` if none has been counted yet.
     answers: Option<Interval>,
     /// The network's RTT, which is added to the time allowed for a ping. It is taken from the last
@@ -166,6 +170,19 @@ pub(super) struct Pinger {
 struct Connection {
     has_http2: bool,
     replace_at: Moment,
+}
+
+/// What has become of the last dial, for a ping connection or a test connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Dial {
+    #[default]
+    Accepted,
+    Refused,
+    /// It has no answer so far, or has found no route.
+    Unanswered,
+    /// It got no answer while a ping connection was open. Only new flows may be dropped, as by a
+    /// full conntrack table, so further dials say nothing about established connections.
+    Dropped,
 }
 
 #[derive(Debug, Default)]
@@ -277,6 +294,15 @@ impl Pinger {
             // The agent has restarted, and has no ping connection yet. The previous process found
             // the endpoint unreachable, so dial it to notice when it recovers.
             orders.push(PingOrder::Dial);
+        } else if self.connection.is_none()
+            && matches!(self.last_dial, Dial::Refused | Dial::Unanswered)
+            && step.number == 0
+        {
+            if self.last_dial == Dial::Unanswered {
+                self.history.unanswered_dials = self.history.unanswered_dials.saturating_add(1);
+            }
+            self.last_dial = Dial::Unanswered;
+            orders.push(PingOrder::Dial);
         }
         orders
     }
@@ -352,6 +378,7 @@ impl Pinger {
     /// completion as the answer.
     pub(super) fn handle_dialled(&mut self, rtt: Duration) {
         self.path_rtt = rtt;
+        self.record_answered_dial(Dial::Accepted);
         if self
             .connection
             .is_none_or(|connection| !connection.has_http2)
@@ -381,8 +408,23 @@ impl Pinger {
         self.handle_answer(self.path_rtt, false);
     }
 
-    pub(super) fn handle_connect_failed(&mut self) {
+    pub(super) fn handle_connect_failed(&mut self, outcome: &ProbeOutcome) {
         self.is_connecting = false;
+        match outcome {
+            // With an outstanding ClientHello, the endpoint has accepted the dial, and then closed.
+            ProbeOutcome::Refused if self.outstanding.is_none() => {
+                self.record_answered_dial(Dial::Refused);
+            }
+            ProbeOutcome::DialTimedOut | ProbeOutcome::Unreachable(_) => {
+                let has_pings = self.is_connected() && !self.lacks_http2();
+                if has_pings {
+                    self.last_dial = Dial::Dropped;
+                } else if self.last_dial == Dial::Accepted {
+                    self.last_dial = Dial::Unanswered;
+                }
+            }
+            _ => {}
+        }
         if self
             .connection
             .is_none_or(|connection| !connection.has_http2)
@@ -452,6 +494,7 @@ impl Pinger {
         if self.outstanding.as_ref().is_none_or(|ping| ping.spans_gap) {
             self.handle_path_works(random);
         }
+        self.record_answered_dial(Dial::Refused);
     }
 
     /// Handles a successful TCP dial that tested whether the endpoint is reachable. If a ping has
@@ -459,6 +502,7 @@ impl Pinger {
     /// with a chance of 30%, decided by `random` (0 to 1), so that the nodes do not all reconnect
     /// at once.
     pub(super) fn handle_path_works(&mut self, random: f64) {
+        self.record_answered_dial(Dial::Accepted);
         if self.outstanding.is_none() && self.history.is_unreachable() {
             self.history.end_silence();
         }
@@ -469,6 +513,11 @@ impl Pinger {
             ping.is_abandoned |= ping.waited >= MAX_BACKOFF && random < 0.3;
             self.history.end_silence();
         }
+    }
+
+    fn record_answered_dial(&mut self, dial: Dial) {
+        self.last_dial = dial;
+        self.history.unanswered_dials = 0;
     }
 }
 

@@ -35,6 +35,10 @@ pub(crate) enum Server {
     Refusing,
     /// Refuses new connections, and drops the packets of established ones.
     Rejecting,
+    /// Drops new connections, and serves established ones.
+    DroppingDials,
+    /// Fails its check of etcd.
+    WithoutEtcd,
     /// Answers pings, and no request.
     Stuck,
     /// Has an expired certificate.
@@ -184,7 +188,7 @@ impl Harness {
                 .push((self.now + after, Event::Ping(endpoint, event)));
         };
         match (order, server) {
-            (PingOrder::Connect(request), Server::Silent) => {
+            (PingOrder::Connect(request), Server::Silent | Server::DroppingDials) => {
                 let outcome = ProbeOutcome::DialTimedOut;
                 report(request.limits.dial, PingEvent::ConnectFailed(outcome));
             }
@@ -223,7 +227,10 @@ impl Harness {
                     },
                 );
             }
-            (PingOrder::Dial, Server::Rejecting) => report(ROUND_TRIP, PingEvent::DialRefused),
+            (PingOrder::Dial, Server::Refusing | Server::Rejecting) => {
+                report(ROUND_TRIP, PingEvent::DialRefused);
+            }
+            (PingOrder::Dial, Server::DroppingDials) => {}
             (_, Server::Silent | Server::Refusing | Server::Rejecting) => {}
             (PingOrder::CheckAck, _) => report(Duration::ZERO, PingEvent::Acknowledged),
             (PingOrder::Dial, _) => report(ROUND_TRIP, PingEvent::PathWorks),
@@ -251,8 +258,10 @@ impl Harness {
                 },
             )
         };
-        let (took, outcome) = match self.server(request.endpoint) {
+        let server = self.server(request.endpoint);
+        let (took, outcome) = match server {
             Server::Status(code) => status(code),
+            Server::WithoutEtcd => status(500),
             Server::WithoutHttp2 | Server::Lossy | Server::Slow(_) => status(200),
             Server::Stuck => (request.limits.answer, ProbeOutcome::AnswerTimedOut),
             Server::Expired => (
@@ -264,14 +273,16 @@ impl Harness {
             ),
             Server::Closing => (ROUND_TRIP, ProbeOutcome::Closed),
             Server::Hung => (request.limits.handshake, ProbeOutcome::HandshakeTimedOut),
-            Server::Silent => (request.limits.dial, ProbeOutcome::DialTimedOut),
+            Server::Silent | Server::DroppingDials => {
+                (request.limits.dial, ProbeOutcome::DialTimedOut)
+            }
             Server::Refusing | Server::Rejecting => (ROUND_TRIP, ProbeOutcome::Refused),
         };
         let result = ProbeResult {
             endpoint: request.endpoint,
             sent: self.now,
             outcome,
-            failed_check: None,
+            failed_check: (server == Server::WithoutEtcd).then(|| "etcd".to_owned()),
         };
         self.queue
             .push((self.now + took, Event::ProbeFinished(result)));

@@ -3,7 +3,7 @@
 use super::*;
 
 /// The maximum failover time that prismesh promises.
-const FAILOVER_TIME: Duration = Duration::from_secs(8);
+pub(super) const FAILOVER_TIME: Duration = Duration::from_secs(8);
 
 #[test]
 fn the_proxy_and_the_pods_leave_a_dead_apiserver_together() {
@@ -272,8 +272,13 @@ fn without_gossip_a_hang_finds_an_apiserver_that_has_just_become_ready() {
 #[test]
 fn an_apiserver_that_leaves_the_service_to_shut_down_keeps_its_connections() {
     let mut node = Harness::new(&[1, 2]);
+    // Its shutdown does not change which apiserver is preferred.
+    node.configure(Source::Local, &[2]);
+    node.run_for(secs(600));
+    node.announce(1, ApiserverState::NotReady);
     node.set(1, Server::Status(500));
     node.handle(Event::Connections([(apiserver(1), 3)].into()));
+    node.configuration.rebalance_after = None;
     node.configure(Source::Departed, &[1]);
     node.configure(Source::Service, &[2]);
     node.run_for(secs(180));

@@ -11,3 +11,4 @@ mod evictions;
 mod readiness;
 mod rebalancing;
 mod reports;
+mod shutdowns;

@@ -1,0 +1,91 @@
+//! Tests of faults that meet an apiserver while it shuts down, or has no ping connection.
+
+use super::evictions::FAILOVER_TIME;
+use super::*;
+
+/// A node whose first apiserver closed its port `time` ago, and may still serve its old watches.
+fn node_with_closed_port(time: Duration) -> Harness {
+    let mut node = Harness::new(&[1, 2]);
+    node.set(1, Server::Refusing);
+    node.run_for(time);
+    node
+}
+
+#[test]
+fn a_loss_of_power_is_found_at_any_time_after_the_port_has_closed() {
+    for seconds in 0..60 {
+        let mut node = node_with_closed_port(secs(seconds));
+        node.set(1, Server::Silent);
+        node.run_for(FAILOVER_TIME);
+        let reason = node.first_eviction().map(|(_, reason)| reason);
+        assert_eq!(reason, Some(ResetReason::Dead), "after {seconds} s");
+        assert!(node.engine.pod_orders.evicted.contains_key(&apiserver(1)));
+    }
+}
+
+#[test]
+fn a_short_gap_in_a_shutdown_evicts_nothing() {
+    for seconds in 0..60 {
+        let mut node = node_with_closed_port(secs(seconds));
+        node.set(1, Server::Silent);
+        node.run_for(secs(3));
+        node.set(1, Server::Refusing);
+        node.run_for(secs(60));
+        assert_eq!(node.first_eviction(), None, "after {seconds} s");
+    }
+}
+
+#[test]
+fn unanswered_dials_spare_busy_connections_and_at_first_sessions() {
+    let mut node = node_with_closed_port(secs(40));
+    node.set(1, Server::DroppingDials);
+    let began = node.now;
+    node.run_for(secs(60));
+    for (at, eviction) in node.evictions() {
+        assert!(!eviction.quiet_time_of_http2.is_zero());
+        assert!(eviction.quiet_time_of_others.is_none() || at >= began + secs(30));
+    }
+    let (_, last) = node.evictions().last().unwrap();
+    assert!(last.quiet_time_of_others.is_some());
+}
+
+#[test]
+fn a_new_agent_finds_an_apiserver_that_has_already_lost_power() {
+    let mut node = Harness::unstarted(&[]);
+    node.set(1, Server::Silent);
+    node.configure(Source::Service, &[1, 2]);
+    node.run_for(FAILOVER_TIME + secs(1));
+    assert!(node.first_eviction().is_some());
+}
+
+#[test]
+fn dials_that_failed_while_pings_were_answered_evict_nothing() {
+    let mut node = Harness::new(&[1, 2]);
+    node.set(1, Server::DroppingDials);
+    node.run_for(secs(90));
+    // The apiserver closes the idle connection.
+    node.handle(Event::Ping(apiserver(1), PingEvent::Closed));
+    node.run_for(secs(60));
+    assert_eq!(node.first_eviction(), None);
+}
+
+/// An apiserver closes its client of etcd when its requests have drained, and exits within 2 s.
+#[test]
+fn the_etcd_check_that_fails_at_the_end_of_a_shutdown_evicts_nothing() {
+    for source in [Source::Local, Source::Static] {
+        let mut node = Harness::new(&[2]);
+        node.configure(source, &[1]);
+        node.announce(2, ApiserverState::Ready);
+        for (phase, seconds) in [
+            (Server::Status(200), 30),
+            (Server::Status(500), 15),
+            (Server::WithoutEtcd, 2),
+            (Server::Refusing, 60),
+        ] {
+            node.set(1, phase);
+            node.handle(Event::ClientFailed(apiserver(1)));
+            node.run_for(secs(seconds));
+        }
+        assert_eq!(node.first_eviction(), None, "{source:?}");
+    }
+}
