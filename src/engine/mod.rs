@@ -632,10 +632,12 @@ impl Engine {
             if detour == Some(RebalanceCause::LoadBalancer) && !configuration.has_redirect {
                 continue;
             }
+            // A shutdown also makes an apiserver an unready last resort, but is over sooner.
+            let is_abandoned = monitor.entry.is_last_resort
+                && monitor.tracker.unready_time(self.now) >= policy::LASTING_FAULT_TIME;
             let min_age = match (detour, configuration.rebalance_after) {
                 (Some(_), _) if has_target => Duration::ZERO,
-                // It has not been ready for the whole stabilization window.
-                (None, _) if monitor.entry.is_last_resort && configuration.evicts => Duration::ZERO,
+                (None, _) if is_abandoned && configuration.evicts => Duration::ZERO,
                 (None, Some(age)) if configuration.evicts => age,
                 _ => continue,
             };

@@ -52,3 +52,21 @@ fn a_restart_is_no_lasting_fault_and_a_crash_loop_is_one() {
     }
     assert_eq!(node.count(is_lasting), 1);
 }
+
+#[test]
+fn a_load_balancer_is_not_called_down_for_a_silent_apiserver_behind_it() {
+    for (load_balancer, first, state) in [
+        (Server::Hung, Server::Silent, HealthState::Suspect),
+        (Server::Hung, Server::Hung, HealthState::Suspect),
+        (Server::Hung, Server::Status(200), HealthState::Down),
+        (Server::Silent, Server::Silent, HealthState::Down),
+        (Server::Refusing, Server::Silent, HealthState::Down),
+    ] {
+        let mut node = Harness::new(&[1, 2]);
+        node.set(1, first);
+        node.set(LOAD_BALANCER, load_balancer);
+        node.run_for(secs(15));
+        let found = node.explanation(LOAD_BALANCER).state;
+        assert_eq!(found, state, "{load_balancer:?} before {first:?}");
+    }
+}
