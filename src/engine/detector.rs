@@ -164,6 +164,11 @@ impl History {
         self.unreachable > 0
     }
 
+    /// Whether this apiserver is silent, and a load balancer may still lead to it.
+    pub(super) fn may_silence_load_balancer(&self) -> bool {
+        self.unanswered > 0 && self.unreachable < LOAD_BALANCER_CHECK_INTERVALS
+    }
+
     pub(super) fn is_slow(&self) -> bool {
         self.late_of_last(2 * FAULT_INTERVALS) >= FAULT_INTERVALS
     }
@@ -305,11 +310,8 @@ pub(super) fn eviction(endpoint: &Evidence, others: &[&Evidence]) -> Option<Evic
     // answer direct pings either, it may be the only fault, and the load balancer's other
     // connections may work. Then declare the load balancer dead only if it also stops sending TCP
     // ACKs.
-    let may_be_backend = |other: &&Evidence| {
-        !other.is_load_balancer
-            && other.history.unanswered > 0
-            && other.history.unreachable < LOAD_BALANCER_CHECK_INTERVALS
-    };
+    let may_be_backend =
+        |other: &&Evidence| !other.is_load_balancer && other.history.may_silence_load_balancer();
     let is_excused =
         endpoint.is_load_balancer && !history.is_unreachable() && others.iter().any(may_be_backend);
     let ignores_pings = history.unanswered >= FAULT_INTERVALS

@@ -129,6 +129,9 @@ impl Explanation {
 /// The main evidence for the health state of an endpoint.
 pub(super) fn health(monitor: &Monitor) -> String {
     let history = &monitor.pinger.history;
+    if monitor.is_excused && monitor.reported_state() == HealthState::Suspect {
+        return "gives no answer, but may lead to an apiserver that is silent too".to_owned();
+    }
     if history.is_unreachable() {
         return "acknowledges neither pings nor dials".to_owned();
     }

@@ -133,6 +133,7 @@ impl Engine {
         let has_closed_interval = self.advance_interval();
         let context = self.context();
         for monitor in self.monitors.values_mut() {
+            monitor.update_excuse(context);
             monitor.start_checks(self.now, context, &mut self.effects);
         }
 
@@ -398,6 +399,10 @@ impl Engine {
             has_ready_apiserver: ready().next().is_some(),
             has_responsive_apiserver: ready()
                 .any(|monitor| !monitor.probes.is_overloaded(self.now)),
+            has_silent_backend: all().any(|monitor| {
+                !monitor.entry.is_load_balancer()
+                    && monitor.pinger.history.may_silence_load_balancer()
+            }),
         }
     }
 

@@ -53,6 +53,8 @@ pub(super) struct Context {
     pub(super) has_ready_apiserver: bool,
     /// At least one apiserver is ready and not overloaded.
     pub(super) has_responsive_apiserver: bool,
+    /// An apiserver is silent, and a load balancer may still lead to it.
+    pub(super) has_silent_backend: bool,
 }
 
 #[derive(Debug)]
@@ -76,6 +78,8 @@ pub(super) struct Monitor {
     pub(super) failure: Option<FailureStreak>,
     /// Set while the failure detector wants this endpoint's connections reset.
     pub(super) eviction: Option<Eviction>,
+    /// The endpoint is a load balancer whose silence may be that of an apiserver behind it.
+    pub(super) is_excused: bool,
     pub(super) tracker: StateTracker,
     /// The endpoint's current rank; [`None`] if it is not eligible for new connections.
     pub(super) score: Option<Score>,
@@ -118,6 +122,7 @@ impl Monitor {
             certificate: None,
             failure: None,
             eviction: None,
+            is_excused: false,
             tracker: StateTracker::new(now),
             score: None,
             probes: ProbeSchedule::new(!seed),
@@ -148,12 +153,21 @@ impl Monitor {
 
     /// The state that operators and other nodes see. An apiserver that denies access to `/readyz`
     /// gets clients, because it may only refuse anonymous requests. It is not reported as ready,
-    /// because it may also be starting.
+    /// because it may also be starting. An excused load balancer ranks as down, but is not reported
+    /// so, because its other connections may work.
     pub(super) fn reported_state(&self) -> HealthState {
         match self.state() {
             HealthState::Ready if self.is_readiness_unknown() => HealthState::Unverified,
+            HealthState::Down if self.is_excused => HealthState::Suspect,
             state => state,
         }
+    }
+
+    pub(super) fn update_excuse(&mut self, context: Context) {
+        self.is_excused = self.entry.is_load_balancer()
+            && context.has_silent_backend
+            && self.pinger.accepts_dials()
+            && !self.is_rejected();
     }
 
     pub(super) fn failures(&self) -> u32 {

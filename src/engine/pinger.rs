@@ -243,6 +243,11 @@ impl Pinger {
             .is_some_and(|connection| !connection.has_http2)
     }
 
+    /// Whether the endpoint's machine is there, and its port is open.
+    pub(super) fn accepts_dials(&self) -> bool {
+        self.last_dial == Dial::Accepted && !self.history.is_unreachable()
+    }
+
     /// Whether a ping is overdue although the endpoint's kernel has acknowledged it.
     pub(super) fn is_waiting_for_process(&self) -> bool {
         self.outstanding
