@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, mpsc, watch};
@@ -22,7 +23,7 @@ use tracing::{error, info};
 
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
-use crate::engine::event::{LocalHealth, PodOrders};
+use crate::engine::event::{LocalHealth, PodOrders, Role};
 use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing};
 use crate::gossip::crypto::Keyring;
 use crate::names::Names;
@@ -53,6 +54,9 @@ use driver::{Command, Driver, DriverQueues};
 /// Capacity of each channel to the policy engine's task. If the proxy's channel is full, the proxy
 /// drops its events instead of waiting.
 const QUEUE_CAPACITY: usize = 1024;
+/// How long a control-plane node's agent goes on after the request to stop. It needs about 5 s to
+/// report lost etcd. The rest is for an etcd that is signalled later, or is slow to stop.
+const LINGER_TIME: Duration = Duration::from_secs(10);
 
 /// A running agent.
 ///
@@ -249,6 +253,20 @@ impl Agent {
     /// timeout.
     pub async fn healthy(&self) -> Result<(), admin::Unavailable> {
         self.shared.healthy().await
+    }
+
+    /// Waits between the request to stop and [`Agent::stop`]. Returns at once on a worker.
+    ///
+    /// When a machine shuts down, its apiserver, its etcd and this agent are signalled together.
+    /// The apiserver then keeps its clients without serving them, and only this agent can tell the
+    /// other nodes in time.
+    pub async fn linger(&self) {
+        if role(&self.config()) == Role::ControlPlane {
+            info!(
+                "stopping in {LINGER_TIME:?}, in case this node's apiserver is stopping too. A second signal stops at once"
+            );
+            tokio::time::sleep(LINGER_TIME).await;
+        }
     }
 
     /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes.

@@ -129,12 +129,19 @@ pub(super) async fn run(
     );
     let mut heartbeats = pin!(heartbeat.run(agent.shared.clone(), resolved, reloads));
     let reloads = agent.resolved_hosts.subscribe();
+    let serve = async {
+        let stop = process.serve(&mut signals, files).await;
+        service_manager::stopping();
+        tokio::select! {
+            stop = linger(&agent, stop, &mut signals, &heartbeat) => stop,
+            () = service_manager::feed_watchdog() => stop,
+        }
+    };
     let stop = tokio::select! {
         never = root_link::run(agent.shared.clone(), agent.pod_orders(), reloads) => match never {},
-        stop = process.serve(&mut signals, files) => stop,
+        stop = serve => stop,
         never = &mut heartbeats => match never {},
     };
-    service_manager::stopping();
     // Keep notifying systemd's watchdog, because the shutdown can outlast its timeout.
     tokio::select! {
         () = end(agent, stop, signals, &heartbeat) => {}
@@ -144,10 +151,22 @@ pub(super) async fn run(
     Ok(())
 }
 
+/// [Lingers](Agent::linger) unless a successor follows, and returns how to stop then.
+async fn linger(agent: &Agent, stop: Stop, signals: &mut Signals, heartbeat: &Heartbeat) -> Stop {
+    // The machine may be off before the wait is over.
+    heartbeat.note_orderly_end(&agent.shared).await;
+    if stop != Stop::Drain {
+        return stop;
+    }
+    tokio::select! {
+        () = agent.linger() => Stop::Drain,
+        _ = signals.stop_requested() => Stop::Reset,
+    }
+}
+
 /// Shuts the agent down as `stop` specifies. If connections cannot be passed to the next agent
 /// process, they are drained instead. A second signal ends the drain at once.
 async fn end(agent: Agent, stop: Stop, mut signals: Signals, heartbeat: &Heartbeat) {
-    heartbeat.note_orderly_end(&agent.shared).await;
     if stop == Stop::Reset {
         return;
     }
@@ -534,7 +553,8 @@ enum Request {
 enum Stop {
     Drain,
     HandOver,
-    /// Resets all connections, because they lead to a cluster that the node has left.
+    /// Resets all connections: they lead to a cluster that the node has left, or a second signal
+    /// has come.
     Reset,
 }
 

@@ -121,3 +121,17 @@ async fn without_connections_sigterm_causes_no_drain() -> Result<()> {
     let (_env, _apiserver, agent) = TestEnv::start(&[11]).await?;
     check_exits_immediately(agent).await
 }
+
+#[tokio::test]
+async fn after_sigterm_a_control_plane_agent_goes_on_until_a_second_signal() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let mut apiserver = env.start_apiserver(11).await?;
+    let mut agent = env.agent().apiserver(11).start_ready(&[11]).await?;
+    agent.process.terminate()?;
+    agent.wait_for_log(&["stopping"], TIMEOUT).await?;
+    apiserver.kill();
+    agent
+        .wait_for_log(&["state changed", "to=\"down\""], TIMEOUT)
+        .await?;
+    check_exits_immediately(agent).await
+}
