@@ -15,6 +15,22 @@ add_ons_ready() {
     kubectl -n kube-system rollout status --timeout 5s deployment coredns && kubectl rollout status --timeout 5s daemonsets
 }
 
+# The two ways to protect the nodes in $protected and their pods. They need guides.sh.
+package() {
+    step "Install the package, and enable prismesh with --pods"
+    each "$protected" install_package
+    each "$protected" enable_with_pods
+}
+
+enable_with_pods() { within 120 on "$1" prismesh enable --pods; }
+
+chart() {
+    step "helm install, with pods=true"
+    prepare_for_containers "$protected"
+    quietly kubectl label nodes $protected protected=by-prismesh
+    quietly on cp-1 helm install prismesh oci://registry.example.com/charts/prismesh --devel --namespace kube-system --wait --set pods=true,nodeSelector.protected=by-prismesh
+}
+
 # start_pod NODE NAME LABELS COMMANDS: a pod that runs shell commands. With host_network=true, it runs in the node's network.
 start_pod() {
     quietly kubectl run "$2" --image shell:1 --labels "$3" --command \
@@ -48,11 +64,12 @@ pod_reaches_api() {
 # start_leaders NODE: $leaders_per_node pods that each hold a lease. A leader that loses its lease starts again at once.
 start_leaders() {
     local number
-    for number in $(seq "$leaders_per_node"); do
-        start_pod "$1" "leader-$1-$number" role=leader "while :; do /opt/kubernetes/leader; sleep 1; done 2>>/shared/leader-$1-$number.log"
-    done
+    for number in $(seq "$leaders_per_node"); do start_leader "$1" "leader-$1-$number"; done
     within 120 all_lead "$1"
 }
+
+# start_leader NODE NAME [VARIABLE=VALUE...]: the name must begin with `leader-NODE-`.
+start_leader() { start_pod "$1" "$2" role=leader "while :; do ${*:3} /opt/kubernetes/leader $2; sleep 1; done 2>>/shared/$2.log"; }
 
 # all_lead NODE
 all_lead() { [[ $(for log in leader-"$1"-*.log; do grep -E ' (acquired|lost)$' "$log" | tail -1; done | grep -c 'acquired$') == "$leaders_per_node" ]]; }

@@ -1,11 +1,12 @@
-// Command leader holds a Lease that has the name of its pod, as a controller does: with client-go's leader election, the default times
-// of Kubernetes' controllers, and the in-cluster configuration. An informer on the same connection watches that Lease.
+// Command leader holds a Lease as a controller does: with client-go's leader election, the default times of Kubernetes' controllers,
+// and the in-cluster configuration. An informer on the same connection watches that Lease. The only argument is the Lease's name.
 //
 // It prints a line for each of these events:
 //
 //	connected  the first use of a connection, with the names in the apiserver's certificate
 //	acquired   the program leads
 //	listed     the informer has begun to fetch all objects
+//	silent     the informer has had no event for this many seconds; repeated every second from the fifth
 //	lost       the lease is lost, and the program exits
 package main
 
@@ -31,7 +32,7 @@ import (
 const renewDeadline = 10 * time.Second
 
 func main() {
-	name := must(os.Hostname())
+	name := os.Args[1]
 	config := must(rest.InClusterConfig())
 	config.Wrap(func(next http.RoundTripper) http.RoundTripper { return reporter{next} })
 	// Clients with the same TLS settings share their connection.
@@ -53,11 +54,26 @@ func main() {
 		Callbacks: leaderelection.LeaderCallbacks{
 			OnStartedLeading: func(leading context.Context) {
 				log.Print("acquired")
+				go reportSilence(informer)
 				informer.RunWithContext(leading)
 			},
 			OnStoppedLeading: func() { log.Fatal("lost") },
 		},
 	})
+}
+
+// reportSilence prints the event "silent". Each renewal of the Lease should reach the informer.
+func reportSilence(informer cache.SharedInformer) {
+	version, seconds := "", 0
+	for range time.Tick(time.Second) {
+		seconds++
+		if latest := informer.LastSyncResourceVersion(); latest != version {
+			version, seconds = latest, 0
+		}
+		if seconds >= 5 {
+			log.Print("silent ", seconds)
+		}
+	}
 }
 
 // reporter prints the events "connected" and "listed".

@@ -49,21 +49,6 @@ policies_hold() {
     for role in $(roles "$1" denied); do cannot_connect pod_reaches_api "$role-$1" --connect-timeout 3 || return; done
 }
 
-package() {
-    step "Install the package, and enable prismesh with --pods"
-    each "$protected" install_package
-    each "$protected" quietly_enable
-}
-
-quietly_enable() { within 120 on "$1" prismesh enable --pods; }
-
-chart() {
-    step "helm install, with pods=true"
-    prepare_for_containers "$protected"
-    quietly kubectl label nodes $protected protected=by-prismesh
-    quietly on cp-1 helm install prismesh oci://registry.example.com/charts/prismesh --devel --namespace kube-system --wait --set pods=true,nodeSelector.protected=by-prismesh
-}
-
 is_protected() {
     wait_for_apiservers "$1"
     within 60 covers_all_pods "$1"

@@ -115,8 +115,6 @@ connections_to() {
     done | wc -l"
 }
 
-enable_with_pods() { within 120 on "$1" prismesh enable --pods; }
-
 (($#)) || set -- machine-pauses requests-hang flows-dropped readyz-flaps
 step "kubeadm $version creates a cluster whose apiservers write an audit log"
 each "lb $protected $unprotected" start_machine
@@ -134,7 +132,6 @@ each "$protected $unprotected" start_pod_network
 quietly kubectl create serviceaccount trial
 quietly kubectl create clusterrolebinding trial --clusterrole cluster-admin --serviceaccount default:trial
 each "$workers $unprotected" start_leaders
-each "$protected" install_package
-each "$protected" enable_with_pods
+package
 recover
 for part in "$@"; do "$part"; done

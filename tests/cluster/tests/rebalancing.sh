@@ -15,7 +15,7 @@ start_leaders_on_node() {
         for name in leader-$1-{1..$leaders_per_node}; do
             systemd-run --quiet --unit \$name --property Restart=always --property StandardError=append:/shared/\$name.log \
                 --setenv KUBERNETES_SERVICE_HOST=10.88.0.10 --setenv KUBERNETES_SERVICE_PORT=6443 \
-                unshare --uts sh -c \"hostname \$name; exec /opt/kubernetes/leader\"
+                /opt/kubernetes/leader \$name
         done"
     within 120 all_lead "$1"
 }

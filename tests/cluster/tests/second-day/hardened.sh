@@ -71,7 +71,7 @@ start_leaders_on_host() {
     on "$1" install -D -t /run/secrets/kubernetes.io/serviceaccount /shared/{token,ca.crt}
     for name in leader-"$1"-{1..6}; do
         on "$1" "systemd-run --quiet --collect --unit $name --setenv KUBERNETES_SERVICE_HOST=10.88.0.10 --setenv KUBERNETES_SERVICE_PORT=6443 \
-            unshare --uts sh -c 'hostname $name && exec /opt/kubernetes/leader 2>/shared/$name.log'"
+            sh -c 'exec /opt/kubernetes/leader $name 2>/shared/$name.log'"
     done
     within 60 all_lead "$1"
 }
