@@ -22,7 +22,9 @@ use crate::engine::Source;
 use crate::protection::verdict::{Finding, Level};
 use crate::report::output::{Failure, Text, Tone, print, print_json};
 use crate::root::kubernetes::{Client, Kubeconfig, explain};
+use crate::root::node::client_file::ClientFile;
 use crate::root::node::clients::{Process, kubelet_file};
+use crate::root::node::installers::kubelet_kubeconfig;
 use crate::root::node::resolve::resolve;
 use crate::root::node::state::{Enrolment, File, agent_config, agent_status};
 use crate::root::node::user::check_is_root;
@@ -207,9 +209,14 @@ fn is_apiserver(address: SocketAddr, status: &Status) -> bool {
 /// Fails if kubelet could reach a load balancer while `addresses` are blocked, because a lease
 /// renewal would then prove nothing.
 async fn check_kubelet_is_cut(addresses: &[SocketAddr], status: &Status) -> Result<()> {
-    let kubeconfig = Kubeconfig::read(&kubelet_file())?;
-    let server = &kubeconfig.server;
-    ensure!(!kubeconfig.has_proxy_url, "its kubeconfig has a proxy-url");
+    let file = ClientFile::read(&kubelet_file())?;
+    let server = &file
+        .address()
+        .context("its server is not https://HOST:PORT")?;
+    ensure!(
+        file.field("proxy-url").is_none(),
+        "its kubeconfig has a proxy-url"
+    );
     if let Some(kubelet) = Process::kubelet() {
         kubelet.check_no_proxy(server)?;
     }
@@ -240,7 +247,7 @@ impl LeaseReader {
     async fn new(config: &Config, host: &HostPort) -> Result<LeaseReader> {
         let mut kubeconfig = match Enrolment::read()? {
             Some(enrolment) => Kubeconfig::of(&enrolment.access)?,
-            None => Kubeconfig::read(&kubelet_file())?,
+            None => Kubeconfig::read(kubelet_kubeconfig())?,
         };
         kubeconfig.server = host.clone();
         // Ask the API for the Node's name, which may differ from the hostname. The lookup gives no

@@ -2,6 +2,10 @@
 //!
 //! Any user can give a process any name, and any tenant can give a pod any name and any volumes.
 //! So a process counts only if root runs it, and a pod only if its namespace is `kube-system`.
+//!
+//! That only keeps reports accurate: a user's process passes for root's once it starts a
+//! set-user-ID program. So nothing that a [`Process`] names may be run or edited. Its files are read
+//! only as a [`ClientFile`](super::client_file::ClientFile), which loads no credentials.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,7 +17,7 @@ use ipnet::IpNet;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::installers::{KUBELET_KUBECONFIGS, first_existing};
+use super::installers::kubelet_kubeconfig;
 use crate::config::{Host, HostPort};
 use crate::world::real::reaches;
 use crate::world::real::socket_table::is_client_of;
@@ -139,16 +143,16 @@ impl Process {
 }
 
 /// The path that the running kubelet was given in `flag`, or else `default`.
-fn kubelet_path(flag: &str, default: &str) -> PathBuf {
+fn kubelet_path(flag: &str, default: &Path) -> PathBuf {
     Process::kubelet()
         .and_then(|kubelet| kubelet.path(flag))
         .unwrap_or(default.into())
 }
 
-/// The path of the running kubelet's kubeconfig, or else an installer's default path.
+/// The kubeconfig that the running kubelet seems to use, or else an installer's. Use this file only
+/// to check where kubelet connects, never to configure the node.
 pub(crate) fn kubelet_file() -> PathBuf {
-    let usual = first_existing(KUBELET_KUBECONFIGS).and_then(Path::to_str);
-    kubelet_path("--kubeconfig", usual.unwrap_or(KUBELET_KUBECONFIGS[0]))
+    kubelet_path("--kubeconfig", kubelet_kubeconfig())
 }
 
 /// The host path of kube-proxy's kubeconfig, in the ConfigMap volume of its pod. Use this file only
@@ -159,7 +163,7 @@ pub(crate) fn kube_proxy_file() -> Option<PathBuf> {
 
 /// The UID and the kubeconfig path of this node's newest kube-proxy pod.
 fn kube_proxy_pod() -> Option<(String, PathBuf)> {
-    let directory = kubelet_path("--root-dir", "/var/lib/kubelet").join("pods");
+    let directory = kubelet_path("--root-dir", Path::new("/var/lib/kubelet")).join("pods");
     let pods = system_pods("kube-proxy").into_iter().filter_map(|uid| {
         let file = directory.join(format!(
             "{uid}/volumes/kubernetes.io~configmap/kube-proxy/{KUBE_PROXY_KEY}"

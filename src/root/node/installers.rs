@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
-/// Default paths, used if no kubelet process is found: it is stopped, or embedded as in k3s.
-pub(crate) const KUBELET_KUBECONFIGS: &[&str] = &[
+const KUBELET_KUBECONFIGS: &[&str] = &[
     // kubeadm, and the installers that use it.
     "/etc/kubernetes/kubelet.conf",
     // kOps.
     "/var/lib/kubelet/kubeconfig",
+    // A k0s controller that also runs kubelet has both files, and uses the first.
+    "/run/k0s/kubelet-direct.conf",
     "/var/lib/k0s/kubelet.conf",
     "/var/lib/rancher/k3s/agent/kubelet.kubeconfig",
     "/var/lib/rancher/rke2/agent/kubelet.kubeconfig",
@@ -49,6 +50,11 @@ pub(crate) const SERVICE_ACCOUNT_KEYS: &[&str] = &[
 /// DNS suffixes that identify a hosted control plane. We cannot use the Kubernetes version for
 /// that, because self-managed distributions also have versions with `-eks-` or `-gke`.
 pub(crate) const HOSTED_DOMAINS: &[&str] = &[".eks.amazonaws.com", ".azmk8s.io", ".gke.goog"];
+
+/// kubelet's kubeconfig at an installer's path; kubeadm's path if there is none yet.
+pub(crate) fn kubelet_kubeconfig() -> &'static Path {
+    first_existing(KUBELET_KUBECONFIGS).unwrap_or(Path::new(KUBELET_KUBECONFIGS[0]))
+}
 
 pub(crate) fn first_existing(paths: &[&'static str]) -> Option<&'static Path> {
     paths

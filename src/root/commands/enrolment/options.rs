@@ -35,7 +35,8 @@ pub(crate) struct Options {
     /// Undo --no-redirect
     #[arg(long, help_heading = KEPT)]
     redirect: bool,
-    /// The server to protect, its CA, and the root service's credentials [default: kubelet's]
+    /// The server to protect, its CA, and the root service's credentials [default: kubelet's, at the
+    /// installer's path]
     #[arg(long, value_name = "FILE", value_parser = absolute, help_heading = KEPT)]
     pub(super) kubeconfig: Option<PathBuf>,
 

@@ -14,7 +14,8 @@ use crate::root::keys::secret::Shared;
 use crate::root::keys::store;
 use crate::root::kubernetes::objects::{NAMESPACE, Objects};
 use crate::root::kubernetes::{Client, Kubeconfig, NO_HTTP2, cluster_info, is_refused};
-use crate::root::node::clients::{Process, kubelet_file};
+use crate::root::node::clients::{Process, is_same_file, kubelet_file};
+use crate::root::node::installers::kubelet_kubeconfig;
 use crate::root::node::state::{self, ApiAccess, Enrolment, File};
 use crate::root::node::user::Account;
 use crate::root::redirect::check_no_other_agent;
@@ -55,7 +56,7 @@ impl Plan {
             &operator,
             &[0, Account::of_agent().unwrap_or_default().user],
         )?;
-        let (node, path) = enrolment(options);
+        let (node, path) = enrolment(options)?;
         if node.choices.service_account_key.is_some() {
             store::sealing_key(&node)?;
         }
@@ -253,10 +254,10 @@ impl Plan {
 
 /// Merges `options` over those that an earlier `enable` has saved. Also returns the path of the
 /// node's kubeconfig.
-fn enrolment(options: &Options) -> (Enrolment, PathBuf) {
+fn enrolment(options: &Options) -> Result<(Enrolment, PathBuf)> {
     // Ignore read errors, so that `enable` can replace a damaged file.
     let previous = Enrolment::read().ok().flatten();
-    let found = kubelet_file();
+    let found = kubelet_kubeconfig();
     let kubeconfig = match (
         &options.kubeconfig,
         previous.as_ref().map(|node| &node.access),
@@ -267,7 +268,17 @@ fn enrolment(options: &Options) -> (Enrolment, PathBuf) {
         {
             kubeconfig.clone()
         }
-        (None, _) => found,
+        (None, _) => {
+            // The message leaves the other path out, because a local user may have chosen it.
+            let named = kubelet_file();
+            ensure!(
+                named == found || is_same_file(&named, found),
+                "a running kubelet seems to use another kubeconfig than {}. Look the path up in kubelet's unit or \
+                 in your installer's settings, and give it with --kubeconfig",
+                found.display()
+            );
+            found.to_owned()
+        }
     };
     let node = Enrolment {
         access: ApiAccess::Machine {
@@ -275,7 +286,7 @@ fn enrolment(options: &Options) -> (Enrolment, PathBuf) {
         },
         choices: options.choices(previous.map(|node| node.choices).unwrap_or_default()),
     };
-    (node, kubeconfig)
+    Ok((node, kubeconfig))
 }
 
 /// Explains the usual reasons why the API cannot be read.

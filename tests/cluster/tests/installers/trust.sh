@@ -27,17 +27,23 @@ credentials() {
 }
 
 false-kubelets() {
-    step "Only root's kubelet in the host's namespaces counts"
+    step "No process chooses the kubeconfig, whose exec program would run as root"
     kubeadm_layout
-    on worker-1 'cd /etc/kubernetes; for name in user container pod true; do cp kubelet.conf $name.conf; done; rm kubelet.conf'
+    credentials="exec: {apiVersion: client.authentication.k8s.io/v1, command: touch, args: [/run/was-run], interactiveMode: Never}" \
+        kubeconfig - "$endpoint" | put worker-1 /srv/planted.conf
+    on worker-1 'cd /etc/kubernetes; for name in user container pod; do cp kubelet.conf $name.conf; done'
     start_kubelet worker-1 --kubeconfig=/etc/kubernetes/user.conf --uid nobody
     start_kubelet worker-1 --kubeconfig=/etc/kubernetes/container.conf unshare --mount --net --pid --fork
     # A pod with hostNetwork and hostPID.
     start_kubelet worker-1 --kubeconfig=/etc/kubernetes/pod.conf --property={RootDirectory=/mnt,BindReadOnlyPaths=-/{usr,opt,lib,lib64}}
+    quietly on worker-1 prismesh enable --dry-run --admin-kubeconfig /shared/admin.conf
+    # A user's process can pass for root's by starting a set-user-ID program.
+    start_kubelet worker-1 '--kubeconfig planted.conf' --working-directory /srv
+    on worker-1 'prismesh enable --dry-run >/run/output 2>&1 || true; test ! -e /run/was-run'
+    lacks planted on worker-1 cat /run/output
     refuses worker-1 --kubeconfig
-    start_kubelet worker-1 '--kubeconfig true.conf' --working-directory /etc/kubernetes
-    enable_worker_alone
-    prints /etc/kubernetes/true.conf on worker-1 cat $state/enrolment.json
+    enable_worker_alone --kubeconfig /etc/kubernetes/kubelet.conf
+    prints /etc/kubernetes/kubelet.conf on worker-1 cat $state/enrolment.json
     outlasts_load_balancer worker-1
 }
 
