@@ -174,9 +174,21 @@ impl File<'_> {
 
     fn unknown(&self, line: u64, key: &str, known: &[String]) -> ConfigError {
         const MAX_EDITS: usize = 2;
+        const FLAGS_OF_ENABLE: [&str; 7] = [
+            "admin-kubeconfig",
+            "control-plane",
+            "dedicated-port",
+            "kubeconfig",
+            "no-redirect",
+            "pods",
+            "service-account-key",
+        ];
         let start: String = key.to_ascii_lowercase().chars().take(40).collect();
         let edits = |known: &&String| strsim::levenshtein(&start, known);
         let fix = match known.iter().min_by_key(edits) {
+            _ if FLAGS_OF_ENABLE.contains(&key) => {
+                format!("remove it, and use the flag of `prismesh enable --{key}`")
+            }
             Some(closest) if edits(&closest) <= MAX_EDITS => format!("did you mean {closest}?"),
             _ => format!("known are {}", known.join(", ")),
         };
@@ -274,6 +286,12 @@ mod tests {
             "p.yaml:1: unknown setting \"state_dir\"; did you mean state-dir?"
         );
         assert!(rejected("colour: red\n").contains("known are admin, "));
+    }
+
+    #[test]
+    fn a_flag_of_enable_is_not_taken_for_a_misspelt_setting() {
+        assert!(rejected("pods: true\n").contains("`prismesh enable --pods`"));
+        assert!(rejected("kubeconfig: /a\n").contains("`prismesh enable --kubeconfig`"));
     }
 
     #[test]

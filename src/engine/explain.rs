@@ -101,6 +101,9 @@ impl Explanation {
         };
         // An apiserver that fails `/readyz` soon leaves the Service. Name the cause first.
         let reason = match (exclusion, monitor.reported_state()) {
+            (None, HealthState::Ready) if monitor.pinger.history.is_slow() => {
+                "answers, but many recent pings were late or lost".to_owned()
+            }
             (None, _) => health(monitor),
             (Some(exclusion), HealthState::Ready) => exclusion.to_owned(),
             (Some(exclusion), _) => format!("{}; {exclusion}", health(monitor)),
@@ -140,9 +143,6 @@ pub(super) fn health(monitor: &Monitor) -> String {
     }
     if let Some(failure) = &monitor.failure {
         return failure.outcome.to_string();
-    }
-    if monitor.state() == HealthState::Ready && history.is_slow() {
-        return "pings are often late or lost".to_owned();
     }
     if monitor.reported_state() == HealthState::Ready && monitor.readiness.is_recovering() {
         return "passes its health check again, after a recent failure".to_owned();

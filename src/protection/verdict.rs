@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::engine::endpoint::Source;
+use crate::engine::endpoint::{Endpoint, Source};
 use crate::engine::event::HealthState;
 use crate::engine::explain::Explanation;
 use crate::engine::policy::LASTING_FAULT_TIME;
@@ -25,6 +25,8 @@ pub(crate) const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long `prismesh status` and `doctor` wait for a bad verdict to clear before they report it,
 /// so that a brief stall does not fail the command.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
+/// The beginning of each reason that names addresses outside `allow-cidrs`.
+pub(crate) const EXCLUSION: &str = "allow-cidrs excludes";
 
 /// How well a node is protected, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -175,6 +177,8 @@ pub(crate) struct Facts<'a> {
     /// Findings that already have their severity, such as those that the root service reports.
     pub(crate) findings: Vec<Finding>,
     pub(crate) endpoints: &'a [Explanation],
+    /// The discovered addresses that are outside `allow-cidrs`.
+    pub(crate) excluded: &'a [Endpoint],
     pub(crate) paths: Paths,
     pub(crate) check: LastPathCheck,
     /// The load balancer's address if this node holds it itself, as with a VIP.
@@ -234,7 +238,9 @@ pub(crate) enum LastPathCheck {
 /// Computes the verdict. Findings are sorted by severity, and causes precede their effects.
 pub(crate) fn judge(mut facts: Facts<'_>) -> Verdict {
     let mut findings = std::mem::take(&mut facts.findings);
-    findings.extend(judge_apiservers(facts.endpoints));
+    if !blame_allowlist(&facts, &mut findings) {
+        findings.extend(judge_apiservers(facts.endpoints));
+    }
     findings.extend(facts.paths.findings());
     if let Some(endpoint) = facts.endpoints.iter().find(|endpoint| endpoint.lacks_http2) {
         findings.push(Finding::warning(
@@ -423,6 +429,29 @@ fn judge_redundancy(endpoints: &[Explanation]) -> Option<Finding> {
     ))
 }
 
+/// Makes `allow-cidrs` the first finding if it has left the node without an apiserver, and returns
+/// whether it has.
+fn blame_allowlist(facts: &Facts<'_>, findings: &mut Vec<Finding>) -> bool {
+    let mut endpoints = facts.endpoints.iter();
+    if endpoints.any(|endpoint| endpoint.eligible && !is_load_balancer(&endpoint.sources)) {
+        return false;
+    }
+    // The root service does not pass excluded addresses on, and reports them itself.
+    let reported = findings
+        .iter()
+        .position(|finding| finding.reason.starts_with(EXCLUSION));
+    let cause = match (reported, facts.excluded) {
+        (Some(place), _) => findings.remove(place),
+        (None, []) => return false,
+        (None, [first, ..]) => Finding::unprotected(
+            format!("{EXCLUSION} {first}, and no other apiserver is usable"),
+            "add your apiservers to allow-cidrs, as ADDRESS/PREFIX:PORT unless the port is 6443",
+        ),
+    };
+    findings.insert(0, Finding::unprotected(cause.reason, cause.remedy));
+    true
+}
+
 /// Reports if no apiserver is ready, or if readiness is unknown. A single failed apiserver is not
 /// reported, because failover handles it.
 fn judge_apiservers(endpoints: &[Explanation]) -> Option<Finding> {
@@ -512,6 +541,18 @@ mod tests {
             verdict.level == level && verdict.reason.contains(reason),
             "{verdict}"
         );
+    }
+
+    #[test]
+    fn allow_cidrs_is_the_cause_only_if_it_leaves_no_apiserver() {
+        for (source, reason) in [(LoadBalancer, EXCLUSION), (Service, "can use no apiserver")] {
+            let facts = Facts {
+                findings: vec![Finding::degraded(EXCLUSION, "correct it")],
+                endpoints: &[known(source, Down)],
+                ..Facts::default()
+            };
+            expect(facts, Unprotected, reason);
+        }
     }
 
     #[test]

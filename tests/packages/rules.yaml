@@ -7,6 +7,7 @@ tests:
       - {series: 'up{job="prismesh"}', values: 0+0x30}
       - {series: 'prismesh_verdict{level="protected"}', values: 0+0x30}
       - {series: 'prismesh_client_rejections_total{reason="queue_timeout"}', values: 0+5x30}
+      - {series: 'prismesh_client_rejections_total{reason="max_connections"}', values: 0+5x30}
       - {series: 'prismesh_gossip_dropped_total{reason="forged"}', values: 0+5x30}
       - {series: 'prismesh_gossip_isolated', values: 1+0x30}
       - {series: 'prismesh_upstream_state{state="ready"}', values: 0+0x30}
@@ -18,7 +19,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="PrismeshAgentDown"}', value: 1}
           - {labels: '{alertname="PrismeshNotProtected"}', value: 1}
-          - {labels: '{alertname="PrismeshClientsFailing"}', value: 1}
+          - {labels: '{alertname="PrismeshNoApiserver"}', value: 1}
+          - {labels: '{alertname="PrismeshConnectionLimit"}', value: 1}
           - {labels: '{alertname="PrismeshForgedGossip"}', value: 1}
           - {labels: '{alertname="PrismeshGossipIsolated"}', value: 1}
           - {labels: '{alertname="PrismeshLoadBalancerDown"}', value: 1}

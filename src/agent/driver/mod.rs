@@ -59,6 +59,8 @@ pub(super) struct EngineStatus {
     pub(super) cluster_size: u32,
     /// Warnings about endpoints that the engine ignores.
     pub(super) notes: Vec<String>,
+    /// The discovered addresses that are outside `allow-cidrs`.
+    pub(super) excluded: Vec<Endpoint>,
 }
 
 /// The input channels of the driver.
@@ -136,6 +138,10 @@ impl Driver {
                     endpoints,
                     cluster_size: self.inputs.news.borrow().cluster_size.max(1),
                     notes: self.ignored_endpoints(),
+                    excluded: self
+                        .left_out(LeftOut::NotAllowed)
+                        .map(|(endpoint, _)| endpoint)
+                        .collect(),
                 });
             }
             Command::ListHistories(reply) => _ = reply.send(self.engine.inner().histories()),

@@ -106,6 +106,7 @@ impl SharedState {
         let mut verdict = judge(Facts {
             findings,
             endpoints: &engine.endpoints,
+            excluded: &engine.excluded,
             paths: paths(&config, &conditions),
             check: conditions.root.check_for(&config),
             held_address: held.map(|redirect| redirect.address),

@@ -70,3 +70,18 @@ fn a_load_balancer_is_not_called_down_for_a_silent_apiserver_behind_it() {
         assert_eq!(found, state, "{load_balancer:?} before {first:?}");
     }
 }
+
+#[test]
+fn the_reason_for_a_recovery_is_not_the_fault_that_has_ended() {
+    let mut node = Harness::new(&[1, 2]);
+    node.set(1, Server::Hung);
+    node.run_for(secs(20));
+    node.effects.clear();
+    node.set(1, Server::Status(200));
+    node.run_for(secs(20));
+    let reason = node.effects.iter().find_map(|(_, effect)| match effect {
+        Effect::Notice(Notice::HealthSettled { reason, .. }) => Some(reason.as_str()),
+        _ => None,
+    });
+    assert_eq!(reason, Some("passes its health check"));
+}

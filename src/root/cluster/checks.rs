@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 
 use crate::config::HostPort;
 use crate::probe::{Inspection, Trust};
+use crate::protection::verdict::EXCLUSION;
 use crate::root::kubernetes::APISERVER_NAME;
 use crate::root::node::installers::HOSTED_DOMAINS;
 use crate::root::node::resolve::resolve;
@@ -26,7 +27,7 @@ pub(super) const LIST_APISERVERS: &str = "with k0s, give the controllers --disab
 pub(super) fn excluded(addresses: &BTreeSet<SocketAddr>) -> Objection {
     (
         format!(
-            "allow-cidrs excludes {} from the list of apiservers",
+            "{EXCLUSION} {} from the list of apiservers",
             list(addresses)
         ),
         "if those are your apiservers, add them to allow-cidrs, as ADDRESS/PREFIX:PORT unless the port is 6443; \

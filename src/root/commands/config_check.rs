@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use nix::unistd::geteuid;
 
-use crate::config::{AGENT_FILE, ConfigOptions, OPERATOR_FILE, Settings, Sources};
+use crate::config::{AGENT_FILE, ConfigError, ConfigOptions, OPERATOR_FILE, Settings, Sources};
 use crate::report::output::{Failure, print, print_error};
 use crate::root::node::state::{self, File};
 use crate::root::service::desired::agent_settings;
@@ -14,6 +14,11 @@ use crate::world::real::runtime;
 pub(crate) fn check(options: ConfigOptions) -> Result<(), Failure> {
     let sources = options.sources();
     let settings = runtime()?.block_on(read(&sources))?;
+    if settings.cluster.is_none() && sources.file.as_deref() == Some(OPERATOR_FILE.as_ref()) {
+        let problem = "it is incomplete without what `prismesh enable` finds out";
+        let fix = "check it as root with `prismesh enable --dry-run`, or set `cluster` to configure the agent by hand";
+        return Err(ConfigError::new(OPERATOR_FILE, problem, fix).into());
+    }
     for warning in sources.parse(&settings)?.warnings() {
         print_error(&format!("warning: {warning}"));
     }

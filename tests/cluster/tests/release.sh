@@ -23,9 +23,9 @@ step "A drill passes on a worker, and on a control-plane node"
 for node in worker-1 cp-2; do prints '^passed: ' at_terminal $node $readme#prove-it; done
 each "$nodes" on 'prismesh disable --force >/dev/null; dpkg --purge prismesh >/dev/null'
 
-step "helm install, without values"
+step "helm install, by the notes of the release"
 prepare_for_containers "$nodes"
-quietly on cp-1 "$(grep '^ *helm install' packages/notes.md)"
+quietly on cp-1 "$(grep '^ *helm install' packages/notes.md | sed 's/10\.0\./10.88./')"
 quietly kubectl -n kube-system rollout status --timeout 3m daemonset prismesh-control-plane prismesh-worker
 prints "^registry.example.com/prismesh@sha256:" \
     kubectl -n kube-system get pods --selector app.kubernetes.io/name=prismesh -o 'jsonpath={.items[0].status.containerStatuses[0].imageID}'

@@ -18,12 +18,18 @@ groups:
         annotations:
           summary: The node is degraded or unprotected
           description: "`prismesh status` there gives the reason and the remedy."
-      - alert: PrismeshClientsFailing
-        expr: increase(prismesh_client_rejections_total{reason=~"queue_full|queue_timeout|max_connections"}[5m]) > 0
+      - alert: PrismeshNoApiserver
+        expr: increase(prismesh_client_rejections_total{reason=~"queue_full|queue_timeout"}[5m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: The agent rejected clients
-          description: "The label `reason` says why. Run `prismesh status` there."
+          summary: No apiserver answered the node's clients
+          description: "Check the apiservers and the network. `prismesh status` there shows how each apiserver fails."
+      - alert: PrismeshConnectionLimit
+        expr: increase(prismesh_client_rejections_total{reason="max_connections"}[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The agent reached its limit of connections, and rejected clients
+          description: "Find the program with `ss -tnp` there, or raise `max-connections`."
       - alert: PrismeshForgedGossip
         expr: increase(prismesh_gossip_dropped_total{reason="forged"}[5m]) > 0
         labels: {severity: critical}

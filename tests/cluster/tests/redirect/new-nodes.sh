@@ -27,6 +27,11 @@ late-join() {
         on worker-5 'test ! -e /usr/bin/prismesh; test ! -e /opt/bin/prismesh'
     done
 
+    step "A failed join fails cloud-init"
+    recipe cloud-init packages/*_amd64.deb | sed 's|kubeadm join|false|' >user-data
+    fails_with 'scripts.user' run_cloud_init worker-5
+    on worker-5 test ! -e /usr/bin/prismesh
+
     step "cloud-init joins a worker, and enables prismesh"
     recipe cloud-init packages/*_amd64.deb | sed "s|kubeadm join .*|$join|" >user-data
     run_cloud_init worker-4
