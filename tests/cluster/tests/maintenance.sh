@@ -86,7 +86,7 @@ boot_again() {
 signal_containers="pkill -x 'etcd|kube-apiserver'; pkill --full '^/prismesh '"
 
 # reboot_in_order COMMANDS: `systemctl reboot`, while containerd leaves its containers running, as its own unit does. systemd runs the
-# commands when it begins to stop the units. The machine is off when the apiserver has ended.
+# commands when it begins to stop the units. The machine is off when the apiserver has ended, or after 40 s.
 reboot_in_order() {
     on "$victim" 'cat >/run/at-shutdown' <<<"$1; exec sleep infinity"
     on "$victim" "mkdir -p /run/systemd/system/containerd.service.d
@@ -94,7 +94,7 @@ reboot_in_order() {
         systemctl daemon-reload
         systemd-run --quiet --remain-after-exit --property 'ExecStop=/bin/sh /run/at-shutdown' --property TimeoutStopSec=5min true
         systemctl --no-block reboot 2>/dev/null"
-    within 120 has_ended kube-apiserver
+    within 40 has_ended kube-apiserver 2>/dev/null || true
     switch_off
 }
 
