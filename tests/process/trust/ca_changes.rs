@@ -326,11 +326,9 @@ async fn endpoints_outside_allow_cidrs_get_no_new_clients() -> Result<()> {
 async fn if_allow_cidrs_excludes_all_apiservers_the_verdict_says_so_first() -> Result<()> {
     let env = TestEnv::new().await?;
     let listed = env.endpoint(11);
-    let builder = env
-        .agent()
-        .flag("--service-endpoint", listed.to_string())
-        .flag("--allow-cidr", "192.0.2.0/24");
-    let agent = builder.start().await?;
+    let settings = format!("service-endpoints: ['{listed}']\nallow-cidrs: [192.0.2.0/24]\n");
+    let file = env.write("prismesh.yaml", settings)?;
+    let agent = env.agent().flag("--config", file).start().await?;
     let reason = format!("allow-cidrs excludes {listed}");
     agent.wait_for_verdict("unprotected", &reason).await
 }
