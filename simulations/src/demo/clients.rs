@@ -36,11 +36,14 @@ impl ClientGroup {
         paths: &Paths,
         options: LoadOptions,
     ) -> Result<ClientGroup> {
-        let clients = clients.collect::<Result<Vec<_>>>()?;
+        // Kubernetes' clients use HTTP/2, and the agent resets other connections much later.
+        let clients = clients
+            .map(|client| Ok(client?.offering_http2()))
+            .collect::<Result<Vec<_>>>()?;
         let log = RequestLog::default();
         let watchers = clients
             .iter()
-            .map(|client| Watcher::start(client.with_path(&paths.watch).offering_http2()))
+            .map(|client| Watcher::start(client.with_path(&paths.watch)))
             .collect();
         let generators = clients
             .iter()

@@ -44,8 +44,6 @@ const STATUSES_PER_SECOND: u32 = 4;
 /// A phase in which something is started again lasts until all agents rate it ready, but no longer
 /// than this.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for the requests that are pending after the last phase.
-const FINAL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Command line of `simulations demo`.
 #[derive(Clone, Debug, clap::Args)]
@@ -177,6 +175,9 @@ async fn run(
     for phase in script::phases(seed) {
         let from = Instant::now();
         play(terminal, &mut demo, &phase).await?;
+        if matches!(phase.action, Action::End(..)) {
+            wait_for_pending_requests(&demo).await;
+        }
         demo.cluster.check_running()?;
         let to = Instant::now();
         match (phase.row, phases.last_mut()) {
@@ -185,7 +186,6 @@ async fn run(
             (None, None) => {}
         }
     }
-    wait_for_pending_requests(&demo).await;
     let report = Summary::new(&demo, &phases, seed, options.kubernetes.is_some());
     finish(
         terminal,
@@ -274,11 +274,11 @@ fn reaction(action: Action, demo: &Demo, statuses: &[Status]) -> Option<String> 
     }
 }
 
-/// Everything works again after the last phase, so the pending requests end soon. A request that is
-/// still pending after the timeout counts as failed.
+/// Lets the requests that a fault has delayed end in that fault's row. Everything works again, so
+/// they end soon.
 async fn wait_for_pending_requests(demo: &Demo) {
     let begin = Instant::now();
-    while begin.elapsed() < FINAL_REQUESTS_TIMEOUT {
+    while begin.elapsed() < RECOVERY_TIMEOUT {
         if [&demo.prismesh, &demo.load_balancer]
             .iter()
             .all(|group| group.log.pending_longer_than(begin.elapsed()) == 0)

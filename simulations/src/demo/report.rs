@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use lab::request_log::Request;
+use lab::request_log::{Request, RequestLog};
 use lab::time::whole_ms;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -21,6 +21,18 @@ pub(super) struct PhaseTimes {
     pub(super) name: String,
     pub(super) from: Instant,
     pub(super) to: Instant,
+}
+
+impl PhaseTimes {
+    /// The requests that have ended in this phase.
+    fn requests(&self, log: &RequestLog) -> Vec<Request> {
+        let mut requests = log.all();
+        requests.retain(|request| {
+            let ended = request.ended.as_ref();
+            ended.is_some_and(|(at, _)| (self.from..self.to).contains(at))
+        });
+        requests
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -47,12 +59,13 @@ pub(super) struct Row {
     pub(super) load_balancer: Cell,
 }
 
-/// The results of a group of clients in a phase. A request belongs to the phase in which it began.
+/// The results of a group of clients in a phase. A request belongs to the phase in which it ended,
+/// because a fault also delays the requests that are under way when it begins.
 #[derive(Debug, Serialize)]
 pub(super) struct Cell {
     /// Number of requests. Each used a new TLS connection.
     pub(super) requests: usize,
-    /// Requests that ended with an error or did not end.
+    /// Requests that ended with an error.
     pub(super) failed: usize,
     /// Requests that were sent again, as client-go does after a reset.
     pub(super) retried: usize,
@@ -62,7 +75,7 @@ pub(super) struct Cell {
 }
 
 impl Summary {
-    /// Evaluates all phases. Pending requests count as failed.
+    /// Evaluates all phases.
     pub(super) fn new(demo: &Demo, phases: &[PhaseTimes], seed: u64, kubernetes: bool) -> Summary {
         let rows: Vec<Row> = phases.iter().map(|phase| Row::new(demo, phase)).collect();
         let bounds = phases
@@ -142,11 +155,11 @@ impl Summary {
         }
         let _ = writeln!(
             text,
-            "\nfailed: requests, each on a new connection, in the fault and its recovery"
+            "\nfailed, slowest: requests, each on a new HTTP/2 connection"
         );
         let _ = writeln!(
             text,
-            "gap: longest time without an event on a watch; events come every 0.2 s"
+            "gap: the longest wait on an open connection, as measured by a watch"
         );
         text
     }
@@ -165,7 +178,7 @@ impl Row {
 
 impl Cell {
     fn new(group: &ClientGroup, phase: &PhaseTimes) -> Cell {
-        let requests = group.log.between(phase.from, phase.to);
+        let requests = phase.requests(&group.log);
         Cell {
             requests: requests.len(),
             failed: requests
@@ -217,6 +230,26 @@ impl Cell {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_is_under_way_belongs_to_the_fault_that_delays_it() {
+        let log = RequestLog::default();
+        let request = log.begin();
+        tokio::time::advance(Duration::from_millis(10)).await;
+        let from = Instant::now();
+        tokio::time::advance(Duration::from_secs(7)).await;
+        log.end(
+            request,
+            Ok(lab::client::ApiResponse { server: None }),
+            false,
+        );
+        let hang = PhaseTimes {
+            name: "hangs".to_owned(),
+            from,
+            to: from + Duration::from_secs(8),
+        };
+        assert_eq!(hang.requests(&log).len(), 1);
+    }
 
     #[test]
     fn the_table_fits_80_columns_and_the_list_fits_60() {

@@ -13,9 +13,9 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
+use hyper::client::conn::{http1, http2};
 use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -137,8 +137,7 @@ impl Client {
         }
     }
 
-    /// A client whose ClientHello offers only `h2`. Use it with [`Client::connect`], or for a
-    /// [`Watcher`](crate::watcher::Watcher).
+    /// A client whose ClientHello offers only `h2`. Its requests and watches use HTTP/2.
     pub fn offering_http2(&self) -> Client {
         let mut config = ClientConfig::clone(self.tls.config());
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -176,7 +175,7 @@ impl Client {
         let first_byte = FirstByte::default();
         let exchange = async {
             let stream = self.connect_recording(self.socket()?, &first_byte).await?;
-            send_request(stream, request?, read_response).await
+            send_as_negotiated(stream, request?, read_response).await
         };
         let result = match timeout(limit, exchange).await {
             Ok(result) => result,
@@ -327,7 +326,29 @@ where
     drive(connection, exchange).await
 }
 
-pub(crate) fn successful_body(response: hyper::Response<Incoming>) -> Result<Incoming> {
+/// As [`send_request`], but with HTTP/2 if the TLS handshake has chosen it.
+pub(crate) async fn send_as_negotiated<T, F>(
+    stream: Connection,
+    mut request: Request<Full<Bytes>>,
+    read: impl FnOnce(Incoming) -> F,
+) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+        return send_request(stream, request, read).await;
+    }
+    *request.uri_mut() = format!("https://kubernetes{}", request.uri()).parse()?;
+    let (mut sender, connection) =
+        http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    let exchange = async {
+        let response = sender.send_request(request).await.context("no answer")?;
+        read(successful_body(response)?).await
+    };
+    drive(connection, exchange).await
+}
+
+fn successful_body(response: hyper::Response<Incoming>) -> Result<Incoming> {
     let (status, retry_after) = (response.status(), retry_after(&response));
     ensure!(
         status.is_success(),
@@ -373,7 +394,11 @@ pub fn is_reset(error: &anyhow::Error) -> bool {
         let closed = cause
             .downcast_ref::<hyper::Error>()
             .is_some_and(|error| error.is_incomplete_message() || error.is_canceled());
+        let has_http2_ended = cause
+            .downcast_ref::<h2::Error>()
+            .is_some_and(|error| error.is_io() || error.is_go_away());
         closed
+            || has_http2_ended
             || matches!(
                 io,
                 Some(

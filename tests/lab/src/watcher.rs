@@ -7,13 +7,11 @@ use anyhow::Result;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::CertificateDer;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::client::{Client, drive, get_request, is_reset, send_request, successful_body};
+use super::client::{Client, get_request, is_reset, send_as_negotiated};
 
 /// Delay before a new watch is started.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -167,16 +165,7 @@ async fn follow(client: &Client, recorder: &Recorder) -> Result<End> {
     let chain = tls.peer_certificates().unwrap_or_default();
     recorder.with_stream(|stream| stream.certificate = chain.first().cloned());
     let read = |body| read_lines(body, recorder);
-    if tls.alpn_protocol() != Some(b"h2") {
-        return send_request(stream, get_request(&client.path)?, read).await;
-    }
-    let (mut sender, connection) =
-        http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-    drive(connection, async {
-        let request = get_request(&format!("https://kubernetes{}", client.path))?;
-        read(successful_body(sender.send_request(request).await?)?).await
-    })
-    .await
+    send_as_negotiated(stream, get_request(&client.path)?, read).await
 }
 
 async fn read_lines(mut body: Incoming, recorder: &Recorder) -> Result<End> {
