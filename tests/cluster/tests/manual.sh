@@ -16,7 +16,8 @@ prints '^passed: ' output_of worker-1 manual#check-a-worker
 is_redirected worker-1 kubelet
 
 each "$nodes" on "sed -Ei '/^(cluster|keyring|seeds|apiservers):/d' /etc/prismesh/config.yaml"
-enable_nodes worker-1 ../../README#turn-it-on
+each "$control_planes" enable_with_pods
+enable_patiently worker-1 ../../README#turn-it-on
 each "$nodes" start_pod_network
 quietly kubectl create serviceaccount trial
 quietly kubectl create clusterrolebinding trial --clusterrole cluster-admin --serviceaccount default:trial
